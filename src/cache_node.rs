@@ -52,6 +52,8 @@ impl CacheNode {
         let service = Arc::new(CacheService::new(config, Arc::new(BootClock)).backed_by(stores));
         let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).keep_sweeping()));
         let ring = node.start(Arc::clone(&service) as _).await?;
+        let weak = ring.downgrade();
+        service.knows_who_stays(move || weak.upgrade().is_none_or(|ring| ring.others_stay()));
         let telling = Arc::clone(&service).keep_telling(ring.bus(), ring.status().ring);
         let teller = AbortOnDropHandle::new(tokio::spawn(telling));
         let cache = CacheClient::new(Arc::new(ring.clone()), limits);

@@ -24,7 +24,7 @@ Examples:
   nats-ring status                                    # how it goes; every command's --help has examples
 
 Signals:
-  TERM, INT or HUP (its terminal closed) once drains: partitions move away, entries included, then it
+  TERM, INT or, on Linux, HUP (its terminal closed) once drains: partitions move away, entries included, then it
   exits. Again, a second later or more, ends it at once.
 
 Exit codes:

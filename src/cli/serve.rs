@@ -152,6 +152,8 @@ async fn live(
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
     let _loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).keep_loading(client.clone())));
     let _listening = stores::listen(&node.stores, &client)?;
+    let ring = node.ring.downgrade();
+    node.cache.knows_who_stays(move || ring.upgrade().is_none_or(|ring| ring.others_stay()));
     let status = node.ring.status();
     let agreeing = stores::keep_comparing(node.ring.bus(), status.ring, status.node, node.stores.clone());
     let _agreeing = AbortOnDropHandle::new(tokio::spawn(agreeing));

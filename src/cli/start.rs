@@ -74,7 +74,9 @@ pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) ->
         max_value_bytes: Limits::within_payload(nats.max_payload()).max_value_bytes,
         node: config.node.clone(),
     };
-    let journal = added.journal.map(|keep| (JournalStream::of(nats.data(), &config.platform), keep));
+    let journal = added
+        .journal
+        .map(|keep| (JournalStream::of(nats.data(), &config.platform).with_replicas(config.kv_replicas), keep));
     let backing = stores::open(&added.stores).await?;
     let cache = Arc::new(CacheService::new(cache, Arc::new(BootClock)).backed_by(backing));
     let ring = NodeBuilder::new(nats, config.platform.clone(), config.node.clone())

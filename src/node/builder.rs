@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::meta::MetaError;
 use super::parts::{Copying, CreatedWith, NodeParts, Returning};
-use super::ring::Ring;
+use super::ring::{Ring, WeakRing};
 use super::run::NodeError;
 use super::streams;
 use crate::connect::{ConnectError, ConnectOptions, Connections, Nats};
@@ -27,6 +27,8 @@ pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 const BEAT_MIN: Duration = Duration::from_millis(1);
 /// Between two attempts to read the bucket at the start, each of which may take seconds itself.
 const START_PAUSE: Duration = Duration::from_millis(250);
+/// When it is said again which ring a node is of, each after the one before.
+const ANNOUNCED_AGAIN_AFTER: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a node could not be started.
@@ -248,6 +250,7 @@ impl NodeBuilder {
         };
         let ring = patiently(deadline, || Ring::start_keeping(parts.clone(), self.keep_every)).await?;
         ring.announce().await;
+        tokio::spawn(announce_again(ring.downgrade()));
         Ok(ring)
     }
 
@@ -292,6 +295,15 @@ impl NodeBuilder {
                 Ok(connections.clone())
             }
         }
+    }
+}
+
+/// Two rings of one name that start at the same time may both speak before the other one listens.
+async fn announce_again(ring: WeakRing) {
+    for pause in ANNOUNCED_AGAIN_AFTER {
+        tokio::time::sleep(pause).await;
+        let Some(ring) = ring.upgrade() else { return };
+        ring.announce().await;
     }
 }
 

@@ -192,6 +192,12 @@ impl Ring {
         WeakRing { inner: Arc::downgrade(&self.inner) }
     }
 
+    /// Whether there is another member that does not drain: `false` where all end at the same time, or this node is the only one.
+    pub(crate) fn others_stay(&self) -> bool {
+        let status = self.status();
+        status.members.iter().any(|member| member.node != status.node && matches!(member.state, "active" | "joining"))
+    }
+
     /// Events from now on. A listener that is slow misses the oldest and is told how many.
     pub fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.inner.events.subscribe()

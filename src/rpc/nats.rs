@@ -180,10 +180,11 @@ impl Bus for NatsBus {
             let in_force = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
             if in_force.is_ok()
                 || listener.is_connected()
-                || tokio::time::timeout(SEND_TIMEOUT, listener.in_force()).await.is_ok()
+                || !listener.is_refused() && tokio::time::timeout(SEND_TIMEOUT, listener.in_force()).await.is_ok()
             {
                 return Ok(Box::new(Listening::new(heard)));
             }
+            tracing::warn!(subject, "requests arrive by the data connection: one that is no text would cut that");
         }
         // Where a server has no room for one more connection, say: better than not to hear at all.
         self.subscribe(subject, queue, capacity).await

@@ -207,6 +207,29 @@ async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_t
     assert_eq!(ring.database.query("select items from carts"), "[]");
 }
 
+/// Each has copies of what the others own, and all of them end.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_all_end_at_the_same_time_write_out_what_waits() {
+    let Some(mut ring) = Ring::start().await else { return };
+    let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
+    std::fs::write(&ring.settings, text).unwrap();
+    ring.nodes.clear();
+    ring.server = NatsServer::start();
+    ring.nodes = ["node-1", "node-2", "node-3"].map(|name| ring.node(name)).into();
+    for node in &ring.nodes {
+        node.wait_ready(READY).await;
+    }
+    for number in 10..30 {
+        ring.says(&["set", &format!("cart:6f1c2d7e-0000-4000-8000-0000000000{number}"), "[]"]);
+    }
+    assert_eq!(ring.database.query("select count(*) from carts"), "0");
+    ring.nodes.iter().for_each(NodeProcess::sigterm);
+    for node in &ring.nodes {
+        assert_eq!(node.wait_exit(READY).await, Some(0), "{}", node.log());
+    }
+    assert_eq!(ring.database.query("select count(*) from carts"), "20");
+}
+
 /// What it owns would be read from no database, and written to none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_the_databases_of_the_others_is_told_of_at_both() {

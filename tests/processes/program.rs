@@ -245,6 +245,7 @@ async fn a_single_node_asked_to_end_gives_everything_back_and_exits_with_code_0(
 }
 
 /// Also where these tests themselves run without a terminal, and with that signal ignored.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_terminal_that_closes_has_its_node_drain_unless_nohup_keeps_it() {
     let server = NatsServer::start();

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,6 +61,8 @@ pub(in crate::cache) struct Loads {
     /// What waits to be written waits no longer: the node is about to end.
     pub(super) hurry: CancellationToken,
     pub(super) refused: AtomicU64,
+    /// Whether any other node stays that could go on with what this one has.
+    pub(super) others_stay: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Writes that the database did not have when their partition went, and nobody else has.
     pub(super) left_behind: AtomicU64,
     /// Until when partitions that go may wait for a database.
@@ -90,6 +92,7 @@ impl Loads {
             inbox,
             hurry,
             left_behind: AtomicU64::new(0),
+            others_stay: OnceLock::new(),
             refused: AtomicU64::new(0),
             released_by: Mutex::new(Time::ZERO),
         }

@@ -340,6 +340,12 @@ impl CacheService {
         }))
     }
 
+    /// Tells how it is known whether any other node stays as this one goes.
+    pub(crate) fn knows_who_stays(&self, others_stay: impl Fn() -> bool + Send + Sync + 'static) {
+        // The first one holds: a service has one node.
+        let _ = self.loads.others_stay.set(Box::new(others_stay));
+    }
+
     /// How many writes were given up with partitions that nobody else has a copy of, since the database did not take them.
     pub(crate) fn writes_left_behind(&self) -> u64 {
         read(&self.loads.left_behind)
@@ -347,7 +353,8 @@ impl CacheService {
 
     /// Before a partition goes that nobody else has a copy of, the database gets what it does not have, as far as that can be done in time.
     pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
-        let alone = levels::copies(grant).in_sync <= 1;
+        // Where all nodes end at the same time, the copies end as well.
+        let alone = levels::copies(grant).in_sync <= 1 || self.loads.others_stay.get().is_some_and(|stay| !stay());
         let Some(partition) = self.store().partition(grant.partition).filter(|_| alone) else { return };
         if partition.read().outbox.is_empty() {
             return;

@@ -27,6 +27,10 @@ Examples:
 
 /// How long one question to the stream is open while nothing happens.
 const FOLLOW_WAIT: Duration = Duration::from_secs(5);
+/// No journal goes back further.
+const SINCE_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
+/// Between two attempts to go on reading.
+const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub(in crate::cli) struct JournalArgs {
@@ -89,7 +93,7 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
     };
     let wanted = Wanted { node: args.node, partition };
     let stream = JournalStream::of(&args.client.connect().await?, &args.client.platform);
-    let since = OffsetDateTime::now_utc() - args.since;
+    let since = OffsetDateTime::now_utc() - args.since.min(SINCE_MAX);
     let Some(mut reading) = stream.read(since, args.kind.as_deref()).await.map_err(unreadable)? else {
         let message = format!(
             "the ring '{}' keeps no journal: start its nodes with --journal 7d, or check --platform and --nats",
@@ -98,11 +102,26 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
         return Err(Failure::new(Code::NotFound, message).into());
     };
     let reads = async {
-        let mut wait = None;
+        let (mut wait, mut after, mut attempts) = (None, since, 0);
         loop {
-            let entries = reading.next(wait).await.map_err(unreadable)?;
+            let entries = match reading.next(wait).await {
+                Ok(entries) => entries,
+                // The server forgets who has not read on for a while, or was started anew: it goes on behind what was told last.
+                Err(error) => {
+                    attempts += 1;
+                    if attempts > 1 && !args.follow {
+                        return Err(unreadable(error).into());
+                    }
+                    tokio::time::sleep(AGAIN_AFTER).await;
+                    if let Ok(Some(again)) = stream.read(after, args.kind.as_deref()).await {
+                        reading = again;
+                    }
+                    continue;
+                }
+            };
             let is_end = entries.is_empty();
             for entry in entries {
+                (after, attempts) = (entry.at + Duration::from_nanos(1), 0);
                 tell(&mut output, entry, &wanted)?;
             }
             match (is_end, args.follow) {

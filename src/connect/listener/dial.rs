@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use async_nats::{ServerAddr, ServerInfo};
 use bytes::BytesMut;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::login::connect_line;
+use super::login::{Login, connect_line};
 use super::protocol::{self, ServerSays};
 use super::send;
-use crate::connect::{ConnectOptions, Connection, Credentials};
+use crate::connect::{ConnectOptions, Connection};
 
 /// How long the client library may take to say which servers it knows.
 const POOL_LIMIT: Duration = Duration::from_secs(1);
@@ -32,7 +34,16 @@ pub(super) struct Dialled {
     pub(super) wire: Wire,
     /// What it said behind its greeting.
     pub(super) read: BytesMut,
-    pub(super) server: String,
+    /// Which server the data connection was with: where that changes, this one follows.
+    pub(super) beside: String,
+}
+
+/// What holds for all servers.
+pub(super) struct Terms<'a> {
+    pub(super) options: &'a ConnectOptions,
+    pub(super) login: &'a Login,
+    /// The addresses that were given. Where one asks for encryption it holds for all, also for those that the client library heard of.
+    pub(super) given: &'a [ServerAddr],
 }
 
 /// Which server the data connection is with.
@@ -44,18 +55,21 @@ pub(super) fn server_of(data: &Connection) -> String {
 ///
 /// # Errors
 /// Why none would have it.
-pub(super) async fn dial(data: &Connection, options: &ConnectOptions) -> Result<Dialled, String> {
-    let (given, login) = options.login().map_err(|error| error.to_string())?;
+pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled, String> {
     let known = timeout(POOL_LIMIT, data.client().server_pool()).await;
     let known = known.ok().and_then(Result::ok).map(|pool| pool.into_iter().map(|server| server.addr).collect());
-    let addresses: Vec<ServerAddr> = known.unwrap_or(given);
-    let wanted = server_of(data);
+    let addresses: Vec<ServerAddr> = known.unwrap_or_else(|| terms.given.to_vec());
+    let beside = server_of(data);
     let mut reason = "no server is known".to_owned();
     for round in 0..=ROUNDS {
-        for address in &addresses {
-            let wanted = (round < ROUNDS).then_some(wanted.as_str());
-            match timeout(options.connection_timeout, greet(address, options, &login, wanted)).await {
-                Ok(Ok(Some(dialled))) => return Ok(dialled),
+        let wanted = (round < ROUNDS).then_some(beside.as_str());
+        // All at once: of those that were heard of long ago, many may be gone.
+        let greeted =
+            addresses.iter().map(|address| timeout(terms.options.connection_timeout, greet(address, terms, wanted)));
+        let mut greeted: FuturesUnordered<_> = greeted.collect();
+        while let Some(answer) = greeted.next().await {
+            match answer {
+                Ok(Ok(Some((wire, read)))) => return Ok(Dialled { wire, read, beside: beside.clone() }),
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => reason = error,
                 Err(_) => "no greeting in time".clone_into(&mut reason),
@@ -68,10 +82,10 @@ pub(super) async fn dial(data: &Connection, options: &ConnectOptions) -> Result<
 /// `None` where another server than the wanted one answers.
 async fn greet(
     address: &ServerAddr,
-    options: &ConnectOptions,
-    login: &Credentials,
+    terms: &Terms<'_>,
     wanted: Option<&str>,
-) -> Result<Option<Dialled>, String> {
+) -> Result<Option<(Wire, BytesMut)>, String> {
+    let options = terms.options;
     let plain = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
     plain.set_nodelay(true).map_err(|error| error.to_string())?;
     let (mut wire, mut read): (Wire, _) = (Box::new(plain), BytesMut::new());
@@ -85,15 +99,15 @@ async fn greet(
     if wanted.is_some_and(|wanted| wanted != server.server_id) {
         return Ok(None);
     }
-    let encrypt = server.tls_required || address.tls_required() || options.tls.is_demanded();
+    let encrypt = server.tls_required || options.tls.is_demanded() || terms.given.iter().any(ServerAddr::tls_required);
     if encrypt && !options.tls.first {
         wire = encrypted(wire, address, options).await?;
     }
-    let hello = connect_line(&options.name, login, &server.nonce, encrypt)?;
+    let hello = connect_line(&options.name, terms.login, &server.nonce, encrypt)?;
     send(&mut wire, format!("{hello}PING\r\n").as_bytes()).await?;
     loop {
         match next(&mut wire, &mut read).await? {
-            ServerSays::Pong => return Ok(Some(Dialled { wire, read, server: server.server_id })),
+            ServerSays::Pong => return Ok(Some((wire, read))),
             ServerSays::Error(reason) => return Err(reason),
             _ => {}
         }

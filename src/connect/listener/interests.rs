@@ -7,6 +7,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::protocol::Arrived;
 
+/// Servers take no longer number of messages for the end of a subscription, and end it at once.
+const LAST_MAX: u64 = 999_999_999;
+
 /// All subscriptions of one listener.
 #[derive(Default)]
 pub(super) struct Interests {
@@ -84,8 +87,13 @@ impl Interests {
     pub(super) fn end_after(&mut self, number: u64, more: u64) {
         let Some(interest) = self.known.get_mut(&number) else { return };
         let last = interest.received + more;
+        let (last, line) = match last <= LAST_MAX {
+            true => (last, format!("UNSUB {number} {last}\r\n")),
+            // What is on its way arrives before the server's sign.
+            false => (interest.received, format!("UNSUB {number}\r\n")),
+        };
         interest.end = Some(End { last, is_known: false });
-        self.say(&format!("UNSUB {number} {last}\r\n"));
+        self.say(&line);
         self.round_trip(Purpose::End(number));
     }
 
@@ -251,6 +259,18 @@ mod tests {
         interests.returned();
         assert_eq!(std::iter::from_fn(|| from.try_recv().ok()).count(), 4);
         assert!(from.is_closed());
+    }
+
+    #[test]
+    fn after_more_messages_than_a_server_can_count_to_a_subscription_ends_at_once() {
+        let mut interests = Interests::default();
+        let (number, mut from) = interests.add("ring.get", None, 8);
+        interests.connected();
+        interests.end_after(number, LAST_MAX + 1);
+        assert!(said(&mut interests).ends_with("UNSUB 1\r\nPING\r\n"));
+        assert!(interests.deliver(number, message()));
+        interests.returned();
+        assert!(from.try_recv().is_ok() && from.try_recv().is_err() && from.is_closed());
     }
 
     #[test]

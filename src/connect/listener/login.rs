@@ -10,14 +10,38 @@ use super::super::Credentials;
 #[cfg(feature = "nkeys")]
 use crate::text_file;
 
+/// Who this process says it is, with what a `.creds` file had when it was read first: as for the other connections.
+pub(super) enum Login {
+    Known(Credentials),
+    #[cfg(feature = "nkeys")]
+    Jwt {
+        jwt: String,
+        seed: String,
+    },
+}
+
 /// Messages with headers, and servers that tell of changes in their cluster.
 const PROTOCOL: u8 = 1;
+
+impl Login {
+    /// # Errors
+    /// Why the file cannot be used.
+    pub(super) fn read(who: Credentials) -> Result<Self, String> {
+        #[cfg(feature = "nkeys")]
+        if let Credentials::CredsFile(file) = &who {
+            let text = text_file::read(file)?;
+            let (jwt, seed) = jwt_and_seed(&text).ok_or("the file holds no JWT and seed")?;
+            return Ok(Self::Jwt { jwt: jwt.to_owned(), seed: seed.to_owned() });
+        }
+        Ok(Self::Known(who))
+    }
+}
 
 /// The line `CONNECT`, for a server that sent this nonce to be signed.
 ///
 /// # Errors
 /// Why these credentials cannot be used.
-pub(super) fn connect_line(name: &str, who: &Credentials, nonce: &str, encrypted: bool) -> Result<String, String> {
+pub(super) fn connect_line(name: &str, who: &Login, nonce: &str, encrypted: bool) -> Result<String, String> {
     let mut hello = json!({
         "verbose": false, "pedantic": false, "tls_required": encrypted, "name": name, "lang": "rust",
         "version": env!("CARGO_PKG_VERSION"), "protocol": PROTOCOL, "echo": true, "headers": true, "no_responders": true,
@@ -29,7 +53,14 @@ pub(super) fn connect_line(name: &str, who: &Credentials, nonce: &str, encrypted
 }
 
 /// The fields that say who it is, and prove it.
-fn proof(who: &Credentials, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
+fn proof(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
+    #[cfg(not(feature = "nkeys"))]
+    let _ = nonce;
+    let who = match who {
+        Login::Known(who) => who,
+        #[cfg(feature = "nkeys")]
+        Login::Jwt { jwt, seed } => return Ok(vec![("jwt", jwt.clone()), ("sig", signed(seed, nonce)?.1)]),
+    };
     Ok(match who {
         Credentials::None => Vec::new(),
         Credentials::UserPassword { user, password } => vec![("user", user.clone()), ("pass", password.clone())],
@@ -39,17 +70,8 @@ fn proof(who: &Credentials, nonce: &str) -> Result<Vec<(&'static str, String)>, 
             let (key, signature) = signed(seed, nonce)?;
             vec![("nkey", key), ("sig", signature)]
         }
-        #[cfg(feature = "nkeys")]
-        Credentials::CredsFile(file) => {
-            let text = text_file::read(file)?;
-            let (jwt, seed) = jwt_and_seed(&text).ok_or("the file holds no JWT and seed")?;
-            vec![("jwt", jwt.to_owned()), ("sig", signed(seed, nonce)?.1)]
-        }
-        #[cfg(not(feature = "nkeys"))]
-        Credentials::NkeySeed(_) | Credentials::CredsFile(_) => {
-            let _ = nonce;
-            return Err(format!("a {who:?} needs the feature \"nkeys\""));
-        }
+        // The feature is missing, or the file was read before.
+        _ => return Err(format!("a {who:?} cannot be used here")),
     })
 }
 
@@ -76,7 +98,7 @@ mod tests {
     use super::*;
 
     fn hello(who: &Credentials) -> Value {
-        let line = connect_line("ring node", who, "nonce", true).unwrap();
+        let line = connect_line("ring node", &Login::read(who.clone()).unwrap(), "nonce", true).unwrap();
         serde_json::from_str(line.strip_prefix("CONNECT ").unwrap().strip_suffix("\r\n").unwrap()).unwrap()
     }
 

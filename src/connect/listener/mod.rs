@@ -12,7 +12,7 @@ mod interests;
 mod login;
 mod protocol;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -20,13 +20,14 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{ConnectOptions, Connection, options};
 use crate::types::{BootClock, Clock, Throttle};
-use dial::{Dialled, Wire};
+use dial::{Dialled, Terms, Wire};
 use interests::Interests;
+use login::Login;
 pub(crate) use protocol::Arrived;
 use protocol::ServerSays;
 
@@ -53,6 +54,8 @@ struct Shared {
     /// Something is to be sent.
     unsent: Notify,
     dropped: AtomicU64,
+    /// No server would have it when it was tried last.
+    is_refused: AtomicBool,
     reports: Throttle,
     refusals: Throttle,
 }
@@ -75,7 +78,8 @@ impl Listener {
     pub(super) fn beside(data: Connection, options: ConnectOptions) -> Self {
         let (interests, unsent, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
         let [reports, refusals] = [(); 2].map(|()| Throttle::new(REPORT_EVERY));
-        let shared = Arc::new(Shared { options, data, interests, unsent, dropped, reports, refusals });
+        let is_refused = AtomicBool::new(false);
+        let shared = Arc::new(Shared { options, data, interests, unsent, dropped, is_refused, reports, refusals });
         Self { shared, task: Arc::default() }
     }
 
@@ -92,6 +96,11 @@ impl Listener {
         self.shared.change(|interests| interests.tell_in_force(waiting));
         // Whoever would tell lives as long as this.
         let _ = in_force.await;
+    }
+
+    /// Whether no server would have it when it was tried last: there is nothing to wait for.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.shared.is_refused.load(Ordering::Relaxed)
     }
 
     /// Whether it is connected right now.
@@ -141,6 +150,16 @@ impl Shared {
         }
     }
 
+    /// `login` is read once.
+    async fn dial(&self, login: &mut Option<Login>) -> Result<Dialled, String> {
+        let (given, who) = self.options.login().map_err(|error| error.to_string())?;
+        let login = match login {
+            Some(login) => login,
+            None => login.insert(Login::read(who)?),
+        };
+        dial::dial(&self.data, &Terms { options: &self.options, login, given: &given }).await
+    }
+
     fn report(&self, reason: &str) {
         if self.reports.pass(BootClock.now()).is_some() {
             let connection = &self.options.name;
@@ -152,12 +171,14 @@ impl Shared {
 /// Connected for as long as the data connection is.
 async fn run(shared: Arc<Shared>) {
     let mut data = shared.data.connected();
-    let mut attempt = 0;
+    let (mut attempt, mut login) = (0, None);
     loop {
         if data.wait_for(|connected| *connected).await.is_err() {
             return;
         }
-        match dial::dial(&shared.data, &shared.options).await {
+        let dialled = shared.dial(&mut login).await;
+        shared.is_refused.store(dialled.is_err() && shared.data.is_connected(), Ordering::Relaxed);
+        match dialled {
             Ok(dialled) => {
                 let began = Instant::now();
                 shared.interests().connected();
@@ -179,9 +200,11 @@ async fn run(shared: Arc<Shared>) {
 }
 
 /// Until the connection ends, or ought to: why.
-async fn listen(shared: &Shared, Dialled { mut wire, mut read, server }: Dialled) -> String {
+async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled) -> String {
     let mut data = shared.data.connected();
     let mut questions = tokio::time::interval(shared.options.ping_interval);
+    // After a pause of this process the server has to have the time to answer.
+    questions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         if let Err(reason) = take_in(shared, &mut read) {
             return reason;
@@ -197,7 +220,8 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, server }: Dialled
         tokio::select! {
             got = wire.read_buf(&mut read) => match got {
                 Ok(0) => return "the server hung up".to_owned(),
-                Ok(_) => {}
+                // Whoever says something lives.
+                Ok(_) => questions.reset(),
                 Err(error) => return error.to_string(),
             },
             () = shared.unsent.notified() => {}
@@ -209,7 +233,7 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, server }: Dialled
                 interests.ask_for_life();
             }
             changed = data.changed() => {
-                if changed.is_err() || !*data.borrow_and_update() || dial::server_of(&shared.data) != server {
+                if changed.is_err() || !*data.borrow_and_update() || dial::server_of(&shared.data) != beside {
                     return "the data connection is away, or with another server".to_owned();
                 }
             }

@@ -27,13 +27,16 @@ const CLUSTER_REPLICAS: usize = 3;
 const BATCH: usize = 500;
 /// How long a reader may be silent before the server forgets it.
 const READER_FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
+/// How much longer than asked for an answer may take: the client library waits for ever.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// The stream, whether it is there or not.
 #[derive(Clone)]
 pub(crate) struct JournalStream {
     jetstream: Context,
     ring: RingName,
-    clustered: bool,
+    /// Copies of it that are asked for.
+    replicas: usize,
 }
 
 /// An entry that was read.
@@ -52,7 +55,13 @@ pub(crate) struct Reading {
 impl JournalStream {
     pub(crate) fn of(connection: &Connection, ring: &RingName) -> Self {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
-        Self { jetstream, ring: ring.clone(), clustered: connection.is_clustered() }
+        let replicas = if connection.is_clustered() { CLUSTER_REPLICAS } else { 1 };
+        Self { jetstream, ring: ring.clone(), replicas }
+    }
+
+    /// With as many copies as the ring's bucket, where that is said.
+    pub(crate) fn with_replicas(self, replicas: Option<usize>) -> Self {
+        Self { replicas: replicas.unwrap_or(self.replicas), ..self }
     }
 
     fn name(&self) -> String {
@@ -65,6 +74,12 @@ impl JournalStream {
 
     /// Makes the stream, which keeps entries for this long; one that is there stays as it is.
     pub(crate) async fn ensure(&self, keep: Duration) -> Result<(), StoreError> {
+        let made = self.make(keep, self.replicas).await;
+        // There may be fewer servers than copies, or none but this one, whatever it calls its cluster.
+        if made.is_err() && self.replicas > 1 { self.make(keep, 1).await } else { made }
+    }
+
+    async fn make(&self, keep: Duration, num_replicas: usize) -> Result<(), StoreError> {
         let config = Config {
             name: self.name(),
             description: Some(format!("what happened to the ring '{}'", self.ring)),
@@ -73,7 +88,7 @@ impl JournalStream {
             max_bytes: BYTES_MAX,
             discard: DiscardPolicy::Old,
             storage: StorageType::File,
-            num_replicas: if self.clustered { CLUSTER_REPLICAS } else { 1 },
+            num_replicas,
             ..Config::default()
         };
         let made = self.jetstream.get_or_create_stream(config).await;
@@ -127,8 +142,10 @@ impl Reading {
             None => self.consumer.fetch().max_messages(BATCH).messages().await,
         };
         let mut messages = messages.map_err(|error| failed(error.to_string()))?;
-        let mut read = Vec::new();
-        while let Some(message) = messages.next().await {
+        let (mut read, limit) = (Vec::new(), wait.unwrap_or_default() + ANSWER_LIMIT);
+        loop {
+            let next = tokio::time::timeout(limit, messages.next()).await;
+            let Some(message) = next.map_err(|_| failed("JetStream does not answer".to_owned()))? else { break };
             let message: Message = message.map_err(|error| failed(error.to_string()))?;
             let at = message.info().map_err(|error| failed(error.to_string()))?.published;
             read.push(Recorded { at, entry: message.payload.clone() });

@@ -15,7 +15,7 @@ use super::super::client::ClientArgs;
 use super::figures::Answer;
 use super::load::Request;
 use crate::cache::{CacheClient, Limits};
-use crate::client::RingClient;
+use crate::client::{ClientError, RingClient};
 use crate::rpc::{Bus, subject};
 use crate::types::{Consistency, RingName};
 
@@ -44,12 +44,15 @@ impl Front {
         kind: FrontKind,
         client: &ClientArgs,
         consistency: Option<Consistency>,
-        token: Option<&str>,
+        (at, token): (&[String], Option<&str>),
     ) -> Result<Self, Failure> {
         Ok(match kind {
             FrontKind::Library => {
                 let ring = RingClient::connect(client.connect_options()?, client.platform.clone()).await;
-                let ring = ring.map_err(|error| Failure::new(Code::NoRing, error.to_string()))?;
+                let ring = ring.map_err(|error| match error {
+                    ClientError::Connect(error) => error.into(),
+                    error => Failure::new(Code::NoRing, error.to_string()),
+                })?;
                 let cache = CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(PATIENCE, PATIENCE);
                 Self::Library(match consistency {
                     Some(consistency) => cache.with_consistency(consistency),
@@ -58,15 +61,17 @@ impl Front {
             }
             FrontKind::Nats => Self::Nats { bus: client.bus().await?, ring: client.platform.clone(), consistency },
             FrontKind::Http => {
-                let overview = client.admin().await?.overview(Duration::ZERO).await?;
-                let nodes: Vec<String> = overview.nodes.into_iter().filter_map(|node| node.http).collect();
-                if nodes.is_empty() {
-                    return Err(Failure::new(Code::NoRing, "no node of the ring listens for HTTP"));
-                }
+                let nodes = match at {
+                    [] => nodes_of_ring(client).await?,
+                    at => at.to_vec(),
+                };
                 let token = token.map(|token| ("authorization", format!("Bearer {token}")));
                 let level = consistency.map(|level| ("consistency", level.to_string()));
                 let headers = token.into_iter().chain(level);
                 let http = headers.fold(Http::new(PATIENCE), |http, (name, value)| http.with_header(name, value));
+                for node in &nodes {
+                    check(&http, node, client).await?;
+                }
                 Self::Http { http, nodes, next: AtomicUsize::new(0) }
             }
         })
@@ -107,6 +112,31 @@ impl Front {
             }
         }
     }
+}
+
+/// Where the nodes say that they listen.
+async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, Failure> {
+    let overview = client.admin().await?.overview(Duration::ZERO).await?;
+    let nodes: Vec<String> = overview.nodes.into_iter().filter_map(|node| node.http).collect();
+    if nodes.is_empty() {
+        return Err(Failure::new(Code::NoRing, "no node of the ring listens for HTTP"));
+    }
+    Ok(nodes)
+}
+
+/// Seen from here, that address may be nobody's, or another ring's.
+async fn check(http: &Http, node: &str, client: &ClientArgs) -> Result<(), Failure> {
+    let answer = http.get(node, "/stats").await;
+    let ring = answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
+    if ring.is_some_and(|stats| stats["ring"]["name"].as_str() == Some(client.platform.as_str())) {
+        return Ok(());
+    }
+    let ring = &client.platform;
+    let message = format!(
+        "no node of the ring '{ring}' answers at http://{node}: name the addresses as they are seen from here with --http-at, and what \
+         they want to be shown with --http-token"
+    );
+    Err(Failure::new(Code::NoRing, message))
 }
 
 async fn by_library(cache: &CacheClient, request: &Request, value: &Bytes, ttl: Duration) -> Result<Answer, String> {

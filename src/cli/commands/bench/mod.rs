@@ -63,7 +63,10 @@ pub(in crate::cli) struct BenchArgs {
     /// eventual, quorum or strong [default: the ring's]
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<Consistency>,
-    /// What the nodes want to be shown over HTTP, with --by http
+    /// Where nodes are reached, with --by http: host:port, several with commas between [default: where they say that they listen]
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
+    http_at: Vec<String>,
+    /// What they want to be shown
     #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     http_token: Option<String>,
     #[command(flatten)]
@@ -74,7 +77,8 @@ pub(super) async fn bench(args: BenchArgs) -> Done {
     let mut output = args.client.output();
     let mut signals = Signals::listen()?;
     let load = Load::new(args.keys, args.value_size as usize, args.writes, args.zipf);
-    let front = Front::open(args.by, &args.client, args.consistency, args.http_token.as_deref()).await?;
+    let front =
+        Front::open(args.by, &args.client, args.consistency, (&args.http_at, args.http_token.as_deref())).await?;
     let pace = run::Pace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
     let mut tell = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
     let measured = async {

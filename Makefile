@@ -33,7 +33,7 @@ BENCHES := $(filter-out $(BENCHES_COMPUTING) large_rings,$(patsubst benches/%.rs
 ALONE := $(filter-out $(COMPUTING) $(COMPUTING_LONG) $(WAITING) $(PROGRAMS),$(TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help run test verify fix bench large memory rules openapi explore install clients previous faults busy sim sim-guards
+.PHONY: help run test verify fix bench large memory rules openapi monitoring explore install clients previous faults busy sim sim-guards
 .PHONY: format-check clippy docs light deny build build-optimised test-computing test-waiting test-alone bench-short sim-short faults-short busy-short
 
 help: ## this list
@@ -66,6 +66,9 @@ rules: ## the rules of ring and copies against worlds drawn from seeds: all of t
 
 openapi: install clients ## requests drawn from /openapi.json for some minutes, answers judged by it; the checks make a few
 	NATS_RING_REQUIRE_CLIENTS=1 OPENAPI_EXAMPLES='$(or $(OPENAPI_EXAMPLES),100)' $(CARGO) test --locked --test processes openapi
+
+monitoring: ## writes the Prometheus rules and the Grafana board of deploy/ from docs/metrics.md
+	NATS_RING_WRITE_MONITORING=1 $(CARGO) test --locked --test processes rules_and_board
 
 explore: ## every interleaving of a small ring; EXPLORE=<scenario>, EXPLORE_LIMIT=<situations>, 20 million unless told
 	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib as_far_as_is_asked -- --nocapture
@@ -104,6 +107,7 @@ install: ## nats-server, and the nats command line where it can be had, into nat
 clients: ## the clients that the programs of docs/clients.md use, into target/clients; and the databases of the tests
 	@scripts/client_deps.sh
 	@scripts/databases.sh
+	@scripts/promtool.sh
 
 previous: ## the released program that tests/previous-version names, into target/previous: the rolling upgrade starts from it
 	@scripts/previous.sh

@@ -52,6 +52,7 @@
 //! - [`node`]: the loop that drives the machine, and [`Ring`], the handle. [`NodeBuilder`] starts one.
 //! - [`cache`]: the ready-made service, and its client.
 //! - [`CacheNode`]: that service as a node, in one call.
+//! - [`health`]: load and alerts; [`journal`]: what happened, and why.
 //! - [`admin`]: look at a ring and steer it, without joining it.
 //! - [`http`]: the front door for `curl`.
 //! - [`cli`]: the program.
@@ -83,9 +84,12 @@ pub mod client;
 #[cfg(feature = "program")]
 pub mod config;
 pub mod connect;
+mod container;
 pub mod coord;
+pub mod health;
 #[cfg(feature = "http")]
 pub mod http;
+pub mod journal;
 #[cfg(feature = "http")]
 pub mod metrics;
 pub mod node;

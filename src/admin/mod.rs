@@ -182,7 +182,23 @@ impl Admin {
     /// # Errors
     /// Where the bucket cannot be written.
     pub async fn set_default_ttl(&self, ttl: Option<Duration>) -> Result<Change, AdminError> {
-        self.wish(Wish::DefaultTtl(ttl)).await
+        self.wish(Wish::DefaultTtl { ttl, sliding: false }).await
+    }
+
+    /// Has values that are stored without a time to live from now on end so long after they were read last.
+    ///
+    /// # Errors
+    /// Where the bucket cannot be written.
+    pub async fn set_sliding_ttl(&self, ttl: Duration) -> Result<Change, AdminError> {
+        self.wish(Wish::DefaultTtl { ttl: Some(ttl), sliding: true }).await
+    }
+
+    /// Whether reads renew the [default time to live](Self::default_ttl).
+    ///
+    /// # Errors
+    /// Where the bucket cannot be read.
+    pub async fn is_ttl_sliding(&self) -> Result<bool, AdminError> {
+        Ok(self.read().await?.config_in_force().sliding)
     }
 
     /// Sets who answers reads at *eventual* that do not say it themselves.

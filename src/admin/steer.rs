@@ -24,7 +24,7 @@ pub(super) enum Wish<'a> {
     Replicas(Factor),
     Consistency(Consistency),
     OnLoss(OnLoss),
-    DefaultTtl(Option<Duration>),
+    DefaultTtl { ttl: Option<Duration>, sliding: bool },
     ReadFrom(ReadFrom),
 }
 
@@ -65,7 +65,8 @@ impl Wish<'_> {
             Self::Consistency(consistency) => config.consistency = consistency,
             Self::OnLoss(on_loss) => config.on_loss = on_loss,
             Self::ReadFrom(from) => config.read_from = from,
-            Self::DefaultTtl(ttl) => {
+            Self::DefaultTtl { ttl, sliding } => {
+                config.sliding = sliding;
                 config.default_ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
             }
         }

@@ -74,7 +74,7 @@ impl Condition {
     }
 
     /// Whether it names a permit to load, which no entry has as its version.
-    pub(super) fn names_a_permit(&self) -> bool {
+    pub(crate) fn names_a_permit(&self) -> bool {
         matches!(&self.if_match, Some(Matching::OneOf(versions)) if versions.iter().any(is_permit))
     }
 

@@ -39,6 +39,7 @@ impl Store {
         let modify = |what: Modification<'_>| self.modify(write, (&what, command.condition()), (limits, encode));
         match *command {
             Command::Get => {
+                self.slide(write);
                 let answer = |item: Option<Item<'_>>, now| encode(&Answer::Got(item.map(|item| found(&item, now))));
                 let (answer, version) = self.get(write, answer)?;
                 Ok((answer.map_err(Refused::by(version))?, version))
@@ -54,10 +55,12 @@ impl Store {
                 Ok((encode(&Answer::Exists(exists))?, version))
             }
             Command::Set { value, content_type, ttl_ms, ref condition } => {
+                let content_type = &*write.stored_type(content_type, ttl_ms)?;
                 let value = NewValue { bytes: value, content_type, ttl: write.ttl_or_default(span(ttl_ms)) };
                 stored(self.set(write, value, condition)?)
             }
             Command::GetOrSet { value, content_type, ttl_ms } => {
+                let content_type = &*write.stored_type(content_type, ttl_ms)?;
                 let value = NewValue { bytes: value, content_type, ttl: write.ttl_or_default(span(ttl_ms)) };
                 let answer = |item: &Item<'_>, now| encode(&Answer::Got(Some(found(item, now))));
                 match self.get_or_set(write, value, answer)? {
@@ -93,8 +96,11 @@ impl Store {
                 Ok((encode(&Answer::Changes { upto, keys, usual })?, upto))
             }
             Command::Arrived { prefix, upto } => self.tell_arrived(write, (prefix, upto), encode),
-            Command::Invalidate(selector) => self.invalidate(write, selector, encode),
+            Command::Invalidate(selector) => {
+                self.invalidate(write, selector, encode).inspect(|_| self.notes.invalidated(selector))
+            }
             Command::GetOrLoad { lasts_ms, refresh_ms } => {
+                self.slide(write);
                 self.get_or_permit(write, (Duration::from_millis(lasts_ms), span(refresh_ms)), encode)
             }
             Command::GiveUp { ref condition } => self.give_up(write, (condition, None), encode),
@@ -111,6 +117,7 @@ impl Store {
                 modify(Modification::Merge(NewValue { bytes: value, content_type, ttl: span(ttl_ms) }))
             }
             Command::GetAndSet { value, content_type, ttl_ms, .. } => {
+                let content_type = &*write.stored_type(content_type, ttl_ms)?;
                 modify(Modification::Replace(NewValue { bytes: value, content_type, ttl: span(ttl_ms) }))
             }
         }

@@ -70,9 +70,17 @@ impl HotKeys {
 
     /// Requests a second of the key that is asked for most.
     pub(super) fn hottest(&self, now: Time) -> u64 {
+        self.hottest_key(now).map_or(0, |(_, per_second)| per_second)
+    }
+
+    pub(super) fn hottest_key(&self, now: Time) -> Option<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.turn(now);
-        windows.told.iter().map(|(.., per_second)| *per_second).max().unwrap_or(0)
+        windows
+            .told
+            .iter()
+            .max_by_key(|(.., per_second)| *per_second)
+            .map(|(_, key, per_second)| (key.clone(), *per_second))
     }
 }
 

@@ -39,6 +39,7 @@ pub(crate) struct Fields<'a> {
     value: Option<&'a RawValue>,
     ttl: Option<&'a RawValue>,
     new_ttl: Option<&'a RawValue>,
+    refresh: Option<&'a RawValue>,
     if_version: Option<&'a RawValue>,
     if_absent: Option<&'a RawValue>,
     consistency: Option<&'a RawValue>,
@@ -112,6 +113,7 @@ impl<'a> Fields<'a> {
             by: self.by.map_or(Ok(None), by_of)?,
             ttl: ttl("ttl", self.ttl.filter(|_| spec.ttl != TakesTtl::No))?,
             new_ttl: ttl("new_ttl", self.new_ttl.filter(|_| spec.new_ttl))?,
+            refresh: ttl("refresh", self.refresh.filter(|_| spec.refresh))?,
             condition: if spec.reads { Condition::NONE } else { self.condition()? },
         })?;
         command.check(limits, true)?;
@@ -207,6 +209,7 @@ impl<'de> Visitor<'de> for Object {
                 "key" => (&mut fields.key, "key"),
                 "value" => (&mut fields.value, "value"),
                 "new_ttl" => (&mut fields.new_ttl, "new_ttl"),
+                "refresh" => (&mut fields.refresh, "refresh"),
                 "if_version" => (&mut fields.if_version, "if_version"),
                 "if_absent" => (&mut fields.if_absent, "if_absent"),
                 "consistency" => (&mut fields.consistency, "consistency"),
@@ -371,7 +374,11 @@ pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'
         }
         (_, Answer::Got(Some(found))) => return with_value(FOUND, found, node, found.version),
         (_, Answer::Replaced { old: Some(found), version }) => return with_value(FOUND, found, node, *version),
-        (_, Answer::Permitted { old: Some(found), .. }) => return with_value(FOUND, found, node, found.version),
+        (_, Answer::Permitted { old: Some(found), permit, lasts_ms }) => {
+            let begin =
+                format!(r#"{{"found":true,"permit":"{permit}","permit_seconds":{},"value":"#, seconds(*lasts_ms));
+            return with_value(begin.as_bytes(), found, node, found.version);
+        }
         (_, Answer::Permitted { permit, lasts_ms, .. }) => {
             let lasts = seconds(*lasts_ms);
             format!(r#"{{"found":false,"permit":"{permit}","permit_seconds":{lasts},"node":"{node}"}}"#)

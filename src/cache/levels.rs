@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::limits::bad_request;
+use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Copies, Grant, NOT_ENOUGH_REPLICAS, ServiceError, UNKNOWN};
 use crate::types::{Consistency, Version};
 
@@ -48,6 +49,7 @@ pub(super) async fn settle(grant: &Grant, level: Consistency, version: Version) 
     }
     let Some(log) = grant.log() else { return Ok(()) };
     let partition = grant.partition;
+    let _span = Span::here(SpanRole::Works, "wait for copies");
     match log.committed(version).await {
         Ok(copies) if copies.suffice_for(level) => Ok(()),
         Ok(Copies { in_sync, factor, .. }) => Err(ServiceError::new(

@@ -1,5 +1,6 @@
 //! How long entries live: changed by their owner, under the partition's lock.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,10 +16,50 @@ use super::partition::Held;
 use super::refused::Refused;
 use super::stats::add;
 use super::store::{Store, deadline, judge, nanos, not_held};
+use super::tags::{tags_of, with_tag};
 use super::write::Write;
+use crate::service::ServiceError;
 use crate::types::{Time, Version};
 
+/// Of entries that reads renew. As a tag it needs no field in records, messages and files.
+const SLIDING: &[u8] = b"sliding";
+/// A renewal is a write: it is made once this part of the time is gone, not for each read.
+const RENEWED_AFTER_PART: u32 = 10;
+
+impl Write<'_> {
+    fn sliding_ttl(&self) -> Option<Duration> {
+        self.grant.log()?.sliding_ttl()
+    }
+
+    /// The stored type of a value that comes with this time to live: without one it slides, where the ring's does.
+    pub(super) fn stored_type<'t>(&self, given: &'t [u8], ttl_ms: Option<u64>) -> Result<Cow<'t, [u8]>, ServiceError> {
+        Ok(if ttl_ms.is_none() && self.sliding_ttl().is_some() {
+            with_tag(given, SLIDING)?.into()
+        } else {
+            given.into()
+        })
+    }
+}
+
 impl Store {
+    /// Before a read: renews the entry, if it slides. A node without its lease writes nothing that it is not asked to.
+    pub(super) fn slide(&self, read: &Write<'_>) {
+        let Some(ttl) = read.sliding_ttl().filter(|_| read.grant.is_current()) else { return };
+        let (Some(partition), now) = (self.partition(read.grant.partition), self.clock().now()) else { return };
+        let is_due = |held: &Held| {
+            let sliding =
+                held.map.look(read.key, now).filter(|item| tags_of(item.content_type).any(|tag| tag == SLIDING));
+            sliding.and_then(|item| item.remaining(now)).is_some_and(|left| left < ttl - ttl / RENEWED_AFTER_PART)
+        };
+        if !is_due(&partition.read()) {
+            return;
+        }
+        let mut held = partition.write();
+        if is_due(&held) && read.ensure_serving(&held, now).is_ok() {
+            self.change_lifetime(&mut held, &Write { named: None, ..*read }, Some(ttl), now);
+        }
+    }
+
     /// Gives an entry another time to live, from now on, or none, if the condition holds for it; its version from now on, or
     /// `None` where there is no entry, and the version that this answer goes back to. Value and age stay.
     pub(super) fn set_ttl(

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::client::{CacheClient, answer_of, entry, unexpected};
 use super::command::{Answer, Command};
@@ -21,7 +22,7 @@ use super::store::{Store, ensure_serving, not_held};
 use super::write::Write;
 use crate::rpc::{CallError, Reply, WRITE_TIMEOUT};
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, Version};
+use crate::types::{ErrorCode, Time, Version};
 
 /// How long a permit lasts, where nothing is said.
 pub(crate) const PERMIT_LASTS: Duration = Duration::from_secs(10);
@@ -92,7 +93,36 @@ impl CacheClient {
         }
     }
 
-    /// The same; an entry that ends within `before` is returned as it is, while one caller loads it anew in the background. So nobody waits for
+    /// The same for a loader that may find nothing: then nobody looks again for `missing_for`, unless the key is written or deleted.
+    ///
+    /// # Errors
+    /// As [`CacheClient::get_or_load`].
+    pub async fn get_or_load_optional<E, F>(
+        &self,
+        key: Bytes,
+        missing_for: Duration,
+        load: impl FnOnce() -> F,
+    ) -> Result<Option<CacheEntry>, LoadError<E>>
+    where
+        F: Future<Output = Result<Option<NewEntry>, E>>,
+    {
+        let held = match self.turn(&key, (PERMIT_LASTS, None)).await? {
+            LoadTurn::Found(entry) => return Ok(Some(entry)),
+            LoadTurn::Missing => return Ok(None),
+            LoadTurn::Load(permit, _) => self.permitted(permit, &key),
+        };
+        if let Some(new) = load().await.map_err(LoadError::Load)? {
+            return Ok(Some(self.store_loaded(held, new).await?));
+        }
+        match held.missing(missing_for).await {
+            Ok(()) => held.was_used(),
+            Err(error) if error.code() == PRECONDITION_FAILED => return Ok(self.get(key.clone()).await?.found),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(None)
+    }
+
+    /// As [`CacheClient::get_or_load`]; an entry that ends within `before`, or a little later, is returned as it is, while one caller loads it anew in the background. So nobody waits for
     /// what is read often enough.
     ///
     /// # Errors
@@ -184,6 +214,11 @@ impl CacheClient {
     {
         let held = self.permitted(permit, &key);
         let new = load().await.map_err(LoadError::Load)?;
+        Ok(self.store_loaded(held, new).await?)
+    }
+
+    async fn store_loaded(&self, held: PermitToLoad<'_>, new: NewEntry) -> Result<CacheEntry, CallError> {
+        let (key, permit) = (held.key, held.permit);
         let NewEntry { value, content_type, ttl } = new.clone();
         let version = match self.put(key.clone(), new, held.condition()).await {
             Ok(reply) => {
@@ -194,7 +229,7 @@ impl CacheClient {
                 Some(newer) => return Ok(newer),
                 None => permit,
             },
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(error),
         };
         Ok(CacheEntry { value, content_type, version, age: Duration::ZERO, remaining_ttl: ttl })
     }
@@ -251,7 +286,7 @@ impl Store {
     ) -> Result<(Bytes, Version), Refused> {
         let (Write { grant, key, named, .. }, now) = (*write, self.clock().now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let is_due = |item: &Item<'_>| item.remaining(now).zip(refresh).is_some_and(|(left, refresh)| left < refresh);
+        let is_due = |item: &Item<'_>| refresh.is_some_and(|before| is_to_be_refreshed(item, before, now));
         let held = partition.read();
         ensure_serving(&held, grant)?;
         if let Some(item) = held.map.get(key, now).filter(|item| !is_due(item)) {
@@ -341,6 +376,14 @@ impl Store {
             let _ = tokio::time::timeout(until.since(now).min(WAITS_AT_OWNER), ended).await;
         }
     }
+}
+
+/// Up to a tenth of its fresh time earlier than asked, by key and version: what was loaded together is not loaded anew together.
+fn is_to_be_refreshed(item: &Item<'_>, before: Duration, now: Time) -> bool {
+    let Some(left) = item.remaining(now) else { return false };
+    let fresh = (item.written.age(now) + left).saturating_sub(before);
+    let jitter = fresh / 10_000 * (xxh3_64_with_seed(item.key, item.version.sequence) % 1000) as u32;
+    left < before.saturating_add(jitter)
 }
 
 /// Counted while it is there.

@@ -17,7 +17,7 @@
 //! - `backing`: what is behind the cache, and loads what it does not have; `load`, `permits`: of all who miss an entry, one loads it.
 //!   `outbox`: what is on its way to a database.
 //! - `near`: what a client keeps of what it read; `recent`: which keys were written last, for that.
-//! - `hot`: which keys are asked for most.
+//! - `hot`: which keys are asked for most; `vitals`: what alerts and the journal are told.
 //! - `repair`: keeps copies the same as what their owners hold; `compare`: what the two compare.
 //! - `sweeper`: takes out what has expired.
 //! - `snapshot`: a partition's entries on their way to its next owner or to a copy; `change`: a write on its way to the copies;
@@ -77,6 +77,7 @@ pub(crate) mod tags;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
+mod vitals;
 mod watch;
 mod write;
 

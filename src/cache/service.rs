@@ -26,9 +26,11 @@ use super::stats::{CacheStats, add};
 use super::store::Store;
 use super::table;
 use super::write::Write;
+use crate::health::Vitals;
 use crate::replica::Change;
 use crate::service::{
-    BoxError, Chunks, Copies, CopyChunks, Form, Grant, Memory, Preparation, Release, Request, Service, ServiceError,
+    BoxError, Chunks, Copies, CopyChunks, Form, Grant, Memory, Notes, Preparation, Release, Request, Service,
+    ServiceError,
 };
 use crate::types::{Chance, Clock, Consistency, NodeName, Once, PartitionId, Process, RequestId, Time, Version};
 
@@ -435,6 +437,15 @@ impl Service for CacheService {
 
     fn memory(&self) -> Option<Memory> {
         Some(self.store.memory())
+    }
+
+    fn vitals(&self) -> Vitals {
+        super::vitals::of(self)
+    }
+
+    fn note_in(&self, notes: Arc<Notes>) {
+        // The first one holds: a service has one node.
+        let _ = self.store.notes.notes.set(notes);
     }
 
     fn share_memory(&self, kept_bytes: u64) -> Option<u64> {

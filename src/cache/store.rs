@@ -75,6 +75,7 @@ pub(super) struct Store {
     pub(super) beside: Beside,
     pub(super) listings: Listings,
     pub(super) feed: Feed,
+    pub(super) notes: super::vitals::CacheNotes,
     pub(super) hot: HotKeys,
     pub(super) repairs: RepairCounters,
     /// Requests that wait for a load.
@@ -96,6 +97,7 @@ impl Store {
             beside: Beside::default(),
             listings: Listings::default(),
             feed: Feed::default(),
+            notes: Default::default(),
             hot: HotKeys::default(),
             repairs: RepairCounters::default(),
             waiting: AtomicUsize::new(0),
@@ -129,6 +131,7 @@ impl Store {
         write.ensure_serving(&held, now)?;
         let found = held.map.get(key, now);
         add(if found.is_some() { &self.counters.hits } else { &self.counters.misses }, 1);
+        self.notes.read((grant.partition, key), found.is_some(), now);
         let version = found.map_or(held.last_version(), |item| item.version);
         Ok((answer(found, now), version))
     }

@@ -21,6 +21,8 @@ pub(crate) struct Given<'a> {
     pub(crate) by: Option<Decimal>,
     pub(crate) ttl: Option<Duration>,
     pub(crate) new_ttl: Option<Duration>,
+    /// How long before its end an entry is loaded anew.
+    pub(crate) refresh: Option<Duration>,
     pub(crate) condition: Condition,
 }
 
@@ -67,6 +69,8 @@ pub(crate) struct Spec {
     pub(crate) ttl: TakesTtl,
     /// Whether it takes one for new entries alone, too.
     pub(crate) new_ttl: bool,
+    /// Whether it takes a time before the end at which an entry is loaded anew.
+    pub(crate) refresh: bool,
     /// Whether it takes a condition.
     pub(crate) condition: bool,
     /// Whether it changes nothing.
@@ -86,6 +90,7 @@ const READ: Spec = Spec {
     takes: Takes::Nothing,
     ttl: TakesTtl::No,
     new_ttl: false,
+    refresh: false,
     condition: false,
     reads: true,
     batched: true,
@@ -280,6 +285,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "get-or-load",
         about: "The value of a key, or the permit to load it",
+        refresh: true,
         ttl: TakesTtl::Yes,
         condition: false,
         batched: false,
@@ -291,7 +297,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
         ],
         make: |given| Command::GetOrLoad {
             lasts_ms: given.ttl_ms().unwrap_or(PERMIT_LASTS.as_millis() as u64),
-            refresh_ms: None,
+            refresh_ms: given.refresh.map(milliseconds),
         },
         ..WRITE
     },

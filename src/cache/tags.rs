@@ -27,6 +27,13 @@ pub(crate) fn split_tags(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|tag| !tag.is_empty())
 }
 
+/// The same stored type, with this tag among the others.
+pub(super) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceError> {
+    let tagged =
+        if tags_of(stored).any(|has| has == tag) { stored.to_vec() } else { [stored, &[SEPARATOR], tag].concat() };
+    check_number(&tagged).map(|()| tagged)
+}
+
 /// Whether there are any.
 pub(super) fn is_tagged(stored: &[u8]) -> bool {
     stored.contains(&SEPARATOR)

@@ -185,6 +185,12 @@ pub(super) struct ServeArgs {
     /// node that has it decides [default: nothing is written]
     #[arg(long, env = "NATS_RING_JOURNAL", value_name = "DURATION")]
     journal: Option<String>,
+    /// Above this share of its CPU or memory the node gets no new partitions; or never [default: 90%]
+    #[arg(long, env = "NATS_RING_DEGRADED_ABOVE", value_name = "PERCENT")]
+    degraded_above: Option<String>,
+    /// Sends traces to this OpenTelemetry collector, such as `http://localhost:4318` [default: none are recorded]
+    #[arg(long, env = "NATS_RING_OTLP", value_name = "URL")]
+    otlp: Option<String>,
     /// Copies of the ring's bucket [default: 3 on a JetStream cluster, else 1]
     #[arg(long, env = "NATS_RING_KV_REPLICAS", value_name = "COUNT", allow_negative_numbers = true)]
     kv_replicas: Option<String>,
@@ -220,6 +226,8 @@ impl ServeArgs {
             near_cache: self.near_cache,
             max_staleness: self.max_staleness,
             journal: self.journal,
+            degraded_above: self.degraded_above,
+            otlp: self.otlp,
             stores: Vec::new(),
         }
         .or(added_in_file);

@@ -1,7 +1,7 @@
 //! The memory of the node beside the limit of the container it runs in: what it is given where nobody says, and a word where the two do
 //! not fit. Beyond its limit a container is ended without one.
 
-use crate::config::container::{limit_for, memory_limit, memory_within};
+use crate::container::{limit_for, memory_limit, memory_within};
 
 const MIB: u64 = 1024 * 1024;
 /// What a node is given where nobody says, and the least it can be given.

@@ -2,7 +2,7 @@
 //!
 //! In: arguments, environment, signals. Out: log lines on stderr, an exit code, and after a failure one last line
 //! `nats-ring: <what happened>: <what to do>`. `args` and `nats_args` are the command line, `arguments` how it is meant, `login` the way into NATS, `start` what a
-//! node is put together from, `serve` its life, `parent` and `life_file` how others hear of its death, `journal` what it writes down of what happened, `exit` the codes; `commands` asks or changes a ring that runs, `dev` is a whole ring to play with.
+//! node is put together from, `serve` its life, `parent` and `life_file` how others hear of its death, `otlp` where its spans go, `exit` the codes; `commands` asks or changes a ring that runs, `dev` is a whole ring to play with.
 
 mod allocator;
 mod args;
@@ -11,12 +11,13 @@ mod commands;
 mod dev;
 mod exit;
 mod http_client;
-mod journal;
 mod life_file;
 mod logging;
 mod login;
 mod memory;
 mod nats_args;
+#[cfg(feature = "otlp")]
+mod otlp;
 mod parent;
 mod serve;
 mod signals;
@@ -82,7 +83,12 @@ fn run_node(arguments: &[OsString], config: Config, added: Added) -> Result<Exit
     }
     arguments::slips(&Cli::command()).iter().for_each(|slip| tracing::warn!("{slip}"));
     let runtime = tokio::runtime::Runtime::new().map_err(no_runtime)?;
-    let ended = runtime.block_on(serve::serve(config, added));
+    let ended = {
+        #[cfg(feature = "otlp")]
+        let _export =
+            added.otlp.as_deref().map(|url| otlp::Export::start(url, &config, runtime.handle())).transpose()?;
+        runtime.block_on(serve::serve(config, added))
+    };
     // What still runs must not keep a process from ending that has nothing left to do.
     runtime.shutdown_background();
     ended.map(|()| ExitCode::SUCCESS)

@@ -22,8 +22,8 @@ use super::signals::Signals;
 use super::start::{self, Started};
 use super::stores;
 use crate::cache::CacheClient;
-use crate::config::container::is_container;
 use crate::config::{Added, Config, HttpLogin};
+use crate::container::is_container;
 use crate::http::front::{Answers, Front, count_events};
 use crate::http::{self, Access, AppState, Apps, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub};
 use crate::node::Ring;
@@ -31,9 +31,6 @@ use crate::ring::Event;
 
 /// How long requests under way may take to end once the node has left.
 const HTTP_STOP_LIMIT: Duration = Duration::from_secs(5);
-
-/// How long the journal may take to have it that the node has left.
-const LAST_WORD_LIMIT: Duration = Duration::from_secs(1);
 
 /// How long a node drains whose parent is gone: nobody would end it if it could not.
 const UNWATCHED_LIMIT: Duration = Duration::from_secs(10);
@@ -138,7 +135,7 @@ fn http_tls(added: &Added) -> Result<Option<Arc<TlsFiles>>, Failure> {
 
 /// HTTP goes on while the node drains: requests are forwarded until it has left.
 async fn live(
-    mut node: Started,
+    node: Started,
     mut door: Door,
     address: SocketAddr,
     (mut signals, parent, unwatched): (Signals, &mut Voice, impl Future<Output = ()>),
@@ -179,10 +176,7 @@ async fn live(
         _ = signals.next() => {}
     }
     sweeper.abort();
-    if let Some(journal) = node.journal.take() {
-        // That the node has left is the last that it writes.
-        let _ = tokio::time::timeout(LAST_WORD_LIMIT, journal).await;
-    }
+    node.ring.journal_written().await;
     ended
 }
 

@@ -7,16 +7,13 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::exit::{Code, Failure};
-use super::journal;
 use super::login;
 use super::stores;
 use crate::cache::{CacheConfig, CacheService, Limits};
 use crate::config::{Added, Config, StoreConfig};
 use crate::connect::{ConnectOptions, Connections};
-use crate::coord::nats::journal::JournalStream;
 use crate::http::front::{Counting, queries};
 use crate::http::{self, BindError};
 use crate::metrics::Metrics;
@@ -39,8 +36,6 @@ pub(super) struct Started {
     pub(super) metrics: Arc<Metrics>,
     /// The databases behind the cache.
     pub(super) stores: Vec<StoreConfig>,
-    /// Writes the ring's journal, until the node has left.
-    pub(super) journal: Option<AbortOnDropHandle<()>>,
 }
 
 /// Binds the HTTP address: before anything else, so that a node nobody can reach never joins.
@@ -74,9 +69,6 @@ pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) ->
         max_value_bytes: Limits::within_payload(nats.max_payload()).max_value_bytes,
         node: config.node.clone(),
     };
-    let journal = added
-        .journal
-        .map(|keep| (JournalStream::of(nats.data(), &config.platform).with_replicas(config.kv_replicas), keep));
     let backing = stores::open(&added.stores).await?;
     let cache = Arc::new(CacheService::new(cache, Arc::new(BootClock)).backed_by(backing));
     let ring = NodeBuilder::new(nats, config.platform.clone(), config.node.clone())
@@ -100,14 +92,14 @@ pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) ->
             ..Returning::default()
         })
         .keep_every(added.keep_every)
+        .journal(added.journal)
+        .degraded_above(added.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
         .staging_bytes(staging_bytes(config.memory_bytes))
         .queries(queries())
         .observer(Arc::new(Counting(Arc::clone(&metrics))))
         .start(cache.clone())
         .await?;
-    let write = |(stream, keep)| tokio::spawn(journal::keep(stream, keep, ring.clone()));
-    let journal = journal.map(write).map(AbortOnDropHandle::new);
-    Ok(Started { ring, cache, metrics, stores: added.stores, journal })
+    Ok(Started { ring, cache, metrics, stores: added.stores })
 }
 
 /// Only who owns without copies is sent state before it owns: what it would keep for them is free for that.

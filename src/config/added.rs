@@ -51,6 +51,8 @@ added! {
     near_cache "near-cache" "What the node keeps of what it read from others.",
     max_staleness "max-staleness" "How old its answers may be.",
     journal "journal" "For how long what happens is written down.",
+    degraded_above "degraded-above" "From which utilisation on the node is degraded.",
+    otlp "otlp" "Where spans are sent.",
 }
 
 /// Checked.
@@ -74,6 +76,10 @@ pub(crate) struct Added {
     pub(crate) stores: Vec<StoreConfig>,
     /// What happens is written into a stream that keeps it so long; `None`: it is not.
     pub(crate) journal: Option<Duration>,
+    /// In percent; `None`: it never is.
+    pub(crate) degraded_above_percent: Option<u8>,
+    /// The URL that spans are posted to.
+    pub(crate) otlp: Option<String>,
 }
 
 /// What whoever asks over HTTP has to show.
@@ -154,6 +160,8 @@ impl AddedSettings {
             stores: store::checked(self.stores)?,
             journal: parse::optional("journal", self.journal, parse::journal)?,
             near_cache: near_cache.filter(|bytes| *bytes > 0).map(|bytes| (bytes, max_staleness)),
+            degraded_above_percent: parse::given("degraded-above", self.degraded_above, "90%", parse::degraded_above)?,
+            otlp: parse::optional("otlp", self.otlp, parse::otlp)?,
             keep_every,
             watched: parse::given("watched", self.watched, "true", parse::truth)?,
             life_file: parse::optional("life-file", self.life_file, parse::file)?,

@@ -4,7 +4,6 @@
 //! [`Config`] whose values are all within their limits, or a [`ConfigError`] naming field, value and limit.
 
 mod added;
-pub(crate) mod container;
 mod context;
 mod nats;
 mod parse;

@@ -192,6 +192,32 @@ pub(super) fn drain_delay(text: &str) -> Parsed<Duration> {
     duration(text, "give 0s to 5m, such as 5s".to_owned(), |delay| *delay <= DRAIN_DELAY_MAX)
 }
 
+pub(super) fn degraded_above(text: &str) -> Parsed<Option<u8>> {
+    match text.trim().trim_end_matches('%').trim_end().parse() {
+        Ok(percent @ 1..=100) => Ok(Some(percent)),
+        _ if text.trim() == "never" => Ok(None),
+        _ => Err("give 1% to 100%, such as 90%, or never".to_owned()),
+    }
+}
+
+/// A collector's address, with the path of traces or without.
+pub(super) fn otlp(text: &str) -> Parsed<String> {
+    const TRACES: &str = "/v1/traces";
+    if !cfg!(feature = "otlp") {
+        return Err("give nothing: this program was built without the feature otlp".to_owned());
+    }
+    let base = text.trim().trim_end_matches('/').trim_end_matches(TRACES);
+    let is_usable =
+        |url: hyper::Uri| matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#']);
+    match base.parse().is_ok_and(is_usable) {
+        true => Ok(format!("{base}{TRACES}")),
+        false => Err(
+            "give a collector's HTTP address, such as http://localhost:4318, and a login in OTEL_EXPORTER_OTLP_HEADERS"
+                .to_owned(),
+        ),
+    }
+}
+
 pub(super) fn journal(text: &str) -> Parsed<Duration> {
     duration(text, "give 1m to 3650d, such as 7d".to_owned(), |keep| {
         (Duration::from_secs(60)..=STORE_SPAN_MAX).contains(keep)

@@ -67,7 +67,7 @@ impl Tls {
 
     /// The same, from files that the client's own reader does not understand. It would read them again at each connection;
     /// these are read once.
-    pub(super) fn read_here(&self) -> Result<ClientConfig, String> {
+    pub(crate) fn read_here(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         match &self.ca_file {
             Some(file) => roots.add_parsable_certificates(pem::certificates(file)?),

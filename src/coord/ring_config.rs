@@ -34,6 +34,9 @@ pub struct RingConfig {
     /// How long entries live that are stored without a time to live, in milliseconds; for ever where operators said nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_ttl_ms: Option<u64>,
+    /// Whether that time counts from when they were read last.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sliding: bool,
     /// Who answers reads at *eventual*, where the request does not say.
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_from: ReadFrom,

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::headers::{CACHE_TAG, consistency, describe, etag, preconditions, value};
+use super::headers::{CACHE_TAG, consistency, describe, etag, preconditions, stale_for, value};
 use super::key::{parameter, refuse_misnamed, ttl};
 use super::rest::{MERGE_PATCH, done, missing, with_type};
 use super::{ApiError, AppState};
@@ -27,6 +27,9 @@ use crate::types::{Decimal, ErrorCode, Version};
 
 /// Those that HTTP has a method for.
 const WITH_METHOD: [&str; 5] = ["get", "set", "delete", "inspect", "exists"];
+
+/// Ours: who gets this header is to load the entry, and to store it with that in `If-Match`.
+const PERMIT: &str = "permit";
 
 /// What can be asked for with POST.
 pub(super) fn actions() -> impl Iterator<Item = &'static Spec> {
@@ -53,7 +56,13 @@ pub(super) async fn act(
         )));
     }
     let (value, sent) = if takes_value { value(headers, &body.bytes)? } else { (Bytes::new(), ContentType::JSON) };
-    let ttl = if spec.ttl == TakesTtl::No { None } else { ttl(uri, headers, "ttl")? };
+    let refresh = if spec.refresh { stale_for(headers)? } else { None };
+    let ttl = match spec.ttl {
+        TakesTtl::No => None,
+        // The same header is sent with what was loaded: its `max-age` is the entry's, not the permit's.
+        _ if refresh.is_some() => seconds_in(uri, "ttl")?,
+        _ => ttl(uri, headers, "ttl")?,
+    };
     if spec.ttl == TakesTtl::Needed && ttl.is_none() {
         return Err(ApiError::bad_request(format!(
             "{}: the time to live is missing or 0: write ?ttl=<seconds> or cache-control: max-age=<seconds>, or POST to …/persist for no end",
@@ -67,7 +76,8 @@ pub(super) async fn act(
         content_type: &stored_type,
         by: if spec.takes == Takes::Number { by(uri, &body.bytes)? } else { None },
         ttl,
-        new_ttl: if spec.new_ttl { new_ttl(uri)? } else { None },
+        new_ttl: if spec.new_ttl { seconds_in(uri, "new_ttl")? } else { None },
+        refresh: if spec.refresh { seconds_in(uri, "refresh")?.or(refresh) } else { None },
         condition: if spec.condition { preconditions(headers)? } else { Condition::NONE },
     })?;
     if let Command::Merge { value, .. } = command
@@ -90,8 +100,8 @@ pub(super) async fn act(
 /// Where no name can be told.
 const SELF: HeaderValue = HeaderValue::from_static(".");
 
-fn new_ttl(uri: &Uri) -> Result<Option<Duration>, ApiError> {
-    ttl(uri, &HeaderMap::new(), "new_ttl")
+fn seconds_in(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
+    ttl(uri, &HeaderMap::new(), parameter)
 }
 
 /// What is added: the parameter `by`, or the body.
@@ -134,6 +144,11 @@ fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> 
             }
             Ok(response)
         }
+        (Answer::Permitted { permit, old: Some(old), .. }, _) => {
+            let mut response = entry(reply, &old)?;
+            response.headers_mut().insert(PERMIT, etag(permit));
+            Ok(response)
+        }
         (Answer::Permitted { permit, lasts_ms, .. }, _) => Ok(to_load(permit, lasts_ms)),
         (Answer::Stored { version, .. }, Command::GetOrSet { value, content_type, ttl_ms }) => {
             let sent = ContentType::from_stored(Bytes::copy_from_slice(type_of(content_type)))?;
@@ -167,6 +182,7 @@ fn to_load(permit: Version, lasts_ms: u64) -> Response {
     let missing = missing.with("permit", json!(permit.to_string())).with("permit_seconds", json!(seconds));
     let mut response = missing.into_response();
     response.headers_mut().insert(ETAG, etag(permit));
+    response.headers_mut().insert(PERMIT, etag(permit));
     response
 }
 

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::view::{NodeView, OwnerView, members_by_state};
+use crate::health::NodeLoad;
 use crate::node::{MemberStatus, MoveStatus, PartitionStatus, Phase, PlacesKept, Status, Suspended, Waits};
 use crate::types::{CopyRules, Epoch, NodeName, PartitionId};
 
@@ -32,6 +33,7 @@ struct Stats<'a> {
     cache: Value,
     ring: RingStats<'a>,
     node: NodeStats<'a>,
+    load: Vec<NodeLoad>,
 }
 
 #[derive(Serialize)]
@@ -107,10 +109,15 @@ pub fn owner(view: &dyn NodeView, key: &str) -> String {
     text(&Owner { key, partition, owner, is_local, epoch, in_sync, waits, suspended, node, this_node, replicas })
 }
 
-/// `{"cache":{…},"ring":{…},"node":{…}}`.
+/// `{"cache":{…},"ring":{…},"node":{…},"load":[…]}`.
 pub fn stats(view: &dyn NodeView) -> String {
     let status = view.status();
-    text(&Stats { cache: view.cache_stats(), ring: ring_stats(&status), node: node_stats(&status) })
+    text(&Stats {
+        cache: view.cache_stats(),
+        ring: ring_stats(&status),
+        node: node_stats(&status),
+        load: view.health().load,
+    })
 }
 
 fn ring_stats(status: &Status) -> RingStats<'_> {
@@ -182,7 +189,7 @@ pub fn ring(status: &Status) -> String {
 }
 
 /// Plain data with string keys: serialising it cannot fail.
-fn text(body: &impl Serialize) -> String {
+pub(super) fn text(body: &impl Serialize) -> String {
     serde_json::to_string(body).unwrap_or_default()
 }
 

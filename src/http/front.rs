@@ -6,13 +6,17 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use serde_json::{Map, Value};
 use tokio::sync::broadcast::error::RecvError;
 
-use super::view::{database_figures, near_figures, repair_figures};
+use super::view::{database_figures, health_figures, near_figures, repair_figures};
 use super::{NodeView, OwnerView, bodies, cache_figures, gauges};
+use crate::cache::json::without_mark;
 use crate::cache::plain::parse_key;
 use crate::cache::selection::{SELECTING, Wanted};
 use crate::cache::{CacheClient, CacheService, batch};
+use crate::health::Health;
+use crate::journal::{JournalPage, JournalQuery};
 use crate::metrics::{Figure, Hook, Metrics, Outcome};
 use crate::node::{Event, LaterAnswer, Queries, Ring, Status};
 use crate::rpc::Message;
@@ -81,6 +85,14 @@ impl NodeView for Front {
         self.ring.reads_from()
     }
 
+    fn health(&self) -> Health {
+        self.ring.health()
+    }
+
+    fn journal<'a>(&'a self, query: &'a JournalQuery) -> BoxFuture<'a, Result<JournalPage, ServiceError>> {
+        self.ring.journal(query).boxed()
+    }
+
     fn metrics_text(&self) -> String {
         let mut cache = cache_figures(&self.cache.stats());
         let most = "Requests a second for the key that is asked for most, of those that this node owns";
@@ -88,7 +100,8 @@ impl NodeView for Front {
         cache.extend(repair_figures(&self.cache.repairs()));
         cache.extend(database_figures(&self.cache));
         cache.extend(self.cache.near_stats().iter().flat_map(near_figures));
-        self.metrics.encode(&gauges(&self.ring.status(), (self.ring.dropped_messages(), self.ring.resends()), cache))
+        let gauges = gauges(&self.ring.status(), (self.ring.dropped_messages(), self.ring.resends()), cache);
+        self.metrics.encode_with(&gauges, &health_figures(&self.ring.health(), self.ring.name()))
     }
 }
 
@@ -111,6 +124,7 @@ impl Queries for Answers {
                 bodies::owner(&front, &String::from_utf8_lossy(&key))
             }
             "stats" => bodies::stats(&front),
+            ALERTS => bodies::text(&front.ring.health()),
             "ring" => bodies::ring(&front.ring.status()),
             other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("there is no query '{other}'"))),
         };
@@ -119,6 +133,9 @@ impl Queries for Answers {
 
     fn answer_later(&self, ring: &Ring, query: &str, asked: &Message) -> Option<LaterAnswer> {
         let (ring, limits, payload) = (ring.clone(), self.cache.limits(), asked.payload.clone());
+        if query == JOURNAL {
+            return Some(async move { journal(&ring, &payload).await }.boxed());
+        }
         let client = CacheClient::new(Arc::new(ring), limits);
         if query == BATCH {
             let client = batch::for_headers(client, &asked.headers);
@@ -141,14 +158,32 @@ impl Queries for Answers {
     }
 }
 
+/// The fields of the JSON object, if there is one, are what HTTP has as parameters.
+async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceError> {
+    let fields: Map<String, Value> = match without_mark(payload).trim_ascii() {
+        [] => Map::new(),
+        json => serde_json::from_slice(json)
+            .map_err(|error| ServiceError::bad_request(format!("journal: expected a JSON object: {error}")))?,
+    };
+    let texts = fields.into_iter().filter_map(|(name, value)| match value {
+        Value::Null => None,
+        Value::String(text) => Some((name, text)),
+        other => Some((name, other.to_string())),
+    });
+    let query = JournalQuery::parse(texts, |key| ring.partition_for(key))?;
+    Ok(bodies::text(&ring.journal(&query).await?).into())
+}
+
 /// Plain questions that any node answers by itself, of the first release.
 pub const QUERIES: [&str; 3] = ["owner", "stats", "ring"];
 /// Several commands at once.
 const BATCH: &str = "batch";
+const ALERTS: &str = "alerts";
+const JOURNAL: &str = "journal";
 
 /// What plain clients can ask of any node.
 pub fn queries() -> Vec<&'static str> {
-    QUERIES.into_iter().chain([BATCH]).chain(SELECTING).collect()
+    QUERIES.into_iter().chain([BATCH]).chain(SELECTING).chain([ALERTS, JOURNAL]).collect()
 }
 
 /// Counts requests.

@@ -157,8 +157,21 @@ pub(super) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, ApiError> {
 
 /// The time to live in `Cache-Control: max-age=…`. Directives that say nothing about it are ignored, as RFC 9111 has it.
 pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+    // The second is for caches that several share, as this one is; programs of the first release had it ignored beside the first.
+    let [ttl, shared] = spans(headers, ["max-age", "s-maxage"], 1)?;
+    Ok(ttl.or(shared))
+}
+
+/// For how long beyond its `max-age` an entry may be answered while it is loaded anew, or cannot be (RFC 5861).
+pub(super) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+    let [revalidating, failing] = spans(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
+    Ok(revalidating.max(failing))
+}
+
+/// The seconds of these directives of `Cache-Control`.
+fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Duration>; 2], ApiError> {
     let refused = |what: String| Err(ApiError::bad_request(format!("header cache-control: {what}")));
-    let (mut ttl, mut shared) = (None, None);
+    let mut spans = [None; 2];
     for line in headers.get_all(CACHE_CONTROL) {
         let Ok(line) = line.to_str() else { return refused("it is not ASCII".to_owned()) };
         for directive in line.split(',') {
@@ -167,30 +180,25 @@ pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError>
             if name.eq_ignore_ascii_case("no-store") {
                 return refused("no-store asks that nothing is stored".to_owned());
             }
-            let place = match name {
-                _ if name.eq_ignore_ascii_case("max-age") => &mut ttl,
-                // For caches that several share, as this one is.
-                _ if name.eq_ignore_ascii_case("s-maxage") => &mut shared,
-                _ => continue,
-            };
+            let Some(place) = names.iter().position(|known| name.eq_ignore_ascii_case(known)) else { continue };
             let argument = argument.trim();
             let digits = argument.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(argument);
             let whole = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
             // More digits than a number holds are a number over the limit.
             let seconds = whole.then(|| digits.parse().unwrap_or(u64::MAX));
-            let Some(seconds) = seconds.filter(|seconds| (1..=MAX_TTL_SECONDS).contains(seconds)) else {
-                let given = argument.escape_debug();
+            let Some(seconds) = seconds.filter(|seconds| (least..=MAX_TTL_SECONDS).contains(seconds)) else {
+                let (given, without) =
+                    (argument.escape_debug(), if least > 0 { ", leave it out for no end" } else { "" });
                 return refused(format!(
-                    "{name} is '{given}'; whole seconds from 1 to {MAX_TTL_SECONDS} (10 years) are allowed, leave it out for no end"
+                    "{name} is '{given}'; whole seconds from {least} to {MAX_TTL_SECONDS} (10 years) are allowed{without}"
                 ));
             };
-            if place.replace(Duration::from_secs(seconds)).is_some() {
+            if spans[place].replace(Duration::from_secs(seconds)).is_some() {
                 return refused(format!("{name} is given more than once"));
             }
         }
     }
-    // Programs of the first release give the first and had the second ignored.
-    Ok(ttl.or(shared))
+    Ok(spans)
 }
 
 /// What the body is. Parts of a value and encoded ones are refused: they would come back as something else.
@@ -237,6 +245,13 @@ pub(super) fn describe(headers: &mut HeaderMap, version: Version, age: Duration,
     if let Some(left) = remaining_ttl {
         let max_age = age.saturating_add(left).as_secs();
         headers.insert(CACHE_CONTROL, header_value(format!("max-age={max_age}, no-cache")));
+    }
+}
+
+/// Lets browsers and proxies answer for an entry until its end, without asking.
+pub(super) fn let_others_answer(headers: &mut HeaderMap) {
+    if let Some(max_age) = headers.get(CACHE_CONTROL).and_then(|line| line.to_str().ok()?.strip_suffix(", no-cache")) {
+        headers.insert(CACHE_CONTROL, header_value(max_age.to_owned()));
     }
 }
 

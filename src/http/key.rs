@@ -58,6 +58,28 @@ pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiEr
     value.map(|value| decode(value).ok_or_else(refused)).transpose()
 }
 
+/// A parameter that is true or false; false where it is absent.
+pub(super) fn truth(query: &str, name: &str) -> Result<bool, ApiError> {
+    match parameter(query, name)?.as_deref() {
+        None | Some("false" | "0") => Ok(false),
+        Some("true" | "1") => Ok(true),
+        Some(other) => Err(ApiError::bad_request(format!(
+            "parameter \"{name}\": '{}' is neither true nor false",
+            other.escape_debug()
+        ))),
+    }
+}
+
+/// A selection that is mistyped would select more.
+pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
+    let names = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name));
+    if let Some(name) = names.into_iter().find(|name| !name.is_empty() && !known.contains(name)) {
+        let (name, known) = (name.escape_debug(), known.join(", "));
+        return Err(ApiError::bad_request(format!("parameter \"{name}\" is not known; known: {known}")));
+    }
+    Ok(())
+}
+
 /// Refuses what matters to a command and is given under a name that nobody here knows: it must not be dropped.
 pub(super) fn refuse_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
     let known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;

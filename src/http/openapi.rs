@@ -112,7 +112,6 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
     let reads = ["get", "head"].contains(&method);
     let mut parameters = vec![json!({ "name": "key", "in": "path", "required": true, "schema": schema("Key") })];
     let header = |name: &str, schema: Value| json!({ "name": name, "in": "header", "schema": schema });
-    let query = |name: &str, schema: Value| json!({ "name": name, "in": "query", "schema": schema });
     parameters.push(header("Consistency", schema("Consistency")));
     if reads {
         parameters.push(header("Read-From", schema("ReadFrom")));
@@ -216,7 +215,6 @@ fn asked(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode]) -> Val
 }
 
 fn of_all_keys() -> Map<String, Value> {
-    let query = |name: &str, schema: Value| json!({ "name": name, "in": "query", "schema": schema });
     let prefix = query("prefix", json!({ "type": "string", "maxLength": MAX_KEY_BYTES }));
     let page = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
     let most = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
@@ -270,11 +268,40 @@ fn of_the_node() -> Map<String, Value> {
         ("ready", "Whether requests should be sent here", &[ErrorCode::NotReady][..]),
         ("ring", "Who owns which partition", &[]),
         ("metrics", "Figures for Prometheus", &[]),
+        ("alerts", "Alerts of the last hour, and the load of each node", &[]),
     ];
     paths
         .map(|(id, summary, codes)| (format!("/{id}"), json!({ "get": asked(id, summary, json!([]), codes) })))
         .into_iter()
+        .chain([("/journal".to_owned(), json!({ "get": journal() }))])
         .collect()
+}
+
+fn query(name: &str, schema: Value) -> Value {
+    json!({ "name": name, "in": "query", "schema": schema })
+}
+
+fn journal() -> Value {
+    let text = |name, about: &str| query(name, json!({ "type": "string", "description": about }));
+    let number =
+        |name, least: u64, most: u64| query(name, json!({ "type": "integer", "minimum": least, "maximum": most }));
+    let moment = "A time ago, such as 30m, or a moment in UTC, such as 2026-12-24T18:00:00Z";
+    let parameters = json!([
+        text("since", moment),
+        text("until", moment),
+        text("type", "Such as node.failed, or node"),
+        text("node", "A node that has any part in it"),
+        text("key", "A key, which stands for its partition too"),
+        number("partition", 0, u16::MAX.into()),
+        number("limit", 1, crate::journal::LIMIT_MAX as u64),
+        number("cursor", 0, u64::MAX),
+    ]);
+    asked(
+        "journal",
+        "What happened, and why",
+        parameters,
+        &[ErrorCode::BadRequest, ErrorCode::NotFound, ErrorCode::Unavailable],
+    )
 }
 
 #[cfg(test)]

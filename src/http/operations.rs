@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::action::refuse_preconditions;
 use super::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY};
-use super::key::{Key, parameter};
+use super::key::{Key, parameter, refuse_unknown, truth};
 use super::{ApiError, AppState};
 use crate::cache::command::{Answer, Command};
 use crate::cache::json::{self, Fields, Place, parse_version};
@@ -125,23 +125,12 @@ async fn select(state: &AppState, what: &str, (uri, headers): (&Uri, &HeaderMap)
         "keys" => &["prefix", "tag", "all", "limit", "cursor", "consistency"],
         _ => &["prefix", "tag", "all", "consistency"],
     };
-    let names = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name));
-    if let Some(name) = names.into_iter().find(|name| !name.is_empty() && !known.contains(name)) {
-        let (name, known) = (name.escape_debug(), known.join(", "));
-        return Err(ApiError::bad_request(format!("parameter \"{name}\" is not known; known: {known}")));
-    }
+    refuse_unknown(query, known)?;
     let limit = parameter(query, "limit")?.map(|text| {
         text.parse()
             .map_err(|_| ApiError::bad_request(format!("parameter \"limit\": '{}' is no number", text.escape_debug())))
     });
-    let all = match parameter(query, "all")?.as_deref() {
-        None | Some("false" | "0") => false,
-        Some("true" | "1") => true,
-        Some(other) => {
-            let other = other.escape_debug();
-            return Err(ApiError::bad_request(format!("parameter \"all\": '{other}' is neither true nor false")));
-        }
-    };
+    let all = truth(query, "all")?;
     let (prefix, tag, cursor) = (parameter(query, "prefix")?, parameter(query, "tag")?, parameter(query, "cursor")?);
     let asked = consistency(uri)?.or(headers::consistency(headers)?);
     refuse_preconditions(what, headers)?;

@@ -10,8 +10,10 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
 use super::action::{act, actions};
-use super::headers::{consistency, content_type_value, describe, etag, mark_stale, preconditions, value};
-use super::key::{key_in_path, refuse_misnamed, ttl};
+use super::headers::{
+    consistency, content_type_value, describe, etag, let_others_answer, mark_stale, preconditions, stale_for, value,
+};
+use super::key::{key_in_path, refuse_misnamed, truth, ttl};
 use super::{ApiError, AppState};
 
 use crate::cache::command::Command;
@@ -35,8 +37,7 @@ pub(super) async fn get(State(state): State<AppState>, uri: Uri, headers: Header
     let modified = is_modified(condition, entry.version)?;
     let mut response = if modified { with_type(Body::from(entry.value), entry.content_type) } else { not_modified() };
     describe(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    mark_stale(&mut response, stale);
-    Ok(response)
+    as_asked(response, &uri, stale)
 }
 
 /// As [`get`], without the value: it is not even fetched from its owner.
@@ -52,7 +53,15 @@ pub(super) async fn head(State(state): State<AppState>, uri: Uri, headers: Heade
         not_modified()
     };
     describe(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
+    as_asked(response, &uri, stale)
+}
+
+/// The answer to a read, with how old it may be, and who may answer for it.
+fn as_asked(mut response: Response, uri: &Uri, stale: Option<Duration>) -> Result<Response, ApiError> {
     mark_stale(&mut response, stale);
+    if uri.query().map(|query| truth(query, "cacheable")).transpose()? == Some(true) {
+        let_others_answer(response.headers_mut());
+    }
     Ok(response)
 }
 
@@ -67,6 +76,9 @@ pub(super) async fn put(
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     refuse_misnamed(find("set")?, &uri, &headers)?;
     let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);
+    // Only who loads asks for entries in a way that tells the stale from the fresh.
+    let stale_for = if condition.names_a_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
+    let ttl = ttl.map(|ttl| ttl + stale_for);
     let reply = state
         .writer(&headers, consistency(&headers)?)?
         .put(key, NewEntry { value, content_type, ttl }, condition)

@@ -19,7 +19,7 @@ use crate::cache::{CacheClient, MAX_KEY_BYTES};
 use crate::types::{Consistency, ErrorCode};
 
 /// What there is beside [`actions`], as an unknown path is told.
-const ENDPOINTS: [&str; 21] = [
+const ENDPOINTS: [&str; 23] = [
     "POST /set",
     "GET /get?key=",
     "DELETE /delete?key=",
@@ -40,6 +40,8 @@ const ENDPOINTS: [&str; 21] = [
     "GET /ready",
     "GET /ring",
     "GET /metrics",
+    "GET /alerts",
+    "GET /journal?since=&until=&type=&node=&partition=&key=&limit=&cursor=",
     "GET /openapi.json",
 ];
 
@@ -162,6 +164,8 @@ pub fn app(state: AppState) -> Router {
         .route("/ready", get(state::ready))
         .route("/ring", get(state::ring))
         .route("/metrics", get(state::metrics))
+        .route("/alerts", get(state::alerts))
+        .route("/journal", get(state::journal))
         .route("/openapi.json", get(|| std::future::ready(Json(openapi::document()))))
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_path)

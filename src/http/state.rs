@@ -1,4 +1,4 @@
-//! What the node knows: `/owner`, `/stats`, `/health`, `/ready`, `/ring`, `/metrics`.
+//! What the node knows: `/owner`, `/stats`, `/health`, `/ready`, `/ring`, `/metrics`, `/alerts`, `/journal`.
 
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::key::{Key, parameter};
+use super::key::{Key, parameter, refuse_unknown};
 use super::{ApiError, AppState, bodies};
+use crate::journal::JournalQuery;
 use crate::metrics;
 use crate::node::Status;
 use crate::types::ErrorCode;
@@ -25,6 +26,21 @@ pub(super) async fn stats(State(state): State<AppState>) -> Response {
 
 pub(super) async fn ring(State(state): State<AppState>) -> Response {
     json_text(bodies::ring(&state.view.status()))
+}
+
+pub(super) async fn alerts(State(state): State<AppState>) -> Response {
+    json_text(bodies::text(&state.view.health()))
+}
+
+pub(super) async fn journal(State(state): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+    let query = uri.query().unwrap_or("");
+    refuse_unknown(query, &JournalQuery::PARAMETERS)?;
+    let mut given = Vec::new();
+    for name in JournalQuery::PARAMETERS {
+        given.extend(parameter(query, name)?.map(|text| (name.to_owned(), text)));
+    }
+    let query = JournalQuery::parse(given, |key| state.view.owner(key.as_bytes()).partition)?;
+    Ok(json_text(bodies::text(&state.view.journal(&query).await?)))
 }
 
 fn json_text(body: String) -> Response {

@@ -5,9 +5,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use crate::cache::{CacheService, CacheStats, Held, LoadStats, NearStats, RepairStats};
+use crate::health::{AlertKind, Health};
+use crate::journal::{JournalPage, JournalQuery};
 use crate::metrics::{Figure, Gauges};
 use crate::node::{PartitionState, Status, Suspended, Waits, WaitsFor};
-use crate::types::{Epoch, NodeName, PartitionId, ReadFrom};
+use crate::service::ServiceError;
+use crate::types::{Epoch, ErrorCode, NodeName, PartitionId, ReadFrom};
 
 /// Who owns a key, as far as is known here.
 #[derive(Debug, Clone, PartialEq)]
@@ -26,7 +29,7 @@ pub struct OwnerView {
     pub suspended: Option<Suspended>,
 }
 
-/// A node, as its front ends see it. Nothing here waits for the network.
+/// A node, as its front ends see it. Only what is a future waits for the network.
 pub trait NodeView: Send + Sync {
     /// This node's name.
     fn node(&self) -> NodeName;
@@ -44,6 +47,17 @@ pub trait NodeView: Send + Sync {
     /// Who answers reads at *eventual*, where the request does not say.
     fn reads_from(&self) -> ReadFrom {
         ReadFrom::default()
+    }
+
+    /// Alerts and load of all nodes; none by default.
+    fn health(&self) -> Health {
+        Health::default()
+    }
+
+    /// A page of the ring's journal; by default there is none.
+    fn journal<'a>(&'a self, query: &'a JournalQuery) -> BoxFuture<'a, Result<JournalPage, ServiceError>> {
+        let _ = query;
+        Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::NotFound, "this node knows of no journal"))))
     }
 }
 
@@ -94,6 +108,26 @@ pub fn cache_figures(stats: &CacheStats) -> Vec<Figure> {
     ]
 }
 
+/// This node's load, and the alerts that it has raised itself.
+pub(super) fn health_figures(health: &Health, node: &NodeName) -> Vec<Figure> {
+    let raised =
+        health.alerts.iter().filter(|alert| alert.is_active() && alert.node.as_ref().is_none_or(|of| of == node));
+    let is_active = |kind: &AlertKind| (kind.name(), f64::from(raised.clone().any(|alert| alert.name == kind.name())));
+    let load = health.load.iter().find(|load| load.node == *node);
+    let (cpu, memory, utilisation) = load.map(|load| (load.cpu, load.memory, load.utilisation)).unwrap_or_default();
+    vec![
+        Figure::gauges_by(
+            "alert_active",
+            "1 while this node has raised the alert",
+            "alert",
+            AlertKind::ALL.iter().map(is_active).collect(),
+        ),
+        Figure::gauge("cpu_ratio", "Processor time of the last second, of what the process may use", cpu),
+        Figure::gauge("memory_ratio", "Resident memory, of what the process may have", memory),
+        Figure::gauge("utilisation_ratio", "The greater of the ratios of CPU and memory", utilisation),
+    ]
+}
+
 /// Of the copies held here.
 pub(super) fn repair_figures(repairs: &RepairStats) -> [Figure; 3] {
     let compared = "Entries of copies held here that were compared with their owners'";
@@ -112,7 +146,18 @@ pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
         return Vec::new();
     }
     let sum = |of: fn(&LoadStats) -> u64| all.iter().map(|(_, stats)| of(stats)).sum();
+    let (write_failures, stale_answers) = cache.database_failures();
     vec![
+        Figure::counter(
+            "write_failures",
+            "Attempts to write to a database behind the cache that failed",
+            write_failures,
+        ),
+        Figure::counter(
+            "stale_answers",
+            "Requests that went on with an old value, for their database failed",
+            stale_answers,
+        ),
         Figure::counter("loaded_entries", "Entries that were read from a database behind the cache", sum(|s| s.loaded)),
         Figure::counter("loaded_missing", "Keys that it had nothing for", sum(|s| s.missing)),
         Figure::counter("load_failures", "Keys that could not be read from it", sum(|s| s.failed)),

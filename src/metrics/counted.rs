@@ -8,7 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{Gauges, Hook, MoveEnd, Outcome, PREFIX, process};
+use super::{Figure, Gauges, Hook, MoveEnd, Outcome, PREFIX, process};
 
 /// Label of operations that nobody registered.
 const OTHER: &str = "other";
@@ -113,8 +113,14 @@ impl Metrics {
 
     /// Everything as OpenMetrics text, together with the state of the moment.
     pub fn encode(&self, gauges: &Gauges) -> String {
+        self.encode_with(gauges, &[])
+    }
+
+    /// The same, with more figures of the node.
+    pub(crate) fn encode_with(&self, gauges: &Gauges, more: &[Figure]) -> String {
         let mut text = String::with_capacity(16 * 1024);
-        let state = gauges.registry();
+        let mut state = gauges.registry();
+        more.iter().for_each(|figure| figure.register(&mut state));
         // Writing into a string does not fail.
         let _ = encode_registry(&mut text, &self.registry)
             .and_then(|()| encode_registry(&mut text, &state))
@@ -177,7 +183,6 @@ fn register_seconds(registry: &mut Registry, name: &str, help: &str, buckets: &[
 
 #[cfg(test)]
 mod tests {
-    use super::super::Figure;
     use super::*;
 
     fn has(text: &str, line: &str) -> bool {

@@ -9,6 +9,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::PREFIX;
+use crate::container::resident_bytes;
 
 /// What is registered here has names of its own: without the prefix, but for the build.
 pub(super) fn registry() -> Registry {
@@ -25,15 +26,6 @@ pub(super) fn registry() -> Registry {
     let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
     registry.sub_registry_with_prefix(PREFIX).register("build", "The release that runs", build);
     registry
-}
-
-fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    kibibytes(&status, "VmRSS:").map(|kibibytes| kibibytes * 1024)
-}
-
-fn kibibytes(status: &str, field: &str) -> Option<u64> {
-    status.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().next()?.parse().ok()
 }
 
 /// It never changes: the system's boot, by its own word, and how long after that the process began.
@@ -60,7 +52,6 @@ mod tests {
 
     #[test]
     fn the_files_of_the_system_are_read_as_they_are_written() {
-        assert_eq!(kibibytes("Name:\tx\nVmHWM:\t   200 kB\nVmRSS:\t   100 kB\n", "VmRSS:"), Some(100));
         let own = "7 (a ) b) S 1 7 7 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 9 0 250 1000 5";
         assert_eq!(started("cpu 1 2\nbtime 1700000000\n", own, 100), Some(1_700_000_002.5));
         assert_eq!(started("", own, 100), None);

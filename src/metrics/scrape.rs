@@ -47,6 +47,21 @@ impl Figure {
     ) -> Self {
         Self { name, help, value: Value::Gauges(label, values) }
     }
+
+    pub(super) fn register(&self, to: &mut Registry) {
+        let Self { name, help, value } = self;
+        match value {
+            Value::Counter(value) => to.register(*name, *help, ConstCounter::new(*value)),
+            Value::Gauge(value) => to.register(*name, *help, ConstGauge::new(*value)),
+            Value::Gauges(label, values) => {
+                let family = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+                for (of, value) in values {
+                    family.get_or_create(&vec![(*label, *of)]).set(*value);
+                }
+                to.register(*name, *help, family);
+            }
+        }
+    }
 }
 
 /// The state of a node and of its ring, as far as it is a figure.
@@ -128,19 +143,7 @@ impl Gauges {
         let resends = "Requests sent to their owner again because no answer came";
         to.register("router_resends", resends, ConstCounter::new(self.resends));
         let cache = to.sub_registry_with_prefix("cache");
-        for Figure { name, help, value } in &self.cache {
-            match value {
-                Value::Counter(value) => cache.register(*name, *help, ConstCounter::new(*value)),
-                Value::Gauge(value) => cache.register(*name, *help, ConstGauge::new(*value)),
-                Value::Gauges(label, values) => {
-                    let family = Family::<Labels, Gauge<f64, AtomicU64>>::default();
-                    for (of, value) in values {
-                        family.get_or_create(&vec![(*label, *of)]).set(*value);
-                    }
-                    cache.register(*name, *help, family);
-                }
-            }
-        }
+        self.cache.iter().for_each(|figure| figure.register(cache));
         registry
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::journal::{NodeJournal, NotingObserver};
 use super::meta::MetaError;
 use super::parts::{Copying, CreatedWith, NodeParts, Returning};
 use super::ring::{Ring, WeakRing};
@@ -15,10 +16,13 @@ use super::streams;
 use crate::connect::{ConnectError, ConnectOptions, Connections, Nats};
 use crate::coord::StoreError;
 use crate::coord::nats::NatsStore;
+use crate::coord::nats::journal::JournalStream;
+use crate::health::{DEGRADED_ABOVE, Meter};
+use crate::journal::Journal;
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
-use crate::service::Service;
+use crate::service::{Notes, Service};
 use crate::types::{BootClock, Chance, Clock, KeyHash, NodeName, PartitionCount, Process, RingName};
 
 /// Default length of the lease.
@@ -73,6 +77,8 @@ pub struct NodeBuilder {
     copying: Copying,
     returning: Returning,
     keep_every: Option<Duration>,
+    journal: Option<Duration>,
+    degraded_above: Option<f64>,
     queries: Vec<&'static str>,
     observer: Arc<dyn RequestObserver>,
 }
@@ -98,6 +104,8 @@ impl NodeBuilder {
             copying: Copying::default(),
             returning: Returning::default(),
             keep_every: None,
+            journal: None,
+            degraded_above: Some(DEGRADED_ABOVE),
             queries: Vec::new(),
             observer: Arc::new(Unobserved),
         }
@@ -196,6 +204,22 @@ impl NodeBuilder {
         self
     }
 
+    /// Writes what happens into the ring's [journal](crate::journal), which keeps it so long where this node is the first to write.
+    /// `None`, by default: this node writes nothing.
+    #[must_use]
+    pub fn journal(mut self, keep: Option<Duration>) -> Self {
+        self.journal = keep;
+        self
+    }
+
+    /// Above which share of its processors or memory, up to 1, the node is degraded and gets no new partitions; 0.9 by default.
+    /// `None`: it never is, by errors neither.
+    #[must_use]
+    pub fn degraded_above(mut self, utilisation: Option<f64>) -> Self {
+        self.degraded_above = utilisation;
+        self
+    }
+
     /// Who is told of every request that was answered here; nobody by default.
     #[must_use]
     pub fn observer(mut self, observer: Arc<dyn RequestObserver>) -> Self {
@@ -223,6 +247,11 @@ impl NodeBuilder {
         streams::refuse(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
+        let journal = self.journal.map(|keep| (keep, Arc::new(Notes::default())));
+        let observer = match &journal {
+            Some((_, notes)) => Arc::new(NotingObserver(self.observer, Arc::clone(notes))),
+            None => self.observer,
+        };
         let parts = NodeParts {
             ring: self.ring,
             node: self.node,
@@ -246,9 +275,14 @@ impl NodeBuilder {
             copying: self.copying,
             returning: self.returning,
             queries: self.queries,
-            observer: self.observer,
+            observer,
         };
         let ring = patiently(deadline, || Ring::start_keeping(parts.clone(), self.keep_every)).await?;
+        let stream = JournalStream::of(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
+        let written = journal.map(|(keep, notes)| ring.write_journal((stream, keep), notes));
+        let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), written });
+        let mut meter = Meter::new(parts.clock.now());
+        ring.monitor(move |now| meter.read(now), self.degraded_above);
         ring.announce().await;
         tokio::spawn(announce_again(ring.downgrade()));
         Ok(ring)
@@ -269,6 +303,9 @@ impl NodeBuilder {
         let refused = |setting, value, limit| Err(StartError::Setting { setting, value, limit });
         if self.weight == 0 {
             return refused("weight", self.weight.to_string(), "1 or more");
+        }
+        if let Some(above) = self.degraded_above.filter(|above| !(f64::EPSILON..=1.0).contains(above)) {
+            return refused("degraded_above", above.to_string(), "a share above 0, up to 1");
         }
         if self.timing.beat() < BEAT_MIN {
             return refused("timing.lease", format!("{lease:?}"), "6 ms or more; 1 s or more outside of tests");

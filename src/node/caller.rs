@@ -23,7 +23,7 @@ pub(super) fn holders(shown: watch::Receiver<Shown>) -> Holders {
 impl Ring {
     /// The partitions of other nodes that this one has a copy of in sync, as far as is known here.
     pub fn copies_held(&self) -> Vec<PartitionId> {
-        let driven = self.inner.shown.borrow().driven.clone();
+        let driven = self.driven();
         let Some(driven) = driven else { return Vec::new() };
         let is_copy = |partition: &PartitionId| {
             // The owner comes first.

@@ -7,9 +7,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, mpsc};
 
+use super::copies::traces::spans_at_copy;
 use super::copies::{Copies, CopyReads, SwitchHead, open_ask, seal_told};
 use super::leave::Leave;
 use super::offers::{Offers, Pending};
@@ -26,6 +27,7 @@ use crate::rpc::envelope::{ChunkHead, FarewellHead, OfferHead, open};
 use crate::rpc::micro::MicroService;
 use crate::rpc::server::{Answer, Job, Refusal, Server, plain_message};
 use crate::rpc::subject::{self, Intent};
+use crate::rpc::trace::{Span, carrying};
 use crate::rpc::{
     Bus, Message, REQUEST_ID_HEADER, RouteTable, Subscription, TRACE_HEADER, UNREADABLE_HEADER, sound_trace, way_back,
 };
@@ -187,7 +189,9 @@ impl Entrance {
         });
         match parts {
             Ok(parts) => {
-                let job = self.plain_job(operation.to_owned(), parts, message);
+                let span = door_span(operation, &message);
+                let mut job = self.plain_job(operation.to_owned(), parts, message);
+                job.trace = span.carried().or(job.trace);
                 if self.service.only_reads(operation) {
                     self.dispatch_read(job).await;
                 } else {
@@ -236,7 +240,10 @@ impl Entrance {
         if subject::is_plain(&message.subject)
             && let Some(later) = asked.as_ref().and_then(|(ring, queries)| queries.answer_later(ring, query, &message))
         {
-            return self.answer_once_there(reply, later).await;
+            let span = door_span(query, &message);
+            let later =
+                carrying(span.carried(), later).map(move |result| result.inspect_err(|error| span.fail(&error.code)));
+            return self.answer_once_there(reply, later.boxed()).await;
         }
         let payload = match key {
             Some(key) => serde_json::json!({ "key": key }).to_string().into(),
@@ -325,6 +332,7 @@ impl Entrance {
 
     /// Another copy of a partition, of its owner's mostly. What it asks is done when it is answered.
     async fn copy(&self, message: Message) {
+        let _spans = spans_at_copy(&message);
         let Some(subject) = message.reply else { return };
         let now = self.clock.now();
         let (partition, ask) = match open_ask(&message.payload, now) {
@@ -409,6 +417,10 @@ impl Entrance {
             }
         }
     }
+}
+
+fn door_span(operation: &str, message: &Message) -> Span {
+    Span::at_door(|| format!("NATS {operation}"), |name| header(message, name))
 }
 
 /// A message that makes the service panic must not take the reader of its subject with it.

@@ -151,6 +151,8 @@ fn log(node: &NodeName, event: &Event) {
         Event::HookHung { hook, partitions, limit } => {
             tracing::error!(%node, hook, partitions = %list(partitions), ?limit, "hook met its limit: giving up the lease");
         }
+        Event::AlertRaised { alert, detail } => tracing::warn!(%node, alert = alert.name(), detail, "alert raised"),
+        Event::AlertResolved { alert, after } => tracing::info!(%node, alert = alert.name(), ?after, "alert resolved"),
         Event::Draining => tracing::info!(%node, "draining"),
         Event::Left => tracing::info!(%node, "left the ring"),
         Event::TaskRestarted { task, reason, restarts } => {

@@ -2,7 +2,8 @@
 //!
 //! `run` is a node's life over incarnations, `session` the loop of one of them, `executor` its hands; `entrance` and
 //! `readers` where requests come in, `hooks` and `transfer` what happens as ownership moves, `watches` what the store
-//! says, `created` what a ring begins with, `lost` what nobody can serve, `supervise` what keeps tasks running, `copies` the copies of partitions that are kept in sync, `ring` the handle.
+//! says, `created` what a ring begins with, `lost` what nobody can serve, `supervise` what keeps tasks running, `copies` the copies of partitions that are kept in sync, `ring` the handle;
+//! `report` its status, `monitor` its health, `journal` what it writes down.
 
 mod builder;
 mod caller;
@@ -14,15 +15,18 @@ mod events;
 mod executor;
 mod hooks;
 mod identity;
+mod journal;
 mod leave;
 mod lost;
 mod meta;
+mod monitor;
 mod offers;
 mod own_lease;
 mod parts;
 mod plain_reads;
 mod reader;
 mod readers;
+mod report;
 mod ring;
 mod run;
 mod session;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::copies::{Journal, Kept, KeptCell, files};
+use super::copies::{DiskLog, Kept, KeptCell, files};
 use super::entrance::QueryBoard;
 use super::events::EventSender;
 use super::hooks::Hooks;
@@ -83,20 +83,20 @@ struct Before {
 impl Life {
     /// Runs incarnations until the node is meant to end.
     pub(super) async fn run(self, mut agreed: Agreed) -> Result<(), NodeError> {
-        let (loaded, journal) = files::load(&self.parts, &agreed.shape, self.keep_every.is_some()).await;
-        let journal = journal.map(Arc::new);
+        let (loaded, disk_log) = files::load(&self.parts, &agreed.shape, self.keep_every.is_some()).await;
+        let disk_log = disk_log.map(Arc::new);
         let mut before = Before { id: loaded.life(), ..Before::default() };
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         // Their number is fixed: another generation has as many partitions.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         loop {
-            let outcome = self.incarnation(&agreed, &before, (&hooks, &journal)).run().await;
+            let outcome = self.incarnation(&agreed, &before, (&hooks, &disk_log)).run().await;
             before = self.before_the_next(&agreed.shape, &before);
             match outcome {
                 Outcome::Left => {
                     let (kept, life) = (Kept::take_all(&self.kept), before.id.unwrap_or_default());
-                    match journal {
-                        Some(journal) => journal.sync(),
+                    match disk_log {
+                        Some(disk_log) => disk_log.sync(),
                         // Beside logs that another process writes, or that could not be read, files would contradict them.
                         None if self.keep_every.is_some() => {}
                         None => files::save(&self.parts, &agreed.shape, kept, life).await,
@@ -193,7 +193,7 @@ impl Life {
         &self,
         agreed: &Agreed,
         before: &Before,
-        (hooks, journal): (&Arc<Hooks>, &Option<Arc<Journal>>),
+        (hooks, disk_log): (&Arc<Hooks>, &Option<Arc<DiskLog>>),
     ) -> Session {
         let Agreed { shape, identity, position } = agreed;
         let parts = &self.parts;
@@ -227,7 +227,7 @@ impl Life {
             leave: self.leave.clone(),
             hooks: Arc::clone(hooks),
             kept: Arc::clone(&self.kept),
-            journal: journal.clone().zip(self.keep_every),
+            disk_log: disk_log.clone().zip(self.keep_every),
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::caller;
-use super::copies::{self, Copies, CopyReads, Journal, Kept, KeptCell};
+use super::copies::{self, Copies, CopyReads, DiskLog, Kept, KeptCell};
 use super::entrance::{ANSWERING_MAX, Entrance, GARBLED_EVERY, QueryBoard, own_subject};
 use super::events::EventSender;
 use super::executor::Executor;
@@ -70,7 +70,7 @@ pub(super) struct Session {
     /// The copies that it begins with, and those that it leaves.
     pub(super) kept: KeptCell,
     /// Where they are written down, and how often as a whole.
-    pub(super) journal: Option<(Arc<Journal>, Duration)>,
+    pub(super) disk_log: Option<(Arc<DiskLog>, Duration)>,
 }
 
 /// What the node is asked to do from outside.
@@ -347,19 +347,19 @@ impl Drive {
         let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes));
         let told = (self.inputs.clone(), session.events.clone());
         let kept = Kept::take(&session.kept, &session.shape);
-        let journal = session.journal.as_ref().map(|(journal, _)| Arc::clone(journal));
-        if let Some(journal) = &journal {
-            journal.begin(&session.shape, me.incarnation.id, &kept.partitions());
+        let disk_log = session.disk_log.as_ref().map(|(disk_log, _)| Arc::clone(disk_log));
+        if let Some(disk_log) = &disk_log {
+            disk_log.begin(&session.shape, me.incarnation.id, &kept.partitions());
         }
-        let with = (kept, journal);
+        let with = (kept, disk_log);
         let copies = Copies::new(parts, me.clone(), session.shape.partitions, self.supervisor.clone(), told, with);
-        if let Some((journal, every)) = session.journal.clone() {
+        if let Some((disk_log, every)) = session.disk_log.clone() {
             let (copies, parts, shape) = (Arc::clone(&copies), Arc::clone(parts), session.shape.clone());
-            let synced = (Arc::clone(&journal), Arc::clone(&parts));
+            let synced = (Arc::clone(&disk_log), Arc::clone(&parts));
             self.supervisor.keep("disk", move || copies::sync(Arc::clone(&synced.0), Arc::clone(&synced.1)));
             self.supervisor.keep("copies on the disk", move || {
                 let of = (Arc::clone(&parts), shape.clone());
-                copies::write_bases(Arc::clone(&journal), Arc::clone(&copies), of, every)
+                copies::write_bases(Arc::clone(&disk_log), Arc::clone(&copies), of, every)
             });
         }
         session.shown.send_modify(|shown| shown.copies = Some(Arc::clone(&copies)));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::health::AlertKind;
 use crate::service::Release;
 use crate::types::{Epoch, Incarnation, NodeName, PartitionId};
 
@@ -334,5 +335,19 @@ pub enum Event {
         reason: String,
         /// How often within the window.
         restarts: u32,
+    },
+    /// This node raised an alert, about itself or the ring.
+    AlertRaised {
+        /// Which.
+        alert: AlertKind,
+        /// What was seen.
+        detail: String,
+    },
+    /// Its condition holds no longer.
+    AlertResolved {
+        /// Which.
+        alert: AlertKind,
+        /// How long it was active.
+        after: Duration,
     },
 }

@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::attempt::{Try, read_reply};
 use super::call::{CallError, How, Reply, Resend};
 use super::envelope::{CallHead, seal};
 use super::nearness::Nearness;
-use super::router::{Call, Router, Try, read_reply};
+use super::router::{Call, Router};
 use super::subject::{self, Intent};
-use super::trace::current_trace;
+use super::trace::carried;
+use crate::health::LOAD_STEPS;
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{Epoch, NodeId, PartitionId, ReadFrom, Time};
 
@@ -23,6 +25,8 @@ pub(crate) const OF_COPY: &str = "of-copy.";
 const COPY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Copies elsewhere that one try asks.
 const COPIES_ASKED: usize = 2;
+/// Loads are seconds old: were only the very least chosen, all readers would run to one node, and then to the next.
+const LOAD_STEPS_ALIKE: u8 = 1;
 
 /// As clients are told how old an answer may be: to a tenth of a second, and never less.
 pub(crate) fn stale_seconds(age: Duration) -> f64 {
@@ -196,6 +200,7 @@ impl Router {
         if let Some(answered) = self.copy_here(&holders, asked) {
             return Some(answered);
         }
+        let holders = self.least_loaded(holders, LOAD_STEPS);
         let nearest = self.copies.nearness.nearest(&holders, self.now())?;
         let owner = self.table().route(asked.partition).map(|route| route.owner);
         if owner.as_ref() == Some(nearest) { None } else { self.ask_copy(nearest, asked).await }
@@ -203,7 +208,7 @@ impl Router {
 
     /// `None` where chance has it that the owner is asked, too.
     async fn ask_any(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
-        let holders = self.holders(asked);
+        let holders = self.least_loaded(self.holders(asked), LOAD_STEPS_ALIKE);
         let number = usize::try_from(self.chance().number() >> 1).unwrap_or_default();
         let chosen = holders.get(number.checked_rem(holders.len())?)?;
         let owner = self.table().route(asked.partition).map(|route| route.owner);
@@ -216,8 +221,21 @@ impl Router {
         }
     }
 
+    /// The least loaded first.
     fn holders(&self, asked: &CopyQuestion<'_>) -> Vec<NodeId> {
-        get(&self.copies.holders).map(|holders| holders(asked.partition)).unwrap_or_default()
+        let mut holders = get(&self.copies.holders).map(|holders| holders(asked.partition)).unwrap_or_default();
+        let now = self.now();
+        holders.sort_by_cached_key(|holder| self.health().load_step(&holder.node, now));
+        holders
+    }
+
+    /// Those that are within so many steps of the least loaded; degraded ones only where all are.
+    fn least_loaded(&self, mut holders: Vec<NodeId>, steps: u8) -> Vec<NodeId> {
+        let now = self.now();
+        let step = |holder: &NodeId| self.health().load_step(&holder.node, now);
+        let least = holders.first().map_or(0, step);
+        holders.retain(|holder| step(holder) <= least.saturating_add(steps));
+        holders
     }
 
     /// Only where this process is among them: a copy that has left the set may lack anything.
@@ -246,7 +264,7 @@ impl Router {
             remaining_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             operation: [OF_COPY, asked.operation].concat(),
             key: asked.key.to_vec(),
-            trace: current_trace(),
+            trace: carried(),
             once: None,
         };
         let message = seal(&head, &asked.payload).ok()?;

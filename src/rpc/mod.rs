@@ -1,9 +1,10 @@
 //! Requests between clients and nodes, over core NATS.
 //!
 //! `bus` is what is needed of NATS (`nats` the real one, `mem` its twin); `subject` and `envelope` what goes over it;
-//! `table` who owns what; `router` the caller's side, `server` the owner's; `way_back` how answers reach clients that the owner cannot;
+//! `table` who owns what; `router` the caller's side, with `attempt` for what came of one try, `server` the owner's; `way_back` how answers reach clients that the owner cannot;
 //! `heard` what plain clients send, whatever is in it; `together` and `frames` many calls in one message; `copies` reads that the owner does not answer.
 
+mod attempt;
 mod bus;
 mod call;
 mod caller;
@@ -24,7 +25,7 @@ pub mod status;
 pub mod subject;
 mod table;
 mod together;
-mod trace;
+pub(crate) mod trace;
 pub(crate) mod way_back;
 
 pub use bus::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
@@ -36,4 +37,6 @@ pub use routed::RoutedCall;
 pub use router::{Router, RouterParts};
 pub(crate) use table::Loss;
 pub use table::{Route, RouteChanges, RouteTable};
+#[cfg(feature = "opentelemetry")]
+pub use trace::record_spans;
 pub use trace::{TRACE_HEADER, current_trace, sound_trace, traced};

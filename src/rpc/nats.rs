@@ -181,10 +181,13 @@ impl Bus for NatsBus {
             if in_force.is_ok()
                 || listener.is_connected()
                 || !listener.is_refused() && tokio::time::timeout(SEND_TIMEOUT, listener.in_force()).await.is_ok()
+                // NATS is away: both come back together.
+                || !self.connection.is_connected()
             {
                 return Ok(Box::new(Listening::new(heard)));
             }
-            tracing::warn!(subject, "requests arrive by the data connection: one that is no text would cut that");
+            // The listener has warned, once for all subjects.
+            tracing::debug!(subject, "requests arrive by the data connection: one that is no text would cut that");
         }
         // Where a server has no room for one more connection, say: better than not to hear at all.
         self.subscribe(subject, queue, capacity).await

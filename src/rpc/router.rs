@@ -5,7 +5,7 @@
 //! unknown.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,17 +13,18 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
+use super::attempt::{Try, read_reply, refused, silent, unknown};
 use super::bus::{Bus, BusError, Message, RequestError};
 use super::call::{CallError, How, OneCall, Reply};
 use super::copies::CopySources;
-use super::envelope::{CallHead, EnvelopeError, OnceHead, ReplyHead, open, seal};
+use super::envelope::{CallHead, EnvelopeError, OnceHead, seal};
 use super::resend::{Sendings, Way};
-use super::server::{Answer, Job, Refusal, Server};
+use super::server::{Answer, Job, Server};
 use super::subject::Intent;
 use super::table::{Route, RouteTable};
-use super::trace::current_trace;
-use crate::service::{Form, NOT_ENOUGH_REPLICAS, Request, ServiceError, UNKNOWN};
-use crate::types::guard::{self, Guard};
+use super::trace::carried;
+use crate::health::HealthBoard;
+use crate::service::{Form, Notes, Request, ServiceError, UNKNOWN};
 use crate::types::{Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Time};
 
 /// First pause before another try; doubles, with jitter, up to [`LAST_PAUSE`]. A change of the route ends it early.
@@ -59,23 +60,8 @@ pub struct Router {
     server: RwLock<Option<Arc<Server>>>,
     resends: AtomicU64,
     pub(super) copies: CopySources,
-}
-
-/// What came of one try.
-pub(super) enum Try {
-    Done(Result<Reply, CallError>),
-    /// Surely not executed.
-    Again(String),
-    /// Surely not executed: for want of copies.
-    TooFewCopies(ServiceError),
-    /// Refused by the service.
-    Refused(ServiceError),
-    /// Surely not executed: a bound was reached.
-    Overloaded(String),
-    /// May have been executed, as who was asked says.
-    Unsure(String),
-    /// May have been executed: nobody says anything.
-    Silent(String),
+    health: HealthBoard,
+    notes: OnceLock<Arc<Notes>>,
 }
 
 /// One call, for all its tries.
@@ -112,7 +98,36 @@ type Asking = BoxFuture<'static, Result<Message, RequestError>>;
 impl Router {
     /// A router made of these.
     pub fn new(parts: RouterParts) -> Self {
-        Self { parts, server: RwLock::new(None), resends: AtomicU64::new(0), copies: CopySources::default() }
+        Self {
+            parts,
+            server: RwLock::new(None),
+            resends: AtomicU64::new(0),
+            copies: CopySources::default(),
+            health: HealthBoard::default(),
+            notes: OnceLock::new(),
+        }
+    }
+
+    /// How the nodes are, where this process hears of that.
+    pub(crate) fn health(&self) -> &HealthBoard {
+        &self.health
+    }
+
+    /// Calls that reach no owner are noted there.
+    pub(crate) fn note_in(&self, notes: Arc<Notes>) {
+        let _ = self.notes.set(notes);
+    }
+
+    pub(crate) fn notes(&self) -> Option<&Notes> {
+        self.notes.get().map(Arc::as_ref)
+    }
+
+    fn give_up(&self, call: &mut Call<'_>, waited: Duration, reason: String) -> CallError {
+        let error = call.sendings.over(call.partition, waited, reason);
+        if let Some(notes) = self.notes() {
+            notes.refused((call.operation, call.partition), error.code(), &error);
+        }
+        error
     }
 
     /// Requests for what this process owns go straight to this server.
@@ -188,7 +203,7 @@ impl Router {
                 remaining: left,
                 once,
             },
-            trace: current_trace(),
+            trace: carried(),
             deadline: now + left,
             answer: Answer::Nobody,
         };
@@ -222,7 +237,7 @@ impl Router {
             remaining_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             operation: call.operation.to_owned(),
             key: call.key.to_vec(),
-            trace: current_trace(),
+            trace: carried(),
             once: once.map(|once| OnceHead::leaving(once, now)),
         };
         let message = match seal(&head, &call.payload) {
@@ -356,25 +371,6 @@ enum Next {
     Try(String, Option<Duration>),
 }
 
-fn unknown(partition: PartitionId, reason: String) -> CallError {
-    CallError::Unknown { partition, reason }
-}
-
-pub(super) fn silent(reason: String) -> Try {
-    if guard::holds(Guard::RetryOnlyUnexecuted) { Try::Silent(reason) } else { Try::Again(reason) }
-}
-
-pub(super) fn refused(refusal: Refusal) -> Try {
-    match refusal {
-        Refusal::Unknown(reason) if !guard::holds(Guard::RetryOnlyUnexecuted) => Try::Again(reason),
-        Refusal::NotExecuted(reason) => Try::Again(reason),
-        Refusal::Service(error) if error.code == NOT_ENOUGH_REPLICAS => Try::TooFewCopies(error),
-        Refusal::Service(error) => Try::Refused(error),
-        Refusal::Overloaded(reason) => Try::Overloaded(reason),
-        Refusal::Unknown(reason) => Try::Unsure(reason),
-    }
-}
-
 impl Call<'_> {
     /// Whether it changes nothing.
     pub(super) fn reads(&self) -> bool {
@@ -399,17 +395,6 @@ impl Call<'_> {
             Try::Again(_) | Try::TooFewCopies(_) | Try::Refused(_) | Try::Overloaded(_) => self.sendings.not_executed(),
         }
         None
-    }
-}
-
-pub(super) fn read_reply(partition: PartitionId, message: &Message) -> Try {
-    match open::<ReplyHead>(&message.payload) {
-        Ok((ReplyHead::Ok { node, epoch }, payload)) => Try::Done(Ok(Reply { partition, node, epoch, payload })),
-        Ok((ReplyHead::Service(error), _)) => refused(Refusal::Service(error)),
-        Ok((ReplyHead::NotExecuted(reason), _)) => Try::Again(reason),
-        Ok((ReplyHead::Overloaded(reason), _)) => refused(Refusal::Overloaded(reason)),
-        Ok((ReplyHead::Unknown(reason), _)) => refused(Refusal::Unknown(reason)),
-        Err(error) => Try::Done(Err(unknown(partition, error.to_string()))),
     }
 }
 
@@ -480,11 +465,11 @@ impl Router {
             let now = self.parts.clock.now();
             if let Some(lost) = self.parts.table.lost(partition, now, deadline) {
                 let waited = timeout.saturating_sub(deadline.since(now));
-                return Err(call.sendings.over(partition, waited, lost));
+                return Err(self.give_up(call, waited, lost));
             }
             let left = self.left(call);
             if left <= FIRST_PAUSE {
-                return Err(call.sendings.over(partition, timeout, reason));
+                return Err(self.give_up(call, timeout, reason));
             }
             let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
             if let Some(wait) = wait {

@@ -83,6 +83,11 @@ pub(crate) fn identity(ring: &RingName) -> String {
     [ring.as_str(), ".node.identity"].concat()
 }
 
+/// `<ring>.node.health`: what each node tells all others of its load and alerts.
+pub(crate) fn health(ring: &RingName) -> String {
+    [ring.as_str(), ".node.health"].concat()
+}
+
 /// Everything that nodes of the ring answer, as patterns: these operations, keys and partitions in subjects, and each other.
 pub(crate) fn all(ring: &RingName, operations: &[&str]) -> Vec<String> {
     let below = [KEYED, PARTITION, "node"].map(|token| format!("{ring}.{token}.>"));

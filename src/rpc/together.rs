@@ -12,15 +12,16 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 
+use super::attempt::{Try, read_reply, refused, silent};
 use super::bus::{Message, RequestError};
 use super::call::{CallError, OneCall, Reply, Resend};
 use super::envelope::{CallHead, OnceHead, ReplyHead, open, seal};
 use super::frames::{Frames, TOGETHER, read};
-use super::router::{Call, Router, Try, read_reply, refused, silent};
+use super::router::{Call, Router};
 use super::server::Refusal;
 use super::subject::Intent;
 use super::table::Route;
-use super::trace::current_trace;
+use super::trace::carried;
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, PartitionId};
 
@@ -165,7 +166,7 @@ impl Router {
             remaining_ms: u32::try_from(first.deadline.since(self.now()).as_millis()).unwrap_or(u32::MAX),
             operation: TOGETHER.to_owned(),
             key: first.key.to_vec(),
-            trace: current_trace(),
+            trace: carried(),
             once: None,
         };
         let payload = seal(&head, &frames.into_payload()).ok()?;

@@ -61,6 +61,11 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
+    /// The same, where reads renew it; they do not, by default.
+    fn sliding_ttl(&self) -> Option<Duration> {
+        None
+    }
+
     /// A node of the ring that is of an earlier release, and would lose what that does not know; none by default.
     fn outdated(&self) -> Option<NodeName> {
         None

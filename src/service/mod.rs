@@ -4,7 +4,9 @@
 mod changes;
 mod error;
 mod grant;
+mod notes;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,7 +19,9 @@ use serde::de::DeserializeOwned;
 pub use changes::{ChangeLog, Copies, NotCommitted};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
+pub use notes::Notes;
 
+use crate::health::Vitals;
 use crate::replica::Change;
 use crate::types::{Consistency, ErrorCode, Once, PartitionId};
 
@@ -279,6 +283,16 @@ pub trait Service: Send + Sync + 'static {
     fn share_memory(&self, kept_bytes: u64) -> Option<u64> {
         let _ = kept_bytes;
         None
+    }
+
+    /// Figures for alerts and the journal; asked once a second, and returns at once. None by default.
+    fn vitals(&self) -> Vitals {
+        Vitals::default()
+    }
+
+    /// The node keeps a journal: what is noted there from now on goes into it. Called once, as the node starts.
+    fn note_in(&self, notes: Arc<Notes>) {
+        let _ = notes;
     }
 
     /// Ownership was lost or handed over, and everything about it is done: what is held for it can go. Where copies are kept,

@@ -17,6 +17,7 @@ mod request_id;
 mod throttle;
 mod time;
 mod version;
+mod within;
 
 pub use chance::Chance;
 pub use copies::{Consistency, CopyRules, Factor, InvalidFactor, OnLoss, UnknownConsistency, UnknownOnLoss};
@@ -34,3 +35,4 @@ pub use request_id::{InvalidRequestName, Once, REQUEST_NAME_MAX_BYTES, RequestId
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub use version::{Version, VersionError};
+pub(crate) use within::within;

@@ -334,3 +334,33 @@ async fn all_that_was_acknowledged_is_in_the_table_once_and_in_order_whoever_cra
         campaign(seed, Some(SECOND)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn while_the_database_is_away_writes_wait_up_to_their_bound_and_an_alert_says_so() {
+    let world = World::new(1, &["node-1"], Some(SECOND / 5)).await;
+    let (node, cache) = (&world.nodes["node-1"], world.cache().with_consistency(Consistency::Eventual));
+    node.ring.monitor_by(|_| Default::default());
+    world.table.is_away.store(true, Ordering::SeqCst);
+    let mut taken = 0;
+    let refused = loop {
+        assert!(taken < 2200, "an eighth of the memory is taken, and nothing pushes back");
+        match cache.set(format!("row:{taken}").into(), "1".repeat(1000).into(), None).await {
+            Ok(_) => taken += 1,
+            Err(refused) => break refused,
+        }
+    };
+    assert!(refused.is_retryable() && taken > 1500, "{taken}: {refused}");
+    cache.set("other".into(), value("1"), None).await.unwrap();
+    world.ring.advance(SECOND * 15).await;
+    let alert = node.ring.health().alerts.remove(0);
+    assert!(
+        alert.name == "database-behind" && alert.is_active() && alert.detail.contains("the table is away"),
+        "{alert:?}"
+    );
+
+    world.table.is_away.store(false, Ordering::SeqCst);
+    world.written().await;
+    assert_eq!(world.table.database.lock().unwrap().rows.len(), taken);
+    world.ring.advance(SECOND * 10).await;
+    assert!(!node.ring.health().alerts[0].is_active());
+}

@@ -1,13 +1,17 @@
 //! One loader for a missing key: whoever asks, wherever; and what was loaded never replaces anything newer.
 #![allow(clippy::unwrap_used)]
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nats_ring::cache::{CacheClient, CacheConfig, CacheEntry, CacheService, ContentType, Limits, LoadError, NewEntry};
 use nats_ring::testing::TestRing;
 use nats_ring::{Bytes, NodeName};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use rand_distr::{Distribution, Zipf};
+use tokio::time::Instant;
 
 const NODES: [&str; 5] = ["node-1", "node-2", "node-3", "node-4", "node-5"];
 const LIMITS: Limits = Limits { max_value_bytes: 1 << 20 };
@@ -149,4 +153,59 @@ async fn an_entry_that_is_about_to_end_is_loaded_anew_by_one_caller_while_nobody
     }
     bed.ring.advance(3 * SOON).await;
     assert_eq!((ask(1).await, loaded.load(Ordering::SeqCst)), ("2".into(), 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_loader_did_not_find_is_not_looked_for_again_for_a_while() {
+    let bed = Bed::start().await;
+    let load = async |node: usize, found: Option<&'static str>| {
+        let load = || async move { Ok::<_, String>(found.map(new)) };
+        let entry = bed.caches[node].get_or_load_optional("report".into(), Duration::from_secs(5), load).await;
+        entry.unwrap().map(|entry| entry.value)
+    };
+    assert_eq!((load(0, None).await, load(1, Some("1")).await), (None, None));
+    bed.ring.advance(Duration::from_secs(6)).await;
+    assert_eq!((load(2, Some("2")).await, load(3, None).await), (Some("2".into()), Some("2".into())));
+}
+
+/// 1,000 keys by Zipf, 10,000 reads a second, entries that are fresh for 10 s and may be stale for as long, a loader of 50 ms.
+#[tokio::test(start_paused = true)]
+async fn under_a_skewed_load_hardly_a_read_waits_and_each_end_costs_one_load() {
+    const FRESH: Duration = Duration::from_secs(10);
+    const READS: usize = 250_000;
+    let bed = Bed::start().await;
+    // When each key was loaded; its value counts these.
+    let loads: Arc<Vec<Mutex<Vec<Instant>>>> = Arc::new((0..1000).map(|_| Mutex::default()).collect());
+    let read = async |node: usize, key: usize| {
+        let (loads, began) = (Arc::clone(&loads), Instant::now());
+        let load = move || async move {
+            loads[key].lock().unwrap().push(Instant::now());
+            let value = loads[key].lock().unwrap().len().to_string();
+            tokio::time::sleep(SOON).await;
+            Ok::<_, String>(NewEntry { ttl: Some(2 * FRESH), ..new(&value) })
+        };
+        let entry = bed.caches[node % NODES.len()].get_or_refresh(key.to_string().into(), FRESH, load).await.unwrap();
+        (key, serde_json::from_slice::<usize>(&entry.value).unwrap(), !began.elapsed().is_zero())
+    };
+    futures::future::join_all((0..1000).map(|key| read(key, key))).await;
+    let (mut chance, zipf) = (SmallRng::seed_from_u64(1), Zipf::new(1000.0, 1.0).unwrap());
+    let (mut newest, mut waited) = ([0; 1000], 0);
+    for _ in 0..READS / 100 {
+        let reads = (0..100).map(|node| read(node, zipf.sample(&mut chance) as usize - 1));
+        let (answers, before) = (futures::future::join_all(reads).await, newest);
+        for (key, value, has_waited) in answers {
+            assert!(value >= before[key], "key {key}: load {value} after load {}", before[key]);
+            (newest[key], waited) = (newest[key].max(value), waited + usize::from(has_waited));
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let gaps = |key: usize| loads[key].lock().unwrap().windows(2).map(|two| two[1] - two[0]).collect::<Vec<_>>();
+    println!(
+        "{waited} of {READS} reads waited; {} loads after the first of each key",
+        (0..1000).flat_map(gaps).count()
+    );
+    assert!(waited * 1000 <= READS, "{waited}");
+    assert!((0..1000).flat_map(gaps).all(|gap| gap >= FRESH * 9 / 10), "a key was loaded twice for one end");
+    let hottest = || (0..20).map(|key| gaps(key)[0]);
+    assert!(hottest().max().unwrap() - hottest().min().unwrap() > FRESH / 20, "all are loaded anew at once");
 }

@@ -63,6 +63,11 @@ async fn three_nodes_embedded_finds_every_key_after_one_node_has_left() {
 }
 
 #[tokio::test]
+async fn write_behind_reads_a_row_once_and_has_all_increments_written_by_its_end() {
+    run("write_behind", &NatsServer::start(), "the database has 600 after 1 query").await;
+}
+
+#[tokio::test]
 async fn sharded_worker_runs_each_job_once_and_at_both_nodes() {
     let server = NatsServer::start();
     let output = run("sharded_worker", &server, "600 jobs, each once: ").await;
@@ -145,6 +150,7 @@ fn every_example_says_its_command_and_is_listed_on_its_page() {
         "session_store",
         "sharded_worker",
         "three_nodes_embedded",
+        "write_behind",
     ];
     // That one takes part in tests/faults only.
     let expected: BTreeSet<String> = here.iter().chain(&["fenced_writer"]).map(|name| (*name).to_owned()).collect();

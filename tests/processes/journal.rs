@@ -4,9 +4,12 @@
 use std::process::Command;
 use std::time::Duration;
 
+use async_nats::jetstream::stream;
+use nats_ring::journal::{Journal, JournalQuery};
 use serde_json::{Value, json};
 
 use crate::common::eventually::eventually;
+use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 
@@ -29,8 +32,12 @@ fn entries(nats: &str, more: &[&str]) -> Vec<Value> {
 /// Waits for an entry of this type about this node.
 async fn written(nats: &str, kind: &str, node: &str) -> Value {
     eventually(LIMIT, &format!("{kind} {node}"), || async {
-        let entries = entries(nats, &["--type", kind, "--node", node]);
-        entries.into_iter().find(|entry| entry["node"] == node).ok_or("not written yet")
+        // The stream is made with the first entry.
+        let (_, out, err) = journal(nats, &["--json", "--type", kind, "--node", node]);
+        out.lines()
+            .map(|line| serde_json::from_str::<Value>(line).unwrap())
+            .find(|entry| entry["node"] == node)
+            .ok_or(err)
     })
     .await
 }
@@ -77,4 +84,58 @@ async fn a_ring_without_a_journal_says_how_to_have_one_and_one_whose_journal_is_
     second.sigterm();
     assert_eq!(second.wait_exit(LIMIT).await, Some(0));
     written(&nats, "node.left", "node-2").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_leave_their_marks_and_every_front_reads_the_same_pages() {
+    let server = NatsServer::start();
+    let (nats, http) = (server.url(), Http::new());
+    let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
+    node.wait_ready(LIMIT).await;
+    let get = async |path: &str| http.get(&node.url(path).await).await.unwrap();
+    http.post(&node.url("/set").await, &json!({ "key": "user:1", "value": "text" })).await.unwrap();
+    assert_eq!((get("/get?key=user:1").await.status, get("/get?key=user:2").await.status), (200, 404));
+    assert_eq!(http.post(&node.url("/v1/keys/user:1/incr").await, &json!(1)).await.unwrap().status, 400);
+    http.delete(&node.url("/v1/keys?prefix=user:").await).await.unwrap();
+    for (kind, field, value) in [
+        ("cache.hit", "key", "user:1"),
+        ("cache.miss", "key", "user:2"),
+        ("request.refused", "operation", "incr"),
+        ("cache.invalidated", "prefix", "user:"),
+    ] {
+        assert_eq!(written(&nats, kind, "node-1").await[field], value);
+    }
+    assert!(written(&nats, "figures.snapshot", "node-1").await["entries"].is_u64());
+
+    let first = get("/journal?type=partition.owned&limit=40").await.json();
+    let rest = json!({ "type": "partition.owned", "cursor": first["cursor"] }).to_string();
+    let rest = async_nats::connect(&nats).await.unwrap().request("cache-platform.journal", rest.into()).await.unwrap();
+    let rest: Value = serde_json::from_slice(&rest.payload).unwrap();
+    let pages = [&first, &rest].map(|page| page["entries"].as_array().unwrap().clone());
+    assert_eq!((pages[0].len(), pages[1].len(), &rest["cursor"]), (40, 24, &Value::Null));
+    let journal = Journal::of(&server.connect().await, &"cache-platform".parse().unwrap());
+    let whole = journal.read(&JournalQuery::default().of_type("partition.owned")).await.unwrap();
+    assert_eq!(json!(whole.entries), json!(pages.concat()));
+    assert_eq!(get("/journal?since=2h&until=1h").await.json()["entries"], json!([]));
+    assert_eq!(get("/journal?typ=node").await.status, 400);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_journal_that_is_full_harms_nobody_and_is_written_once_it_has_room() {
+    let server = NatsServer::start();
+    let nats = server.url();
+    let jetstream = async_nats::jetstream::new(async_nats::connect(&nats).await.unwrap());
+    let (name, subjects) = ("journal-cache-platform".to_owned(), vec!["cache-platform.journal.>".to_owned()]);
+    let roomy = stream::Config { name, subjects, discard: stream::DiscardPolicy::New, ..Default::default() };
+    jetstream.create_stream(stream::Config { max_messages: 1, ..roomy.clone() }).await.unwrap();
+    let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
+    node.wait_log("the journal cannot be written", LIMIT).await;
+    let stored = Http::new().post(&node.url("/set").await, &json!({ "key": "k", "value": 1 })).await.unwrap();
+    assert_eq!(stored.status, 200);
+    jetstream.update_stream(roomy).await.unwrap();
+    eventually(LIMIT, "each partition has its entry", || async {
+        let owned = entries(&nats, &["--type", "partition.owned"]).len();
+        (owned == 64).then_some(()).ok_or(owned)
+    })
+    .await;
 }

@@ -50,7 +50,7 @@ async fn requests_made_of_the_document_are_answered_as_it_says() {
     let output = tokio::time::timeout(RUN_LIMIT, command.kill_on_drop(true).output()).await.unwrap().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && text.contains("Tested: 31"),
+        output.status.success() && text.contains("Tested: 33"),
         "{text}{}",
         String::from_utf8_lossy(&output.stderr)
     );

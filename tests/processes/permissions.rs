@@ -83,7 +83,13 @@ async fn ask(client: &async_nats::Client, operation: &str, body: Value) -> Value
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_the_documented_permissions_nodes_join_serve_move_and_take_over_and_are_refused_nothing() {
     let server = server();
-    let spawn = |name| NodeProcess::spawn(name, &server.url(), &[&NODE[..], &["--lease", "1s"]].concat());
+    let spawn = |name| {
+        NodeProcess::spawn(
+            name,
+            &server.url(),
+            &[&NODE[..], &["--lease", "1s", "--journal", "1h", "--near-cache", "8MiB"]].concat(),
+        )
+    };
     let mut nodes = vec![spawn("node-1"), spawn("node-2"), spawn("node-3")];
     whole(&nodes).await;
     let (client, refusals) = plain(&server, "app").await;
@@ -101,6 +107,19 @@ async fn with_the_documented_permissions_nodes_join_serve_move_and_take_over_and
         assert_eq!(ask(&client, "key.get.k0", json!({})).await["value"], round);
     };
     set_and_get("first").await;
+    for (operation, body, field) in [
+        ("batch", json!([{ "command": "get", "key": "k1" }]), "answers"),
+        ("get", json!({ "key": "k1", "read_from": "nearest" }), "value"),
+        ("keys", json!({}), "keys"),
+        ("invalidate", json!({ "tag": "none" }), "invalidated"),
+        ("get-or-load", json!({ "key": "missing" }), "permit"),
+        ("hot", json!({}), "keys"),
+        ("alerts", json!({}), "load"),
+        ("journal", json!({ "type": "node" }), "entries"),
+    ] {
+        let answer = ask(&client, operation, body).await;
+        assert!(!answer[field].is_null(), "{operation}: {answer}");
+    }
     // With entries, so that state is transferred.
     let leaving = nodes.pop().unwrap();
     leaving.sigterm();

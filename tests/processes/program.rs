@@ -352,3 +352,20 @@ async fn a_node_that_waits_for_nats_says_that_it_lives_and_answers_the_rest_once
     let (set, ()) = tokio::join!(set, start);
     assert_eq!(set.unwrap().status, 200, "{}", node.log());
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_whose_log_cannot_be_written_serves_and_drains() {
+    let server = NatsServer::start();
+    let connection = server.connect().await;
+    for log in ["2>/dev/full", "2> >(exit)"] {
+        let mut command = Command::new("bash");
+        command.args(["-c", &format!("exec \"$@\" {log}"), "-", env!("CARGO_BIN_EXE_nats-ring")]);
+        command.args(["--node", "node-1", "--http", ":0", "--nats", &server.url()]);
+        let node = NodeProcess::spawn_command("node-1", command);
+        wait_held(&connection, &[("node-1", 64)]).await;
+        node.sigterm();
+        assert_eq!(node.wait_exit(SETTLE_LIMIT).await, Some(0), "{log}");
+        assert_eq!(held(&connection).await, BTreeMap::new(), "{log}");
+    }
+}

@@ -168,3 +168,36 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
     let current = json!({"key": "other", "value": 2, "if_version": second["permit"]});
     assert_eq!(ring.ask("set", current).await.0["success"], true);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_entry_is_answered_while_one_caller_loads_it_anew_and_where_that_fails() {
+    let ring = Ring::start().await;
+    let url = ring.nodes[0].url("/v1/keys/report").await;
+    let control = ("cache-control", "max-age=1, stale-while-revalidate=30, stale-if-error=600");
+    let ask = async || {
+        let answer =
+            ring.http.request_with(hyper::Method::POST, &format!("{url}/get-or-load"), &[control], None).await.unwrap();
+        (answer.text(), answer.headers.get("permit").map(|permit| permit.to_str().unwrap().to_owned()))
+    };
+    let permit = ask().await.1.unwrap();
+    let headers = [control, ("if-match", &permit), ("content-type", "text/plain")];
+    ring.http.request_with(hyper::Method::PUT, &url, &headers, Some("old".into())).await.unwrap();
+    let (value, permit) = eventually(Duration::from_secs(30), "it is stale", || async {
+        let (value, permit) = ask().await;
+        permit.map(|permit| (value, permit)).ok_or("fresh")
+    })
+    .await;
+    assert_eq!((value.as_str(), ask().await), ("old", ("old".to_owned(), None)));
+
+    ring.ask("give-up", json!({ "key": "report", "if_version": permit.trim_matches('"') })).await;
+    let (next, _) = ring.ask("get-or-load", json!({ "key": "report", "refresh": 600 })).await;
+    assert!(next["value"] == "old" && next["permit"].is_string(), "{next}");
+    ring.ask("set", json!({ "key": "report", "value": 2, "ttl": 900, "if_version": next["permit"] })).await;
+    assert_eq!(ask().await, ("2".to_owned(), None));
+
+    for (query, is_asked_each_time) in [("", true), ("?cacheable=true", false)] {
+        let answer = ring.http.get(&format!("{url}{query}")).await.unwrap();
+        let said = answer.headers["cache-control"].to_str().unwrap();
+        assert!(said.starts_with("max-age=") && said.contains("no-cache") == is_asked_each_time, "{said}");
+    }
+}

@@ -28,6 +28,9 @@ const EXPECTED: &[(&str, &[&str])] = &[
     ("/v1/keys/visits/incr -d 5", &["HTTP 200", "5"]),
     ("cache-tag: pages, shop", &["HTTP 201"]),
     ("localhost:8081/v1/batch", &["\"answers\":[", "\"value\":5", "\"exists\":true"]),
+    ("nats-ring alerts ;", &["node-3", "cpu", "\"alerts\":[", "\"load\":[", "HTTP 200"]),
+    ("nats-ring journal --since", &["node.started", "\"entries\":[", "HTTP 200"]),
+    ("nats req cache-platform.journal", &["\"type\":\"plan.written\""]),
     ("nats-ring top ;", &["no key is asked for often", "\"keys\":[]", "HTTP 200"]),
     ("/v1/keys?prefix=page:", &["\"keys\":[\"page:1\"]", "\"invalidated\":true"]),
     ("nats req cache-platform.batch", &["\"answers\":[", "\"Carol\""]),
@@ -235,12 +238,17 @@ async fn the_commands_of_the_readme_do_what_it_says() {
 
 #[tokio::test]
 async fn the_commands_over_http_do_what_their_page_says() {
-    run_sections(&[RING, ("docs/http.md", "")]).await;
+    run_sections(&[RING, ("docs/http.md", ""), ("docs/health.md", "")]).await;
 }
 
 #[tokio::test]
 async fn the_commands_about_entries_do_what_their_page_says() {
     run_sections(&[RING, ("docs/entries.md", "Loaded once"), ("docs/entries.md", "Hot keys")]).await;
+}
+
+#[tokio::test]
+async fn the_commands_about_the_journal_show_what_happened() {
+    run_sections(&[("docs/journal.md", "")]).await;
 }
 
 #[tokio::test]
@@ -342,6 +350,10 @@ fn no_command_of_these_pages_is_left_out() {
         ("docs/entries.md", &["Loaded once", "Hot keys"]),
         ("docs/configuration.md", &[]),
         ("docs/guarantees.md", &[]),
+        ("docs/health.md", &[""]),
+        ("docs/journal.md", &[""]),
+        ("docs/metrics.md", &[]),
+        ("docs/traces.md", &[]),
     ] {
         let page = page(name);
         let headings = std::iter::once("").chain(page.lines().filter_map(|line| line.strip_prefix("## ")));

@@ -3,6 +3,7 @@
 //! In: processes to be started. Out: nodes to call through; what the schedule says is done to it in `acts`.
 
 mod acts;
+mod degraded;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -300,6 +301,7 @@ impl World {
             let comparing = Arc::clone(&service.cache).keep_comparing(cache, move || of.copies_held());
             AbortOnDropHandle::new(tokio::spawn(comparing))
         });
+        degraded::now_and_then(&self.scenario, &ring, self.ring.elapsed());
         let member = Member {
             name,
             process,

@@ -26,10 +26,12 @@ use crate::cache::load::LoadTurn;
 use crate::cache::once::Named;
 use crate::cache::replies::NewEntry;
 use crate::cache::service::{CacheService, Read};
+use crate::cache::stats::add;
 use crate::cache::store::Store;
 use crate::cache::tags::type_of;
 use crate::cache::write::{NOT_LOADED, Write};
 use crate::rpc::CallError;
+use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, Request, ServiceError};
 use crate::types::{Chance, Consistency, ErrorCode, PartitionId, Time, Version};
 
@@ -54,13 +56,17 @@ struct Order {
 /// What is loaded at this node.
 pub(in crate::cache) struct Loads {
     /// The longest prefix first.
-    sources: Vec<Arc<Source>>,
+    pub(super) sources: Vec<Arc<Source>>,
     under_way: Mutex<HashMap<Bytes, Ended>>,
     orders: mpsc::Sender<Order>,
     inbox: tokio::sync::Mutex<mpsc::Receiver<Order>>,
     /// What waits to be written waits no longer: the node is about to end.
     pub(super) hurry: CancellationToken,
     pub(super) refused: AtomicU64,
+    /// Attempts to write that failed, and are made again.
+    pub(super) write_failures: AtomicU64,
+    /// Requests that went on with an old value, for their database fails.
+    pub(super) stale_answers: AtomicU64,
     /// Whether any other node stays that could go on with what this one has.
     pub(super) others_stay: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Writes that the database did not have when their partition went, and nobody else has.
@@ -93,6 +99,8 @@ impl Loads {
             hurry,
             left_behind: AtomicU64::new(0),
             others_stay: OnceLock::new(),
+            write_failures: AtomicU64::new(0),
+            stale_answers: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             released_by: Mutex::new(Time::ZERO),
         }
@@ -318,12 +326,17 @@ impl CacheService {
         match lack {
             Lack::Nothing => None,
             Lack::Settled(settled) => Some(settled.map(Ok).boxed()),
-            Lack::Fresh(_) if source.is_failing(now) => None,
+            Lack::Fresh(_) if source.is_failing(now) => {
+                add(&self.loads.stale_answers, 1);
+                None
+            }
             Lack::Fresh(since) if since < source.store.while_revalidate => {
                 drop(self.loads.order(source, &request.key));
                 None
             }
-            Lack::Entry | Lack::Fresh(_) => Some(self.loads.order(source, &request.key).boxed()),
+            Lack::Entry | Lack::Fresh(_) => {
+                Some(Span::here(SpanRole::Asks, "database load").around(self.loads.order(source, &request.key)))
+            }
         }
     }
 }

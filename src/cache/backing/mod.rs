@@ -2,10 +2,11 @@
 //!
 //! - `source`: asks the loader, for many keys at once and within bounds.
 //! - `loads`: at the owner of a key, what has to be loaded before a request can be executed.
-//! - `writes`: at the owner, what was written on its way to the database.
+//! - `writes`: at the owner, what was written on its way to the database; `writer`: who takes it there.
 
 mod loads;
 mod source;
+mod writer;
 mod writes;
 
 use std::fmt;
@@ -27,8 +28,8 @@ use crate::types::{PartitionCount, PartitionId};
 
 pub(super) use loads::Loads;
 pub use source::LoadStats;
+pub use writer::{Turn, WriteError, Writer, Written};
 use writes::WriteMode;
-pub use writes::{Turn, WriteError, Writer, Written};
 
 /// Keys that a loader is asked for at once, at most.
 pub const MAX_LOADED_AT_ONCE: usize = 100;

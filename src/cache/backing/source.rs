@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -52,6 +52,8 @@ pub(super) struct Source {
     /// Keys that are asked for together at most: fewer where that took too long.
     batch_max: AtomicUsize,
     failing_until: AtomicU64,
+    /// The last attempt to write failed.
+    pub(super) fails_writes: AtomicBool,
     /// Of each kind of trouble one line in a while: clients decide how often it comes.
     pub(super) told: [Throttle; 2],
     /// Told as it begins to fail.
@@ -80,6 +82,7 @@ impl Source {
             writing,
             batch_max,
             failing_until: AtomicU64::new(0),
+            fails_writes: AtomicBool::new(false),
             trouble: Mutex::default(),
             troubled: Notify::new(),
             told: [(); 2].map(|()| Throttle::new(TELL_EVERY)),

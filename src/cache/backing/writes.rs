@@ -6,16 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use uuid::Uuid;
 
 use super::source::Source;
+use super::writer::{Turn, WriteError, Writer, Written};
 use crate::cache::client::CacheClient;
 use crate::cache::command::Command;
 use crate::cache::condition::Condition;
@@ -27,7 +27,8 @@ use crate::cache::service::CacheService;
 use crate::cache::stats::{add, read};
 use crate::cache::tags::type_of;
 use crate::rpc::CallError;
-use crate::service::{BoxError, Grant, ServiceError, UNKNOWN};
+use crate::rpc::trace::{Span, SpanRole};
+use crate::service::{Grant, ServiceError, UNKNOWN};
 use crate::types::{Epoch, ErrorCode, PartitionId, Version};
 
 /// Writes in one transaction, at most, and about how many bytes.
@@ -44,76 +45,6 @@ const ON_ITS_WAY_PART: u64 = 8;
 /// How long a partition that nobody else has waits for the database before it goes.
 const RELEASED_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
-
-/// Whose turn it is to write for a partition: a later epoch is a later owner's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Turn {
-    /// The ring's own number, by which it is known from any other that had or will have its name.
-    pub ring: Uuid,
-    /// For which keys.
-    pub partition: PartitionId,
-    /// Of the owner.
-    pub epoch: Epoch,
-}
-
-/// A key as the database is to have it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
-    /// The key in the cache.
-    pub key: Bytes,
-    /// Value and content type; `None`: it was deleted.
-    pub entry: Option<(Bytes, ContentType)>,
-    /// Of the write. They come in their order.
-    pub version: Version,
-}
-
-/// Why something was not written.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum WriteError {
-    /// Another owner's turn has begun since.
-    #[error("another node has taken this partition over")]
-    Over,
-    /// What is there is another ring's.
-    #[error("{0}")]
-    Foreign(String),
-    /// The database will not have one of them, now or later; none of them was written.
-    #[error("write {number} was refused: {reason}")]
-    Refused {
-        /// Which one, from 0.
-        number: usize,
-        /// What the database says.
-        reason: String,
-    },
-    /// The database will not have one of them before it has something else, which may be on its way; none of them was written.
-    #[error("write {number} has to wait: {reason}")]
-    NotYet {
-        /// Which one, from 0.
-        number: usize,
-        /// What the database says.
-        reason: String,
-    },
-    /// Anything that may pass.
-    #[error("{0}")]
-    Failed(BoxError),
-}
-
-/// Writes entries to where a [`Loader`](super::Loader) finds them.
-#[async_trait]
-pub trait Writer: Send + Sync + 'static {
-    /// An owner's turn begins. From now on no owner before it may write; answers up to which version everything was written for this partition,
-    /// by whomever.
-    async fn begin(&self, turn: Turn) -> Result<Version, WriteError>;
-
-    /// Writes all of them or none, and with them that everything up to the last one's version is written; but only if no later turn has begun.
-    async fn write(&self, turn: Turn, writes: &[Written]) -> Result<(), WriteError>;
-
-    /// One was refused, and is in the cache no more. Kept nowhere, by default.
-    async fn keep_refused(&self, turn: Turn, refused: &Written, reason: &str) -> Result<(), WriteError> {
-        let _ = (turn, refused, reason);
-        Ok(())
-    }
-}
 
 /// When a write is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,6 +79,32 @@ impl CacheService {
     /// Writes that a database refused, since the process started.
     pub(crate) fn refused_writes(&self) -> u64 {
         read(&self.loads.refused)
+    }
+
+    /// Attempts to write that failed, and requests that went on with an old value, since the process started.
+    pub(crate) fn database_failures(&self) -> (u64, u64) {
+        (read(&self.loads.write_failures), read(&self.loads.stale_answers))
+    }
+
+    /// For each database.
+    fn unwritten_max_bytes(&self) -> u64 {
+        self.store().bound_bytes / ON_ITS_WAY_PART / self.loads.written() as u64
+    }
+
+    /// What is wrong with the first database that fails, or does not keep up.
+    pub(in crate::cache) fn database_trouble(&self) -> Option<String> {
+        self.loads.sources.iter().find_map(|source| {
+            let unwritten = self.store().on_its_way.bytes_of(&source.store.prefix);
+            let waits =
+                || format!("{unwritten} bytes of writes to '{}…' wait", String::from_utf8_lossy(&source.store.prefix));
+            if unwritten > 0 && source.fails_writes.load(Ordering::Relaxed) {
+                Some(format!("{}: {}", waits(), source.trouble()))
+            } else if unwritten > self.unwritten_max_bytes() / 2 {
+                Some(format!("{}, over half of what may", waits()))
+            } else {
+                source.is_failing(self.now() - LAST_PAUSE).then(|| source.trouble())
+            }
+        })
     }
 
     /// Never ends.
@@ -233,6 +190,9 @@ impl CacheService {
         let (tried, epoch) =
             written.unwrap_or_else(|_| (Tried::Failed(format!("the database did not answer within {limit:?}")), None));
         drop(slot);
+        let has_failed = matches!(tried, Tried::Failed(_));
+        source.fails_writes.store(has_failed, Ordering::Relaxed);
+        add(&self.loads.write_failures, has_failed.into());
         match &tried {
             // Until it is tried again.
             Tried::Failed(reason) => source.failed(self.now() + next_pause(pause), reason),
@@ -265,7 +225,7 @@ impl CacheService {
         {
             return (Tried::Done, None);
         }
-        match writer.write(turn, &due).await {
+        match write_traced(writer, turn, &due).await {
             Ok(()) => {
                 partition.write().outbox.arrived(prefix, upto);
                 // Without that, the next owner asks the database.
@@ -330,8 +290,7 @@ impl CacheService {
             return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
         }
         let store = Arc::clone(self.shared_store());
-        let most = store.bound_bytes / ON_ITS_WAY_PART / self.loads.written() as u64;
-        if store.on_its_way.bytes_of(&source.store.prefix) <= most {
+        if store.on_its_way.bytes_of(&source.store.prefix) <= self.unwritten_max_bytes() {
             return None;
         }
         Some(Box::pin(async move {
@@ -393,7 +352,7 @@ impl CacheService {
     ) -> Option<Preparation> {
         let prefix_len = self.loads.writes_through(key)?;
         let (store, key) = (Arc::clone(self.shared_store()), key.clone());
-        Some(Box::pin(async move {
+        Some(Span::here(SpanRole::Asks, "database write").around(async move {
             loop {
                 let lost = || {
                     ServiceError::new(UNKNOWN, "its partition has moved before the database behind the cache had it")
@@ -416,6 +375,14 @@ impl CacheService {
             }
         }))
     }
+}
+
+/// A transaction is for many requests, which may have been answered long ago: it is a trace of its own.
+async fn write_traced(writer: &dyn Writer, turn: Turn, writes: &[Written]) -> Result<(), WriteError> {
+    let span = Span::below(Some(""), SpanRole::Asks, || "database transaction".to_owned());
+    span.set_number("nats_ring.partition", turn.partition.get().into());
+    span.set_number("nats_ring.writes", writes.len() as i64);
+    writer.write(turn, writes).await.inspect_err(|_| span.fail("not_written"))
 }
 
 fn next_pause(last: Option<Duration>) -> Duration {

@@ -40,6 +40,7 @@ is stored, and then told to: nats-ring persist KEY.
 Examples:
   nats-ring default-ttl                           # what it is
   nats-ring default-ttl 24h
+  nats-ring default-ttl 30m --sliding             # as sessions end
   nats-ring default-ttl none";
 
 pub(super) const READ_FROM_EXAMPLES: &str = "\
@@ -64,6 +65,9 @@ pub(in crate::cli) struct DefaultTtlArgs {
     /// Such as 24h, or none
     #[arg(value_name = "DURATION")]
     ttl: Option<String>,
+    /// Counted from when a value was read last
+    #[arg(long, requires = "ttl")]
+    sliding: bool,
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -96,22 +100,32 @@ pub(in crate::cli) struct OnLossArgs {
 }
 
 pub(super) async fn default_ttl(args: DefaultTtlArgs) -> Done {
-    let told = |ttl: Option<Duration>| match ttl {
+    let told = |ttl: Option<Duration>, sliding| match ttl {
+        Some(ttl) if sliding => format!(
+            "values stored without a time to live end {} after they were read last",
+            humantime::format_duration(ttl)
+        ),
         Some(ttl) => format!("entries stored without a time to live end after {}", humantime::format_duration(ttl)),
         None => "entries stored without a time to live stay for ever".to_owned(),
     };
     let wanted = match args.ttl.as_deref() {
         None => {
-            let ttl = args.change.admin().await?.default_ttl().await?;
+            let admin = args.change.admin().await?;
+            let (ttl, sliding) = (admin.default_ttl().await?, admin.is_ttl_sliding().await?);
             let seconds = ttl.map(|ttl| ttl.as_secs_f64());
-            return args.change.show(&serde_json::json!({ "default_ttl": seconds }), &told(ttl));
+            return args
+                .change
+                .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &told(ttl, sliding));
         }
         Some("none") => None,
         Some(text) => Some(entry::ttl(text).map_err(|why| Failure::new(Code::Usage, format!("'{text}': {why}")))?),
     };
     let admin = args.change.admin().await?;
-    let change = admin.set_default_ttl(wanted).await?;
-    args.change.report(&admin, &change, &told(wanted)).await
+    let change = match wanted {
+        Some(ttl) if args.sliding => admin.set_sliding_ttl(ttl).await?,
+        _ => admin.set_default_ttl(wanted).await?,
+    };
+    args.change.report(&admin, &change, &told(wanted, args.sliding)).await
 }
 
 pub(super) async fn read_from(args: ReadFromArgs) -> Done {

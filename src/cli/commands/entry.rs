@@ -49,6 +49,7 @@ pub(in crate::cli) struct EntryCommand {
     by: Option<Decimal>,
     ttl: Option<Duration>,
     new_ttl: Option<Duration>,
+    refresh: Option<Duration>,
     if_version: Option<String>,
     if_absent: bool,
     tags: Vec<String>,
@@ -67,6 +68,8 @@ struct Body<'a> {
     ttl: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     new_ttl: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refresh: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     if_version: Option<&'a str>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -122,6 +125,10 @@ fn command_line(spec: &'static Spec) -> Command {
         };
         command = command.arg(flag("ttl", "DURATION", help).value_parser(ttl).required(spec.ttl == TakesTtl::Needed));
     }
+    if spec.refresh {
+        let help = "So long before an entry ends, one caller gets the permit beside the value";
+        command = command.arg(flag("refresh", "DURATION", help).value_parser(ttl));
+    }
     if spec.new_ttl {
         let help = "Forget it after this time, if it was not there before";
         command = command.arg(flag("new-ttl", "DURATION", help).value_parser(ttl).conflicts_with("ttl"));
@@ -172,6 +179,7 @@ impl FromArgMatches for EntryCommand {
             by: given.try_get_one::<Decimal>("by").ok().flatten().copied(),
             ttl: span("ttl"),
             new_ttl: span("new-ttl"),
+            refresh: span("refresh"),
             if_version: text("if-version"),
             if_absent: is_set("if-absent"),
             tags: given.try_get_many::<String>("tag").ok().flatten().into_iter().flatten().cloned().collect(),
@@ -215,6 +223,7 @@ pub(super) async fn run(args: EntryCommand) -> Done {
         consistency: args.consistency,
         by: by.map_err(unwritable)?,
         ttl: args.ttl.map(|ttl| ttl.as_secs_f64()),
+        refresh: args.refresh.map(|before| before.as_secs_f64()),
         new_ttl: args.new_ttl.map(|ttl| ttl.as_secs_f64()),
         if_version: args.if_version.as_deref(),
         if_absent: args.if_absent,
@@ -246,13 +255,11 @@ fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
     if let Some(permit) = field(answer, "permit")? {
         let seconds = field(answer, "permit_seconds")?.and_then(|seconds| shown(seconds).parse::<f64>().ok());
         let (permit, seconds) = (shown(permit), seconds.unwrap_or_default());
-        return Err(Failure::new(
-            Code::NotFound,
-            format!(
-                "key '{key}' is not there, and is yours to load, for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}"
-            ),
-        )
-        .into());
+        let yours = format!("is yours to load, for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
+        if field(answer, "version")?.is_none() {
+            return Err(Failure::new(Code::NotFound, format!("key '{key}' is not there, and {yours}")).into());
+        }
+        eprintln!("nats-ring: key '{key}' is about to end, and {yours}");
     }
     if is_absent {
         return Err(Failure::new(Code::NotFound, format!("key '{key}' is not there")).into());

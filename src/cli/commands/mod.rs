@@ -3,6 +3,7 @@
 //! In: arguments. Out: text or JSON on stdout, and where it fails one line on stderr with an exit code of `exit`. One
 //! file per noun; `client` is what all share, `output` how they write.
 
+mod alerts;
 mod balance;
 mod bench;
 mod change;
@@ -121,6 +122,9 @@ pub(super) enum ClientCommand {
     /// What happens, live
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
+    /// What needs an operator
+    #[command(after_help = alerts::EXAMPLES)]
+    Alerts(alerts::AlertsArgs),
     /// What happened, and why
     #[command(after_help = journal::EXAMPLES)]
     Journal(journal::JournalArgs),
@@ -179,6 +183,7 @@ async fn dispatch(command: ClientCommand) -> Done {
         ClientCommand::SafeToStop(args) => members::safe_to_stop(args).await,
         ClientCommand::Ended(args) => ended::ended(args).await,
         ClientCommand::Watch(args) => watch::watch(args).await,
+        ClientCommand::Alerts(args) => alerts::alerts(args).await,
         ClientCommand::Journal(args) => journal::journal(args).await,
         ClientCommand::Completion(args) => completion::completion(&args),
     }

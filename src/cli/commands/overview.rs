@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::super::exit::{Code, Failure};
 use super::super::told;
+use super::alerts;
 use super::client::ClientArgs;
 use super::output::{Cell, Done, Output, Table};
 use super::picture;
@@ -15,6 +16,7 @@ use crate::admin::{
     ConfigView, NodeOverview, NodeState, Overview, PartitionMove, PartitionOverview, PlacesKeptFor, Told,
 };
 use crate::cache::CacheService;
+use crate::health::NodeLoad;
 use crate::http::front::queries;
 use crate::types::NodeName;
 
@@ -117,6 +119,7 @@ struct Summary<'a> {
 struct Nodes<'a> {
     ring: &'a str,
     nodes: &'a [NodeOverview],
+    load: &'a [NodeLoad],
 }
 
 impl<'a> Summary<'a> {
@@ -165,7 +168,12 @@ pub(super) async fn status(args: StatusArgs) -> Done {
         let admin = client.admin().await?;
         let mut overview = admin.overview(*observe).await?;
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
-        let (told, stream) = tokio::join!(admin.ask_nodes(&overview), admin.answering_stream(&operations));
+        let (told, stream, health) = tokio::join!(
+            admin.ask_nodes(&overview),
+            admin.answering_stream(&operations),
+            alerts::health_if_told(client)
+        );
+        overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
         overview.warnings.extend(stream.iter().map(ToString::to_string));
         Ok((overview, told, stream))
     };
@@ -311,20 +319,27 @@ fn asked(config: &ConfigView) -> Vec<(&'static str, String)> {
 
 pub(super) async fn nodes(args: NodesArgs) -> Done {
     let overview = args.overview.look().await?;
+    let load = alerts::health_if_told(&args.overview.client).await.load;
     let mut output = args.overview.client.output();
     if output.json {
-        return output.document(&Nodes { ring: overview.ring.as_str(), nodes: &overview.nodes });
+        return output.document(&Nodes { ring: overview.ring.as_str(), nodes: &overview.nodes, load: &load });
     }
     let shown = overview.nodes.iter().filter(|node| args.all || node.state.is_live() || node.owned > 0);
-    output.table(&nodes_table(shown))
+    output.table(&nodes_table(shown, &load))
 }
 
-fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>) -> Table {
-    let mut table = Table::titled(&["node", "state", "zone", "weight", "partitions", "http", "version", ""]);
+fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLoad]) -> Table {
+    let mut table =
+        Table::titled(&["node", "state", "zone", "weight", "partitions", "http", "version", "cpu", "memory", ""]);
     for node in nodes {
+        let load = load.iter().find(|load| load.node == node.node && node.state.is_live());
+        let percent = |share: Option<f64>| {
+            Cell::number(share.map_or_else(|| "-".to_owned(), |share| format!("{:.0}%", share * 100.0)))
+        };
         let notes = [
             (node.coordinator, "coordinator"),
             (node.cordoned, "cordoned"),
+            (load.is_some_and(|load| load.degraded.is_some()), "degraded"),
             (!node.excluded.is_empty(), "could not start some partitions"),
         ];
         let notes: Vec<&str> = notes.into_iter().filter_map(|(is, note)| is.then_some(note)).collect();
@@ -340,6 +355,8 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>) -> Table {
             Cell::number(owned),
             node.http.as_deref().unwrap_or("-").into(),
             node.version.as_deref().unwrap_or("-").into(),
+            percent(load.map(|load| load.cpu)),
+            percent(load.map(|load| load.memory)),
             notes.join(", ").into(),
         ]);
     }

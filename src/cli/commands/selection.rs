@@ -1,5 +1,7 @@
 //! `keys`, `count`, `invalidate`, `top`: what is in the whole cache, making some of it gone, and what is asked for most.
 
+use std::io::{self, IsTerminal, Write};
+
 use clap::Args;
 use serde::Deserialize;
 use serde_json::json;
@@ -126,6 +128,11 @@ pub(super) async fn keys(KeysArgs { of, limit, client }: KeysArgs) -> Done {
             if output.json { output.document(&key)? } else { output.value(&key)? }
         }
         cursor = known::<String>(&page, "cursor")?;
+        // On a terminal the keys themselves show that it goes on.
+        if io::stderr().is_terminal() && !io::stdout().is_terminal() {
+            let end = if cursor.is_none() || left == 0 { "\n" } else { "" };
+            let _ = write!(io::stderr(), "\r{} keys{end}", limit.unwrap_or(usize::MAX) - left);
+        }
         if cursor.is_none() {
             break;
         }

@@ -150,9 +150,8 @@ async fn follow(mut events: RingEvents, count: Option<u64>, output: &mut Output)
 }
 
 /// RFC 3339 in UTC, always to the millisecond, so that columns line up.
-pub(super) fn timestamp(at: OffsetDateTime) -> String {
-    let (hour, minute, second, milli) = at.time().as_hms_milli();
-    format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", at.date())
+fn timestamp(at: OffsetDateTime) -> String {
+    crate::journal::timestamp(at.into())
 }
 
 /// One line for people.

@@ -2,7 +2,8 @@
 //!
 //! In: entries as JSON, each with its type, which is the end of its subject. Out: the same, with the time at which the server had them.
 
-use std::time::Duration;
+use std::collections::VecDeque;
+use std::time::{Duration, SystemTime};
 
 use async_nats::HeaderMap;
 use async_nats::header::NATS_MESSAGE_ID;
@@ -12,7 +13,6 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType};
 use async_nats::jetstream::{ErrorCode, Message};
 use bytes::Bytes;
 use futures::StreamExt;
-use time::OffsetDateTime;
 
 use super::super::StoreError;
 use super::API_TIMEOUT;
@@ -21,14 +21,16 @@ use crate::types::RingName;
 
 /// The stream takes no more, whatever is written: some hundred thousand entries.
 const BYTES_MAX: i64 = 64 * 1024 * 1024;
+/// So that samples and refusals, of which there are many, do not push out what is rare.
+const OF_A_TYPE_MAX: i64 = 20_000;
 /// Copies of it on a JetStream cluster.
 const CLUSTER_REPLICAS: usize = 3;
 /// Entries read at once.
 const BATCH: usize = 500;
 /// How long a reader may be silent before the server forgets it.
-const READER_FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
-/// How much longer than asked for an answer may take: the client library waits for ever.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const READER_FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
+/// A login that may not remove its reader gets no answer.
+const CLOSE_LIMIT: Duration = Duration::from_millis(250);
 
 /// The stream, whether it is there or not.
 #[derive(Clone)]
@@ -42,14 +44,27 @@ pub(crate) struct JournalStream {
 /// An entry that was read.
 #[derive(Debug, Clone)]
 pub(crate) struct Recorded {
-    pub(crate) at: OffsetDateTime,
+    pub(crate) at: SystemTime,
+    pub(crate) sequence: u64,
     /// JSON.
     pub(crate) entry: Bytes,
 }
 
 /// Entries in their order.
-pub(crate) struct Reading {
+pub(crate) struct StreamReader {
+    jetstream: Context,
     consumer: PullConsumer,
+    fetched: VecDeque<Recorded>,
+    /// At the server.
+    pending: u64,
+}
+
+/// Where reading begins.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum JournalStart {
+    At(SystemTime),
+    /// Behind this sequence.
+    After(u64),
 }
 
 impl JournalStream {
@@ -62,6 +77,10 @@ impl JournalStream {
     /// With as many copies as the ring's bucket, where that is said.
     pub(crate) fn with_replicas(self, replicas: Option<usize>) -> Self {
         Self { replicas: replicas.unwrap_or(self.replicas), ..self }
+    }
+
+    pub(crate) fn ring(&self) -> &RingName {
+        &self.ring
     }
 
     fn name(&self) -> String {
@@ -86,6 +105,7 @@ impl JournalStream {
             subjects: vec![self.subject(">")],
             max_age: keep,
             max_bytes: BYTES_MAX,
+            max_messages_per_subject: OF_A_TYPE_MAX,
             discard: DiscardPolicy::Old,
             storage: StorageType::File,
             num_replicas,
@@ -104,8 +124,8 @@ impl JournalStream {
         sent.map_err(|error| failed(&error))?.await.map(drop).map_err(|error| failed(&error))
     }
 
-    /// What was written since then, of types that begin so; `None` where there is no journal.
-    pub(crate) async fn read(&self, since: OffsetDateTime, kind: Option<&str>) -> Result<Option<Reading>, StoreError> {
+    /// What was written from there on, of the types that this pattern covers; `None` where there is no journal.
+    pub(crate) async fn read(&self, start: JournalStart, types: &str) -> Result<Option<StreamReader>, StoreError> {
         let failed = |error: String| StoreError(format!("the stream '{}': {error}", self.name()));
         let stream = match self.jetstream.get_stream(self.name()).await {
             Ok(stream) => stream,
@@ -116,40 +136,59 @@ impl JournalStream {
                 _ => return Err(failed(error.to_string())),
             },
         };
-        let filter_subjects = match kind {
-            // A type, or the first words of several.
-            Some(kind) => vec![self.subject(kind), self.subject(&format!("{kind}.>"))],
-            None => vec![self.subject(">")],
+        let deliver_policy = match start {
+            JournalStart::At(since) => DeliverPolicy::ByStartTime { start_time: since.into() },
+            JournalStart::After(sequence) => {
+                DeliverPolicy::ByStartSequence { start_sequence: sequence.saturating_add(1) }
+            }
         };
         let from = pull::Config {
-            deliver_policy: DeliverPolicy::ByStartTime { start_time: since },
+            deliver_policy,
             ack_policy: AckPolicy::None,
             inactive_threshold: READER_FORGOTTEN_AFTER,
-            filter_subjects,
+            filter_subject: self.subject(types),
+            memory_storage: true,
+            num_replicas: 1,
             ..pull::Config::default()
         };
-        let consumer = stream.create_consumer(from).await.map_err(|error| failed(error.to_string()))?;
-        Ok(Some(Reading { consumer }))
+        let consumer: PullConsumer = stream.create_consumer(from).await.map_err(|error| failed(error.to_string()))?;
+        let pending = consumer.cached_info().num_pending;
+        Ok(Some(StreamReader { jetstream: self.jetstream.clone(), consumer, fetched: VecDeque::new(), pending }))
     }
 }
 
-impl Reading {
-    /// The next entries there are, up to some hundred; none once all were read. With `wait`, those that come within that time.
-    pub(crate) async fn next(&mut self, wait: Option<Duration>) -> Result<Vec<Recorded>, StoreError> {
-        let failed = |error: String| StoreError(format!("the journal cannot be read on: {error}"));
-        let messages = match wait {
-            Some(wait) => self.consumer.batch().max_messages(1).expires(wait).messages().await,
-            None => self.consumer.fetch().max_messages(BATCH).messages().await,
-        };
-        let mut messages = messages.map_err(|error| failed(error.to_string()))?;
-        let (mut read, limit) = (Vec::new(), wait.unwrap_or_default() + ANSWER_LIMIT);
-        loop {
-            let next = tokio::time::timeout(limit, messages.next()).await;
-            let Some(message) = next.map_err(|_| failed("JetStream does not answer".to_owned()))? else { break };
-            let message: Message = message.map_err(|error| failed(error.to_string()))?;
-            let at = message.info().map_err(|error| failed(error.to_string()))?.published;
-            read.push(Recorded { at, entry: message.payload.clone() });
+impl StreamReader {
+    /// `None` once all were read. The caller bounds the time: the client library may wait for ever.
+    pub(crate) async fn next(&mut self) -> Result<Option<Recorded>, StoreError> {
+        if self.fetched.is_empty() && self.pending > 0 {
+            self.fetch().await.map_err(|error| StoreError(error.to_string()))?;
         }
-        Ok(read)
+        Ok(self.fetched.pop_front())
+    }
+
+    async fn fetch(&mut self) -> Result<(), async_nats::Error> {
+        let mut messages = self.consumer.fetch().max_messages(BATCH).messages().await?;
+        while let Some(message) = messages.next().await {
+            let message: Message = message?;
+            let info = message.info()?;
+            self.pending = info.pending;
+            let (at, sequence) = (info.published.into(), info.stream_sequence);
+            self.fetched.push_back(Recorded { at, sequence, entry: message.payload.clone() });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_more(&self) -> bool {
+        !self.fetched.is_empty() || self.pending > 0
+    }
+
+    /// Accounts may have a limit on consumers. One that stays is forgotten soon.
+    pub(crate) async fn close(self) {
+        let info = self.consumer.cached_info();
+        let _ = tokio::time::timeout(
+            CLOSE_LIMIT,
+            self.jetstream.delete_consumer_from_stream(&info.name, &info.stream_name),
+        )
+        .await;
     }
 }

@@ -12,12 +12,13 @@ use super::absent::Absent;
 use super::led::{Came, Led, Outcome, Turn};
 use super::making::copy;
 use super::pace::Pace;
+use super::traces::HEADERS_MAX_BYTES;
 use super::wire::{Heard, open_told, seal_ask};
 use crate::node::events::EventSender;
 use crate::replica::{Ask, Due, Failure, Report, Send, Told};
 use crate::ring::Input;
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, RequestError};
+use crate::rpc::{Bus, Headers, RequestError};
 use crate::service::Service;
 use crate::types::{Clock, NodeId, PartitionId, RingName};
 
@@ -47,19 +48,23 @@ pub(super) struct Tools {
 impl Tools {
     /// Asks a copy of the partition at another node.
     pub(super) async fn ask(&self, partition: PartitionId, to: &NodeId, ask: &Ask) -> Result<Told, Failure> {
-        self.ask_within(partition, to, ask, self.answer_timeout).await.map(|heard| heard.told)
+        self.ask_within(partition, to, (ask, Headers::new()), self.answer_timeout).await.map(|heard| heard.told)
     }
 
     pub(super) async fn ask_within(
         &self,
         partition: PartitionId,
         to: &NodeId,
-        ask: &Ask,
+        (ask, mut headers): (&Ask, Headers),
         timeout: Duration,
     ) -> Result<Heard, Failure> {
         let Ok(message) = seal_ask(partition, ask, self.clock.now()) else { return Err(Failure::Timeout) };
         let subject = Intent::Copy.at(&subject::node(&self.ring, to));
-        match self.bus.request(&subject, Vec::new(), message, timeout).await {
+        // No write stays behind for its trace.
+        if !headers.is_empty() && message.len() + HEADERS_MAX_BYTES > self.bus.max_payload() {
+            headers.clear();
+        }
+        match self.bus.request(&subject, headers, message, timeout).await {
             Ok(answer) => open_told(&answer.payload, self.clock.now()).map_err(|error| {
                 Failure::Told(Told::Refused(format!("the answer of {} cannot be read: {error}", to.node)))
             }),
@@ -108,7 +113,11 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
 
 async fn carry_out(led: Arc<Led>, tools: Arc<Tools>, Due { to, number, send }: Due) -> Outcome {
     let came = match send {
-        Send::Append(ask) => Came::Answer(tools.ask(led.partition(), &to, &ask).await),
+        Send::Append(ask) => {
+            let heard =
+                tools.ask_within(led.partition(), &to, (&ask, led.traces.headers(&ask)), tools.answer_timeout).await;
+            Came::Answer(heard.map(|heard| heard.told))
+        }
         Send::Copy => Came::Copied(copy(&led, &tools, &to, number).await),
     };
     Outcome { to, number, came }

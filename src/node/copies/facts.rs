@@ -1,6 +1,6 @@
 //! What owned partitions go by of the ring at large, as this node sees it: told by the machine's side now and then, read with each write.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -12,12 +12,20 @@ pub(in crate::node) struct Facts {
     outdated: Mutex<Option<NodeName>>,
     /// In milliseconds; 0 is none.
     default_ttl: AtomicU64,
+    is_sliding: AtomicBool,
     /// Of requests that do not say it.
     consistency: Mutex<Consistency>,
 }
 
 impl Facts {
-    pub(in crate::node) fn set(&self, outdated: Option<NodeName>, default_ttl: Option<Duration>, usual: Consistency) {
+    pub(in crate::node) fn set(
+        &self,
+        outdated: Option<NodeName>,
+        (default_ttl, is_sliding): (Option<Duration>, bool),
+        usual: Consistency,
+    ) {
+        // What slides is told by a tag, which a member of an earlier release would refuse.
+        self.is_sliding.store(is_sliding && outdated.is_none(), Ordering::Relaxed);
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = usual;
         *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = outdated;
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
@@ -30,6 +38,10 @@ impl Facts {
 
     pub(super) fn outdated(&self) -> Option<NodeName> {
         self.outdated.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn sliding_ttl(&self) -> Option<Duration> {
+        self.default_ttl().filter(|_| self.is_sliding.load(Ordering::Relaxed))
     }
 
     pub(super) fn default_ttl(&self) -> Option<Duration> {

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::journal::{Journal, Mark, replay, unfinished};
+use super::disk_log::{DiskLog, Mark, replay, unfinished};
 use super::{Kept, bounds, discard};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
@@ -251,31 +251,31 @@ impl Place<'_> {
     }
 
     /// What was written down while the last process ran has it all; else what it left as it drained.
-    fn take_over(&self, goes_on: bool) -> (Found, Option<Journal>) {
+    fn take_over(&self, goes_on: bool) -> (Found, Option<DiskLog>) {
         let (parts, partitions) = (&self.parts, self.shape.partitions);
         let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions);
         // Without its lock another process may be writing there.
-        let wanted = goes_on || Journal::is_there(parts, self.folder);
+        let wanted = goes_on || DiskLog::is_there(parts, self.folder);
         let usable = || std::fs::create_dir_all(self.folder).and_then(|()| tempfile::tempfile_in(self.folder));
         if let Some(error) = (!wanted).then(usable).and_then(Result::err) {
             tracing::error!(%error, folder = %self.folder.display(), "no copy can be left for the next start");
         }
-        let Some(journal) = wanted.then(|| Journal::open(parts, self.folder)).flatten() else {
+        let Some(disk_log) = wanted.then(|| DiskLog::open(parts, self.folder)).flatten() else {
             return (self.read_all(bounds), None);
         };
         let found = match replay(self, bounds) {
             Some(found) => {
                 partitions.ids().for_each(|partition| _ = std::fs::remove_file(self.file(partition)));
-                journal.goes_on_with(found.kept.keys().copied().collect(), found.ended);
+                disk_log.goes_on_with(found.kept.keys().copied().collect(), found.ended);
                 found
             }
             None => self.read_all(bounds),
         };
         if goes_on {
-            return (found, Some(journal));
+            return (found, Some(disk_log));
         }
         // By the next start they would be out of date.
-        journal.remove();
+        disk_log.remove();
         (found, None)
     }
 
@@ -357,7 +357,7 @@ pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kep
 }
 
 /// The copies that the last process of this name left, and where they are written down from now on, if they are to be.
-pub(in crate::node) async fn load(parts: &Arc<NodeParts>, shape: &RingShape, goes_on: bool) -> (Kept, Option<Journal>) {
+pub(in crate::node) async fn load(parts: &Arc<NodeParts>, shape: &RingShape, goes_on: bool) -> (Kept, Option<DiskLog>) {
     let Some(folder) = parts.returning.keep.clone().filter(|_| parts.service.replicates()) else {
         return (Kept::default(), None);
     };
@@ -365,9 +365,9 @@ pub(in crate::node) async fn load(parts: &Arc<NodeParts>, shape: &RingShape, goe
     let work =
         move || Place { life: Uuid::nil(), folder: &folder, parts: &own_parts, shape: &own_shape }.take_over(goes_on);
     match parts.process.run_blocking(work).await {
-        Ok((Found { kept, refused, life, .. }, journal)) => {
+        Ok((Found { kept, refused, life, .. }, disk_log)) => {
             discard(&*parts.service, refused).await;
-            (Kept::new(shape, kept).left_by(life), journal)
+            (Kept::new(shape, kept).left_by(life), disk_log)
         }
         Err(error) => {
             tracing::error!(%error, "reading kept copies did not end: they are made anew");

@@ -11,10 +11,11 @@ use futures::future::BoxFuture;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::disk_log::DiskLog;
 use super::facts::Facts;
 use super::growing::Growing;
-use super::journal::Journal;
 use super::progress::{Copied, Shortage};
+use super::traces::WriteTraces;
 use crate::replica::{Ask, Change, Confirmed, Due, Failure, Leader, Members, Progress, Report, Send, Told};
 use crate::ring::{CopySet, OpId};
 use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
@@ -88,8 +89,9 @@ pub(in crate::node) struct Led {
     /// What copies lack takes too much memory.
     is_far_ahead: AtomicBool,
     /// Where each write is written down before it is acknowledged.
-    journal: OnceLock<Arc<Journal>>,
+    disk_log: OnceLock<Arc<DiskLog>>,
     facts: OnceLock<Arc<Facts>>,
+    pub(super) traces: WriteTraces,
 }
 
 impl fmt::Debug for Led {
@@ -120,8 +122,9 @@ impl Led {
             copied: Mutex::default(),
             broken: OnceLock::new(),
             is_far_ahead: AtomicBool::new(false),
-            journal: OnceLock::new(),
+            disk_log: OnceLock::new(),
             facts: OnceLock::new(),
+            traces: WriteTraces::default(),
         })
     }
 
@@ -131,8 +134,8 @@ impl Led {
     }
 
     /// From the first write on.
-    pub(super) fn write_down_in(&self, journal: Arc<Journal>) {
-        let _ = self.journal.set(journal);
+    pub(super) fn write_down_in(&self, disk_log: Arc<DiskLog>) {
+        let _ = self.disk_log.set(disk_log);
     }
 
     pub(in crate::node) fn partition(&self) -> PartitionId {
@@ -378,10 +381,11 @@ pub(in crate::node) struct LedLog(pub(in crate::node) Arc<Led>);
 
 impl ChangeLog for LedLog {
     fn append(&self, change: Change) {
+        self.0.traces.note(change.version);
         let mut inside = self.0.inside();
         // After the end: a request that still runs has lost its grant, and its answer is held back.
         let Some(leader) = &mut inside.leader else { return };
-        let journal = self.0.journal.get().map(|journal| (journal, change.clone()));
+        let disk_log = self.0.disk_log.get().map(|disk_log| (disk_log, change.clone()));
         if let Err(error) = leader.append(change) {
             // A gap would be one in every copy: nobody leads a partition like that.
             let _ = self.0.broken.set(format!("partition {}: {error}", self.0.partition()));
@@ -392,8 +396,8 @@ impl ChangeLog for LedLog {
         drop(inside);
         self.0.woken.notify_one();
         // The service writes one at a time to a partition: they stand there in their order.
-        if let Some((journal, change)) = journal {
-            journal.changes(self.0.partition(), &[change]);
+        if let Some((disk_log, change)) = disk_log {
+            disk_log.changes(self.0.partition(), &[change]);
         }
     }
 
@@ -416,6 +420,10 @@ impl ChangeLog for LedLog {
 
     fn outdated(&self) -> Option<NodeName> {
         self.0.facts.get()?.outdated()
+    }
+
+    fn sliding_ttl(&self) -> Option<Duration> {
+        self.0.facts.get()?.sliding_ttl()
     }
 
     fn default_ttl(&self) -> Option<Duration> {

@@ -64,7 +64,7 @@ impl Making<'_> {
     async fn ask(&self, ask: &Ask) -> Result<Option<Heard>, Failure> {
         self.tail()?;
         let tools = self.tools;
-        match tools.ask_within(self.led.partition(), self.to, ask, tools.part_timeout).await {
+        match tools.ask_within(self.led.partition(), self.to, (ask, Vec::new()), tools.part_timeout).await {
             Ok(heard) => Ok(Some(heard)),
             Err(Failure::Timeout | Failure::NoResponders) => Ok(None),
             Err(failure) => Err(failure),

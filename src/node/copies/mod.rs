@@ -5,11 +5,11 @@
 //! and messages around them.
 
 mod absent;
+mod disk_log;
 mod drive;
 mod facts;
 pub(super) mod files;
 mod growing;
-mod journal;
 mod kept;
 mod leaving;
 mod led;
@@ -21,6 +21,7 @@ mod recover;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
+pub(super) mod traces;
 mod wire;
 
 use std::collections::{BTreeSet, HashMap};
@@ -30,7 +31,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc};
 
-pub(super) use journal::{Journal, last_ring, sync, write_bases};
+pub(super) use disk_log::{DiskLog, last_ring, sync, write_bases};
 pub(super) use kept::{Kept, KeptCell, discard};
 pub(super) use leaving::Unwanted;
 pub(super) use led::{Led, LedLog};
@@ -106,7 +107,7 @@ pub(super) struct Copies {
     /// What a former process left in files, and no owner has fed since: better than nothing where nothing else is left.
     left: Mutex<BTreeSet<PartitionId>>,
     /// Where all of it is written down, if it is to be.
-    journal: Option<Arc<Journal>>,
+    disk_log: Option<Arc<DiskLog>>,
     facts: Arc<Facts>,
 }
 
@@ -129,7 +130,7 @@ impl Copies {
         partitions: PartitionCount,
         supervisor: Supervisor,
         (inputs, events): (mpsc::Sender<Input>, EventSender),
-        (kept, journal): (Kept, Option<Arc<Journal>>),
+        (kept, disk_log): (Kept, Option<Arc<DiskLog>>),
     ) -> Arc<Self> {
         let memory_bytes = parts.service.memory().map_or(u64::MAX, |memory| memory.bound_bytes);
         let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
@@ -166,7 +167,7 @@ impl Copies {
             over: AtomicBool::new(false),
             sets: Mutex::default(),
             left: Mutex::new(left),
-            journal,
+            disk_log,
             facts: Arc::default(),
         })
     }
@@ -216,8 +217,8 @@ impl Copies {
                 end(former);
                 // Nobody begins on what may be left of it.
                 caught_now(|| self.service.clear(partition))?;
-                if let Some(journal) = &self.journal {
-                    journal.gone(partition);
+                if let Some(disk_log) = &self.disk_log {
+                    disk_log.gone(partition);
                 }
                 // A place of this epoch alone: what the former owner handed over is before it, and no other copy stands there.
                 let begins_at = Version { epoch, sequence: 0 };
@@ -240,11 +241,11 @@ impl Copies {
         };
         let led = Led::new(grant.clone(), leader);
         led.go_by(Arc::clone(&self.facts));
-        if let Some(journal) = &self.journal {
+        if let Some(disk_log) = &self.disk_log {
             if heritage == Heritage::None {
-                journal.empty(partition, epoch, Version { epoch, sequence: 0 });
+                disk_log.empty(partition, epoch, Version { epoch, sequence: 0 });
             }
-            led.write_down_in(Arc::clone(journal));
+            led.write_down_in(Arc::clone(disk_log));
         }
         *slot = Slot::Leads(Arc::clone(&led));
         drop(slot);
@@ -273,8 +274,8 @@ impl Copies {
         if let Err(error) = caught_now(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
         }
-        if let Some(journal) = &self.journal {
-            journal.gone(partition);
+        if let Some(disk_log) = &self.disk_log {
+            disk_log.gone(partition);
         }
     }
 
@@ -459,14 +460,14 @@ impl Copies {
                 Apply::Clear => {
                     self.arriving.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
                     self.service.clear(partition);
-                    if let Some(journal) = &self.journal {
-                        journal.arrives(partition);
+                    if let Some(disk_log) = &self.disk_log {
+                        disk_log.arrives(partition);
                     }
                 }
                 Apply::Changes(changes) => {
                     self.service.copy_changes(partition, &changes)?;
-                    if let Some(journal) = &self.journal {
-                        journal.changes(partition, &changes);
+                    if let Some(disk_log) = &self.disk_log {
+                        disk_log.changes(partition, &changes);
                     }
                 }
                 Apply::Chunk { body, age } => self.service.copy_chunk(partition, body, age)?,

@@ -79,7 +79,7 @@ fn on_a_switch(service: Arc<dyn Service>) -> (Copies, MemSwitch) {
         over: AtomicBool::new(false),
         sets: Mutex::default(),
         left: Mutex::default(),
-        journal: None,
+        disk_log: None,
         facts: Arc::default(),
     };
     (node, switch)

@@ -4,7 +4,7 @@
 //! evicts the silent ones and writes the plan: no election. Two nodes that both think so do no harm: an eviction is a
 //! compare-and-set at the revision last seen, and so is a plan.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::away::Absence;
@@ -15,7 +15,7 @@ use crate::coord::{
     WatchScope,
 };
 use crate::ring::event::MemberChange;
-use crate::ring::plan::{self, Planned, Wishes};
+use crate::ring::plan::{Planned, Wishes};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName, Time};
 
@@ -44,6 +44,16 @@ pub(super) struct Coordination {
     pub(super) sound_at: Option<Revision>,
     /// What the plan was found to be right for, last time.
     pub(super) right_for: Option<Circumstances>,
+    /// Degraded members, who get nothing new.
+    pub(super) spared: BTreeSet<NodeName>,
+}
+
+impl Coordination {
+    /// The plan is computed again, also one that is on its way to the store.
+    pub(super) fn doubt_plan(&mut self) {
+        (self.sound_at, self.right_for) = (None, None);
+        self.plan_op.iter_mut().for_each(|written| written.sound = false);
+    }
 }
 
 /// All that a plan depends on.
@@ -442,18 +452,6 @@ impl Machine {
     /// that it is the same whoever coordinates.
     fn gone_but_named(&self) -> Vec<NodeId> {
         self.view.named().filter(|id| self.view.is_gone(id) || self.is_of_former(id)).cloned().collect()
-    }
-
-    fn plan_rows(&self, members: &[PlanMember], wishes: Wishes<'_>) -> Result<Planned, String> {
-        let claim = |partition| self.view.claims.get(&partition).map(|seen| &seen.record);
-        let frozen = |member: &PlanMember| self.is_frozen(member);
-        plan::plan_rows(self.who.partitions, members, claim, frozen, wishes).map_err(|error| error.to_string())
-    }
-
-    /// Not renewed for half a lease: may be suspended. It keeps what it has and gets nothing new.
-    fn is_frozen(&self, member: &PlanMember) -> bool {
-        let silent = self.observer.silent_for(&member.id.node, self.now);
-        member.id.node != self.who.node && silent > self.timing.lease / 2
     }
 
     /// Tells of members that came, drain or went, by the plan.

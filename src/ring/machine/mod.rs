@@ -4,7 +4,7 @@
 //! no randomness. Every step applies its input, then brings everything towards the plan that can be: the machine is
 //! level-triggered, as controllers are, so that an input lost or repeated changes nothing but the time it takes.
 //!
-//! `life` is this node's lease from first sight on, `leaving` how it ends, `coordinate` judging others and planning,
+//! `life` is this node's lease from first sight on, `leaving` how it ends, `coordinate` judging others and planning, `rows` what is planned,
 //! `away` whose places are kept, `stale` whose records can go, `former` when a new generation may begin, `restore` what it gets back of the one before,
 //! `partition` and `moves` the phases of each partition here, `copies` its set of replicas, `recovery` taking it over.
 
@@ -21,6 +21,7 @@ mod partition;
 mod recovery;
 mod report;
 mod restore;
+mod rows;
 mod slots;
 mod stale;
 #[cfg(test)]

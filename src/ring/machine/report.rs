@@ -197,9 +197,22 @@ impl Machine {
         (holder.map(|id| id.node.clone()), epoch, standing)
     }
 
-    /// How long entries live that are stored without a time to live.
-    pub(crate) fn default_ttl(&self) -> Option<Duration> {
-        self.view.config_in_force().default_ttl_ms.map(Duration::from_millis)
+    /// How many partitions are owned here that the plan gives to others.
+    pub(crate) fn moves_due(&self) -> usize {
+        let owned =
+            self.who.partitions.ids().filter(|id| self.view.holder(*id).is_some_and(|holder| self.is_me(holder)));
+        owned.filter(|id| self.view.planned_owner(*id).is_some_and(|planned| *planned != self.who.node)).count()
+    }
+
+    /// Whether its lease was ended for it, as far as is known here.
+    pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
+        self.view.leases.get(node).is_some_and(|seen| seen.record.state == LeaseState::Evicted)
+    }
+
+    /// How long entries live that are stored without a time to live, and whether reads renew that.
+    pub(crate) fn default_ttl(&self) -> (Option<Duration>, bool) {
+        let config = self.view.config_in_force();
+        (config.default_ttl_ms.map(Duration::from_millis), config.sliding)
     }
 
     /// Who answers reads at *eventual*, where the request does not say.

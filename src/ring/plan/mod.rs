@@ -53,6 +53,7 @@ mod problem;
 mod records;
 mod rules;
 mod share;
+mod sparing;
 mod start;
 mod validate;
 
@@ -62,6 +63,7 @@ use crate::types::{NodeName, PartitionCount, PartitionId};
 use problem::Problem;
 pub use records::{Planned, Wishes, plan_rows};
 use rules::Rules;
+pub(crate) use sparing::plan_sparing;
 
 /// A live member that the plan may use.
 #[derive(Debug, Clone, PartialEq, Eq)]

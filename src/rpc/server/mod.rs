@@ -6,6 +6,7 @@
 
 mod answer;
 mod confirm;
+mod execute;
 mod slot;
 mod together;
 mod waiting;
@@ -15,7 +16,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::FutureExt;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
@@ -23,7 +23,6 @@ use super::bus::{Bus, Message};
 use super::envelope::MAX_HOPS;
 use super::subject::Intent;
 use super::table::{Route, RouteTable};
-use super::trace::traced;
 use super::way_back;
 use crate::service::{Gate, Grant, Request, Service};
 use crate::types::guard::{self, Guard};
@@ -42,6 +41,9 @@ pub trait RequestObserver: Send + Sync + 'static {
 
     /// A request is held back here: so many are by now, for its partition.
     fn held_back(&self, _partition: PartitionId, _held: usize) {}
+
+    /// Why a request that was answered here has no result.
+    fn refused(&self, _operation: &str, _partition: PartitionId, _refusal: &Refusal) {}
 }
 
 /// Nobody listens.
@@ -259,74 +261,12 @@ impl Server {
         self.parts.notices.add(notice);
     }
 
-    /// Executes: what is done at once is done here, what waits becomes a task.
-    async fn run(self: &Arc<Self>, grant: Grant, job: Job) {
-        let mut execution = Box::pin(Arc::clone(self).execute(grant, job));
-        if (&mut execution).now_or_never().is_none() {
-            self.parts.process.spawn_on(&self.tasks, execution);
-        }
-    }
-
-    async fn execute(self: Arc<Self>, grant: Grant, job: Job) {
-        let partition = job.partition;
-        let began = self.parts.clock.now();
-        let left = job.deadline.since(began);
-        let running = RunningGuard { server: &self, partition };
-        if left.is_zero() {
-            drop(running);
-            return self.refuse(job, Refusal::NotExecuted("its deadline had passed".into())).await;
-        }
-        if let Some(prepared) = self.parts.service.prepare(&grant, &job.request) {
-            drop(running);
-            return self.run_after(prepared, job, left).await;
-        }
-        let Job { request, answer, trace, deadline, .. } = job;
-        let operation = request.operation.clone();
-        let early = confirm::asked_too_early(&grant);
-        let work = traced(trace, self.parts.service.perform(&grant, request));
-        let work = std::panic::AssertUnwindSafe(work).catch_unwind();
-        let outcome = tokio::time::timeout(self.parts.limits.execution, work).await;
-        let (result, until) = match outcome {
-            // An answer through a closed gate would be one of a node that is not the owner any more.
-            Ok(Ok((result, until))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
-                (result.map_err(Refusal::Service), until)
-            }
-            Ok(Ok((result, until))) => match self.confirmed(&grant, &operation, early, deadline).await {
-                Ok(()) => (result.map_err(Refusal::Service), until),
-                Err(refusal) => (Err(refusal), None),
-            },
-            Ok(Err(_)) => (Err(Refusal::Unknown("the service panicked while it was executed".into())), None),
-            Err(_) => {
-                let limit = self.parts.limits.execution;
-                (Err(Refusal::Unknown(format!("the service did not answer within {limit:?}"))), None)
-            }
-        };
-        let (running, result) = match until {
-            None => (Some(running), result),
-            Some(until) => {
-                drop(running);
-                (None, waiting::answered_after(until, result, deadline.since(self.parts.clock.now())).await)
-            }
-        };
-        let code = result.as_ref().err().map_or("ok", Refusal::code);
-        self.parts.observer.answered(&operation, code, self.parts.clock.now().since(began));
-        answer.give(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
-        drop(running);
-    }
-
-    fn ended(&self, partition: PartitionId) {
-        self.running.fetch_sub(1, Ordering::Relaxed);
-        let Some(mut slot) = self.slot(partition) else { return };
-        slot.running -= 1;
-        if let Mode::Parked(epoch) = slot.mode
-            && slot.running == 0
-        {
-            self.notice(Notice::Idle(partition, epoch));
-        }
-    }
-
     async fn refuse(&self, job: Job, refusal: Refusal) {
         self.parts.observer.answered(&job.request.operation, refusal.code(), Duration::ZERO);
+        // A router tries again what was not executed, and says so itself where it gives up.
+        if matches!(job.answer, Answer::Plain(_)) || !matches!(refusal, Refusal::NotExecuted(_)) {
+            self.parts.observer.refused(&job.request.operation, job.partition, &refusal);
+        }
         job.answer.give(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(refusal)).await;
     }
 
@@ -454,18 +394,6 @@ impl Server {
         }
         self.tasks.close();
         let _ = tokio::time::timeout(at_most, self.tasks.wait()).await;
-    }
-}
-
-/// Counts an execution down even where its task is dropped.
-struct RunningGuard<'a> {
-    server: &'a Server,
-    partition: PartitionId,
-}
-
-impl Drop for RunningGuard<'_> {
-    fn drop(&mut self) {
-        self.server.ended(self.partition);
     }
 }
 

@@ -129,13 +129,18 @@ fn each_partition_has_a_line_with_its_copies() {
 
 #[test]
 fn nodes_say_what_they_own_and_what_they_will() {
+    let usage = crate::health::Usage { cpu: 0.97, memory: 0.5 };
+    let load = [NodeLoad::new(NodeName::new("a").unwrap(), usage, Some("busy".to_owned()))];
     let written = Written::default();
-    written.output(false, false, false).table(&nodes_table(overview().nodes.iter())).unwrap();
+    written.output(false, false, false).table(&nodes_table(overview().nodes.iter(), &load)).unwrap();
     let text = written.text();
     let lines: Vec<&str> = text.lines().collect();
-    assert_eq!(lines[0], "node  state   zone       weight  partitions  http  version");
-    assert_eq!(lines[1], "a     active  zone-a          1      2 -> 4  -     0.1.0    coordinator");
-    assert_eq!(lines[2], "b     active  zone-b          1      1 -> 0  -     0.1.0    cordoned");
+    assert_eq!(lines[0], "node  state   zone       weight  partitions  http  version  cpu  memory");
+    assert_eq!(
+        lines[1],
+        "a     active  zone-a          1      2 -> 4  -     0.1.0    97%     50%  coordinator, degraded"
+    );
+    assert_eq!(lines[2], "b     active  zone-b          1      1 -> 0  -     0.1.0      -       -  cordoned");
 }
 
 #[test]

@@ -1,0 +1,54 @@
+//! What the cache tells of itself: figures for alerts, and for the journal invalidations and a sample of the reads.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::bans::Selector;
+use super::service::CacheService;
+use super::stats::CacheStats;
+use crate::health::Vitals;
+use crate::service::Notes;
+use crate::types::{PartitionId, Time};
+
+/// One hit and one miss in that time go into the journal, however many there are.
+const SAMPLE_EVERY: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct CacheNotes {
+    /// Where there is a journal.
+    pub(super) notes: OnceLock<Arc<Notes>>,
+    /// When the next miss and the next hit are due, in nanoseconds.
+    due: [AtomicU64; 2],
+}
+
+impl CacheNotes {
+    pub(super) fn read(&self, (partition, key): (PartitionId, &[u8]), is_hit: bool, now: Time) {
+        let Some(notes) = self.notes.get() else { return };
+        let next = |due| (now.as_nanos() >= due).then(|| (now + SAMPLE_EVERY).as_nanos());
+        if self.due[usize::from(is_hit)].fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+            let fields = json!({ "key": String::from_utf8_lossy(key), "partition": partition });
+            notes.add(if is_hit { "cache.hit" } else { "cache.miss" }, fields);
+        }
+    }
+
+    /// One partition has carried it out.
+    pub(super) fn invalidated(&self, selector: Selector<'_>) {
+        let Some(notes) = self.notes.get() else { return };
+        let fields = match selector {
+            Selector::All => json!({ "all": true }),
+            Selector::Prefix(prefix) => json!({ "prefix": String::from_utf8_lossy(prefix) }),
+            Selector::Tag(tag) => json!({ "tag": String::from_utf8_lossy(tag) }),
+        };
+        notes.count("cache.invalidated", &fields.to_string(), || fields);
+    }
+}
+
+pub(super) fn of(cache: &CacheService) -> Vitals {
+    let CacheStats { entries, bytes, hits, misses, evicted, .. } = cache.stats();
+    let hottest = cache.store().hot.hottest_key(cache.now());
+    let hottest = hottest.map(|(key, per_second)| (String::from_utf8_lossy(&key).into_owned(), per_second));
+    Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: cache.database_trouble() }
+}

@@ -1,0 +1,72 @@
+//! `alerts`: what needs an operator now, or did within the last hour.
+
+use std::time::Duration;
+
+use anstyle::{AnsiColor, Style};
+use clap::Args;
+
+use super::super::exit::{Code, Failure};
+use super::client::ClientArgs;
+use super::output::{Done, Output, printable};
+use crate::health::{Alert, Health};
+use crate::types::NodeName;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  nats-ring alerts
+  nats-ring alerts --check || page                # exit code 11 where one is active
+  nats-ring alerts --json | jq '.alerts[].name'";
+
+/// For commands that have more to say without it.
+const ASIDE_LIMIT: Duration = Duration::from_secs(1);
+
+#[derive(Args)]
+pub(in crate::cli) struct AlertsArgs {
+    /// Ends with exit code 11 where an alert is active
+    #[arg(long)]
+    check: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+async fn health(client: &ClientArgs) -> Result<Health, Failure> {
+    let answer = client.ask("alerts", String::new()).await?;
+    serde_json::from_str(answer.get()).map_err(|error| Failure::internal("the answer cannot be read", error))
+}
+
+/// Nothing where no node says it soon: they may be gone, of an earlier release, or run another service.
+pub(super) async fn health_if_told(client: &ClientArgs) -> Health {
+    tokio::time::timeout(ASIDE_LIMIT, health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+pub(super) async fn alerts(args: AlertsArgs) -> Done {
+    let (health, mut output) = (health(&args.client).await?, args.client.output());
+    match &health.alerts[..] {
+        _ if output.json => output.document(&health),
+        [] => output.line("no alerts within the last hour"),
+        alerts => alerts.iter().try_for_each(|alert| write(alert, &mut output)),
+    }?;
+    match health.alerts.iter().find(|alert| args.check && alert.is_active()) {
+        Some(alert) => Err(Failure::new(Code::NotSafe, format!("{} is active: {}", alert.name, alert.hint)).into()),
+        None => Ok(()),
+    }
+}
+
+fn write(alert: &Alert, output: &mut Output) -> Done {
+    if !alert.is_active() {
+        return output.line(&output.paint(Style::new().dimmed(), &line(alert)));
+    }
+    output.line(&output.paint(AnsiColor::Yellow.on_default(), &line(alert)))?;
+    output.line(&printable(&format!("  {}", alert.hint)))
+}
+
+/// `hot-key, node-2, active for 1m 5s: 4100 requests a second for 'user:1'`.
+pub(super) fn line(alert: &Alert) -> String {
+    let span = |seconds| humantime::format_duration(Duration::from_secs(seconds));
+    let when = match alert.resolved_seconds_ago {
+        None => format!("active for {}", span(alert.raised_seconds_ago)),
+        Some(seconds) => format!("resolved {} ago", span(seconds)),
+    };
+    let about = alert.node.as_ref().map_or("the ring", NodeName::as_str);
+    printable(&format!("{}, {about}, {when}: {}", alert.name, alert.detail))
+}

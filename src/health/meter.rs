@@ -1,0 +1,75 @@
+//! Measures what this process uses of the processors and the memory that it may use.
+
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::container;
+use crate::types::Time;
+
+/// A container's limits can be changed while it runs.
+const LIMITS_GOOD_FOR: Duration = Duration::from_secs(10);
+
+/// What a process uses, each as a share from 0 to 1.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Usage {
+    /// Of its container's quota, or of the cores that it may run on.
+    pub cpu: f64,
+    /// Resident memory, of its container's limit or of the machine's memory; 0 where the system does not say.
+    pub memory: f64,
+}
+
+impl Usage {
+    /// Of whatever is scarcer.
+    pub(crate) fn utilisation(self) -> f64 {
+        self.cpu.max(self.memory)
+    }
+}
+
+struct Allowance {
+    cores: f64,
+    memory_bytes: Option<u64>,
+    read_at: Time,
+}
+
+impl Allowance {
+    fn read(now: Time) -> Self {
+        let memory_bytes = container::memory_limit().into_iter().chain(container::machine_memory_bytes()).min();
+        Self { cores: container::cores(), memory_bytes, read_at: now }
+    }
+}
+
+/// Each reading covers the time since the one before.
+pub(crate) struct Meter {
+    allowance: Allowance,
+    last: (Time, Duration),
+}
+
+impl Meter {
+    pub(crate) fn new(now: Time) -> Self {
+        Self { allowance: Allowance::read(now), last: (now, processor_time()) }
+    }
+
+    pub(crate) fn read(&mut self, now: Time) -> Usage {
+        if now.since(self.allowance.read_at) >= LIMITS_GOOD_FOR {
+            self.allowance = Allowance::read(now);
+        }
+        let (then, used_then) = std::mem::replace(&mut self.last, (now, processor_time()));
+        let used = self.last.1.saturating_sub(used_then);
+        let memory = container::resident_bytes().zip(self.allowance.memory_bytes);
+        Usage {
+            cpu: share(used.as_secs_f64(), now.since(then).as_secs_f64() * self.allowance.cores),
+            memory: memory.map_or(0.0, |(resident, limit)| share(resident as f64, limit as f64)),
+        }
+    }
+}
+
+/// Of all threads.
+fn processor_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}
+
+/// To a thousandth.
+fn share(part: f64, whole: f64) -> f64 {
+    if whole > 0.0 { ((part / whole).min(1.0) * 1000.0).round() / 1000.0 } else { 0.0 }
+}

@@ -1,0 +1,209 @@
+//! Says which entries of the journal are wanted; reads that from the texts that HTTP, NATS and the command line bring.
+
+use std::time::{Duration, SystemTime};
+
+use serde_json::Value;
+
+use super::JournalEntry;
+use crate::service::ServiceError;
+use crate::types::{NodeName, PartitionId};
+
+const SINCE_DEFAULT: Duration = Duration::from_secs(3600);
+const LIMIT_DEFAULT: usize = 1000;
+/// Entries of one page.
+pub(crate) const LIMIT_MAX: usize = 10_000;
+/// The server counts nanoseconds since 1970 in 63 bits.
+const LATEST: Duration = Duration::from_nanos(i64::MAX as u64);
+
+/// Which entries are wanted: by default the first thousand of the last hour. All that is said has to hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[must_use]
+pub struct JournalQuery {
+    pub(super) since: SystemTime,
+    pub(super) until: Option<SystemTime>,
+    kind: Option<String>,
+    node: Option<NodeName>,
+    partition: Option<PartitionId>,
+    key: Option<(String, PartitionId)>,
+    pub(super) limit: usize,
+    pub(super) cursor: Option<u64>,
+}
+
+impl Default for JournalQuery {
+    fn default() -> Self {
+        let (since, limit) = (ago(SINCE_DEFAULT), LIMIT_DEFAULT);
+        Self { since, until: None, kind: None, node: None, partition: None, key: None, limit, cursor: None }
+    }
+}
+
+impl JournalQuery {
+    /// What can be said as text.
+    pub(crate) const PARAMETERS: [&str; 8] = ["since", "until", "type", "node", "partition", "key", "limit", "cursor"];
+
+    /// From then on, by the clock of the NATS server.
+    pub fn since(self, since: SystemTime) -> Self {
+        Self { since: since.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + LATEST), ..self }
+    }
+
+    /// Up to then.
+    pub fn until(self, until: SystemTime) -> Self {
+        Self { until: Some(until), ..self }
+    }
+
+    /// Of one type, such as `node.failed`, or of all that begin with a word, such as `node`.
+    pub fn of_type(self, kind: impl Into<String>) -> Self {
+        Self { kind: Some(kind.into()), ..self }
+    }
+
+    /// In which this node has any part.
+    pub fn about_node(self, node: NodeName) -> Self {
+        Self { node: Some(node), ..self }
+    }
+
+    /// About this partition.
+    pub fn about_partition(self, partition: PartitionId) -> Self {
+        Self { partition: Some(partition), ..self }
+    }
+
+    /// About this key or its partition, and invalidations that may have covered it.
+    pub fn about_key(self, key: impl Into<String>, partition: PartitionId) -> Self {
+        Self { key: Some((key.into(), partition)), ..self }
+    }
+
+    /// So many on a page, 1 to 10,000.
+    pub fn limit(self, limit: usize) -> Self {
+        Self { limit: limit.clamp(1, LIMIT_MAX), ..self }
+    }
+
+    /// Behind the page that had this cursor.
+    pub fn after(self, cursor: u64) -> Self {
+        Self { cursor: Some(cursor), ..self }
+    }
+
+    /// From names and texts; `partition_of` maps a key.
+    pub(crate) fn parse(
+        parameters: impl IntoIterator<Item = (String, String)>,
+        partition_of: impl Fn(&str) -> PartitionId,
+    ) -> Result<Self, ServiceError> {
+        const MOMENT: &str = "a time ago, such as 30m or 2d, or a moment in UTC, such as 2026-12-24T18:00:00Z";
+        let query = parameters.into_iter().try_fold(Self::default(), |query, (name, text)| {
+            let (query, expected) = match name.as_str() {
+                "since" => (moment(&text).map(|since| query.since(since)), MOMENT),
+                "until" => (moment(&text).map(|until| query.until(until)), MOMENT),
+                "type" => return Ok(query.of_type(text)),
+                "key" => return Ok(query.about_key(&text, partition_of(&text))),
+                "node" => (NodeName::new(&text).ok().map(|node| query.about_node(node)), "the name of a node"),
+                "partition" => {
+                    (text.parse().ok().map(|id| query.about_partition(PartitionId::new(id))), "a partition's number")
+                }
+                "limit" => {
+                    (text.parse().ok().filter(|n| (1..=LIMIT_MAX).contains(n)).map(|n| query.limit(n)), "1 to 10000")
+                }
+                "cursor" => (text.parse().ok().map(|cursor| query.after(cursor)), "the cursor of the page before"),
+                _ => {
+                    let known = Self::PARAMETERS.join(", ");
+                    return Err(ServiceError::bad_request(format!("\"{name:.40}\" is not known; known: {known}")));
+                }
+            };
+            query.ok_or_else(|| ServiceError::bad_request(format!("{name} is '{text:.80}': give {expected}")))
+        })?;
+        if query.cursor.is_none() && query.until.is_some_and(|until| until < query.since) {
+            return Err(ServiceError::bad_request(
+                "until is before since, which is 1h where it is not given: give an earlier since",
+            ));
+        }
+        query.types().map(|_| query)
+    }
+
+    /// The end of the subjects of its entries. One filter: with several, a server searches all subjects for each message.
+    pub(super) fn types(&self) -> Result<String, ServiceError> {
+        let Some(kind) = &self.kind else { return Ok(">".to_owned()) };
+        let is_word =
+            |word: &str| (1..=64).contains(&word.len()) && word.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
+        match kind.split_once('.') {
+            None if is_word(kind) => Ok(format!("{kind}.*")),
+            Some((first, second)) if is_word(first) && is_word(second) => Ok(kind.clone()),
+            _ => Err(ServiceError::bad_request(format!("type is '{kind:.80}': give such as node.failed, or node"))),
+        }
+    }
+
+    /// Judges what the server does not.
+    pub(super) fn matches(&self, entry: &JournalEntry) -> bool {
+        let text = |field: &str| entry.fields.get(field).and_then(Value::as_str);
+        let names = |node: &NodeName| {
+            entry.node == *node || ["to", "from", "detected_by"].iter().any(|field| text(field) == Some(node.as_str()))
+        };
+        let is_about = |partition: PartitionId| {
+            let several = entry.fields.get("partitions").and_then(Value::as_array).into_iter().flatten();
+            several.chain(entry.fields.get("partition")).any(|named| *named == partition.get())
+        };
+        let concerns = |(key, partition): &(String, PartitionId)| match text("key") {
+            Some(named) => named == key,
+            None if entry.kind == "cache.invalidated" => text("prefix").is_none_or(|prefix| key.starts_with(prefix)),
+            None => is_about(*partition),
+        };
+        self.node.as_ref().is_none_or(names)
+            && self.partition.is_none_or(is_about)
+            && self.key.as_ref().is_none_or(concerns)
+    }
+}
+
+fn moment(text: &str) -> Option<SystemTime> {
+    humantime::parse_rfc3339_weak(text).ok().or_else(|| humantime::parse_duration(text).ok().map(ago))
+}
+
+#[allow(clippy::disallowed_methods)] // The journal is kept by the wall clock.
+fn ago(span: Duration) -> SystemTime {
+    SystemTime::now().checked_sub(span).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+    use serde_json::json;
+
+    use super::*;
+
+    fn parsed(name: &str, text: &str) -> Result<JournalQuery, ServiceError> {
+        JournalQuery::parse([(name.to_owned(), text.to_owned())], |_| PartitionId::new(3))
+    }
+
+    #[test]
+    fn an_entry_is_found_by_whatever_has_a_part_in_it() {
+        let copy = json!({ "type": "copy.added", "node": "a", "to": "b", "partition": 3 });
+        let hook = json!({ "type": "hook.failed", "node": "a", "partitions": [4, 5] });
+        let hit = json!({ "type": "cache.hit", "node": "c", "partition": 3, "key": "user:2" });
+        let ban = json!({ "type": "cache.invalidated", "node": "c", "prefix": "user:" });
+        let entries = [copy, hook, hit, ban].map(|entry| serde_json::from_value::<JournalEntry>(entry).unwrap());
+        let found = |name, text| entries.each_ref().map(|entry| parsed(name, text).unwrap().matches(entry));
+        assert_eq!(found("node", "b"), [true, false, false, false]);
+        assert_eq!(found("partition", "5"), [false, true, false, false]);
+        assert_eq!(found("key", "user:2"), [true, false, true, true]);
+        assert_eq!(found("key", "page:1"), [true, false, false, false]);
+    }
+
+    #[test]
+    fn what_cannot_be_meant_is_refused_by_name() {
+        let wrong =
+            [("type", "node.*"), ("type", ""), ("since", "60"), ("limit", "0"), ("until", "2h"), ("from", "1h")];
+        for (name, text) in wrong {
+            assert!(parsed(name, text).unwrap_err().message.contains(name), "{name} {text}");
+        }
+        assert_eq!(
+            parsed("since", "1970-01-01T00:01:00Z").unwrap().since,
+            SystemTime::UNIX_EPOCH + Duration::from_secs(60)
+        );
+        assert_eq!(parsed("since", "5000y").unwrap().since, SystemTime::UNIX_EPOCH);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+        #[test]
+        fn no_text_widens_the_subject_or_panics(name in 0..8usize, text in "[a-z0-9.*> :TZé-]{0,24}") {
+            if let Ok(query) = parsed(JournalQuery::PARAMETERS[name], &text) {
+                prop_assert!(query.kind.is_none_or(|kind| !kind.contains([' ', '*', '>'])));
+            }
+        }
+    }
+}

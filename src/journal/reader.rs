@@ -1,0 +1,135 @@
+//! Reads the journal page by page.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use tokio::sync::Semaphore;
+
+use super::JournalQuery;
+use crate::connect::Connection;
+use crate::coord::StoreError;
+use crate::coord::nats::journal::{JournalStart, JournalStream, Recorded, StreamReader};
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, NodeName, RingName};
+
+/// Entries that one page looks at: where few match, it is short, and has a cursor.
+const LOOKED_AT_MAX: usize = 50_000;
+/// What an entry takes on a page beside what is stored.
+const AROUND_ENTRY_BYTES: usize = 64;
+/// Pages that are read at a time: each is a consumer at the server, which the ring needs, too.
+const READERS_MAX: usize = 4;
+/// For a page, the wait for its turn included.
+const READ_LIMIT: Duration = Duration::from_secs(10);
+
+/// One thing that happened.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JournalEntry {
+    /// When the server had it: RFC 3339, in UTC.
+    #[serde(default)]
+    pub at: String,
+    /// Such as `node.failed`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Whom it is about, or who wrote it.
+    pub node: NodeName,
+    /// The rest, by its type.
+    #[serde(flatten)]
+    pub fields: Map<String, Value>,
+}
+
+/// Entries, the oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct JournalPage {
+    /// There may be fewer than were asked for, or none, on a page that is not the last.
+    pub entries: Vec<JournalEntry>,
+    /// For [`JournalQuery::after`]; `None` on the last page.
+    pub cursor: Option<u64>,
+    /// When the last entry that was looked at was written, for who follows.
+    #[serde(skip)]
+    pub(crate) read_to: Option<SystemTime>,
+}
+
+/// A ring's journal, to be read: also while no node runs. Cheap to clone.
+#[derive(Clone)]
+pub struct Journal {
+    stream: JournalStream,
+    readers: Arc<Semaphore>,
+    /// So that it fits a message.
+    page_max_bytes: usize,
+}
+
+impl fmt::Debug for Journal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Journal").field(self.stream.ring()).finish()
+    }
+}
+
+impl Journal {
+    /// That of this ring, whether there is one or not.
+    pub fn of(connection: &Connection, ring: &RingName) -> Self {
+        let (stream, readers) = (JournalStream::of(connection, ring), Arc::new(Semaphore::new(READERS_MAX)));
+        Self { stream, readers, page_max_bytes: connection.max_payload() / 2 }
+    }
+
+    /// One page, within ten seconds.
+    ///
+    /// # Errors
+    /// By their codes: `not_found` where the ring keeps no journal, `bad_request` for a type that can be none, `unavailable` where JetStream
+    /// does not answer.
+    pub async fn read(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
+        let page = tokio::time::timeout(READ_LIMIT, self.read_in_turn(query)).await;
+        page.unwrap_or_else(|_| Err(unreadable(StoreError(format!("no answer within {READ_LIMIT:?}")))))
+    }
+
+    async fn read_in_turn(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
+        let types = query.types()?;
+        let _turn = self.readers.acquire().await;
+        let start = query.cursor.map_or(JournalStart::At(query.since), JournalStart::After);
+        let Some(mut reader) = self.stream.read(start, &types).await.map_err(unreadable)? else {
+            let message =
+                format!("the ring '{}' keeps no journal: start its nodes with --journal 7d", self.stream.ring());
+            return Err(ServiceError::new(ErrorCode::NotFound, message));
+        };
+        let page = self.fill(&mut reader, query).await.map_err(unreadable)?;
+        reader.close().await;
+        Ok(page)
+    }
+
+    async fn fill(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {
+        let (mut page, mut bytes, mut looked_at) = (JournalPage::default(), 0, 0);
+        while let Some(Recorded { at, sequence, entry }) = reader.next().await? {
+            if query.until.is_some_and(|until| at > until) {
+                break;
+            }
+            (page.read_to, looked_at) = (Some(at), looked_at + 1);
+            // Whoever may publish to the ring's subjects may write anything.
+            if let Some(read) = serde_json::from_slice(&entry).ok().filter(|read| query.matches(read)) {
+                page.entries.push(JournalEntry { at: timestamp(at), ..read });
+                bytes += entry.len() + AROUND_ENTRY_BYTES;
+            }
+            if page.entries.len() >= query.limit || bytes >= self.page_max_bytes || looked_at >= LOOKED_AT_MAX {
+                page.cursor = reader.has_more().then_some(sequence);
+                break;
+            }
+        }
+        Ok(page)
+    }
+}
+
+fn unreadable(error: StoreError) -> ServiceError {
+    let message = format!(
+        "the journal cannot be read: {}; see whether JetStream answers, and whether this login may read it",
+        error.0
+    );
+    ServiceError::new(ErrorCode::Unavailable, message)
+}
+
+/// RFC 3339, in UTC, to the millisecond.
+pub(crate) fn timestamp(at: SystemTime) -> String {
+    humantime::format_rfc3339_millis(at).to_string()
+}

@@ -1,0 +1,238 @@
+//! What of a node's events goes into the journal, and in which words.
+//!
+//! All nodes see a member join; one writes it down, the one that plans.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use crate::ring::{Event, MemberChange, Origin, RemovalReason};
+use crate::service::Release;
+use crate::types::{NodeName, PartitionId};
+
+/// An entry has the time at which the server got it: one that waited so long says so.
+const LATE_FROM: Duration = Duration::from_secs(1);
+
+/// An entry that is to be written.
+#[derive(Debug, PartialEq)]
+pub(super) struct Draft {
+    /// Its type, such as `node.failed`: what it is about, and what became of it.
+    pub(super) kind: &'static str,
+    /// The node that it is about.
+    node: NodeName,
+    /// An object.
+    more: Value,
+}
+
+impl Draft {
+    /// As it is stored, so long after it happened.
+    pub(super) fn json(&self, late: Duration) -> Bytes {
+        let mut entry = if self.more.is_object() { self.more.clone() } else { json!({}) };
+        entry["type"] = json!(self.kind);
+        entry["node"] = json!(self.node);
+        if late >= LATE_FROM {
+            entry["late_seconds"] = json!(seconds(late));
+        }
+        entry.to_string().into()
+    }
+}
+
+/// Writes for one node.
+pub(super) struct Scribe {
+    node: NodeName,
+    plans: bool,
+    /// The start that was written down last.
+    start: Option<u64>,
+    /// Evicted by this node, and still in the plan.
+    evicted: BTreeSet<NodeName>,
+}
+
+impl Scribe {
+    /// `plans`: whether this node is the one that writes the plan.
+    pub(super) fn new(node: NodeName, plans: bool) -> Self {
+        Self { node, plans, start: None, evicted: BTreeSet::new() }
+    }
+
+    /// Events that came too fast, or while the stream was away.
+    pub(super) fn missed(&self, events: u64) -> Draft {
+        self.here("journal.missed", json!({ "events": events }))
+    }
+
+    pub(super) fn here(&self, kind: &'static str, more: Value) -> Draft {
+        Draft { kind, node: self.node.clone(), more }
+    }
+
+    /// `None` where it is for the log alone, or for another node to write.
+    pub(super) fn entry(&mut self, event: &Event, was_evicted: impl Fn(&NodeName) -> bool) -> Option<Draft> {
+        match event {
+            Event::Coordinating(plans) => self.plans = *plans,
+            Event::Evicted { node, .. } => _ = self.evicted.insert(node.clone()),
+            // Whoever saw its process die has ended its lease, and writes no journal.
+            Event::Member { node, change: MemberChange::Gone }
+                if !self.evicted.remove(node) && self.plans && was_evicted(node) =>
+            {
+                let more = json!({ "detected_by": "its supervisor", "why": "its process died" });
+                return Some(Draft { kind: "node.failed", node: node.clone(), more });
+            }
+            _ => {}
+        }
+        if let Event::LeaseAcquired { incarnation } = event
+            && self.start.replace(incarnation.start) == Some(incarnation.start)
+        {
+            return None;
+        }
+        self.of_nodes(event).or_else(|| self.of_plans(event)).or_else(|| self.of_partitions(event))
+    }
+
+    fn of_nodes(&self, event: &Event) -> Option<Draft> {
+        Some(match event {
+            Event::LeaseAcquired { incarnation } => self.here("node.started", json!({ "start": incarnation.start })),
+            Event::Suspended => self.here("node.suspended", json!({ "why": "no heartbeat got through" })),
+            Event::Resumed { after } => self.here("node.resumed", json!({ "after_seconds": seconds(*after) })),
+            Event::LeaseLost { reason } => self.here("node.evicted", json!({ "reason": reason })),
+            Event::Evicted { node, silent } => {
+                let more = json!({ "detected_by": self.node, "silent_seconds": seconds(*silent) });
+                Draft { kind: "node.failed", node: node.clone(), more }
+            }
+            Event::Member { node, change: MemberChange::Joined } if self.plans => {
+                Draft { kind: "node.joined", node: node.clone(), more: json!({}) }
+            }
+            Event::AlertRaised { alert, detail } if self.plans || !alert.is_about_ring() => {
+                self.here("alert.raised", json!({ "alert": alert.name(), "why": detail }))
+            }
+            Event::AlertResolved { alert, after } if self.plans || !alert.is_about_ring() => {
+                self.here("alert.resolved", json!({ "alert": alert.name(), "after_seconds": seconds(*after) }))
+            }
+            Event::Draining => self.here("node.draining", json!({})),
+            Event::Left => self.here("node.left", json!({})),
+            Event::HookFailed { hook, partitions, reason } => {
+                self.here("hook.failed", json!({ "hook": hook, "partitions": partitions, "reason": reason }))
+            }
+            Event::HookHung { hook, partitions, limit } => {
+                let more = json!({ "hook": hook, "partitions": partitions, "limit_seconds": seconds(*limit) });
+                self.here("hook.hung", more)
+            }
+            Event::TaskRestarted { task, reason, .. } => {
+                self.here("task.restarted", json!({ "task": task, "reason": reason }))
+            }
+            _ => return None,
+        })
+    }
+
+    fn of_plans(&self, event: &Event) -> Option<Draft> {
+        Some(match event {
+            Event::Planned { version, members, moves } => {
+                self.here("plan.written", json!({ "version": version, "members": members, "moves": moves }))
+            }
+            Event::PlanFailed { reason } => self.here("plan.failed", json!({ "reason": reason })),
+            Event::FormerSets { missing, after } => {
+                self.here("plan.waits", json!({ "missing": missing, "at_most_seconds": seconds(*after) }))
+            }
+            Event::Config { paused, cordoned, pins } if self.plans => {
+                self.here("config.changed", json!({ "paused": paused, "cordoned": cordoned, "pinned": pins.len() }))
+            }
+            Event::ConfigRefused { reason } if self.plans => self.here("config.refused", json!({ "reason": reason })),
+            _ => return None,
+        })
+    }
+
+    fn of_partitions(&self, event: &Event) -> Option<Draft> {
+        let of = |kind, partition: &PartitionId, mut more: Value| {
+            more["partition"] = json!(partition);
+            Some(self.here(kind, more))
+        };
+        match event {
+            Event::Owned { partition, epoch, origin } => {
+                of("partition.owned", partition, json!({ "epoch": epoch, "why": why_owned(*origin) }))
+            }
+            Event::Released { partition, epoch, why } => {
+                let why = match why {
+                    Release::Handoff => "handed over",
+                    Release::Lost => "lost",
+                };
+                of("partition.released", partition, json!({ "epoch": epoch, "why": why }))
+            }
+            Event::MoveFinished { partition, to, pause, bytes } => {
+                of("partition.moved", partition, json!({ "to": to, "pause_seconds": seconds(*pause), "bytes": bytes }))
+            }
+            Event::MoveAbandoned { partition, to, reason, .. } => {
+                of("partition.move-failed", partition, json!({ "to": to, "reason": reason }))
+            }
+            Event::RecoveryFailed { partition, reason } => {
+                of("partition.recovery-failed", partition, json!({ "reason": reason }))
+            }
+            Event::Lost { partition, accepted } => of("partition.lost", partition, json!({ "starts_empty": accepted })),
+            Event::ReplicaAdded { partition, node } => of("copy.added", partition, json!({ "to": node })),
+            Event::ReplicaRemoved { partition, node, why } => {
+                of("copy.removed", partition, json!({ "from": node, "why": why_removed(*why) }))
+            }
+            Event::CopyFailed { partition, to, reason, .. } => {
+                of("copy.failed", partition, json!({ "to": to, "reason": reason }))
+            }
+            Event::CopyShort { partition, to, evicted, .. } => {
+                of("copy.short-of-memory", partition, json!({ "to": to, "evicted": evicted }))
+            }
+            _ => None,
+        }
+    }
+}
+
+fn why_owned(origin: Origin) -> &'static str {
+    match origin {
+        Origin::Initial => "nobody had it",
+        Origin::Takeover => "its owner is gone",
+        Origin::Switch => "handed over",
+        Origin::Abandoned => "a move was given up",
+    }
+}
+
+fn why_removed(why: RemovalReason) -> &'static str {
+    match why {
+        RemovalReason::Gone => "it is gone",
+        RemovalReason::Silent => "it does not answer",
+        RemovalReason::Unplanned => "it is planned elsewhere",
+    }
+}
+
+fn seconds(span: Duration) -> f64 {
+    span.as_millis() as f64 / 1000.0
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn name(name: &str) -> NodeName {
+        NodeName::new(name).unwrap()
+    }
+
+    fn written(scribe: &mut Scribe, event: &Event) -> Option<Value> {
+        scribe.entry(event, |_| true).map(|entry| serde_json::from_slice(&entry.json(Duration::ZERO)).unwrap())
+    }
+
+    #[test]
+    fn what_all_nodes_see_is_written_by_the_one_that_plans() {
+        let mut scribe = Scribe::new(name("a"), false);
+        let joined = Event::Member { node: name("b"), change: MemberChange::Joined };
+        assert_eq!(written(&mut scribe, &joined), None);
+        assert_eq!(written(&mut scribe, &Event::Coordinating(true)), None);
+        assert_eq!(written(&mut scribe, &joined), Some(json!({ "type": "node.joined", "node": "b" })));
+    }
+
+    #[test]
+    fn an_entry_names_whom_it_is_about_and_why() {
+        let mut scribe = Scribe::new(name("a"), true);
+        let evicted = Event::Evicted { node: name("b"), silent: Duration::from_millis(3_100) };
+        let expected = json!({ "type": "node.failed", "node": "b", "detected_by": "a", "silent_seconds": 3.1 });
+        assert_eq!(written(&mut scribe, &evicted), Some(expected));
+        let gone = |node| Event::Member { node: name(node), change: MemberChange::Gone };
+        assert_eq!(written(&mut scribe, &gone("b")), None, "it is written once");
+        assert_eq!(written(&mut scribe, &gone("c")).unwrap()["detected_by"], "its supervisor");
+        let lost = Event::Lost { partition: PartitionId::new(7), accepted: true };
+        let expected = json!({ "type": "partition.lost", "node": "a", "partition": 7, "starts_empty": true });
+        assert_eq!(written(&mut scribe, &lost), Some(expected));
+    }
+}

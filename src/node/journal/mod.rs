@@ -1,0 +1,223 @@
+//! Writes a node's events, and the notes of its service, into the ring's journal.
+//!
+//! `entry` says which events those are, and in which words. Nothing waits for the stream: while it is away a bounded queue fills.
+
+mod entry;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+use super::ring::{Ring, WeakRing};
+use crate::coord::StoreError;
+use crate::coord::nats::journal::JournalStream;
+use crate::journal::{Journal, JournalPage, JournalQuery};
+use crate::ring::Event;
+use crate::rpc::server::{Refusal, RequestObserver};
+use crate::service::{Notes, ServiceError};
+use crate::types::{Chance, Clock, ErrorCode, NodeName, PartitionId, RequestId, Time};
+use entry::{Draft, Scribe};
+
+/// Between two attempts to write, at first and at the most.
+const PAUSE: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+const COLLECT_EVERY: Duration = Duration::from_secs(1);
+/// Entries that wait for the stream. Notes take half of it at most, so that no flood of requests displaces what happens to the ring.
+const QUEUED_MAX: usize = 8192;
+/// Entries under way to it.
+const AT_ONCE: usize = 64;
+/// How long the journal may take to have it that the node has left.
+const LAST_WORD_LIMIT: Duration = Duration::from_secs(1);
+
+/// What a node has of the journal.
+pub(super) struct NodeJournal {
+    pub(super) reader: Journal,
+    /// Cancelled once all is written; `None` where it writes nothing.
+    pub(super) written: Option<CancellationToken>,
+}
+
+impl Ring {
+    /// A page of the ring's journal, whichever nodes write it.
+    ///
+    /// # Errors
+    /// As [`Journal::read`].
+    pub async fn journal(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
+        let in_memory = || ServiceError::new(ErrorCode::NotFound, "a ring without NATS keeps no journal");
+        self.inner.journal.get().ok_or_else(in_memory)?.reader.read(query).await
+    }
+
+    /// After the node has ended: waits a moment for its last entries.
+    pub(crate) async fn journal_written(&self) {
+        if let Some(written) = self.inner.journal.get().and_then(|journal| journal.written.as_ref()) {
+            let _ = tokio::time::timeout(LAST_WORD_LIMIT, written.cancelled()).await;
+        }
+    }
+
+    /// Writes into a stream that keeps entries so long, until the node has ended; the token says when that is done.
+    pub(super) fn write_journal(
+        &self,
+        (stream, keep): (JournalStream, Duration),
+        notes: Arc<Notes>,
+    ) -> CancellationToken {
+        let parts = &self.inner.parts;
+        self.inner.router.note_in(Arc::clone(&notes));
+        parts.service.note_in(Arc::clone(&notes));
+        let (queue, queued) = mpsc::channel(QUEUED_MAX);
+        let (events, status, clock) = (self.events(), self.status(), Arc::clone(&parts.clock));
+        let plans = status.members.iter().any(|member| member.node == status.node && member.coordinator);
+        let writer = StreamWriter { stream, keep, clock: Arc::clone(&clock), chance: parts.chance.clone() };
+        let scribe = Scribe::new(status.node, plans);
+        let mut collector = Collector { ring: self.downgrade(), scribe, notes, queue, clock, missed: 0 };
+        // That may have been before anybody listened.
+        if let Some(life) = self.life() {
+            collector.event(&Event::LeaseAcquired { incarnation: life.incarnation });
+        }
+        let written = CancellationToken::new();
+        let (done, ended) = (written.clone().drop_guard(), self.ended());
+        parts.process.spawn(super::ring::reporting_panic("journal", async move {
+            let _done = done;
+            let collecting = async {
+                collector.run(events, ended).await;
+                tokio::time::sleep(LAST_WORD_LIMIT).await;
+            };
+            tokio::select! {
+                () = collecting => {}
+                () = writer.run(queued) => {}
+            }
+        }));
+        written
+    }
+}
+
+struct Collector {
+    ring: WeakRing,
+    scribe: Scribe,
+    notes: Arc<Notes>,
+    queue: mpsc::Sender<(Time, Draft)>,
+    clock: Arc<dyn Clock>,
+    missed: u64,
+}
+
+impl Collector {
+    async fn run(mut self, mut events: Receiver<Arc<Event>>, ended: impl Future<Output = ()>) {
+        let (mut every, mut ended) = (tokio::time::interval(COLLECT_EVERY), std::pin::pin!(ended));
+        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                event = events.recv() => match event {
+                    Ok(event) => self.event(&event),
+                    Err(RecvError::Lagged(missed)) => self.missed += missed,
+                    Err(RecvError::Closed) => break,
+                },
+                () = &mut ended => break,
+                _ = every.tick() => self.collect_notes(),
+            }
+        }
+        self.collect_notes();
+    }
+
+    fn event(&mut self, event: &Event) {
+        let was_evicted = |node: &NodeName| {
+            let driven = self.ring.upgrade().and_then(|ring| ring.driven());
+            driven.is_some_and(|driven| driven.machine().was_evicted(node))
+        };
+        if let Some(draft) = self.scribe.entry(event, was_evicted) {
+            self.enqueue(draft);
+        }
+    }
+
+    fn collect_notes(&mut self) {
+        let (notes, missed) = self.notes.take();
+        self.missed += missed;
+        if self.queue.capacity() < QUEUED_MAX / 2 {
+            self.missed += notes.len() as u64;
+            return;
+        }
+        for (kind, fields) in notes {
+            self.enqueue(self.scribe.here(kind, fields));
+        }
+        if self.missed > 0 {
+            let missed = self.scribe.missed(std::mem::take(&mut self.missed));
+            self.enqueue(missed);
+        }
+    }
+
+    fn enqueue(&mut self, draft: Draft) {
+        self.missed += u64::from(self.queue.try_send((self.clock.now(), draft)).is_err());
+    }
+}
+
+struct StreamWriter {
+    stream: JournalStream,
+    keep: Duration,
+    clock: Arc<dyn Clock>,
+    chance: Chance,
+}
+
+/// An entry with when it happened. Written again under the same ID, it is there once.
+type Unwritten = (String, Time, Draft);
+
+impl StreamWriter {
+    async fn run(self, mut queued: mpsc::Receiver<(Time, Draft)>) {
+        let mut batch = Vec::new();
+        while queued.recv_many(&mut batch, AT_ONCE).await > 0 {
+            let named = batch.drain(..).map(|(at, draft)| (RequestId::draw(&self.chance).to_string(), at, draft));
+            let (mut left, mut pause) = (named.collect(), PAUSE);
+            while let Err(reason) = self.write(&mut left).await {
+                if pause == PAUSE {
+                    tracing::warn!(%reason, "the journal cannot be written for now; the ring goes on without it");
+                }
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+            }
+        }
+    }
+
+    /// The stream may be gone since it was made, or not have been made yet.
+    async fn write(&self, left: &mut Vec<Unwritten>) -> Result<(), StoreError> {
+        if self.append(left).await.is_err() {
+            self.stream.ensure(self.keep).await?;
+        }
+        self.append(left).await
+    }
+
+    /// Leaves what was not acknowledged.
+    async fn append(&self, left: &mut Vec<Unwritten>) -> Result<(), StoreError> {
+        let now = self.clock.now();
+        let results =
+            join_all(left.iter().map(|(id, at, draft)| self.stream.append(draft.kind, id, draft.json(now.since(*at)))))
+                .await;
+        let mut each = results.iter();
+        left.retain(|_| each.next().is_some_and(Result::is_err));
+        results.into_iter().collect()
+    }
+}
+
+/// Notes refusals, and tells all to the node's own observer.
+pub(super) struct NotingObserver(pub(super) Arc<dyn RequestObserver>, pub(super) Arc<Notes>);
+
+impl RequestObserver for NotingObserver {
+    fn answered(&self, operation: &str, code: &str, elapsed: Duration) {
+        self.0.answered(operation, code, elapsed);
+    }
+
+    fn confirmed(&self) {
+        self.0.confirmed();
+    }
+
+    fn held_back(&self, partition: PartitionId, held: usize) {
+        self.0.held_back(partition, held);
+    }
+
+    fn refused(&self, operation: &str, partition: PartitionId, refusal: &Refusal) {
+        self.1.refused((operation, partition), refusal.code(), &refusal.message());
+        self.0.refused(operation, partition, refusal);
+    }
+}

@@ -1,0 +1,200 @@
+//! Turns the machine's report into the node's [`Status`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::copies::{Copied, Copies, Shortage};
+use super::ring::Ring;
+use super::status::{
+    LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, PlacesKept, ShortOfMemory, Status,
+    Suspended, Waits,
+};
+use crate::ring::{CopiesReport, PlacesReport, Report, Standing, Wait, WaitReport};
+use crate::types::{Epoch, NodeName, PartitionId};
+
+impl Ring {
+    /// What the partition waits for, where every copy of it is lost.
+    pub fn waits(&self, partition: PartitionId) -> Option<Waits> {
+        if !self.inner.shape.partitions.contains(partition) {
+            return None;
+        }
+        let driven = self.driven();
+        driven.and_then(|driven| driven.machine().waits(partition)).map(|report| waits_status(&report))
+    }
+
+    /// What this node does while its lease has run out for now; `None` where it has not.
+    pub fn suspended(&self) -> Option<Suspended> {
+        let margin = self.inner.gates.borrow().margin();
+        let report = margin.is_zero().then(|| self.inner.shown.borrow().report())?;
+        (phase(&report, margin) == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()))
+    }
+
+    /// For how much longer copies may confirm what the lease does not; zero where they cannot be reached.
+    fn suspension_margin(&self) -> Duration {
+        let connected = self.inner.parts.bus.is_connected();
+        if connected { self.inner.gates.borrow().suspension_margin() } else { Duration::ZERO }
+    }
+
+    /// What this node knows right now.
+    pub fn status(&self) -> Status {
+        let inner = &self.inner;
+        let shown = inner.shown.borrow().clone();
+        let report = shown.report();
+        let margin = inner.gates.borrow().margin();
+        let phase = phase(&report, margin);
+        let connected = inner.parts.bus.is_connected();
+        let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
+        Status {
+            ring: inner.parts.ring.clone(),
+            node: inner.parts.node.clone(),
+            start: report.start,
+            zone: inner.parts.zone.clone(),
+            phase,
+            uptime: inner.parts.clock.now().since(inner.started),
+            plan_version: report.plan_version,
+            members: report.members.iter().map(member_status).collect(),
+            partitions: partitions(&report, shown.copies.as_deref(), inner.shape.partitions.ids()),
+            moves: moves(&report),
+            rules: report.rules,
+            places_kept: report.places_kept.iter().map(places_kept).collect(),
+            copied_bytes: shown.copies.as_ref().map_or(0, |copies| copies.copied_bytes()),
+            difference_bytes: shown.copies.as_ref().map_or(0, |copies| copies.difference_bytes()),
+            lease_margin: margin,
+            suspended,
+            not_ready: not_ready(&report, phase, suspended, connected),
+        }
+    }
+}
+
+/// Where nobody has a copy of anything there is nothing to go on with, however long it might.
+fn suspended(report: &Report, left: Duration) -> Suspended {
+    let copied = report.copies.iter().any(|copies| copies.in_sync.len() > 1);
+    let left = if copied && report.joined && !report.draining { left } else { Duration::ZERO };
+    Suspended { serves_with_copies: !left.is_zero(), remaining_seconds: tenths(left) }
+}
+
+/// As seconds, to a tenth.
+fn tenths(span: Duration) -> f64 {
+    (span.as_secs_f64() * 10.0).round() / 10.0
+}
+
+fn phase(report: &Report, margin: Duration) -> Phase {
+    match report {
+        _ if report.over => Phase::Left,
+        _ if report.start == 0 => Phase::Joining,
+        _ if margin.is_zero() => Phase::Suspended,
+        _ if report.draining => Phase::Draining,
+        _ if report.joined => Phase::Active,
+        _ => Phase::Joining,
+    }
+}
+
+/// A suspended node that goes on with its copies is ready: whatever it has no copies for is refused, as not executed.
+fn not_ready(report: &Report, phase: Phase, suspended: Option<Suspended>, connected: bool) -> Option<String> {
+    let reason = match phase {
+        Phase::Suspended if suspended.is_some_and(|suspended| suspended.serves_with_copies) => return None,
+        Phase::Suspended if !connected => "suspended, and not connected to NATS",
+        Phase::Suspended if report.draining => "suspended while it drains: no heartbeat got through for 3/4 of a lease",
+        Phase::Joining if !report.table_seen => "the state of the ring was not read yet",
+        Phase::Joining => "not in the plan yet",
+        Phase::Suspended => {
+            "suspended: no heartbeat got through, and there are no copies to confirm answers, or ten leases are over"
+        }
+        Phase::Draining => "draining",
+        Phase::Left => "not in the ring any more",
+        Phase::Active if !connected => "not connected to NATS",
+        Phase::Active => return None,
+    };
+    Some(reason.to_owned())
+}
+
+fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
+    MemberStatus {
+        node: member.node.clone(),
+        state: member.state,
+        zone: member.member.zone.clone(),
+        weight: member.member.weight,
+        http: member.member.http.clone(),
+        version: member.member.version.clone(),
+        owned: member.owned,
+        coordinator: member.coordinator,
+    }
+}
+
+fn places_kept(report: &PlacesReport) -> PlacesKept {
+    // To the millisecond.
+    let remaining_seconds = (report.remaining.as_secs_f64() * 1000.0).round() / 1000.0;
+    PlacesKept { node: report.node.clone(), places: report.places, remaining_seconds }
+}
+
+fn partitions(
+    report: &Report,
+    copies: Option<&Copies>,
+    ids: impl Iterator<Item = PartitionId>,
+) -> Vec<PartitionStatus> {
+    let unknown = (None, Epoch::ZERO, Standing::Unowned);
+    let none = CopiesReport::default();
+    let known = report.partitions.iter().cloned().chain(std::iter::repeat(unknown));
+    let waits: BTreeMap<PartitionId, &WaitReport> = report.waits.iter().map(|(p, report)| (*p, report)).collect();
+    let status = |(partition, (owner, epoch, standing)): (PartitionId, (Option<NodeName>, Epoch, Standing))| {
+        let state = match standing {
+            Standing::Unowned => PartitionState::Unowned,
+            Standing::Starting => PartitionState::Starting,
+            Standing::Serving => PartitionState::Serving,
+            Standing::Moving => PartitionState::Moving,
+            Standing::Orphaned => PartitionState::Orphaned,
+        };
+        let copied = report.copies.get(partition.index()).unwrap_or(&none);
+        PartitionStatus {
+            partition,
+            owner,
+            epoch,
+            state,
+            replicas: copied.in_sync.clone(),
+            learners: copied.learners.iter().map(|learner| learner_status(partition, learner, copies)).collect(),
+            short_of_memory: short_of_memory(partition, copies),
+            under_replicated: copied.live < report.copies_wanted,
+            waits: waits.get(&partition).map(|report| waits_status(report)),
+        }
+    };
+    ids.zip(known).map(status).collect()
+}
+
+fn waits_status(WaitReport { wait, lost }: &WaitReport) -> Waits {
+    match wait {
+        Wait::EmptyStart { left } => Waits::until_empty_start(lost.clone(), tenths(*left)),
+        Wait::Acceptance => Waits::until_accepted(lost.clone()),
+    }
+}
+
+fn learner_status(
+    partition: PartitionId,
+    (node, caught_up): &(NodeName, bool),
+    copies: Option<&Copies>,
+) -> LearnerStatus {
+    let copied = copies.and_then(|copies| copies.copied_to(partition, node));
+    LearnerStatus {
+        node: node.clone(),
+        caught_up: *caught_up,
+        copied_bytes: copied.map_or(0, |copied| copied.bytes),
+        total_bytes: copied.and_then(Copied::total_bytes),
+        bytes_per_second: copied.and_then(Copied::bytes_per_second),
+        remaining_seconds: copied.and_then(Copied::remaining).map(|left| left.as_secs_f64()),
+    }
+}
+
+fn short_of_memory(partition: PartitionId, copies: Option<&Copies>) -> Vec<ShortOfMemory> {
+    let short = copies.map(|copies| copies.short(partition)).unwrap_or_default();
+    let status = |(node, copied): (NodeName, Copied)| {
+        let Shortage { evicted, bound_bytes } = copied.short?;
+        Some(ShortOfMemory { node, evicted, wanted_bytes: copied.estimate().unwrap_or(copied.bytes), bound_bytes })
+    };
+    short.into_iter().filter_map(status).collect()
+}
+
+fn moves(report: &Report) -> Vec<MoveStatus> {
+    let status = |m: &crate::ring::MoveReport| {
+        Some(MoveStatus { partition: m.partition, to: m.to.clone()?, step: m.step, elapsed: m.elapsed })
+    };
+    report.moves.iter().filter_map(status).collect()
+}

@@ -1,0 +1,118 @@
+//! Executes one request that has passed the gate, and hands on its answer through the gate.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures::FutureExt;
+
+use super::slot::Mode;
+use super::{Job, Notice, Refusal, Server, confirm, waiting};
+use crate::rpc::trace::{Span, SpanRole, carrying};
+use crate::service::{Grant, Preparation, Request};
+use crate::types::guard::{self, Guard};
+use crate::types::{PartitionId, Time, http_status_of, within};
+
+impl Server {
+    /// What is done at once is done here, what waits becomes a task.
+    pub(super) async fn run(self: &Arc<Self>, grant: Grant, job: Job) {
+        let mut execution = match &job.trace {
+            None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
+            Some(trace) => {
+                let span =
+                    Span::below(Some(trace), SpanRole::Works, || format!("{:.64} at owner", job.request.operation));
+                span.set_number("nats_ring.partition", job.partition.get().into());
+                span.set_text("nats_ring.epoch", &grant.epoch());
+                let carried = span.carried().unwrap_or_else(|| trace.clone());
+                carrying(Some(carried), Arc::clone(self).execute(grant, job, span)).boxed()
+            }
+        };
+        if (&mut execution).now_or_never().is_none() {
+            self.parts.process.spawn_on(&self.tasks, execution);
+        }
+    }
+
+    // What is rare is boxed: this future is made and moved for each request, and is as large as the largest that it awaits.
+    async fn execute(self: Arc<Self>, grant: Grant, job: Job, span: Span) {
+        let partition = job.partition;
+        let began = self.parts.clock.now();
+        let left = job.deadline.since(began);
+        let running = RunningGuard { server: &self, partition };
+        if left.is_zero() {
+            drop(running);
+            return Box::pin(self.refuse(job, Refusal::NotExecuted("its deadline had passed".into()))).await;
+        }
+        if let Some(prepared) = self.parts.service.prepare(&grant, &job.request) {
+            drop(running);
+            return Box::pin(self.run_after(prepared, job, left)).await;
+        }
+        let Job { request, answer, deadline, .. } = job;
+        let operation = request.operation.clone();
+        let (running, result) = match self.perform(&grant, (&operation, request), deadline).await {
+            (result, None) => (Some(running), result),
+            (result, Some(until)) => {
+                drop(running);
+                let left = deadline.since(self.parts.clock.now());
+                (None, Box::pin(waiting::answered_after(until, result, left)).await)
+            }
+        };
+        let code = result.as_ref().err().map_or("ok", Refusal::code);
+        self.parts.observer.answered(&operation, code, self.parts.clock.now().since(began));
+        if let Err(refusal) = &result {
+            self.parts.observer.refused(&operation, partition, refusal);
+            span.set_text("nats_ring.outcome", &code);
+            if http_status_of(code) >= 500 {
+                span.fail(code);
+            }
+        }
+        answer.give(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
+        drop(running);
+    }
+
+    /// The service's answer, and what it has to wait for.
+    async fn perform(
+        &self,
+        grant: &Grant,
+        (operation, request): (&str, Request),
+        deadline: Time,
+    ) -> (Result<Bytes, Refusal>, Option<Preparation>) {
+        let (early, limit) = (confirm::asked_too_early(grant), self.parts.limits.execution);
+        let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
+        match within(limit, work).await {
+            // An answer through a closed gate would be one of a node that is not the owner any more.
+            Some(Ok((result, until))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
+                (result.map_err(Refusal::Service), until)
+            }
+            Some(Ok((result, until))) => match Box::pin(self.confirmed(grant, operation, early, deadline)).await {
+                Ok(()) => (result.map_err(Refusal::Service), until),
+                Err(refusal) => (Err(refusal), None),
+            },
+            Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while it was executed".into())), None),
+            None => (Err(Refusal::Unknown(format!("the service did not answer within {limit:?}"))), None),
+        }
+    }
+
+    fn ended(&self, partition: PartitionId) {
+        self.running.fetch_sub(1, Ordering::Relaxed);
+        let Some(mut slot) = self.slot(partition) else { return };
+        slot.running -= 1;
+        if let Mode::Parked(epoch) = slot.mode
+            && slot.running == 0
+        {
+            self.notice(Notice::Idle(partition, epoch));
+        }
+    }
+}
+
+/// Counts an execution down even where its task is dropped.
+struct RunningGuard<'a> {
+    server: &'a Server,
+    partition: PartitionId,
+}
+
+impl Drop for RunningGuard<'_> {
+    fn drop(&mut self) {
+        self.server.ended(self.partition);
+    }
+}

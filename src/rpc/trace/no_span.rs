@@ -1,0 +1,37 @@
+//! Stands in for `span` in builds without the feature `opentelemetry`: nothing is recorded.
+
+use std::fmt::Display;
+
+use super::SpanRole;
+
+pub(super) fn of_program() -> Option<String> {
+    None
+}
+
+pub(crate) struct Span;
+
+impl Span {
+    pub(crate) const NONE: Self = Self;
+
+    pub(crate) fn is_on() -> bool {
+        false
+    }
+
+    pub(crate) fn at_door<'h>(_: impl FnOnce() -> String, _: impl Fn(&'static str) -> Option<&'h str>) -> Self {
+        Self
+    }
+
+    pub(crate) fn below(_: Option<&str>, _: SpanRole, _: impl FnOnce() -> String) -> Self {
+        Self
+    }
+
+    pub(crate) fn carried(&self) -> Option<String> {
+        None
+    }
+
+    pub(crate) fn set_text(&self, _: &'static str, _: &dyn Display) {}
+
+    pub(crate) fn set_number(&self, _: &'static str, _: i64) {}
+
+    pub(crate) fn fail(&self, _: &str) {}
+}

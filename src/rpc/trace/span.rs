@@ -1,0 +1,151 @@
+//! Records spans with the process's OpenTelemetry tracer. While that is off, a span is one load of a flag.
+
+use std::fmt::Display;
+use std::sync::OnceLock;
+
+use opentelemetry::baggage::{Baggage, BaggageExt};
+use opentelemetry::global::{self, BoxedTracer};
+use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator};
+use opentelemetry::trace::{SpanKind, Status, TraceContextExt, Tracer};
+use opentelemetry::{Context, InstrumentationScope, KeyValue};
+use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
+
+use super::{CARRIED_MAX_BYTES, SpanRole, TRACE_HEADER};
+use crate::rpc::REQUEST_ID_HEADER;
+
+/// The lines of a context as it is carried.
+const LINES: [&str; 3] = [TRACE_HEADER, "tracestate", "baggage"];
+const REQUEST_ID: &str = "request.id";
+/// What of the baggage is carried on, and is an attribute of every span. The rest may be anything.
+const BAGGAGE: [&str; 2] = [REQUEST_ID, "user.id"];
+const BAGGAGE_VALUE_MAX_BYTES: usize = 128;
+/// Where the baggage names no request, the first of these does.
+const REQUEST_ID_HEADERS: [&str; 3] = ["x-request-id", "idempotency-key", REQUEST_ID_HEADER];
+
+static TRACER: OnceLock<BoxedTracer> = OnceLock::new();
+
+/// From now on the nodes of this process record spans, with OpenTelemetry's global tracer provider: set that first. Calls made within a
+/// current `opentelemetry::Context` become part of its trace.
+pub fn record_spans() {
+    let scope = InstrumentationScope::builder("nats-ring").with_version(env!("CARGO_PKG_VERSION")).build();
+    TRACER.get_or_init(|| global::tracer_with_scope(scope));
+}
+
+/// The values of [`LINES`].
+#[derive(Default)]
+struct Carrier([String; 3]);
+
+impl Extractor for Carrier {
+    fn get(&self, key: &str) -> Option<&str> {
+        LINES
+            .iter()
+            .zip(&self.0)
+            .find(|(name, value)| **name == key && !value.is_empty())
+            .map(|(_, value)| value.as_str())
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        LINES.into()
+    }
+}
+
+impl Injector for Carrier {
+    fn set(&mut self, key: &str, value: String) {
+        if let Some(line) = LINES.iter().position(|name| *name == key) {
+            self.0[line] = value;
+        }
+    }
+}
+
+impl Carrier {
+    fn context(&self) -> Context {
+        let context = TraceContextPropagator::new().extract_with_context(&Context::new(), self);
+        BaggagePropagator::new().extract_with_context(&context, self)
+    }
+}
+
+fn known_baggage(context: &Context) -> impl Iterator<Item = KeyValue> {
+    let known = BAGGAGE.into_iter().filter_map(|name| Some((name, context.baggage().get(name)?)));
+    known
+        .filter(|(_, value)| value.as_str().len() <= BAGGAGE_VALUE_MAX_BYTES)
+        .map(|(name, value)| KeyValue::new(name, value.clone()))
+}
+
+fn text_of(context: &Context) -> Option<String> {
+    let mut carrier = Carrier::default();
+    TraceContextPropagator::new().inject_context(context, &mut carrier);
+    let baggage = Context::new().with_baggage(known_baggage(context).collect::<Baggage>());
+    BaggagePropagator::new().inject_context(&baggage, &mut carrier);
+    if carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CARRIED_MAX_BYTES {
+        carrier.0[1].clear();
+    }
+    (!carrier.0[0].is_empty()).then(|| carrier.0.join("\n").trim_end().to_owned())
+}
+
+/// The context of the program that embeds the node.
+pub(super) fn of_program() -> Option<String> {
+    TRACER.get().and_then(|_| Context::map_current(text_of))
+}
+
+/// A step of a request; it ends when it is dropped.
+pub(crate) struct Span(Option<Box<Context>>);
+
+impl Span {
+    pub(crate) const NONE: Self = Self(None);
+
+    pub(crate) fn is_on() -> bool {
+        TRACER.get().is_some()
+    }
+
+    /// Where a request with these headers comes in.
+    pub(crate) fn at_door<'h>(name: impl FnOnce() -> String, header: impl Fn(&'static str) -> Option<&'h str>) -> Self {
+        let Some(tracer) = TRACER.get() else { return Self::NONE };
+        let context = Carrier(LINES.map(|name| header(name).unwrap_or_default().to_owned())).context();
+        let named = REQUEST_ID_HEADERS.into_iter().find_map(header).map(|id| KeyValue::new(REQUEST_ID, id.to_owned()));
+        let baggage: Baggage = named.into_iter().chain(known_baggage(&context)).collect();
+        Self::begin(tracer, &context.with_baggage(baggage), (name(), SpanRole::Answers))
+    }
+
+    /// Within a trace, if there is one; an empty text begins a new one.
+    pub(crate) fn below(carried: Option<&str>, role: SpanRole, name: impl FnOnce() -> String) -> Self {
+        let Some((carried, tracer)) = carried.zip(TRACER.get()) else { return Self::NONE };
+        let mut lines = carried.lines();
+        let context = Carrier(LINES.map(|_| lines.next().unwrap_or_default().to_owned())).context();
+        Self::begin(tracer, &context, (name(), role))
+    }
+
+    fn begin(tracer: &BoxedTracer, parent: &Context, (name, role): (String, SpanRole)) -> Self {
+        let kind = match role {
+            SpanRole::Answers => SpanKind::Server,
+            SpanRole::Asks => SpanKind::Client,
+            SpanRole::Works => SpanKind::Internal,
+        };
+        let span = tracer.span_builder(name).with_kind(kind).with_attributes(known_baggage(parent));
+        Self(Some(Box::new(parent.with_span(span.start_with_context(tracer, parent)))))
+    }
+
+    /// What is done for it carries this.
+    pub(crate) fn carried(&self) -> Option<String> {
+        self.0.as_deref().and_then(text_of)
+    }
+
+    pub(crate) fn set_text(&self, name: &'static str, value: &dyn Display) {
+        if let Some(context) = &self.0 {
+            context.span().set_attribute(KeyValue::new(name, value.to_string()));
+        }
+    }
+
+    pub(crate) fn set_number(&self, name: &'static str, value: i64) {
+        if let Some(context) = &self.0 {
+            context.span().set_attribute(KeyValue::new(name, value));
+        }
+    }
+
+    /// Without the message, which may quote keys and values.
+    pub(crate) fn fail(&self, code: &str) {
+        if let Some(context) = &self.0 {
+            self.set_text("error.type", &code);
+            context.span().set_status(Status::error(code.to_owned()));
+        }
+    }
+}

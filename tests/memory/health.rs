@@ -1,0 +1,243 @@
+//! Each alert is raised by what it is about and resolved once that is over; degraded nodes are spared. (Databases: `backing_writes`.)
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::health::{Alert, AlertKind, Usage};
+use nats_ring::node::Copying;
+use nats_ring::testing::{TestNode, TestRing};
+use nats_ring::types::ReadFrom;
+use nats_ring::{BoxError, Bytes, Chunks, Event, Grant, Request, Service, ServiceError, async_trait};
+
+const SECOND: Duration = Duration::from_secs(1);
+const IDLE: Usage = Usage { cpu: 0.0, memory: 0.0 };
+const BUSY: Usage = Usage { cpu: 0.97, ..IDLE };
+
+/// All is asked of `node-1`.
+struct Monitored {
+    ring: TestRing,
+    usage: Arc<Mutex<BTreeMap<String, Usage>>>,
+}
+
+impl Monitored {
+    async fn of(nodes: usize) -> Self {
+        Self::copying(nodes, Copying::default()).await
+    }
+
+    async fn copying(nodes: usize, copying: Copying) -> Self {
+        let all = Self { ring: TestRing::builder().partitions(12).copying(copying).build(), usage: Arc::default() };
+        for number in 1..=nodes {
+            all.add(&format!("node-{number}"), "a").await;
+        }
+        all.ring.advance(SECOND * 10).await;
+        all
+    }
+
+    async fn add(&self, name: &str, zone: &str) {
+        let (ring, config) =
+            (&self.ring, CacheConfig { memory_bytes: 8 << 20, max_value_bytes: 1 << 16, node: name.parse().unwrap() });
+        self.add_with(name, zone, Arc::new(CacheService::within(config, ring.clock(), ring.process(), ring.chance())))
+            .await;
+    }
+
+    async fn add_with(&self, name: &str, zone: &str, service: Arc<dyn Service>) {
+        let (usage, own) = (Arc::clone(&self.usage), name.to_owned());
+        let node = self.ring.add_node(TestNode::new(name).zone(zone), service).await;
+        node.monitor_by(move |_| usage.lock().unwrap().get(&own).copied().unwrap_or(IDLE));
+    }
+
+    fn uses(&self, name: &str, usage: Usage) {
+        self.usage.lock().unwrap().insert(name.to_owned(), usage);
+    }
+
+    fn cache(&self) -> CacheClient {
+        CacheClient::new(Arc::new(self.ring.node("node-1")), Limits::default())
+    }
+
+    async fn fill(&self, entries: usize) {
+        for key in 0..entries {
+            self.cache().set(key.to_string().into(), "1".repeat(10_000).into(), None).await.unwrap();
+        }
+    }
+
+    fn alerts(&self) -> Vec<Alert> {
+        self.ring.node("node-1").health().alerts
+    }
+
+    async fn until(&self, kind: AlertKind, is_active: bool) -> Alert {
+        for _ in 0..400 {
+            let first = self.alerts().into_iter().find(|alert| alert.name == kind.name());
+            if let Some(alert) = first.filter(|alert| alert.is_active() == is_active) {
+                return alert;
+            }
+            self.ring.advance(SECOND).await;
+        }
+        panic!("{kind:?} is to be active: {is_active}; there are {:?}", self.alerts());
+    }
+
+    /// What each of these owns some seconds later, when every partition has its copies.
+    async fn shares<const N: usize>(&self, numbers: [usize; N]) -> [usize; N] {
+        self.ring.advance(SECOND * 15).await;
+        assert_eq!(self.ring.node("node-1").status().under_replicated(), 0);
+        numbers.map(|number| self.ring.node(&format!("node-{number}")).status().owned())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_a_rolling_restart_and_one_crash_raise_nothing() {
+    let all = Monitored::of(4).await;
+    for name in ["node-2", "node-3"] {
+        all.ring.leave(name).await.unwrap();
+        all.add(name, "a").await;
+        all.ring.settled().await;
+    }
+    all.ring.crash("node-4").await;
+    all.ring.advance(SECOND * 120).await;
+    assert_eq!((all.alerts(), all.ring.node("node-1").health().load.len()), (Vec::new(), 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_unhealthy_holds_while_most_nodes_are_gone_and_is_told_in_events() {
+    let all = Monitored::of(3).await;
+    let mut events = all.ring.node("node-1").events();
+    all.ring.crash("node-2").await;
+    all.ring.crash("node-3").await;
+    let alert = all.until(AlertKind::ClusterUnhealthy, true).await;
+    assert_eq!((alert.node, &*alert.detail), (None, "1 of 3 nodes are active"));
+    all.add("node-2", "a").await;
+    all.until(AlertKind::ClusterUnhealthy, false).await;
+    let told = std::iter::from_fn(|| events.try_recv().ok()).filter_map(|event| match *event {
+        Event::AlertRaised { alert, .. } => Some((alert, true)),
+        Event::AlertResolved { alert, .. } => Some((alert, false)),
+        _ => None,
+    });
+    assert_eq!(told.collect::<Vec<_>>(), [true, false].map(|is| (AlertKind::ClusterUnhealthy, is)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn split_brain_risk_holds_until_there_is_a_third_node() {
+    let all = Monitored::of(1).await;
+    all.add("node-2", "b").await;
+    all.until(AlertKind::SplitBrainRisk, true).await;
+    assert_eq!(all.alerts().len(), 1, "both raise it, and it is listed once");
+    all.add("node-3", "c").await;
+    all.until(AlertKind::SplitBrainRisk, false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn under_replicated_holds_while_copies_take_long_and_a_slow_move_is_not_stuck() {
+    let all = Monitored::copying(1, Copying { bytes_per_second: 30_000, ..Copying::default() }).await;
+    all.fill(400).await;
+    all.add("node-2", "a").await;
+    all.until(AlertKind::UnderReplicated, true).await;
+    all.until(AlertKind::UnderReplicated, false).await;
+    assert_eq!(all.alerts().len(), 1, "{:?}", all.alerts());
+}
+
+/// Cannot hand its state over while it is told so.
+struct Clinging(AtomicBool);
+
+#[async_trait]
+impl Service for Clinging {
+    async fn handle(&self, _: &Grant, _: Request) -> Result<Bytes, ServiceError> {
+        Ok(Bytes::new())
+    }
+
+    async fn snapshot(&self, _: &Grant, _: usize) -> Result<Chunks, BoxError> {
+        if self.0.load(Ordering::SeqCst) {
+            Err("the disk is broken".into())
+        } else {
+            Ok(Box::pin(futures::stream::empty()))
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_stuck_holds_while_handoffs_fail_and_their_errors_degrade_the_node() {
+    let (all, service) = (Monitored::of(0).await, Arc::new(Clinging(AtomicBool::new(true))));
+    all.add_with("node-1", "a", Arc::clone(&service) as _).await;
+    all.ring.settled().await;
+    all.add_with("node-2", "a", Arc::clone(&service) as _).await;
+    assert!(all.until(AlertKind::NodeDegraded, true).await.detail.contains("the disk is broken"));
+    all.until(AlertKind::MoveStuck, true).await;
+    service.0.store(false, Ordering::SeqCst);
+    all.until(AlertKind::MoveStuck, false).await;
+    all.until(AlertKind::NodeDegraded, false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_margin_low_holds_while_heartbeats_do_not_get_through() {
+    let all = Monitored::of(3).await;
+    all.ring.set_jetstream_silent(true);
+    all.until(AlertKind::LeaseMarginLow, true).await;
+    all.ring.set_jetstream_silent(false);
+    all.until(AlertKind::LeaseMarginLow, false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn memory_short_holds_near_the_limit_and_while_much_is_evicted() {
+    let all = Monitored::of(1).await;
+    all.uses("node-1", Usage { memory: 0.95, ..IDLE });
+    assert!(all.until(AlertKind::MemoryShort, true).await.detail.contains("95 %"));
+    all.uses("node-1", IDLE);
+    all.until(AlertKind::MemoryShort, false).await;
+    all.fill(2000).await;
+    let again = all.until(AlertKind::MemoryShort, true).await;
+    assert!(again.times == 2 && again.detail.contains("had to make room"), "{again:?}");
+    all.until(AlertKind::MemoryShort, false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn hot_key_names_the_key_until_it_is_cold() {
+    let all = Monitored::of(1).await;
+    for _ in 0..25 {
+        for _ in 0..1500 {
+            all.cache().get("star".into()).await.unwrap();
+        }
+        all.ring.advance(SECOND).await;
+    }
+    assert!(all.until(AlertKind::HotKey, true).await.detail.ends_with("for 'star'"));
+    all.until(AlertKind::HotKey, false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_degraded_node_sheds_to_a_newcomer_gets_nothing_of_a_crash_and_has_its_share_once_it_recovered() {
+    let all = Monitored::of(3).await;
+    all.uses("node-2", BUSY);
+    assert_eq!(all.until(AlertKind::NodeDegraded, true).await.node.unwrap().as_str(), "node-2");
+    all.add("node-4", "a").await;
+    assert_eq!(all.shares([1, 2, 3, 4]).await, [3; 4]);
+    all.ring.crash("node-3").await;
+    assert_eq!(all.shares([2]).await, [3]);
+    all.uses("node-2", IDLE);
+    all.until(AlertKind::NodeDegraded, false).await;
+    assert_eq!(all.shares([1, 2, 4]).await, [4; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn where_most_nodes_are_degraded_nobody_is_spared_and_the_alert_of_one_that_died_ends() {
+    let all = Monitored::of(4).await;
+    ["node-2", "node-3", "node-4"].iter().for_each(|name| all.uses(name, BUSY));
+    all.ring.advance(SECOND * 15).await;
+    all.ring.crash("node-4").await;
+    assert_eq!(all.shares([1, 2, 3]).await, [4; 3]);
+    assert_eq!(all.alerts().iter().map(Alert::is_active).collect::<Vec<_>>(), [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_of_any_copy_pass_a_loaded_node_by() {
+    let all = Monitored::of(3).await;
+    let cache = all.cache().with_reads_from(ReadFrom::Any);
+    for (cpu, answering) in [(0.3, &["node-1", "node-2", "node-3"][..]), (0.7, &["node-1", "node-3"])] {
+        all.uses("node-2", Usage { cpu, ..IDLE });
+        all.ring.advance(SECOND * 5).await;
+        let mut nodes = BTreeSet::new();
+        for key in 0..100 {
+            nodes.insert(cache.read(key.to_string().into()).await.unwrap().0.node.to_string());
+        }
+        assert_eq!(Vec::from_iter(nodes), answering);
+    }
+}

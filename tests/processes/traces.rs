@@ -1,0 +1,147 @@
+//! Spans reach a collector by OTLP, and join door, owner, copies and database into the caller's trace.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
+use opentelemetry_proto::tonic::trace::v1::Span;
+use prost::Message;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Keeps each span with the node that sent it.
+struct Collector {
+    url: String,
+    spans: Arc<Mutex<Vec<(String, Span)>>>,
+    _serving: AbortOnDropHandle<()>,
+}
+
+impl Collector {
+    async fn start() -> Self {
+        let spans = Arc::<Mutex<Vec<_>>>::default();
+        let kept = Arc::clone(&spans);
+        let take = move |body: Bytes| async move {
+            for sent in ExportTraceServiceRequest::decode(body).unwrap().resource_spans {
+                let node = text(&sent.resource.unwrap().attributes, "service.instance.id").unwrap();
+                let spans = sent.scope_spans.into_iter().flat_map(|scope| scope.spans);
+                kept.lock().unwrap().extend(spans.map(|span| (node.clone(), span)));
+            }
+        };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let app = axum::Router::new().route("/v1/traces", axum::routing::post(take));
+        let serving = tokio::spawn(async { axum::serve(listener, app).await.unwrap() });
+        Self { url, spans, _serving: AbortOnDropHandle::new(serving) }
+    }
+
+    fn trace(&self, id: u8) -> Vec<(String, Span)> {
+        self.spans.lock().unwrap().iter().filter(|(_, span)| span.trace_id == [id; 16]).cloned().collect()
+    }
+
+    /// Each span as `parent > name`.
+    fn edges(&self, id: u8) -> Vec<String> {
+        let trace = self.trace(id);
+        let name =
+            |of: &[u8]| trace.iter().find(|(_, span)| span.span_id == of).map_or("caller", |(_, span)| &span.name);
+        let edges = trace.iter().map(|(_, span)| format!("{} > {}", name(&span.parent_span_id), span.name));
+        Vec::from_iter(edges.collect::<BTreeSet<_>>())
+    }
+}
+
+fn text(attributes: &[KeyValue], name: &str) -> Option<String> {
+    match attributes.iter().find(|attribute| attribute.key == name)?.value.clone()?.value? {
+        any_value::Value::StringValue(text) => Some(text),
+        _ => None,
+    }
+}
+
+fn parent(id: u8, flags: &str) -> String {
+    format!("00-{}-00f067aa0ba902b7-{flags}", format!("{id:02x}").repeat(16))
+}
+
+/// A table that keys with `note:` are read from and written through to: the file of settings.
+pub(crate) fn notes_table(folder: &std::path::Path) -> String {
+    let (database, settings) = (folder.join("notes.db"), folder.join("notes.toml"));
+    let table = "create table note(id text primary key, body text); insert into note values ('old', 'hello')";
+    rusqlite::Connection::open(&database).unwrap().execute_batch(table).unwrap();
+    let store = "prefix = 'note:'\ntable = 'note'\nkey = 'id'\nvalue = 'body'\nmode = 'write-through'";
+    std::fs::write(&settings, format!("[store]\nurl = 'sqlite:{}'\n{store}\n", database.display())).unwrap();
+    settings.display().to_string()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_trace_has_door_owner_copies_and_database_with_request_and_user_and_without_the_key() {
+    let (server, collector, folder, http) =
+        (NatsServer::start(), Collector::start().await, tempfile::tempdir().unwrap(), Http::new());
+    let flags = ["--otlp", &collector.url, "--config", &notes_table(folder.path())];
+    let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &flags));
+    let (whole, url) = (nodes[0].url("/v1/count?consistency=strong").await, nodes[0].url("/v1/keys/note:secret").await);
+    eventually(LIMIT, "all have their copies", || async {
+        (http.get(&whole).await?.status == 200).then_some(()).ok_or(String::new())
+    })
+    .await;
+    for parent in [parent(1, "01"), parent(2, "00")] {
+        let headers = [
+            ("traceparent", &*parent),
+            ("baggage", "user.id=Zo%C3%AB,card=secret"),
+            ("x-request-id", "r-7"),
+            ("consistency", "strong"),
+            ("content-type", "text/plain"),
+        ];
+        let put = http.request_with(Method::PUT, &url, &headers, Some("text".into())).await.unwrap();
+        assert!(put.status < 300, "{}", put.text());
+    }
+    let mut headers = async_nats::HeaderMap::new();
+    headers.insert("traceparent", parent(3, "01"));
+    let client = async_nats::connect(server.url()).await.unwrap();
+    client.request_with_headers("cache-platform.key.get.note:old", headers, "".into()).await.unwrap();
+    // What waits for its batch is sent as a node ends.
+    for node in &nodes {
+        node.sigterm();
+        assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
+    }
+
+    let written = [
+        "PUT /v1/keys/{*key} > set at owner",
+        "caller > PUT /v1/keys/{*key}",
+        "set at owner > apply at copy",
+        "set at owner > database write",
+        "set at owner > wait for copies",
+    ];
+    assert_eq!(collector.edges(1), written);
+    assert_eq!(collector.trace(1).into_iter().map(|(node, _)| node).collect::<BTreeSet<_>>().len(), 3);
+    for (_, span) in collector.trace(1) {
+        assert_eq!(["user.id", "request.id"].map(|name| text(&span.attributes, name).unwrap()), ["Zoë", "r-7"]);
+    }
+    assert_eq!(collector.edges(2), [""; 0], "its caller did not sample it");
+    assert_eq!(collector.edges(3), ["NATS get > get at owner", "caller > NATS get", "get at owner > database load"]);
+    let all = format!("{:?}", collector.spans.lock().unwrap());
+    assert!(all.contains("database transaction") && !all.contains("secret"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_collector_that_never_answers_holds_up_neither_requests_nor_the_end() {
+    let (server, silent, http) =
+        (NatsServer::start(), std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Http::new());
+    let node =
+        NodeProcess::spawn("node-1", &server.url(), &["--otlp", &format!("http://{}", silent.local_addr().unwrap())]);
+    node.wait_ready(LIMIT).await;
+    let url = node.url("/v1/keys/k").await;
+    // More spans than its queue takes.
+    for _ in 0..1500 {
+        assert_eq!(http.get(&url).await.unwrap().status, 404);
+    }
+    node.wait_log("the collector takes no spans", LIMIT).await;
+    node.sigterm();
+    assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
+}

@@ -1,0 +1,33 @@
+//! Has nodes take each other for degraded at random, each in its own way, until everything heals: that may cost balance, and nothing else.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use nats_ring::Ring;
+use nats_ring::types::Chance;
+
+use crate::generator::{Climate, Scenario};
+
+const CHANGES_EVERY: Duration = Duration::from_millis(700);
+
+/// Not in the runs that show something already, nor in those whose plans are held against the optimum.
+pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) {
+    if scenario.seed < 500 || scenario.seed % 15 != 11 || scenario.climate == Climate::Planned {
+        return;
+    }
+    let rounds = scenario.heals_at.saturating_sub(elapsed).as_millis() / CHANGES_EVERY.as_millis();
+    let own: u64 = ring.name().as_str().bytes().map(u64::from).sum();
+    let (ring, chance) = (ring.downgrade(), Chance::seeded(scenario.seed ^ own));
+    tokio::spawn(async move {
+        for left in (0..rounds).rev() {
+            tokio::time::sleep(CHANGES_EVERY).await;
+            let Some(ring) = ring.upgrade() else { return };
+            let members = ring.status().members.into_iter().map(|member| member.node);
+            ring.take_for_degraded(if left == 0 {
+                BTreeSet::new()
+            } else {
+                members.filter(|_| chance.hits(0.3)).collect()
+            });
+        }
+    });
+}

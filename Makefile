@@ -33,7 +33,7 @@ BENCHES := $(filter-out $(BENCHES_COMPUTING) large_rings,$(patsubst benches/%.rs
 ALONE := $(filter-out $(COMPUTING) $(COMPUTING_LONG) $(WAITING) $(PROGRAMS),$(TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help run test verify fix bench large memory rules openapi monitoring explore install clients previous faults busy sim sim-guards
+.PHONY: help run test verify fix bench table large memory rules openapi monitoring explore install clients previous faults busy sim sim-guards
 .PHONY: format-check clippy docs light deny build build-optimised test-computing test-waiting test-alone bench-short sim-short faults-short busy-short
 
 help: ## this list
@@ -80,6 +80,10 @@ else
 	$(CARGO) bench --benches
 endif
 
+table: install ## the program beside baselines and peers, into docs/performance.md; ONLY='http writes' ROUNDS=5 SECONDS_EACH=2
+	$(CARGO) build $(RELEASE) --features baselines --bins
+	python3 -B benches/table/table.py $(ONLY)
+
 large: install ## how long a large ring takes to start, and what it costs; NODES=100 PARTITIONS=4096 BUSY=2 PROCESSES=1 IDLE=30
 	NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' BUSY='$(BUSY)' PROCESSES='$(PROCESSES)' IDLE='$(IDLE)' \
 		$(CARGO) bench --locked --bench large_rings
@@ -118,7 +122,7 @@ format-check:
 
 # The campaign is no test to cargo, see Cargo.toml: it has to be named.
 clippy:
-	$(CARGO) clippy $(CHECKS) --all-targets --test campaign -- -D warnings
+	$(CARGO) clippy $(CHECKS) --all-targets --features baselines --test campaign -- -D warnings
 
 docs:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(CHECKS) --no-deps --all-features

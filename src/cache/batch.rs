@@ -1,5 +1,7 @@
 //! Several commands at once: one message to each owner, answers in the order they were asked, each with an outcome of its own.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
@@ -69,11 +71,11 @@ impl CacheClient {
     }
 
     /// For the command at this place of a batch: each has a name of its own, made of what the batch is called.
-    fn for_place(&self, place: usize) -> Result<Self, ServiceError> {
-        let Some(name) = self.name() else { return Ok(self.clone()) };
+    fn for_place(&self, place: usize) -> Result<Cow<'_, Self>, ServiceError> {
+        let Some(name) = self.name() else { return Ok(Cow::Borrowed(self)) };
         let id = RequestId::named(name, "batch", &place.to_le_bytes());
         let id = id.map_err(|error| bad_request(format!("request id: {error}")))?;
-        Ok(self.clone().with_request_id(id.to_string()))
+        Ok(Cow::Owned(self.clone().with_request_id(id.to_string())))
     }
 
     fn one_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
@@ -112,8 +114,8 @@ fn without_outcome() -> CallError {
     CallError::Service(ServiceError::new(ErrorCode::Internal, "a call of several has no outcome"))
 }
 
-/// A command of a batch, who asks for it, and its call.
-type Item<'a> = Result<(Command<'a>, CacheClient, Result<OneCall, CallError>), ServiceError>;
+/// A command of a batch, who asks for it, and its key.
+type Item<'a> = Result<(Command<'a>, Cow<'a, CacheClient>, Bytes), ServiceError>;
 
 /// What the headers of a message say of all its commands.
 pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> Result<CacheClient, ServiceError> {
@@ -135,20 +137,21 @@ pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> 
 /// `bad_request` where it is no such list; then nothing was executed.
 pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usize) -> Result<Bytes, ServiceError> {
     let fields: Vec<_> = commands(body)?.into_iter().map(|item| Fields::read("batch", item.get().as_bytes())).collect();
-    let items = fields.iter().enumerate().map(|(place, fields)| read(&client.for_place(place)?, fields));
+    let items = fields.iter().enumerate().map(|(place, fields)| read(client.for_place(place)?, fields));
     let items: Vec<Item<'_>> = items.collect();
-    let calls = items.iter().filter_map(|item| item.as_ref().ok()).map(|(_, _, call)| call.clone()).collect();
+    let mut calls = Vec::with_capacity(items.len());
+    calls.extend(items.iter().flatten().map(|(command, client, key)| client.one_call(key.clone(), command)));
     let mut replies = client.call_all(calls).await.into_iter();
     let mut answers = Vec::from(&br#"{"answers":["#[..]);
     for (number, item) in items.into_iter().enumerate() {
         let answer = match item {
-            Ok((command, client, call)) => match (replies.next(), call) {
+            Ok((command, client, key)) => match replies.next() {
                 // Its owner is of a release before: by itself it is asked in that one's words.
-                (Some(Err(CallError::Service(error))), Ok(call)) if is_unknown(&error) => {
-                    shown(&command, client.run(call.key, &command).await)
+                Some(Err(CallError::Service(error))) if is_unknown(&error) => {
+                    shown(&command, client.run(key, &command).await)
                 }
-                (Some(reply), _) => shown(&command, reply),
-                (None, _) => Bytes::new(),
+                Some(reply) => shown(&command, reply),
+                None => Bytes::new(),
             },
             Err(error) => failed(&error.code, &error.message),
         };
@@ -185,17 +188,20 @@ fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
     }
 }
 
-fn read<'a>(client: &CacheClient, fields: &'a Result<Fields<'a>, ServiceError>) -> Item<'a> {
+fn read<'a>(mut client: Cow<'a, CacheClient>, fields: &'a Result<Fields<'a>, ServiceError>) -> Item<'a> {
     let fields = fields.as_ref().map_err(Clone::clone)?;
     let spec = find(&fields.command()?)?;
     if !spec.batched {
         return Err(bad_request(format!("{}: it cannot be part of a batch: send it by itself", spec.name)));
     }
     let (key, asked) = (fields.key(spec.name)?, fields.asked(spec, &client.limits())?);
-    let client = asked.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));
-    let client = asked.name.map_or_else(|| client.clone(), |name| client.clone().with_request_id(name));
-    let call = client.one_call(key, &asked.command);
-    Ok((asked.command, client, call))
+    if let Some(level) = asked.consistency {
+        client = Cow::Owned(client.into_owned().with_consistency(level));
+    }
+    if let Some(name) = asked.name {
+        client = Cow::Owned(client.into_owned().with_request_id(name));
+    }
+    Ok((asked.command, client, key))
 }
 
 fn shown(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {

@@ -379,9 +379,10 @@ impl CacheClient {
     async fn ask(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
         check_key(&key)?;
         command.condition().check_size()?;
-        match (self.send(key.clone(), command, timeout).await, command.for_older()) {
+        let reply = self.send(key.clone(), command, timeout).await;
+        match (reply, command.for_older()) {
             (Err(CallError::Service(error)), Some(older)) if is_unknown(&error) => {
-                self.send(key, &older, timeout).await
+                Box::pin(self.send(key, &older, timeout)).await
             }
             (Err(CallError::Service(error)), None) if is_unknown(&error) => Err(bad_request(format!(
                 "{}: the node that owns the key is of an older release, which does not know it: upgrade all nodes",
@@ -429,7 +430,7 @@ impl CacheClient {
         let timeout = if command.reads() { self.read_timeout } else { self.write_timeout };
         match self.call(key.clone(), command, timeout).await {
             Err(CallError::Service(error)) if error.code == LOADING => {
-                self.ask_again((key, command), timeout, error).await
+                Box::pin(self.ask_again((key, command), timeout, error)).await
             }
             reply => reply,
         }

@@ -100,7 +100,10 @@ impl Store {
                 self.invalidate(write, selector, encode).inspect(|_| self.notes.invalidated(selector))
             }
             Command::GetOrLoad { lasts_ms, refresh_ms } => {
-                self.slide(write);
+                // What is to be loaded anew before its end has to get there.
+                if refresh_ms.is_none() {
+                    self.slide(write);
+                }
                 self.get_or_permit(write, (Duration::from_millis(lasts_ms), span(refresh_ms)), encode)
             }
             Command::GiveUp { ref condition } => self.give_up(write, (condition, None), encode),

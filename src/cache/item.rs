@@ -79,7 +79,9 @@ impl<'a> Item<'a> {
     pub(super) fn read(record: &'a [u8]) -> Self {
         let (head, rest) = record.split_at(RECORD_HEAD_BYTES);
         let number = |from: usize, len: usize| {
-            head[from..from + len].iter().rev().fold(0_u64, |number, byte| number << 8 | u64::from(*byte))
+            let mut bytes = [0; 8];
+            bytes[..len].copy_from_slice(&head[from..from + len]);
+            u64::from_le_bytes(bytes)
         };
         let (value_len, key_len) = (number(32, 4) as usize, number(36, 2) as usize);
         let type_len = key_len >> KEY_BITS << 8 | number(38, 1) as usize;

@@ -436,7 +436,11 @@ fn with_value(begin: &[u8], found: &Found<'_>, node: &NodeName, version: Version
         body.extend_from_slice(format!(r#","content_type":{content_type}{encoding}"#).as_bytes());
     }
     // Names are letters, digits, - and _: nothing to escape.
-    body.extend_from_slice(format!(r#","node":"{node}","version":"{version}"}}"#).as_bytes());
+    let (mut epoch, mut sequence) = (itoa::Buffer::new(), itoa::Buffer::new());
+    let (epoch, sequence) = (epoch.format(version.epoch.get()), sequence.format(version.sequence));
+    for part in [r#","node":""#, node.as_str(), r#"","version":""#, epoch, ".", sequence, r#""}"#] {
+        body.extend_from_slice(part.as_bytes());
+    }
     body.into()
 }
 

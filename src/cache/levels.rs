@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::limits::bad_request;
 use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Copies, Grant, NOT_ENOUGH_REPLICAS, ServiceError, UNKNOWN};
-use crate::types::{Consistency, Version};
+use crate::types::{Consistency, Version, within};
 
 /// How many copies the partition has, and what its ring asks for.
 pub(super) fn copies(grant: &Grant) -> Copies {
@@ -38,7 +38,7 @@ const PACE_LIMIT: Duration = Duration::from_secs(1);
 pub(super) async fn keep_pace(grant: &Grant, version: Version) {
     if let Some(log) = grant.log().filter(|log| log.is_far_ahead()) {
         // Answered all the same: nothing was promised of copies.
-        let _ = tokio::time::timeout(PACE_LIMIT, log.committed(version)).await;
+        let _ = within(PACE_LIMIT, log.committed(version)).await;
     }
 }
 

@@ -16,13 +16,13 @@ use super::partition::Held;
 use super::refused::Refused;
 use super::stats::add;
 use super::store::{Store, deadline, judge, nanos, not_held};
-use super::tags::{tags_of, with_tag};
+use super::tags::{tags_of, with_tag, without_tag};
 use super::write::Write;
 use crate::service::ServiceError;
 use crate::types::{Time, Version};
 
 /// Of entries that reads renew. As a tag it needs no field in records, messages and files.
-const SLIDING: &[u8] = b"sliding";
+pub(super) const SLIDING: &[u8] = b"ring:sliding";
 /// A renewal is a write: it is made once this part of the time is gone, not for each read.
 const RENEWED_AFTER_PART: u32 = 10;
 
@@ -33,10 +33,9 @@ impl Write<'_> {
 
     /// The stored type of a value that comes with this time to live: without one it slides, where the ring's does.
     pub(super) fn stored_type<'t>(&self, given: &'t [u8], ttl_ms: Option<u64>) -> Result<Cow<'t, [u8]>, ServiceError> {
-        Ok(if ttl_ms.is_none() && self.sliding_ttl().is_some() {
-            with_tag(given, SLIDING)?.into()
-        } else {
-            given.into()
+        Ok(match ttl_ms {
+            None if self.sliding_ttl().is_some() => with_tag(given, SLIDING)?.into(),
+            _ => without_tag(given, SLIDING).map_or(given.into(), Cow::from),
         })
     }
 }
@@ -56,7 +55,7 @@ impl Store {
         }
         let mut held = partition.write();
         if is_due(&held) && read.ensure_serving(&held, now).is_ok() {
-            self.change_lifetime(&mut held, &Write { named: None, ..*read }, Some(ttl), now);
+            self.write_lifetime(&mut held, &Write { named: None, ..*read }, (Some(ttl), None), now);
         }
     }
 
@@ -102,13 +101,34 @@ impl Store {
         ttl: Option<Duration>,
         now: Time,
     ) -> Option<Version> {
+        // What is given an end of its own slides no longer.
+        let fixed = without_tag(held.map.look(write.key, now)?.content_type, SLIDING);
+        self.write_lifetime(held, write, (ttl, fixed.as_deref()), now)
+    }
+
+    /// With another stored type, if one is given.
+    fn write_lifetime(
+        &self,
+        held: &mut Held,
+        write: &Write<'_>,
+        (ttl, retyped): (Option<Duration>, Option<&[u8]>),
+        now: Time,
+    ) -> Option<Version> {
         let Item { key, value, content_type, written, .. } = held.map.look(write.key, now)?;
+        let content_type = retyped.unwrap_or(content_type);
         // To the copies it is the whole entry: what has ended at one of them lives on as here.
         let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: nanos(written.age(now)) };
         let change = write.change(Outcome::Lifetime, &effect);
         let tags = if self.feed.is_watched() { content_type.to_vec() } else { Vec::new() };
         let version = held.next_version(write.grant.epoch());
-        let gone = held.map.change_lifetime(write.key, version, deadline(ttl, now), now);
+        let (key, deadline) = (write.key, deadline(ttl, now));
+        let gone = match retyped {
+            Some(content_type) => {
+                let value = &value.to_vec();
+                held.map.insert(&Item { key, value, content_type, version, deadline, written }, now).0
+            }
+            None => held.map.change_lifetime(key, version, deadline, now),
+        };
         write.changed(held, version, now, change);
         self.feed.tell("touch", write, version, &tags);
         self.counters.gone(gone);

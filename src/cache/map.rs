@@ -4,7 +4,7 @@
 //! goes first. It reads no clock and draws no random numbers; expiry is done here, on the moments passed in.
 
 use std::fmt;
-use std::hash::{BuildHasher, DefaultHasher, Hasher};
+use std::hash::{BuildHasherDefault, Hash, Hasher};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quick_cache::unsync::Cache;
@@ -31,7 +31,7 @@ const RESIZES_UNTIL_REBUILD: u32 = 256;
 
 /// A key in the tables: 128 bits of its hash, seeded per map. The record has the key itself and is compared; should two
 /// keys ever agree, the one written later takes the place of the other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct KeyDigest([u64; 2]);
 
 /// An entry in the tables.
@@ -68,21 +68,31 @@ impl Lifecycle<KeyDigest, Slot> for Collect {
     }
 }
 
-/// Secret, against chosen keys; nothing that can be observed depends on it.
-#[derive(Clone, Copy)]
-struct Seeded(u64);
-
-impl BuildHasher for Seeded {
-    type Hasher = DefaultHasher;
-
-    fn build_hasher(&self) -> DefaultHasher {
-        let mut hasher = DefaultHasher::new();
-        hasher.write_u64(self.0);
-        hasher
+impl Hash for KeyDigest {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write_u64(self.0[0]);
     }
 }
 
-type Entries = Cache<KeyDigest, Slot, ByWeight, Seeded, Collect>;
+/// Passes a digest on as it is: that is a hash already, with a secret seed against chosen keys.
+#[derive(Default)]
+struct Prehashed(u64);
+
+impl Hasher for Prehashed {
+    fn finish(&self) -> u64 {
+        self.0
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.iter().fold(self.0, |hash, byte| hash.rotate_left(8) ^ u64::from(*byte));
+    }
+
+    fn write_u64(&mut self, digest: u64) {
+        self.0 = digest;
+    }
+}
+
+type Entries = Cache<KeyDigest, Slot, ByWeight, BuildHasherDefault<Prehashed>, Collect>;
 
 /// How many entries went, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -129,7 +139,7 @@ impl BoundedMap {
     pub(super) fn new(seed: u64) -> Self {
         let out = Collect::default();
         Self {
-            entries: build(1, ASSUMED_WEIGHT, seed, out.clone()),
+            entries: build(1, ASSUMED_WEIGHT, out.clone()),
             log: Log::default(),
             out,
             deadlines: Deadlines::default(),
@@ -425,7 +435,7 @@ impl BoundedMap {
 
     /// Moves all entries into tables made for the present capacity and the entries' average weight.
     fn rebuild(&mut self) {
-        let entries = build(self.capacity, self.average_weight(), self.seed, self.out.clone());
+        let entries = build(self.capacity, self.average_weight(), self.out.clone());
         let mut old = std::mem::replace(&mut self.entries, entries);
         for (digest, slot) in old.drain() {
             self.entries.insert(digest, slot);
@@ -439,7 +449,7 @@ fn to_remember(capacity: u64, average_weight: u64) -> usize {
     (usize::try_from(capacity / average_weight.max(1)).unwrap_or(usize::MAX) / 2).max(32)
 }
 
-fn build(capacity: u64, average_weight: u64, seed: u64, out: Collect) -> Entries {
+fn build(capacity: u64, average_weight: u64, out: Collect) -> Entries {
     let remembered = to_remember(capacity, average_weight);
     let options = OptionsBuilder::new()
         .estimated_items_capacity(remembered)
@@ -448,9 +458,9 @@ fn build(capacity: u64, average_weight: u64, seed: u64, out: Collect) -> Entries
         .ghost_allocation(1.0)
         .build();
     match options {
-        Ok(options) => Cache::with_options(options, ByWeight, Seeded(seed), out),
+        Ok(options) => Cache::with_options(options, ByWeight, BuildHasherDefault::default(), out),
         // Only missing figures are refused; both are given above.
-        Err(_) => Cache::with(remembered, capacity.max(1), ByWeight, Seeded(seed), out),
+        Err(_) => Cache::with(remembered, capacity.max(1), ByWeight, BuildHasherDefault::default(), out),
     }
 }
 

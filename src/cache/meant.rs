@@ -50,8 +50,14 @@ const TAGS: &[&str] = &["tag", "tags", "cachetag", "cachetags", "surrogatekey", 
 impl Meant {
     /// By its name, however that is written.
     pub(crate) fn by(name: &str) -> Option<Self> {
-        let letters: String = name.chars().filter(char::is_ascii_alphanumeric).collect::<String>().to_ascii_lowercase();
-        let letters = letters.strip_prefix("natsring").or_else(|| letters.strip_prefix("nats")).unwrap_or(&letters);
+        // Asked of every header of every write: nothing is allocated. No known name is longer.
+        let (mut letters, mut length) = ([0; 32], 0);
+        for letter in name.bytes().filter(u8::is_ascii_alphanumeric) {
+            *letters.get_mut(length)? = letter.to_ascii_lowercase();
+            length += 1;
+        }
+        let letters = std::str::from_utf8(&letters[..length]).ok()?;
+        let letters = letters.strip_prefix("natsring").or_else(|| letters.strip_prefix("nats")).unwrap_or(letters);
         let names =
             [(Self::Ttl, TTL), (Self::Condition, CONDITION), (Self::Tags, TAGS), (Self::Consistency, CONSISTENCY)];
         names.into_iter().find(|(_, names)| names.contains(&letters)).map(|(meant, _)| meant)

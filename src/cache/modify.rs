@@ -14,6 +14,7 @@ use super::condition::Condition;
 use super::content_type;
 use super::execute::{Encode, found};
 use super::item::{Item, heaviest};
+use super::lifetime::SLIDING;
 use super::limits::{Limits, bad_request};
 use super::merge::{joined, merged};
 use super::once::Outcome;
@@ -22,7 +23,7 @@ use super::permits::Loaded;
 use super::refused::Refused;
 use super::stats::add;
 use super::store::{NewValue, Store, judge, judge_or_permit, not_held};
-use super::tags::type_of;
+use super::tags::{type_of, without_tag};
 use super::write::Write;
 use crate::service::ServiceError;
 use crate::types::{Decimal, ErrorCode, Time, Version};
@@ -58,7 +59,7 @@ impl<'a> Modification<'a> {
             None => write.ttl_or_default(ttl),
         };
         let as_it_is = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
-        Ok(match *self {
+        let mut next = match *self {
             Self::Increment { by, ttl } => {
                 let sum = sum(item, Decimal::from(by), true)?;
                 Next { value: digits(sum), content_type: as_it_is(), ttl: remaining(ttl) }
@@ -89,7 +90,19 @@ impl<'a> Modification<'a> {
                 let ttl = write.ttl_or_default(new.ttl);
                 Next { value: Cow::Borrowed(new.bytes), content_type: Cow::Borrowed(new.content_type), ttl }
             }
-        })
+        };
+        if let Some(fixed) = self.ttl().and_then(|_| without_tag(&next.content_type, SLIDING)) {
+            next.content_type = fixed.into();
+        }
+        Ok(next)
+    }
+
+    /// The end of its own that the entry is given.
+    fn ttl(&self) -> Option<Duration> {
+        match *self {
+            Self::Increment { ttl, .. } | Self::Add { ttl, .. } => ttl,
+            Self::Append(new) | Self::Merge(new) | Self::Replace(new) => new.ttl,
+        }
     }
 
     fn answer<'n>(&self, before: Option<&Item<'n>>, next: &Next<'_>, version: Version, now: Time) -> Answer<'n> {

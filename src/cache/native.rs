@@ -26,7 +26,7 @@ pub(super) fn encode_command(
 ) -> Result<Bytes, ServiceError> {
     match consistency {
         None => encode(operation, size_hint),
-        Some(level) => encode_after(vec![FORMAT_WITH_CONSISTENCY, level as u8], operation, size_hint),
+        Some(level) => encode_after(&[FORMAT_WITH_CONSISTENCY, level as u8], operation, size_hint),
     }
 }
 
@@ -48,11 +48,12 @@ pub(super) fn body(payload: &[u8]) -> &[u8] {
 
 /// Encodes a [`Command`] or an answer.
 pub(super) fn encode<T: Serialize>(what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
-    encode_after(vec![FORMAT], what, size_hint)
+    encode_after(&[FORMAT], what, size_hint)
 }
 
-fn encode_after<T: Serialize>(mut out: Vec<u8>, what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
-    out.reserve(size_hint + 64);
+fn encode_after<T: Serialize>(format: &[u8], what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
+    let mut out = Vec::with_capacity(size_hint + 64);
+    out.extend_from_slice(format);
     let out = postcard::to_extend(what, out)
         .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("a cache message could not be encoded: {e}")))?;
     Ok(out.into())

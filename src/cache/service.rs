@@ -155,7 +155,10 @@ impl CacheService {
     ) -> Result<(Bytes, Option<Version>), ServiceError> {
         let fields = self.fields(request)?;
         let Read { command, consistency, once, body } = self.read(request, &fields)?;
-        if let Some(compared) = self.compared(grant, &command).await {
+        // What is rare is boxed: this future is made and moved for each request.
+        if command.compares()
+            && let Some(compared) = Box::pin(self.compared(grant, &command)).await
+        {
             return compared.map(|answer| (answer, None));
         }
         if !command.is_about_partition() {
@@ -192,7 +195,7 @@ impl CacheService {
             self.store.end_refused(&write, command.condition());
         }
         if load::is_loading(&executed) {
-            self.store.wait_for_load(&write).await;
+            Box::pin(self.store.wait_for_load(&write)).await;
             executed = self.store.execute(&write, &command, (&self.limits, &encode));
         }
         if let Ok((_, version)) = &executed
@@ -205,7 +208,7 @@ impl CacheService {
                 levels::settle(grant, level, version).await.map(|()| (answer, behind.map(|_| version)))
             }
             Err(Refused { error, by: Some(version) }) => {
-                Err(levels::settle_refusal(grant, level, version, error).await)
+                Err(Box::pin(levels::settle_refusal(grant, level, version, error)).await)
             }
             Err(Refused { error, by: None }) => Err(error),
         }

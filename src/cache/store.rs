@@ -165,7 +165,7 @@ impl Store {
         let now = self.clock.now();
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         let loaded = Loaded { key, content_type: value.content_type, now };
-        if !condition.is_none() || write.named.is_some() {
+        if !condition.is_none() || write.is_remembered_anyway() {
             // A first look, before others have to make room for what is refused anyway; the one below decides.
             let held = partition.read();
             write.ensure_serving(&held, now)?;

@@ -31,7 +31,23 @@ pub(crate) fn split_tags(text: &str) -> impl Iterator<Item = &str> {
 pub(super) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceError> {
     let tagged =
         if tags_of(stored).any(|has| has == tag) { stored.to_vec() } else { [stored, &[SEPARATOR], tag].concat() };
-    check_number(&tagged).map(|()| tagged)
+    let one_more = || {
+        format!(
+            "field \"tags\": give {} at most, or a time to live: the ring adds '{}'",
+            MAX_TAGS - 1,
+            tag.escape_ascii()
+        )
+    };
+    check_number(&tagged).map(|()| tagged).map_err(|_| too_large(one_more()))
+}
+
+/// The same stored type without this tag; `None` where it does not have it.
+pub(super) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
+    tags_of(stored).any(|has| has == tag).then(|| {
+        let parts: Vec<&[u8]> =
+            [type_of(stored)].into_iter().chain(tags_of(stored).filter(|has| *has != tag)).collect();
+        parts.join(&SEPARATOR)
+    })
 }
 
 /// Whether there are any.

@@ -1,23 +1,44 @@
 //! The settings of the program's allocator: they come with the program, however it was built.
 
+use std::time::Duration;
+
 use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
+
+use crate::container::resident_bytes;
 
 /// What becomes of freed pages: by default they stay with the process for ten seconds, and then for as long as nobody needs them.
 const DECAYS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
+/// How long they stay where there is room: given back at once, they were two fifths of what a batch of reads cost.
+const KEPT_MS: isize = 1000;
+/// There is room while so much of the bound is left: more than a node takes in between two looks.
+const ROOM_BYTES: u64 = 192 * 1024 * 1024;
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Has jemalloc give freed pages back to the system at once, not after ten seconds: the bound on memory rests on it. To be called
 /// first in `main`. Where another allocator is in use it changes nothing.
 pub fn give_freed_memory_back_at_once() {
     // Refused only by a jemalloc that has no such setting: it then keeps freed pages longer, which nobody need fail for.
-    let _ = set_decays();
+    let _ = set_decays(0);
 }
 
-fn set_decays() -> Result<()> {
-    let at_once = |name: String| name.name().write(0_isize);
+/// Has freed pages used again while the process is far below this bound; never ends.
+pub(super) async fn keep_freed_memory_while_there_is_room(memory_bytes: u64) {
+    let mut is_kept = false;
+    loop {
+        let has_room = resident_bytes().is_some_and(|resident| resident + ROOM_BYTES < memory_bytes);
+        if std::mem::replace(&mut is_kept, has_room) != has_room {
+            let _ = set_decays(if has_room { KEPT_MS } else { 0 });
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+fn set_decays(dirty_ms: isize) -> Result<()> {
+    let set = |name: String| name.name().write(if name.contains("dirty") { dirty_ms } else { 0 });
     // Of the arenas to come, then of those that are there; not all of them are yet.
-    DECAYS.iter().try_for_each(|decay| at_once(format!("arenas.{decay}\0")))?;
+    DECAYS.iter().try_for_each(|decay| set(format!("arenas.{decay}\0")))?;
     for arena in 0..arenas::narenas::read()? {
-        DECAYS.iter().for_each(|decay| _ = at_once(format!("arena.{arena}.{decay}\0")));
+        DECAYS.iter().for_each(|decay| _ = set(format!("arena.{arena}.{decay}\0")));
     }
     Ok(())
 }
@@ -29,7 +50,7 @@ mod tests {
 
     #[test]
     fn the_settings_are_known_and_taken() {
-        set_decays().unwrap();
+        set_decays(0).unwrap();
         for decay in DECAYS {
             let read: isize = format!("arenas.{decay}\0").name().read().unwrap();
             assert_eq!(read, 0, "{decay}");

@@ -15,6 +15,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::allocator;
 use super::exit::{Code, Failure};
 use super::memory;
 use super::parent::{Parent, Voice};
@@ -66,6 +67,8 @@ impl Door {
 pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     memory::tell(config.memory_bytes + added.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
+    let keeping = allocator::keep_freed_memory_while_there_is_room(config.memory_bytes);
+    let _keeping = AbortOnDropHandle::new(tokio::spawn(keeping));
     let (mut parent, unwatched) = Parent::split(Parent::find());
     let mut unwatched = pin!(unwatched);
     if let Some(file) = &added.life_file {
@@ -278,10 +281,9 @@ fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> Router
     let state = AppState::new(client, Arc::new(front), RequestLimits::default()).watched_by(hub);
     let app = http::app(state.leaving_once(leaving.clone()));
     tokio::spawn(until_draining(node.ring.events(), leaving.clone()));
-    let app = match login.clone() {
+    match login.clone() {
         HttpLogin::None => app,
         HttpLogin::Token(token) => http::admitting(app, Access::Token(token)),
         HttpLogin::UserPassword(name, password) => http::admitting(app, Access::User { name, password }),
-    };
-    http::ending(app, leaving.clone())
+    }
 }

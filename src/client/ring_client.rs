@@ -217,7 +217,7 @@ impl Caller for RingClient {
         if self.inner.stop.is_cancelled() {
             return Err(self.closed(router.partition(&key)));
         }
-        router.call_with(key, operation, payload, how).await
+        router.call_owner((key, operation, payload), how).await
     }
 
     async fn read_from(

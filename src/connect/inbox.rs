@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::acknowledgement::acknowledging_stream;
 use super::link::is_connected;
 use super::told::Told;
+use crate::types::within;
 
 /// Whose answer is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,10 +182,11 @@ impl Inbox {
         lock(&self.waiting).insert(token, Waiter { answerer, answer });
         let _pending = WaitingRequest { waiting: &self.waiting, token };
 
-        match tokio::time::timeout_at(deadline, send(format!("{}{token}", self.prefix))).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(InboxError::NotSent(error.to_string())),
-            Err(_) => return Err(InboxError::NotSent("the send queue stayed full".to_owned())),
+        let reply = [&self.prefix, itoa::Buffer::new().format(token)].concat();
+        match within(timeout, pin!(send(reply))).await {
+            Some(Ok(())) => {}
+            Some(Err(error)) => return Err(InboxError::NotSent(error.to_string())),
+            None => return Err(InboxError::NotSent("the send queue stayed full".to_owned())),
         }
         // A reader that is gone means a connection closed after sending: as silent as a time-out.
         tokio::time::timeout_at(deadline, rx).await.ok().and_then(Result::ok).ok_or(InboxError::Timeout)

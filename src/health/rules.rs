@@ -111,8 +111,10 @@ impl AlertRules {
 
     fn margin_low(&self, ring: &RingSigns) -> Option<String> {
         let low = self.past.iter().take(MARGIN_WINDOW).filter(|second| second.is_margin_low).count();
-        (low >= LOW_MARGINS_MAX)
-            .then(|| format!("heartbeats are late: again and again under {:?} of its lease were left", ring.lease / 4))
+        (low >= LOW_MARGINS_MAX).then(|| match ring.lease_margin {
+            Some(Duration::ZERO) => "it is suspended: no heartbeat gets through to JetStream".to_owned(),
+            _ => format!("heartbeats are late: again and again under {:?} of its lease were left", ring.lease / 4),
+        })
     }
 
     fn memory_short(&self, vitals: &Vitals, load: &NodeLoad) -> Option<String> {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::headers::{CACHE_TAG, consistency, describe, etag, preconditions, stale_for, value};
-use super::key::{parameter, refuse_misnamed, ttl};
+use super::key::{parameter, refuse_misnamed, seconds_in, ttl};
 use super::rest::{MERGE_PATCH, done, missing, with_type};
 use super::{ApiError, AppState};
 use crate::cache::command::{Answer, Command, Found};
@@ -99,10 +99,6 @@ pub(super) async fn act(
 
 /// Where no name can be told.
 const SELF: HeaderValue = HeaderValue::from_static(".");
-
-fn seconds_in(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
-    ttl(uri, &HeaderMap::new(), parameter)
-}
 
 /// What is added: the parameter `by`, or the body.
 fn by(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {

@@ -1,5 +1,6 @@
 //! A request's body, read within bounds: its own size, the time it may take, and what all bodies together may hold.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::{ApiError, RequestLimits};
-use crate::types::ErrorCode;
+use crate::types::{ErrorCode, within};
 
 /// What one permit stands for.
 const PERMIT_BYTES: usize = 1024;
@@ -56,7 +57,7 @@ impl BodyBudget {
         }
         let share = self.share_of(announced.unwrap_or(self.body_max_bytes)).await?;
         let limit = self.limits.body_timeout;
-        timeout(limit, self.read_within(share, body)).await.unwrap_or_else(|_| {
+        within(limit, pin!(self.read_within(share, body))).await.unwrap_or_else(|| {
             let message = format!("the body did not arrive within {limit:?}; nothing was executed");
             Err(ApiError::new(ErrorCode::Timeout, message))
         })
@@ -66,9 +67,9 @@ impl BodyBudget {
     async fn share_of(&self, size: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let permits = u32::try_from(size.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
         let limit = self.limits.body_timeout;
-        match timeout(limit, self.permits.clone().acquire_many_owned(permits)).await {
-            Ok(share) => share.map_err(|_| ApiError::unavailable("this node is ending")),
-            Err(_) => Err(ApiError::overloaded(format!(
+        match within(limit, pin!(self.permits.clone().acquire_many_owned(permits))).await {
+            Some(share) => share.map_err(|_| ApiError::unavailable("this node is ending")),
+            None => Err(ApiError::overloaded(format!(
                 "other requests' bodies held all the memory there is for them on this node for {limit:?}; nothing was executed"
             ))),
         }
@@ -108,7 +109,7 @@ async fn discard(body: &mut Body) {
         }
     };
     // Who sends more, or more slowly, learns it from the connection's end.
-    let _ = timeout(DISCARD_LIMIT, reading).await;
+    let _ = Box::pin(timeout(DISCARD_LIMIT, reading)).await;
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::cache::{CacheClient, CacheService, batch};
 use crate::health::Health;
 use crate::journal::{JournalPage, JournalQuery};
 use crate::metrics::{Figure, Hook, Metrics, Outcome};
-use crate::node::{Event, LaterAnswer, Queries, Ring, Status};
+use crate::node::{Event, LaterAnswer, MemberChange, Queries, Ring, Status, WeakRing};
 use crate::rpc::Message;
 use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
@@ -202,11 +202,11 @@ impl RequestObserver for Counting {
 
 /// Counts events from this call on, until the node's handle is gone.
 pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = ()> + Send + use<> {
-    let mut events = ring.events();
+    let (mut events, ring) = (ring.events(), ring.downgrade());
     async move {
         loop {
             match events.recv().await {
-                Ok(event) => count(&metrics, &event),
+                Ok(event) => count(&metrics, &ring, &event),
                 // Figures are for people: a burst that was missed is missed.
                 Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "events not counted"),
                 Err(RecvError::Closed) => return,
@@ -215,7 +215,7 @@ pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = 
     }
 }
 
-fn count(metrics: &Metrics, event: &Event) {
+fn count(metrics: &Metrics, ring: &WeakRing, event: &Event) {
     match event {
         Event::Owned { .. } => metrics.record_epoch_change(),
         // The state moves while requests are parked: the whole move is a pause so far.
@@ -227,7 +227,11 @@ fn count(metrics: &Metrics, event: &Event) {
             "restore" => Hook::Restore,
             _ => Hook::OnRelease,
         }),
-        Event::Evicted { .. } => metrics.record_eviction_seen(),
+        Event::Member { node, change: MemberChange::Gone }
+            if ring.upgrade().is_some_and(|ring| ring.was_evicted(node)) =>
+        {
+            metrics.record_eviction_seen()
+        }
         Event::TaskRestarted { .. } => metrics.record_task_restart(),
         _ => {}
     }

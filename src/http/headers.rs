@@ -231,7 +231,8 @@ pub(super) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, Content
 
 /// A strong entity tag.
 pub(super) fn etag(version: Version) -> HeaderValue {
-    header_value(format!("\"{version}\""))
+    let (mut epoch, mut sequence) = (itoa::Buffer::new(), itoa::Buffer::new());
+    header_value(["\"", epoch.format(version.epoch.get()), ".", sequence.format(version.sequence), "\""].concat())
 }
 
 /// What an answer about an entry says of it, whether it carries the value or not: its tag, age and time to live.
@@ -248,11 +249,9 @@ pub(super) fn describe(headers: &mut HeaderMap, version: Version, age: Duration,
     }
 }
 
-/// Lets browsers and proxies answer for an entry until its end, without asking.
-pub(super) fn let_others_answer(headers: &mut HeaderMap) {
-    if let Some(max_age) = headers.get(CACHE_CONTROL).and_then(|line| line.to_str().ok()?.strip_suffix(", no-cache")) {
-        headers.insert(CACHE_CONTROL, header_value(max_age.to_owned()));
-    }
+/// Lets browsers and proxies answer for an entry of this age for so long, without asking.
+pub(super) fn let_others_answer(headers: &mut HeaderMap, age: Duration, span: Duration) {
+    headers.insert(CACHE_CONTROL, header_value(format!("max-age={}", age.as_secs() + span.as_secs())));
 }
 
 /// A content type as a header.

@@ -58,6 +58,11 @@ pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiEr
     value.map(|value| decode(value).ok_or_else(refused)).transpose()
 }
 
+/// A parameter that is a number of seconds.
+pub(super) fn seconds_in(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
+    ttl(uri, &HeaderMap::new(), parameter)
+}
+
 /// A parameter that is true or false; false where it is absent.
 pub(super) fn truth(query: &str, name: &str) -> Result<bool, ApiError> {
     match parameter(query, name)?.as_deref() {

@@ -36,7 +36,6 @@ mod watch;
 pub(crate) use access::{Access, admitting};
 pub(crate) use apps::Apps;
 pub use error::ApiError;
-pub(crate) use guard::ending;
 pub use routes::{AppState, RequestLimits, app};
 pub(crate) use serve::serve_over;
 pub use serve::{BindError, ConnectionLimits, ServeEnd, bind, serve};

@@ -1,6 +1,8 @@
 //! Routes that speak JSON as over NATS: `/set`, `/get`, `/delete`, `/v1/batch`, and what is asked of all
 //! keys.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -27,7 +29,11 @@ use crate::types::{Consistency, UnknownConsistency};
 /// What the answer to a batch may take.
 const BATCH_ANSWER_MAX_BYTES: usize = 32 * 1024 * 1024;
 
-pub(super) async fn set(State(state): State<AppState>, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn set(
+    State(state): State<Arc<AppState>>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
     let body = state.bodies.read(&headers, body).await?;
     let fields = Fields::read("set", &body.bytes)?;
     let (key, asked) = (fields.key("set")?, fields.asked(find("set")?, &state.cache.limits())?);
@@ -50,7 +56,7 @@ fn refuse_headers(what: &str, headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 pub(super) async fn get(
-    State(state): State<AppState>,
+    State(state): State<Arc<AppState>>,
     Key(key): Key,
     uri: Uri,
     headers: HeaderMap,
@@ -68,7 +74,7 @@ pub(super) async fn get(
 }
 
 pub(super) async fn delete(
-    State(state): State<AppState>,
+    State(state): State<Arc<AppState>>,
     Key(key): Key,
     uri: Uri,
     headers: HeaderMap,
@@ -85,7 +91,11 @@ pub(super) async fn delete(
 }
 
 /// Several commands at once, as JSON.
-pub(super) async fn batch(State(state): State<AppState>, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn batch(
+    State(state): State<Arc<AppState>>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
     let body = state.bodies.read(&headers, body).await?;
     refuse_headers("batch", &headers)?;
     let cache = state.writer(&headers, headers::consistency(&headers)?)?;
@@ -93,25 +103,33 @@ pub(super) async fn batch(State(state): State<AppState>, headers: HeaderMap, bod
     Ok((StatusCode::OK, [(CONTENT_TYPE, "application/json")], answers).into_response())
 }
 
-pub(super) async fn keys(State(state): State<AppState>, uri: Uri, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+pub(super) async fn keys(
+    State(state): State<Arc<AppState>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Json<Value>, ApiError> {
     select(&state, "keys", (&uri, &headers)).await
 }
 
 pub(super) async fn count(
-    State(state): State<AppState>,
+    State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
     select(&state, "count", (&uri, &headers)).await
 }
 
-pub(super) async fn hot(State(state): State<AppState>, uri: Uri, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+pub(super) async fn hot(
+    State(state): State<Arc<AppState>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Json<Value>, ApiError> {
     select(&state, "hot", (&uri, &headers)).await
 }
 
 /// Never without a selection.
 pub(super) async fn invalidate(
-    State(state): State<AppState>,
+    State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {

@@ -1,10 +1,12 @@
 //! Entries as resources: `/v1/keys/{key}`, raw bytes with their content type, HTTP's own preconditions and lifetimes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -13,7 +15,7 @@ use super::action::{act, actions};
 use super::headers::{
     consistency, content_type_value, describe, etag, let_others_answer, mark_stale, preconditions, stale_for, value,
 };
-use super::key::{key_in_path, refuse_misnamed, truth, ttl};
+use super::key::{key_in_path, refuse_misnamed, seconds_in, ttl};
 use super::{ApiError, AppState};
 
 use crate::cache::command::Command;
@@ -30,18 +32,24 @@ pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 const PATCHES: [&str; 3] = [MERGE_PATCH, "application/json", "application/x-www-form-urlencoded"];
 
 /// The value, or 304 where the asker has it already.
-pub(super) async fn get(State(state): State<AppState>, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
+    // Taken apart here: as arguments they would be copies.
+    let (Parts { uri, headers, .. }, _) = request.into_parts();
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.read(key).await?;
     let Some(entry) = reply.found else { return Ok(not_found(stale)) };
     let modified = is_modified(condition, entry.version)?;
     let mut response = if modified { with_type(Body::from(entry.value), entry.content_type) } else { not_modified() };
     describe(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    as_asked(response, &uri, stale)
+    as_asked(response, &uri, (entry.age, entry.remaining_ttl), stale)
 }
 
 /// As [`get`], without the value: it is not even fetched from its owner.
-pub(super) async fn head(State(state): State<AppState>, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn head(
+    State(state): State<Arc<AppState>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.run_anywhere(key, &Command::Inspect).await?;
     let Some(entry) = inspected(reply)?.found else { return Ok(not_found(stale)) };
@@ -53,24 +61,25 @@ pub(super) async fn head(State(state): State<AppState>, uri: Uri, headers: Heade
         not_modified()
     };
     describe(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    as_asked(response, &uri, stale)
+    as_asked(response, &uri, (entry.age, entry.remaining_ttl), stale)
 }
 
 /// The answer to a read, with how old it may be, and who may answer for it.
-fn as_asked(mut response: Response, uri: &Uri, stale: Option<Duration>) -> Result<Response, ApiError> {
+fn as_asked(
+    mut response: Response,
+    uri: &Uri,
+    (age, left): (Duration, Option<Duration>),
+    stale: Option<Duration>,
+) -> Result<Response, ApiError> {
     mark_stale(&mut response, stale);
-    if uri.query().map(|query| truth(query, "cacheable")).transpose()? == Some(true) {
-        let_others_answer(response.headers_mut());
+    if let Some(span) = uri.query().map_or(Ok(None), |_| seconds_in(uri, "cacheable"))? {
+        let_others_answer(response.headers_mut(), age, left.map_or(span, |left| left.min(span)));
     }
     Ok(response)
 }
 
-pub(super) async fn put(
-    State(state): State<AppState>,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Body,
-) -> Result<Response, ApiError> {
+pub(super) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
+    let (Parts { uri, headers, .. }, body) = request.into_parts();
     // First of all the body: an answer to somebody who is still sending may be lost with the connection.
     let body = state.bodies.read(&headers, body).await?;
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
@@ -88,7 +97,7 @@ pub(super) async fn put(
 }
 
 pub(super) async fn delete(
-    State(state): State<AppState>,
+    State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
@@ -100,7 +109,7 @@ pub(super) async fn delete(
 
 /// `…/touch` and so on: what is asked is the path's last segment, for keys may have slashes.
 pub(super) async fn post(
-    State(state): State<AppState>,
+    State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -116,7 +125,7 @@ pub(super) async fn post(
 
 /// A JSON merge patch.
 pub(super) async fn patch(
-    State(state): State<AppState>,
+    State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Method, Uri};
-use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::{MethodRouter, delete, get, post};
 use axum::{Json, Router};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
+use tower::layer::layer_fn;
 
 use super::action::actions;
 use super::body::BodyBudget;
@@ -117,7 +117,10 @@ impl AppState {
     /// The cache, at the consistency a request asks for, if it does.
     pub(super) fn cache_at(&self, asked: Option<Consistency>) -> CacheClient {
         let cache = self.cache.clone();
-        asked.map_or(cache.clone(), |level| cache.with_consistency(level))
+        match asked {
+            Some(level) => cache.with_consistency(level),
+            None => cache,
+        }
     }
 
     /// The same for a read that others than the owner may answer.
@@ -146,7 +149,7 @@ impl fmt::Debug for AppState {
 
 /// The routes of a node.
 pub fn app(state: AppState) -> Router {
-    let limits = state.limits;
+    let limit = state.limits.request_timeout;
     Router::new()
         .route("/set", post(operations::set))
         .route("/get", get(operations::get))
@@ -169,13 +172,12 @@ pub fn app(state: AppState) -> Router {
         .route("/openapi.json", get(|| std::future::ready(Json(openapi::document()))))
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown_path)
-        .layer(from_fn_with_state(limits, guard::guard))
-        .layer(map_response(guard::asked_each_time))
-        .with_state(state)
+        .with_state(Arc::new(state))
+        .layer(layer_fn(move |route| guard::Guarded { route, limit }))
 }
 
 /// What can be done with one entry.
-fn entry() -> MethodRouter<AppState> {
+fn entry() -> MethodRouter<Arc<AppState>> {
     get(rest::get).head(rest::head).put(rest::put).patch(rest::patch).delete(rest::delete).post(rest::post)
 }
 

@@ -9,19 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tower::Service;
 
 use super::apps::Apps;
-use super::guard::ending;
 use super::tls::TlsFiles;
 
 /// Pause after a connection could not be accepted, as when file descriptors have run out.
@@ -99,11 +100,12 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) -> ServeEnd {
     let closing = CancellationToken::new();
-    let apps = Apps::there(ending(app, closing.clone()));
+    let apps = Apps::there(app);
     serve_over(listener, (apps, None), limits, (closing, shutdown)).await
 }
 
-/// The same, encrypted where there is a certificate. `closing` is cancelled at the end, if it was not before: see [`ending`].
+/// The same, encrypted where there is a certificate. `closing` is cancelled at the end, if it was not before. From then on each answer ends
+/// its connection, so that its client sends the next request elsewhere, and none is on its way when the connections are closed.
 pub(crate) async fn serve_over(
     listener: TcpListener,
     (apps, tls): (Apps, Option<Arc<TlsFiles>>),
@@ -111,7 +113,8 @@ pub(crate) async fn serve_over(
     (closing, shutdown): (CancellationToken, impl Future<Output = ()>),
 ) -> ServeEnd {
     let begin = |(stream, place), watcher| {
-        let (app, tls) = (apps.now(), tls.clone());
+        // A token of its own: each look at one takes its lock.
+        let (app, tls) = ((apps.now(), closing.child_token()), tls.clone());
         tokio::spawn(async move {
             answer(stream, (app, tls), limits, watcher).await;
             drop::<Option<OwnedSemaphorePermit>>(place);
@@ -164,7 +167,7 @@ async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpS
 /// Answers all that comes over a connection.
 async fn answer(
     stream: TcpStream,
-    (app, tls): (Router, Option<Arc<TlsFiles>>),
+    (app, tls): ((Router, CancellationToken), Option<Arc<TlsFiles>>),
     limits: ConnectionLimits,
     watcher: Watcher,
 ) {
@@ -179,14 +182,27 @@ async fn answer(
     }
 }
 
-async fn answer_on<S>(stream: S, app: Router, limits: ConnectionLimits, watcher: Watcher)
-where
+async fn answer_on<S>(
+    stream: S,
+    (app, closing): (Router, CancellationToken),
+    limits: ConnectionLimits,
+    watcher: Watcher,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let closing = &closing;
+    let service = service_fn(move |request| {
+        app.clone().call(request).map_ok(move |mut response| {
+            if closing.is_cancelled() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            response
+        })
+    });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.head_timeout)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
+        .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = watcher.watch(connection).await {
         tracing::debug!(%error, "http connection ended");
     }

@@ -1,5 +1,6 @@
 //! What the node knows: `/owner`, `/stats`, `/health`, `/ready`, `/ring`, `/metrics`, `/alerts`, `/journal`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -16,23 +17,23 @@ use crate::metrics;
 use crate::node::Status;
 use crate::types::ErrorCode;
 
-pub(super) async fn owner(State(state): State<AppState>, Key(key): Key) -> Response {
+pub(super) async fn owner(State(state): State<Arc<AppState>>, Key(key): Key) -> Response {
     json_text(bodies::owner(state.view.as_ref(), &key))
 }
 
-pub(super) async fn stats(State(state): State<AppState>) -> Response {
+pub(super) async fn stats(State(state): State<Arc<AppState>>) -> Response {
     json_text(bodies::stats(state.view.as_ref()))
 }
 
-pub(super) async fn ring(State(state): State<AppState>) -> Response {
+pub(super) async fn ring(State(state): State<Arc<AppState>>) -> Response {
     json_text(bodies::ring(&state.view.status()))
 }
 
-pub(super) async fn alerts(State(state): State<AppState>) -> Response {
+pub(super) async fn alerts(State(state): State<Arc<AppState>>) -> Response {
     json_text(bodies::text(&state.view.health()))
 }
 
-pub(super) async fn journal(State(state): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn journal(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Response, ApiError> {
     let query = uri.query().unwrap_or("");
     refuse_unknown(query, &JournalQuery::PARAMETERS)?;
     let mut given = Vec::new();
@@ -47,7 +48,7 @@ fn json_text(body: String) -> Response {
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-pub(super) async fn metrics(State(state): State<AppState>) -> Response {
+pub(super) async fn metrics(State(state): State<Arc<AppState>>) -> Response {
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], state.view.metrics_text()).into_response()
 }
 
@@ -56,7 +57,7 @@ const ITSELF_WITHIN: Duration = Duration::from_millis(500);
 const CUT_OFF: &str = "suspended, and nothing comes back over NATS: cut off from the copies that it would serve with";
 
 /// A suspended node is asked whether its copies can be reached at all: where its link stands half open it does not know.
-pub(super) async fn ready(State(state): State<AppState>) -> Result<Json<Value>, ApiError> {
+pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
     if state.leaving.is_cancelled() {
         status.not_ready.get_or_insert_with(|| "this node is about to leave".to_owned());
@@ -73,7 +74,7 @@ pub(super) async fn ready(State(state): State<AppState>) -> Result<Json<Value>, 
 }
 
 /// That this answers at all is the health of the process; `?scope=ring` asks for the ring's.
-pub(super) async fn health(State(state): State<AppState>, uri: Uri) -> Result<Json<Value>, ApiError> {
+pub(super) async fn health(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
     match parameter(uri.query().unwrap_or(""), "scope")?.as_deref() {
         None | Some("node") => {
             let Status { node, phase, suspended, .. } = state.view.status();

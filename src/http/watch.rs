@@ -164,9 +164,13 @@ impl WatchHub {
     }
 }
 
-pub(super) async fn watch(State(state): State<AppState>, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(super) async fn watch(
+    State(state): State<Arc<AppState>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let watched = watched(uri.query().unwrap_or(""))?;
-    let hub = state.hub.ok_or_else(|| ApiError::unavailable("this node does not tell changes"))?;
+    let hub = state.hub.clone().ok_or_else(|| ApiError::unavailable("this node does not tell changes"))?;
     let last = last_event(&headers)?;
     let (life, before, receiver) = match hub.join(last).await {
         Ok(joined) => joined,

@@ -6,6 +6,6 @@ mod query;
 mod reader;
 
 pub use query::JournalQuery;
-pub(crate) use query::LIMIT_MAX;
+pub(crate) use query::{LIMIT_MAX, is_type};
 pub(crate) use reader::timestamp;
 pub use reader::{Journal, JournalEntry, JournalPage};

@@ -118,11 +118,9 @@ impl JournalQuery {
     /// The end of the subjects of its entries. One filter: with several, a server searches all subjects for each message.
     pub(super) fn types(&self) -> Result<String, ServiceError> {
         let Some(kind) = &self.kind else { return Ok(">".to_owned()) };
-        let is_word =
-            |word: &str| (1..=64).contains(&word.len()) && word.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
-        match kind.split_once('.') {
-            None if is_word(kind) => Ok(format!("{kind}.*")),
-            Some((first, second)) if is_word(first) && is_word(second) => Ok(kind.clone()),
+        match kind {
+            _ if is_word(kind) => Ok(format!("{kind}.*")),
+            _ if is_type(kind) => Ok(kind.clone()),
             _ => Err(ServiceError::bad_request(format!("type is '{kind:.80}': give such as node.failed, or node"))),
         }
     }
@@ -146,6 +144,15 @@ impl JournalQuery {
             && self.partition.is_none_or(is_about)
             && self.key.as_ref().is_none_or(concerns)
     }
+}
+
+/// Two words with a dot between them.
+pub(crate) fn is_type(text: &str) -> bool {
+    text.split_once('.').is_some_and(|(first, second)| is_word(first) && is_word(second))
+}
+
+fn is_word(text: &str) -> bool {
+    (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
 }
 
 fn moment(text: &str) -> Option<SystemTime> {

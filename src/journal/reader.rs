@@ -91,8 +91,10 @@ impl Journal {
         let _turn = self.readers.acquire().await;
         let start = query.cursor.map_or(JournalStart::At(query.since), JournalStart::After);
         let Some(mut reader) = self.stream.read(start, &types).await.map_err(unreadable)? else {
-            let message =
-                format!("the ring '{}' keeps no journal: start its nodes with --journal 7d", self.stream.ring());
+            let message = format!(
+                "the ring '{}' keeps no journal: start its nodes with --journal 7d (if they have it, their logs say why its stream of 64 MiB cannot be made)",
+                self.stream.ring()
+            );
             return Err(ServiceError::new(ErrorCode::NotFound, message));
         };
         let page = self.fill(&mut reader, query).await.map_err(unreadable)?;

@@ -45,7 +45,7 @@ impl Caller for Ring {
     }
 
     async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
-        self.inner.router.call_with(key, operation, payload, how).await
+        self.inner.router.call_owner((key, operation, payload), how).await
     }
 
     async fn read_from(
@@ -55,7 +55,7 @@ impl Caller for Ring {
         payload: Bytes,
         how: (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        self.inner.router.read_from(key, operation, payload, how).await
+        self.inner.router.read((key, operation, payload), how.0, how.1).await
     }
 
     fn partitions(&self) -> Option<PartitionCount> {

@@ -20,7 +20,7 @@ impl Entrance {
             Err(error) => return self.not_understood(message.reply, &error).await,
         };
         if head.operation == TOGETHER {
-            return self.call_together(message.reply, payload);
+            return self.call_together(message.reply, payload, head.trace);
         }
         if let Some(operation) = head.operation.strip_prefix(OF_COPY).map(str::to_owned) {
             return self.read_copy(message.reply, (operation, head, payload)).await;
@@ -39,12 +39,12 @@ impl Entrance {
     }
 
     /// Several routed requests in one. Some may wait for copies: the subject is read on meanwhile.
-    fn call_together(&self, reply: Option<String>, payload: Bytes) {
+    fn call_together(&self, reply: Option<String>, payload: Bytes, trace: Option<String>) {
         let Some(subject) = reply else { return };
         let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
         self.tasks.once(async move {
             let head = ReplyHead::Ok { node, epoch: Epoch::ZERO };
-            let sealed = match server.execute_together(&payload).await {
+            let sealed = match server.execute_together(&payload, trace).await {
                 Ok(answers) => seal(&head, &answers),
                 Err(error) => seal(&ReplyHead::NotExecuted(error.to_string()), &[]),
             };

@@ -153,7 +153,7 @@ impl Entrance {
         match way_back::client(subject::last_token(&message.subject)) {
             Some((partition, client)) => {
                 let lost = || self.table.lost(partition, self.clock.now(), Time::ZERO);
-                self.send(way_back::to_client(client, message, lost)).await;
+                self.answer(way_back::to_client(client, message, lost)).await;
             }
             None => tracing::debug!(subject = message.subject, "not a subject of this release"),
         }
@@ -253,21 +253,21 @@ impl Entrance {
             Some((ring, queries)) => guarded(|| queries.answer(&ring, query, &payload)).map_err(Refusal::Service),
             None => Err(Refusal::NotExecuted("this node has just started, or is about to leave".to_owned())),
         };
-        self.send(plain_message(reply, result)).await;
+        self.answer(plain_message(reply, result)).await;
     }
 
     /// Some at a time: each may be large.
     async fn answer_once_there(&self, reply: String, later: LaterAnswer) {
         let Ok(permit) = Arc::clone(&self.answering).try_acquire_owned() else {
             let reason = format!("{ANSWERING_MAX} of its kind are being answered on this node already");
-            return self.send(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
+            return self.answer(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
         };
         let bus = Arc::clone(&self.bus);
         self.tasks.once(async move {
             let late =
                 || Err(ServiceError::new(ErrorCode::Unknown, "it took too long: parts of it may have been done"));
             let result = tokio::time::timeout(MAX_TIMEOUT, later).await.unwrap_or_else(|_| late());
-            let _ = bus.publish(plain_message(reply, result.map_err(Refusal::Service))).await;
+            let _ = bus.answer(plain_message(reply, result.map_err(Refusal::Service))).await;
             drop(permit);
         });
     }
@@ -311,7 +311,14 @@ impl Entrance {
 
     async fn refuse(&self, reply: Option<String>, error: ServiceError) {
         if let Some(reply) = reply {
-            self.send(plain_message(reply, Err(Refusal::Service(error)))).await;
+            self.answer(plain_message(reply, Err(Refusal::Service(error)))).await;
+        }
+    }
+
+    /// To a plain client.
+    async fn answer(&self, message: Message) {
+        if let Err(error) = self.bus.answer(message).await {
+            tracing::debug!(%error, "answer not sent");
         }
     }
 
@@ -420,7 +427,13 @@ impl Entrance {
 }
 
 fn door_span(operation: &str, message: &Message) -> Span {
-    Span::at_door(|| format!("NATS {operation}"), |name| header(message, name))
+    Span::at_door(
+        || format!("NATS {operation}"),
+        |name| {
+            let lines = message.headers.iter().filter(|(known, _)| known.eq_ignore_ascii_case(name));
+            lines.map(|(_, line)| line.as_str()).collect()
+        },
+    )
 }
 
 /// A message that makes the service panic must not take the reader of its subject with it.

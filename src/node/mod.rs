@@ -39,6 +39,7 @@ mod transfer;
 mod watches;
 
 pub use crate::ring::Event;
+pub(crate) use crate::ring::MemberChange;
 pub use builder::{DEFAULT_LEASE, NodeBuilder, StartError};
 pub use meta::MetaError;
 pub use parts::{Copying, CreatedWith, LaterAnswer, NodeParts, Queries, Returning, RingShape};

@@ -221,7 +221,7 @@ async fn answer(bus: &dyn Bus, client: String, answer: Result<(Bytes, Option<Dur
         Ok((payload, None)) => plain_message(client, Ok(payload)),
         Err(error) => plain_message(client, Err(Refusal::Service(error))),
     };
-    if let Err(error) = bus.publish(message).await {
+    if let Err(error) = bus.answer(message).await {
         tracing::debug!(%error, "answer not sent");
     }
 }

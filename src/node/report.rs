@@ -13,6 +13,11 @@ use crate::ring::{CopiesReport, PlacesReport, Report, Standing, Wait, WaitReport
 use crate::types::{Epoch, NodeName, PartitionId};
 
 impl Ring {
+    /// Whether that node's lease was ended for it, by another node or by its supervisor; the node that plans knows it of all.
+    pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
+        self.driven().is_some_and(|driven| driven.machine().was_evicted(node))
+    }
+
     /// What the partition waits for, where every copy of it is lost.
     pub fn waits(&self, partition: PartitionId) -> Option<Waits> {
         if !self.inner.shape.partitions.contains(partition) {

@@ -349,6 +349,11 @@ impl Leader {
         Told::Refused(format!("it owns the partition at epoch {own} and has not seen the claim of {later}: ask again"))
     }
 
+    /// Whether nobody is on the way into the set.
+    pub(crate) fn has_only_in_sync(&self) -> bool {
+        self.peers.values().all(|peer| peer.in_sync)
+    }
+
     /// Whether a node is in the set, or in the one it is being changed to.
     pub fn is_member(&self, node: &NodeId) -> bool {
         self.peers.get(node).is_some_and(Peer::is_member)

@@ -158,6 +158,15 @@ impl Log {
         if version == self.base {
             return Some(0);
         }
+        // Mostly it is of the newest owner, whose numbers have no gaps.
+        let tail = self.tail();
+        if version.epoch == tail.epoch {
+            let at = self
+                .kept
+                .len()
+                .checked_sub(usize::try_from(tail.sequence.checked_sub(version.sequence)?).ok()?.checked_add(1)?)?;
+            return (self.kept[at].change.version == version).then_some(at + 1);
+        }
         self.kept.binary_search_by(|kept| kept.change.version.cmp(&version)).ok().map(|at| at + 1)
     }
 }

@@ -1,12 +1,34 @@
 //! Sorts what came of one try of a call: done, surely not executed, or perhaps executed.
 
-use super::bus::Message;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+
+use super::bus::{Message, RequestError};
 use super::call::{CallError, Reply};
 use super::envelope::{ReplyHead, open};
 use super::server::Refusal;
 use crate::service::{NOT_ENOUGH_REPLICAS, ServiceError};
 use crate::types::PartitionId;
 use crate::types::guard::{self, Guard};
+
+/// A request that was sent, until its answer.
+pub(super) type Asking = BoxFuture<'static, Result<Message, RequestError>>;
+
+/// Sendings that may still be answered. Most calls have none, and allocate nothing for them.
+#[derive(Default)]
+pub(super) struct EarlierSendings(Option<FuturesUnordered<Asking>>);
+
+impl EarlierSendings {
+    pub(super) fn push(&mut self, asking: Asking) {
+        self.0.get_or_insert_default().push(asking);
+    }
+
+    /// `None` at once where there is none.
+    pub(super) async fn next(&mut self) -> Option<Result<Message, RequestError>> {
+        self.0.as_mut()?.next().await
+    }
+}
 
 /// What came of one try.
 pub(super) enum Try {

@@ -95,6 +95,11 @@ pub trait Bus: Send + Sync + 'static {
         self.subscribe(subject, queue, capacity).await
     }
 
+    /// Publishes the answer to a request that was [listened](Bus::listen) to; in no order with what else is published.
+    async fn answer(&self, message: Message) -> Result<(), BusError> {
+        self.publish(message).await
+    }
+
     /// A round trip to the server: what was subscribed before it is in force after it.
     async fn flush(&self) -> Result<(), BusError>;
 

@@ -9,6 +9,13 @@ use super::call::{CallError, Caller, How, OneCall, Reply, Resend};
 use super::router::Router;
 use crate::types::{PartitionCount, PartitionId, ReadFrom};
 
+impl Router {
+    /// [`Caller::call_with`] without its box, for callers that have one themselves.
+    pub(crate) async fn call_owner(&self, asked: (Bytes, &str, Bytes), how: How) -> Result<Reply, CallError> {
+        self.finish(&mut self.begin_with(asked, how), None).await
+    }
+}
+
 #[async_trait]
 impl Caller for Router {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
@@ -16,8 +23,7 @@ impl Caller for Router {
     }
 
     async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
-        let mut call = self.begin_with((key, operation, payload), how);
-        self.finish(&mut call, None).await
+        self.call_owner((key, operation, payload), how).await
     }
 
     async fn read_from(

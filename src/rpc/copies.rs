@@ -144,10 +144,15 @@ impl Router {
         timeout: Duration,
     ) -> Result<Answered, CallError> {
         let mut call = self.begin_with((key, operation, payload), How { timeout, resend: Resend::Read });
-        let asked = call.asked();
         let first = match from {
-            ReadFrom::Nearest => self.ask_nearest(&asked).await,
-            ReadFrom::Any => self.ask_any(&asked).await,
+            ReadFrom::Nearest => {
+                let asked = call.asked();
+                Box::pin(self.ask_nearest(&asked)).await
+            }
+            ReadFrom::Any => {
+                let asked = call.asked();
+                Box::pin(self.ask_any(&asked)).await
+            }
             ReadFrom::Owner | ReadFrom::Available => None,
         };
         if let Some((reply, age)) = first {
@@ -183,7 +188,7 @@ impl Router {
         None
     }
 
-    /// A plain client's read, answered by this process's own copy, if it has one.
+    /// A plain client's read, answered by this process's own copy, if it has one and is not the owner.
     pub(crate) fn read_here(
         &self,
         partition: PartitionId,
@@ -191,11 +196,14 @@ impl Router {
         deadline: Time,
     ) -> Option<(Reply, Duration)> {
         let asked = CopyQuestion::of(partition, request, deadline);
-        self.copy_here(&self.holders(&asked), &asked)
+        if self.serves(partition) { None } else { self.copy_here(&self.holders(&asked), &asked) }
     }
 
     /// `None` where that is the owner.
     async fn ask_nearest(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
+        if self.serves(asked.partition) {
+            return None;
+        }
         let holders = self.holders(asked);
         if let Some(answered) = self.copy_here(&holders, asked) {
             return Some(answered);

@@ -174,7 +174,7 @@ impl MicroService {
             let Some((verb, request)) = next else { return Ok(()) };
             let Some(reply) = request.reply else { continue };
             let answer = Message { subject: reply, payload: self.answer(verb), ..Message::default() };
-            if let Err(error) = bus.publish(answer).await {
+            if let Err(error) = bus.answer(answer).await {
                 tracing::debug!(%error, "discovery request not answered");
             }
         }

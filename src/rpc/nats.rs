@@ -22,6 +22,7 @@ use tokio::task::unconstrained;
 use super::heard::Listening;
 use super::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, way_back};
 use crate::connect::{Answerer, Connection, Connections, InboxError, Listener};
+use crate::types::within;
 
 /// How long a message may wait for room in the client's send queue, which only a stuck server keeps full.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,6 +48,12 @@ impl NatsBus {
     /// Requests that wait for an answer right now.
     pub fn pending(&self) -> usize {
         self.connection.inbox().pending()
+    }
+
+    /// Beyond a gateway a client's new subscription may not be known yet. A server knows the way back all the same, but only for the
+    /// connection that it gave the request to.
+    fn answering(&self) -> Option<&Listener> {
+        self.listener.as_ref().filter(|_| self.connection.is_clustered())
     }
 
     fn check(&self, headers: &Headers, payload: &Bytes) -> Result<(), BusError> {
@@ -138,9 +145,9 @@ impl Bus for NatsBus {
             }
             .map_err(|error| BusError::Client(error.to_string()))
         };
-        tokio::time::timeout(SEND_TIMEOUT, send)
+        within(SEND_TIMEOUT, pin!(send))
             .await
-            .unwrap_or_else(|_| Err(BusError::Client(format!("the send queue stayed full for {SEND_TIMEOUT:?}"))))
+            .unwrap_or_else(|| Err(BusError::Client(format!("the send queue stayed full for {SEND_TIMEOUT:?}"))))
     }
 
     async fn request(
@@ -193,7 +200,23 @@ impl Bus for NatsBus {
         self.subscribe(subject, queue, capacity).await
     }
 
+    async fn answer(&self, message: Message) -> Result<(), BusError> {
+        let Message { subject, headers, payload, .. } = &message;
+        // What goes back by another node keeps its order with all else that goes there.
+        if let Some(listener) = self.answering().filter(|_| !way_back::leads_to_node(subject)) {
+            self.check(headers, payload)?;
+            if listener.publish(subject, headers, payload) {
+                return Ok(());
+            }
+        }
+        self.publish(message).await
+    }
+
     async fn flush(&self) -> Result<(), BusError> {
+        if let Some(listener) = self.answering().filter(|listener| listener.is_connected()) {
+            // Where the server is away, the round trip below says so.
+            let _ = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
+        }
         self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.refused(error))
     }
 

@@ -9,11 +9,9 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use futures::FutureExt;
 
-use super::attempt::{Try, read_reply, refused, silent, unknown};
+use super::attempt::{Asking, EarlierSendings, Try, read_reply, refused, silent, unknown};
 use super::bus::{Bus, BusError, Message, RequestError};
 use super::call::{CallError, How, OneCall, Reply};
 use super::copies::CopySources;
@@ -25,7 +23,7 @@ use super::table::{Route, RouteTable};
 use super::trace::carried;
 use crate::health::HealthBoard;
 use crate::service::{Form, Notes, Request, ServiceError, UNKNOWN};
-use crate::types::{Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Time};
+use crate::types::{Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Time, within};
 
 /// First pause before another try; doubles, with jitter, up to [`LAST_PAUSE`]. A change of the route ends it early.
 const FIRST_PAUSE: Duration = Duration::from_millis(4);
@@ -74,7 +72,7 @@ pub(super) struct Call<'a> {
     pub(super) deadline: Time,
     sendings: Sendings,
     /// Those sent before that may still be answered: a move that was under way answers late.
-    earlier: FuturesUnordered<Asking>,
+    earlier: EarlierSendings,
     /// It is a read that others may answer where the owner does not.
     pub(super) copies_may_answer: bool,
     /// How much older than the owner's its answer may be, where a copy gave it.
@@ -91,9 +89,6 @@ enum Heard {
     Earlier(Reply),
     Nothing,
 }
-
-/// A request that was sent, until its answer.
-type Asking = BoxFuture<'static, Result<Message, RequestError>>;
 
 impl Router {
     /// A router made of these.
@@ -174,7 +169,7 @@ impl Router {
             return self.ask_here(&server, call).await;
         }
         match self.parts.table.route(call.partition) {
-            Some(route) => self.ask_owner(&route, call).await,
+            Some(route) => Box::pin(self.ask_owner(&route, call)).await,
             None => {
                 call.found_nobody(Epoch::ZERO);
                 Try::Again("it has no owner".to_owned())
@@ -208,15 +203,15 @@ impl Router {
             answer: Answer::Nobody,
         };
         let answer = server.submit(job).await;
-        let answer = tokio::time::timeout(left + LAST_PAUSE, answer).await;
-        if is_cut_off && !matches!(answer, Ok(Ok(Ok(_)))) {
+        let answer = within(left + LAST_PAUSE, answer).await;
+        if is_cut_off && !matches!(answer, Some(Ok(Ok(_)))) {
             call.nobody = (Epoch::ZERO, 2);
         }
         match answer {
-            Ok(Ok(Ok(reply))) => Try::Done(Ok(reply)),
-            Ok(Ok(Err(refusal))) => refused(refusal),
-            Ok(Err(_)) => Try::Unsure("the execution was cut off".to_owned()),
-            Err(_) => Try::Unsure("the service did not answer in time".to_owned()),
+            Some(Ok(Ok(reply))) => Try::Done(Ok(reply)),
+            Some(Ok(Err(refusal))) => refused(refusal),
+            Some(Err(_)) => Try::Unsure("the execution was cut off".to_owned()),
+            None => Try::Unsure("the service did not answer in time".to_owned()),
         }
     }
 
@@ -421,7 +416,7 @@ impl Router {
         let How { timeout, resend } = how;
         let (partition, deadline) = (self.partition(&key), self.now() + timeout);
         let sendings = Sendings::new(resend, || RequestId::draw(&self.parts.chance));
-        let (earlier, copies_may_answer) = (FuturesUnordered::new(), false);
+        let (earlier, copies_may_answer) = (EarlierSendings::default(), false);
         Call {
             partition,
             key,
@@ -438,7 +433,19 @@ impl Router {
     }
 
     /// Tries until there is an outcome; `tried`: what came of the first try, if there was one.
-    pub(super) async fn finish(&self, call: &mut Call<'_>, mut tried: Option<Try>) -> Result<Reply, CallError> {
+    pub(super) async fn finish(&self, call: &mut Call<'_>, tried: Option<Try>) -> Result<Reply, CallError> {
+        let tried = match tried {
+            Some(tried) => tried,
+            None => self.attempt(call).await,
+        };
+        match tried {
+            Try::Done(Ok(reply)) => Ok(reply),
+            // Boxed: it is rare, and every call would be as large as it is.
+            tried => Box::pin(self.keep_trying(call, Some(tried))).await,
+        }
+    }
+
+    async fn keep_trying(&self, call: &mut Call<'_>, mut tried: Option<Try>) -> Result<Reply, CallError> {
         let (partition, timeout, deadline) = (call.partition, call.timeout, call.deadline);
         let mut changes = None;
         let (mut pause, mut silences) = (FIRST_PAUSE, 0);

@@ -28,6 +28,11 @@ pub(super) fn by(me: &NodeId, owner_subject: &str, (partition, reply): (Partitio
     format!("{ring}.node.{}.{start}.{INTENT}{partition}-{client}", me.node)
 }
 
+/// Whether [`by`] made it.
+pub(super) fn leads_to_node(subject: &str) -> bool {
+    super::subject::last_token(subject).starts_with(INTENT)
+}
+
 /// Marks the server's own word that nobody hears a subject, which it sends to where an answer was to go.
 pub(super) fn unheard() -> (String, String) {
     (UNHEARD.to_owned(), "503".to_owned())

@@ -14,7 +14,8 @@ const NO_REFUSALS: [ErrorCode; 2] = [ErrorCode::PreconditionFailed, ErrorCode::L
 
 /// Entries on their way into the journal. The node collects them every second; beyond 256 of one type they are counted as missed.
 ///
-/// A type is two words of small letters with a dot between them, such as `job.failed`; fields are a JSON object.
+/// A type is two words of small letters with a dot between them, such as `job.failed`; fields are a JSON object of up to 32 KiB. What
+/// is not so is counted as missed, too.
 #[derive(Debug, Default)]
 pub struct Notes(Mutex<BTreeMap<&'static str, NotesOfType>>);
 

@@ -21,10 +21,12 @@ impl Database {
         let (mut pause, mut is_first) = (FIRST_PAUSE, true);
         loop {
             let heard = self.listen(&channel).await;
+            // After a first attempt that failed, too: rows may have been loaded and changed since.
+            let may_have_missed = !std::mem::take(&mut is_first);
             match heard {
                 Ok(mut heard) => {
                     pause = FIRST_PAUSE;
-                    if !std::mem::take(&mut is_first) {
+                    if may_have_missed {
                         forget_all(&cache, &prefix).await;
                     }
                     while let Some(key) = heard.next().await {

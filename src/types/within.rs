@@ -10,6 +10,7 @@ use futures::FutureExt;
 pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut work: F) -> Option<F::Output> {
     match poll_fn(|context| Poll::Ready(work.poll_unpin(context))).await {
         Poll::Ready(done) => Some(done),
-        Poll::Pending => tokio::time::timeout(limit, &mut work).await.ok(),
+        // Boxed, so that it adds nothing to the size of who awaits this.
+        Poll::Pending => Box::pin(tokio::time::timeout(limit, &mut work)).await.ok(),
     }
 }

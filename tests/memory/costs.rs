@@ -194,3 +194,35 @@ async fn a_join_takes_one_plan_and_few_compare_and_sets_of_claims() {
         assert_eq!(of_itself, Some(&1), "writes as node {number} joins: {writes:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_node_sends_the_writes_of_ten_milliseconds_in_one_message_and_a_quorum_waits_for_none_of_that() {
+    const MILLISECOND: Duration = Duration::from_millis(1);
+    let (ring, counter, node) = ring_of(3).await;
+    let (cache, [own, _]) = (CacheClient::new(Arc::new(node.clone()), LIMITS), keys(&node));
+    let write_for = async |milliseconds: usize| {
+        for _ in 0..milliseconds {
+            for _ in 0..5 {
+                cache.increment(own.clone().into(), 1, None).await.unwrap();
+            }
+            tokio::time::sleep(MILLISECOND).await;
+        }
+    };
+    write_for(300).await;
+    let _ = counter.messages();
+    write_for(100).await;
+    assert_eq!(counter.messages()["copy"], 2 * 10, "500 writes, to two copies");
+
+    let began = ring.elapsed();
+    for _ in 0..20 {
+        cache.clone().with_consistency(Consistency::Quorum).increment(own.clone().into(), 1, None).await.unwrap();
+    }
+    assert_eq!(ring.elapsed(), began);
+
+    write_for(5).await;
+    tokio::time::sleep(MILLISECOND * 10).await;
+    ring.crash("node-1").await;
+    ring.settled().await;
+    let left = CacheClient::new(ring.caller(), LIMITS).get(own.clone().into()).await.unwrap();
+    assert_eq!(left.found.unwrap().value, "2045", "no write waits for longer");
+}

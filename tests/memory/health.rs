@@ -241,3 +241,18 @@ async fn reads_of_any_copy_pass_a_loaded_node_by() {
         assert_eq!(Vec::from_iter(nodes), answering);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_degraded_node_gets_the_copies_that_keep_partitions_in_two_zones() {
+    let all = Monitored::of(4).await;
+    all.add("node-5", "b").await;
+    all.add("node-6", "b").await;
+    all.ring.advance(SECOND * 15).await;
+    all.uses("node-5", BUSY);
+    all.until(AlertKind::NodeDegraded, true).await;
+    all.ring.crash("node-6").await;
+    assert_eq!(all.shares([5]).await, [2]);
+    for partition in all.ring.node("node-1").status().partitions {
+        assert!(partition.replicas.iter().any(|node| node.as_str() == "node-5"), "{partition:?}");
+    }
+}

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nats_ring::admin::Admin;
-use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Condition, Limits};
 use nats_ring::testing::TestRing;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -23,18 +23,26 @@ async fn what_is_read_lives_on_also_after_a_takeover_and_a_time_of_its_own_is_ne
     ring.advance(SECOND * 5).await;
     let cache = CacheClient::new(ring.caller(), Limits::default());
     let version = async |key: &'static str| cache.get(key.into()).await.unwrap().found.map(|entry| entry.version);
-    for (key, ttl) in [("read", None), ("unread", None), ("lock", Some(SECOND * 60))] {
+    for (key, ttl) in
+        [("read", None), ("unread", None), ("touched", None), ("counted", None), ("lock", Some(SECOND * 60))]
+    {
         cache.set(key.into(), "1".into(), ttl).await.unwrap();
     }
+    cache.touch("touched".into(), SECOND * 45, Condition::NONE).await.unwrap();
+    cache.increment("counted".into(), 1, Some(SECOND * 45)).await.unwrap();
     ring.advance(SECOND * 40).await;
-    assert!(version("lock").await.is_some());
+    for key in ["lock", "touched", "counted"] {
+        assert!(version(key).await.is_some(), "{key}");
+    }
     let renewed = version("read").await;
     ring.advance(SECOND).await;
     assert_eq!(version("read").await, renewed, "not every read is a write");
 
     ring.crash(ring.node("node-1").node_for("read").unwrap().node.as_str()).await;
     ring.advance(SECOND * 40).await;
-    assert_eq!((version("unread").await, version("lock").await), (None, None));
+    for key in ["unread", "lock", "touched", "counted"] {
+        assert_eq!(version(key).await, None, "{key}");
+    }
     for _ in 0..2 {
         assert!(version("read").await.is_some());
         ring.advance(SECOND * 40).await;

@@ -144,7 +144,7 @@ async fn what_is_stored_is_written_at_once_or_later_and_what_is_refused_can_be_w
     assert_eq!(ring.says(&["get", "note:1"]), "short");
     assert!(ring.says(&["store", "refused"]).contains("much too long"));
     ring.database.query("alter table notes drop constraint notes_body_check");
-    assert!(ring.says(&["store", "retry"]).contains("1 written, 0 refused again"));
+    assert!(ring.says(&["store", "retry"]).contains("1 stored anew, 0 refused again"));
     assert_eq!(ring.database.query("select * from notes"), "1|much too long");
     assert!(ring.says(&["store", "refused"]).contains("refused nothing"));
     ring.says(&["delete", "note:1"]);

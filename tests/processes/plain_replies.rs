@@ -6,6 +6,8 @@ use std::time::Duration;
 use async_nats::ConnectOptions;
 use futures::{StreamExt, stream};
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 
 use crate::common::nats_server::{NatsCluster, NatsServer, ServerOptions, free_ports};
 use crate::common::node::NodeProcess;
@@ -85,4 +87,40 @@ async fn two_rings_of_one_name_that_a_leaf_connection_joins_are_told_of_at_both_
     for node in &nodes {
         node.wait_log("another ring of this name", LIMIT).await;
     }
+}
+
+/// The subscription and the request in one write, as scripts send them: the answer is on its way before the other cluster knows where to.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_beyond_a_gateway_that_connect_ask_once_and_leave_are_all_answered() {
+    let ports = free_ports(4);
+    let sites = [(0, 1), (1, 0)].map(|(own, other)| {
+        let (route, gateway, remote) = (ports[2 + own], ports[own], ports[other]);
+        let extra = format!(
+            r#"server_name: site-{own}
+            cluster {{ name: C{own}, listen: "127.0.0.1:{route}", routes: ["nats://127.0.0.1:{route}"] }}
+            gateway {{ name: C{own}, listen: "127.0.0.1:{gateway}", gateways: [{{ name: C{other}, url: "nats://127.0.0.1:{remote}" }}] }}
+            "#
+        );
+        NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() })
+    });
+    let flags = ["--kv-replicas", "1", "--partitions", "8", "--wait", "60s"];
+    let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &sites[0].url(), &flags));
+    for node in &nodes {
+        node.wait_ready(LIMIT).await;
+    }
+    let ask = async |number: usize| {
+        // Refusals have headers.
+        let (operation, expected) =
+            if number.is_multiple_of(5) { ("touch", "{\"error\"") } else { ("get", "{\"found\"") };
+        let mut socket = TcpStream::connect(("127.0.0.1", sites[1].port())).await.unwrap();
+        let inbox = format!("_INBOX.{number}");
+        let said = format!(
+            "CONNECT {{\"headers\":true}}\r\nSUB {inbox} 1\r\nPUB cache-platform.key.{operation}.{number} {inbox} 0\r\n\r\n"
+        );
+        socket.write_all(said.as_bytes()).await.unwrap();
+        let mut lines = BufReader::new(socket).lines();
+        let answered = async { while !lines.next_line().await.unwrap().unwrap().starts_with(expected) {} };
+        assert!(tokio::time::timeout(LIMIT / 4, answered).await.is_ok(), "client {number} has no answer");
+    };
+    stream::iter(0..500).for_each_concurrent(4, &ask).await;
 }

@@ -195,7 +195,7 @@ async fn a_stale_entry_is_answered_while_one_caller_loads_it_anew_and_where_that
     ring.ask("set", json!({ "key": "report", "value": 2, "ttl": 900, "if_version": next["permit"] })).await;
     assert_eq!(ask().await, ("2".to_owned(), None));
 
-    for (query, is_asked_each_time) in [("", true), ("?cacheable=true", false)] {
+    for (query, is_asked_each_time) in [("", true), ("?cacheable=60", false)] {
         let answer = ring.http.get(&format!("{url}{query}")).await.unwrap();
         let said = answer.headers["cache-control"].to_str().unwrap();
         assert!(said.starts_with("max-age=") && said.contains("no-cache") == is_asked_each_time, "{said}");

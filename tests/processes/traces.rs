@@ -93,7 +93,8 @@ async fn one_trace_has_door_owner_copies_and_database_with_request_and_user_and_
     for parent in [parent(1, "01"), parent(2, "00")] {
         let headers = [
             ("traceparent", &*parent),
-            ("baggage", "user.id=Zo%C3%AB,card=secret"),
+            ("baggage", "card=secret"),
+            ("baggage", "user.id=Zo%C3%AB=="),
             ("x-request-id", "r-7"),
             ("consistency", "strong"),
             ("content-type", "text/plain"),
@@ -105,6 +106,9 @@ async fn one_trace_has_door_owner_copies_and_database_with_request_and_user_and_
     headers.insert("traceparent", parent(3, "01"));
     let client = async_nats::connect(server.url()).await.unwrap();
     client.request_with_headers("cache-platform.key.get.note:old", headers, "".into()).await.unwrap();
+    let gets: Vec<_> = (0..30).map(|key| serde_json::json!({ "command": "get", "key": key.to_string() })).collect();
+    let (batch, body) = (nodes[0].url("/v1/batch").await, serde_json::to_vec(&gets).unwrap().into());
+    http.request_with(Method::POST, &batch, &[("traceparent", &parent(4, "01"))], Some(body)).await.unwrap();
     // What waits for its batch is sent as a node ends.
     for node in &nodes {
         node.sigterm();
@@ -121,10 +125,11 @@ async fn one_trace_has_door_owner_copies_and_database_with_request_and_user_and_
     assert_eq!(collector.edges(1), written);
     assert_eq!(collector.trace(1).into_iter().map(|(node, _)| node).collect::<BTreeSet<_>>().len(), 3);
     for (_, span) in collector.trace(1) {
-        assert_eq!(["user.id", "request.id"].map(|name| text(&span.attributes, name).unwrap()), ["Zoë", "r-7"]);
+        assert_eq!(["user.id", "request.id"].map(|name| text(&span.attributes, name).unwrap()), ["Zoë==", "r-7"]);
     }
     assert_eq!(collector.edges(2), [""; 0], "its caller did not sample it");
     assert_eq!(collector.edges(3), ["NATS get > get at owner", "caller > NATS get", "get at owner > database load"]);
+    assert!(collector.trace(4).len() > 30, "each command of a batch has its span, at whatever owner");
     let all = format!("{:?}", collector.spans.lock().unwrap());
     assert!(all.contains("database transaction") && !all.contains("secret"));
 }

@@ -54,6 +54,8 @@ pub(super) struct Source {
     failing_until: AtomicU64,
     /// The last attempt to write failed.
     pub(super) fails_writes: AtomicBool,
+    /// So did the last one to load.
+    pub(super) fails_loads: AtomicBool,
     /// Of each kind of trouble one line in a while: clients decide how often it comes.
     pub(super) told: [Throttle; 2],
     /// Told as it begins to fail.
@@ -83,6 +85,7 @@ impl Source {
             batch_max,
             failing_until: AtomicU64::new(0),
             fails_writes: AtomicBool::new(false),
+            fails_loads: AtomicBool::new(false),
             trouble: Mutex::default(),
             troubled: Notify::new(),
             told: [(); 2].map(|()| Throttle::new(TELL_EVERY)),
@@ -161,6 +164,7 @@ impl Source {
                 Err(_) => &self.counts.failed,
             };
             add(counted, 1);
+            self.fails_loads.store(found.is_err(), Ordering::Relaxed);
             // Who asked may have given up.
             let _ = told.send(found);
         }

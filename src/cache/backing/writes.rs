@@ -37,6 +37,8 @@ const BATCH: (usize, u64) = (500, 4 << 20);
 const WRITES_TAKE_LONGER: u32 = 10;
 /// How long it may take to tell the copies what the database has.
 const TELL_COPIES: Duration = Duration::from_millis(500);
+/// Unless another one succeeds: misses may be rare.
+const FAILED_LOAD_COUNTS_FOR: Duration = Duration::from_secs(300);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(5);
 
@@ -102,7 +104,8 @@ impl CacheService {
             } else if unwritten > self.unwritten_max_bytes() / 2 {
                 Some(format!("{}, over half of what may", waits()))
             } else {
-                source.is_failing(self.now() - LAST_PAUSE).then(|| source.trouble())
+                (source.fails_loads.load(Ordering::Relaxed) && source.is_failing(self.now() - FAILED_LOAD_COUNTS_FOR))
+                    .then(|| source.trouble())
             }
         })
     }

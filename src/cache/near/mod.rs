@@ -97,7 +97,7 @@ impl CacheClient {
         };
         if let Some(first) = near.kept.under_way(key) {
             // It is closed once the first one ended; longer than this nobody waits for another.
-            let _ = tokio::time::timeout(WAIT_FOR_OTHERS, first.acquire()).await;
+            let _ = Box::pin(tokio::time::timeout(WAIT_FOR_OTHERS, first.acquire())).await;
             if let Some((reply, age)) = near.answer(key) {
                 return Near::Answer(reply, age);
             }

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::super::exit::{Code, Failure};
 use super::client::ClientArgs;
-use super::output::{Done, Output, printable};
+use super::output::{Done, Output, one_line};
 use crate::health::{Alert, Health};
 use crate::types::NodeName;
 
@@ -57,7 +57,7 @@ fn write(alert: &Alert, output: &mut Output) -> Done {
         return output.line(&output.paint(Style::new().dimmed(), &line(alert)));
     }
     output.line(&output.paint(AnsiColor::Yellow.on_default(), &line(alert)))?;
-    output.line(&printable(&format!("  {}", alert.hint)))
+    output.line(&one_line(&format!("  {}", alert.hint)))
 }
 
 /// `hot-key, node-2, active for 1m 5s: 4100 requests a second for 'user:1'`.
@@ -68,5 +68,5 @@ pub(super) fn line(alert: &Alert) -> String {
         Some(seconds) => format!("resolved {} ago", span(seconds)),
     };
     let about = alert.node.as_ref().map_or("the ring", NodeName::as_str);
-    printable(&format!("{}, {about}, {when}: {}", alert.name, alert.detail))
+    one_line(&format!("{}, {about}, {when}: {}", alert.name, alert.detail))
 }

@@ -259,7 +259,7 @@ fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
         if field(answer, "version")?.is_none() {
             return Err(Failure::new(Code::NotFound, format!("key '{key}' is not there, and {yours}")).into());
         }
-        eprintln!("nats-ring: key '{key}' is about to end, and {yours}");
+        eprintln!("nats-ring: key '{key}' is about to end, and {yours} --ttl DURATION, with its tags");
     }
     if is_absent {
         return Err(Failure::new(Code::NotFound, format!("key '{key}' is not there")).into());

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::super::exit::{Code, Failure};
 use super::super::signals::Signals;
 use super::client::ClientArgs;
-use super::output::{Done, Output, Stop, printable};
+use super::output::{Done, Output, Stop, one_line};
 use crate::journal::{Journal, JournalEntry, JournalQuery};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, KeyHash, PartitionCount};
@@ -79,7 +79,11 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
     let (mut query, mut output) = (args.query().await?, args.client.output());
     let journal = Journal::of(&args.client.connect().await?, &args.client.platform);
     let reads = async {
-        write_all(&journal, &mut query, &mut output).await?;
+        if write_all(&journal, &mut query, &mut output).await? == 0 && !output.json {
+            eprintln!(
+                "nats-ring: no entry matches: look further back with --since, or leave out --type, --node, --partition and --key"
+            );
+        }
         if !args.follow {
             return Ok(());
         }
@@ -88,7 +92,7 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
             match write_all(&journal, &mut query, &mut output).await {
                 // NATS may be restarted meanwhile, or the stream made anew.
                 Err(Stop::Failed(Failure { code: Code::Nats | Code::NotFound, .. })) => {}
-                written => written?,
+                written => _ = written?,
             }
         }
     };
@@ -98,18 +102,19 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
     }
 }
 
-/// Leaves the query behind what was written: by the time, which holds in a stream that is made anew, too.
-async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> Done {
-    let mut next = query.clone();
+/// How many there were. Leaves the query behind what was written: by the time, which holds in a stream that is made anew, too.
+async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> Done<usize> {
+    let (mut next, mut written) = (query.clone(), 0);
     loop {
         let page = journal.read(&next).await.map_err(failure)?;
         for entry in &page.entries {
-            if output.json { output.document(entry) } else { output.line(&printable(&line(entry))) }?;
+            if output.json { output.document(entry) } else { output.line(&one_line(&line(entry))) }?;
         }
         if let Some(read_to) = page.read_to {
             *query = query.clone().since(read_to + Duration::from_nanos(1));
         }
-        let Some(cursor) = page.cursor else { return Ok(()) };
+        written += page.entries.len();
+        let Some(cursor) = page.cursor else { return Ok(written) };
         next = next.after(cursor);
     }
 }

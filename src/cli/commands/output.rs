@@ -59,14 +59,19 @@ const CELL_MAX_CHARS: usize = 80;
 
 /// The same as a part of one line: whatever would end it, or change the order in which it is read, is written out. What is long is cut.
 pub(super) fn in_line(text: &str) -> String {
+    match text.char_indices().nth(CELL_MAX_CHARS) {
+        Some((end, _)) => one_line(&text[..end]) + "…",
+        None => one_line(text),
+    }
+}
+
+/// Anybody's text, which can neither act on a terminal nor pass for another line.
+pub(super) fn one_line(text: &str) -> String {
     // Marks that turn the direction of what follows them.
     let turns = |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_harmless = |c: char| !c.is_control() && !turns(c) && !matches!(c, '\u{2028}' | '\u{2029}');
     let shown = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
-    let (mut line, is_long) =
-        (text.chars().take(CELL_MAX_CHARS).map(shown).collect::<String>(), text.chars().nth(CELL_MAX_CHARS));
-    line.extend(is_long.map(|_| '…'));
-    line
+    text.chars().map(shown).collect()
 }
 
 /// A command's output.
@@ -308,6 +313,12 @@ pub(super) mod tests {
             }
         }
         assert_eq!(plain, "a          7");
+    }
+
+    #[test]
+    fn what_would_act_on_a_terminal_is_shown_instead() {
+        assert!(!printable("\u{1b}[2Jgone").contains('\u{1b}'));
+        assert_eq!(one_line("Zoë\n\u{1b}[2J"), "Zoë\\n\\u{1b}[2J");
     }
 
     #[test]

@@ -153,7 +153,9 @@ async fn retry(of: Of) -> Done {
             }
         }
     }
-    output.line(&format!("{done} written, {left} refused again"))?;
+    output.line(&format!(
+        "{done} stored anew, {left} refused again; what is written behind may still be refused: see 'store refused'"
+    ))?;
     if left == 0 { Ok(()) } else { Err(Failure::new(Code::TryAgain, "not all could be written").into()) }
 }
 

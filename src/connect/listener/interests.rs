@@ -9,6 +9,8 @@ use super::protocol::Arrived;
 
 /// Servers take no longer number of messages for the end of a subscription, and end it at once.
 const LAST_MAX: u64 = 999_999_999;
+/// Nothing is read while it is written.
+const UNSENT_MAX_BYTES: usize = 256 * 1024;
 
 /// All subscriptions of one listener.
 #[derive(Default)]
@@ -74,6 +76,15 @@ impl Interests {
         self.say(&interest.line(self.next));
         self.known.insert(self.next, interest);
         (self.next, from)
+    }
+
+    /// Whether there is a server, and room for a message to it.
+    pub(super) fn publish(&mut self, head: &str, payload: &[u8]) -> bool {
+        let is_taken = self.connected && self.unsent.len() < UNSENT_MAX_BYTES;
+        if is_taken {
+            [head.as_bytes(), payload, b"\r\n"].iter().for_each(|part| self.unsent.extend_from_slice(part));
+        }
+        is_taken
     }
 
     /// Nobody reads it any more.

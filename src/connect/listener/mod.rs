@@ -1,11 +1,11 @@
-//! A connection that only listens, for what any client may send.
+//! A connection of its own for what any client may send.
 //!
 //! The client library gives its connection up at a message that it cannot read: a subject or a header that is not UTF-8, a
 //! header line without a colon. What others had asked meanwhile would be lost. So requests of plain clients arrive here, and are read
 //! byte by byte (`protocol`).
 //!
-//! It is with the server that the data connection is with, and connected only while that is: answers go by the data connection,
-//! and another server may not know yet where the asker listens.
+//! It is with the server that the data connection is with, and connected only while that is: another server may not know yet where
+//! the asker listens. In a cluster the answers go by here, too.
 
 mod dial;
 mod interests;
@@ -96,6 +96,14 @@ impl Listener {
         self.shared.change(|interests| interests.tell_in_force(waiting));
         // Whoever would tell lives as long as this.
         let _ = in_force.await;
+    }
+
+    /// Sends a message; `false` where that cannot be done here and now.
+    pub(crate) fn publish(&self, subject: &str, headers: &[(String, String)], payload: &[u8]) -> bool {
+        let head = protocol::publishing(subject, headers, payload.len());
+        let is_taken = head.is_some_and(|head| self.shared.interests().publish(&head, payload));
+        self.shared.unsent.notify_one();
+        is_taken
     }
 
     /// Whether no server would have it when it was tried last: there is nothing to wait for.
@@ -210,11 +218,10 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled
             return reason;
         }
         let unsent = shared.interests().take_unsent();
-        if !unsent.is_empty() {
-            if let Err(reason) = send(&mut wire, &unsent).await {
-                return reason;
-            }
-            continue;
+        if !unsent.is_empty()
+            && let Err(reason) = send(&mut wire, &unsent).await
+        {
+            return reason;
         }
         read.reserve(READ_BYTES);
         tokio::select! {

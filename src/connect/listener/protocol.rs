@@ -129,6 +129,23 @@ fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option
     Ok(Some(ServerSays::Message(head.subscription, arrived)))
 }
 
+/// What stands before the payload of a message to the server; `None` where subject or headers would end their lines early.
+pub(super) fn publishing(subject: &str, headers: &[(String, String)], payload_bytes: usize) -> Option<String> {
+    let breaks = |text: &str| text.contains(['\r', '\n']);
+    if subject.is_empty()
+        || subject.contains(char::is_whitespace)
+        || headers.iter().any(|(name, value)| breaks(name) || breaks(value))
+    {
+        return None;
+    }
+    if headers.is_empty() {
+        return Some(format!("PUB {subject} {payload_bytes}\r\n"));
+    }
+    let lines = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);
+    let block: String = ["NATS/1.0\r\n"].into_iter().chain(lines).chain(["\r\n"]).collect();
+    Some(format!("HPUB {subject} {} {}\r\n{block}", block.len(), block.len() + payload_bytes))
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

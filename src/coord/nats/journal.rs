@@ -8,7 +8,9 @@ use std::time::{Duration, SystemTime};
 use async_nats::HeaderMap;
 use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
-use async_nats::jetstream::context::{Context, ContextBuilder, GetStreamErrorKind};
+use async_nats::jetstream::context::{
+    Context, ContextBuilder, CreateStreamError, CreateStreamErrorKind, GetStreamErrorKind,
+};
 use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType};
 use async_nats::jetstream::{ErrorCode, Message};
 use bytes::Bytes;
@@ -36,6 +38,7 @@ const CLOSE_LIMIT: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub(crate) struct JournalStream {
     jetstream: Context,
+    connection: Connection,
     ring: RingName,
     /// Copies of it that are asked for.
     replicas: usize,
@@ -71,7 +74,7 @@ impl JournalStream {
     pub(crate) fn of(connection: &Connection, ring: &RingName) -> Self {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
         let replicas = if connection.is_clustered() { CLUSTER_REPLICAS } else { 1 };
-        Self { jetstream, ring: ring.clone(), replicas }
+        Self { jetstream, connection: connection.clone(), ring: ring.clone(), replicas }
     }
 
     /// With as many copies as the ring's bucket, where that is said.
@@ -93,12 +96,18 @@ impl JournalStream {
 
     /// Makes the stream, which keeps entries for this long; one that is there stays as it is.
     pub(crate) async fn ensure(&self, keep: Duration) -> Result<(), StoreError> {
-        let made = self.make(keep, self.replicas).await;
-        // There may be fewer servers than copies, or none but this one, whatever it calls its cluster.
-        if made.is_err() && self.replicas > 1 { self.make(keep, 1).await } else { made }
+        let made = match self.make(keep, self.replicas).await {
+            // There may be fewer servers than copies, or none but this one, whatever it calls its cluster.
+            Err(error) if self.replicas > 1 && lacks_servers(&error) => {
+                tracing::warn!(%error, stream = self.name(), "the journal is made with one copy: 'nats stream edit --replicas' adds more");
+                self.make(keep, 1).await
+            }
+            made => made,
+        };
+        made.map_err(|error| StoreError(format!("the stream '{}': {error}", self.name())))
     }
 
-    async fn make(&self, keep: Duration, num_replicas: usize) -> Result<(), StoreError> {
+    async fn make(&self, keep: Duration, num_replicas: usize) -> Result<(), CreateStreamError> {
         let config = Config {
             name: self.name(),
             description: Some(format!("what happened to the ring '{}'", self.ring)),
@@ -111,8 +120,7 @@ impl JournalStream {
             num_replicas,
             ..Config::default()
         };
-        let made = self.jetstream.get_or_create_stream(config).await;
-        made.map(drop).map_err(|error| StoreError(format!("the stream '{}': {error}", self.name())))
+        self.jetstream.get_or_create_stream(config).await.map(drop)
     }
 
     /// Writes one entry; the same ID is written once.
@@ -120,6 +128,10 @@ impl JournalStream {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, id);
         let failed = |error: &dyn std::fmt::Display| StoreError(format!("the stream '{}': {error}", self.name()));
+        // The client would send it once it is back, as if it had happened then.
+        if !self.connection.is_connected() {
+            return Err(failed(&"not connected to NATS"));
+        }
         let sent = self.jetstream.publish_with_headers(self.subject(kind), headers, entry).await;
         sent.map_err(|error| failed(&error))?.await.map(drop).map_err(|error| failed(&error))
     }
@@ -155,6 +167,12 @@ impl JournalStream {
         let pending = consumer.cached_info().num_pending;
         Ok(Some(StreamReader { jetstream: self.jetstream.clone(), consumer, fetched: VecDeque::new(), pending }))
     }
+}
+
+fn lacks_servers(error: &CreateStreamError) -> bool {
+    let codes =
+        [ErrorCode::CLUSTER_NO_PEERS, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED, ErrorCode::INSUFFICIENT_RESOURCES];
+    matches!(error.kind(), CreateStreamErrorKind::JetStream(answer) if codes.contains(&answer.error_code()))
 }
 
 impl StreamReader {

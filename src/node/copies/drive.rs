@@ -9,6 +9,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::absent::Absent;
+use super::gather::WriteRate;
 use super::led::{Came, Led, Outcome, Turn};
 use super::making::copy;
 use super::pace::Pace;
@@ -43,6 +44,7 @@ pub(super) struct Tools {
     pub(super) difference_bytes: AtomicU64,
     /// What is kept for nodes that are away.
     pub(super) absent: Absent,
+    pub(super) write_rate: WriteRate,
 }
 
 impl Tools {
@@ -78,7 +80,7 @@ impl Tools {
 pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
     let (partition, epoch) = (led.partition(), led.epoch());
     let mut under_way = FuturesUnordered::new();
-    while let Some(Turn { due, reports, wake, difference_bytes }) = led.turn(tools.clock.now()) {
+    while let Some(Turn { due, reports, wake, difference_bytes, writes }) = led.turn(tools.clock.now()) {
         tools.difference_bytes.fetch_add(difference_bytes, Ordering::Relaxed);
         tools.absent.weigh(&led, tools.service.as_ref());
         for (report, set) in reports {
@@ -94,6 +96,10 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
             }
         }
         under_way.extend(due.into_iter().map(|due| carry_out(Arc::clone(&led), Arc::clone(&tools), due)));
+        if writes > 0 && tools.write_rate.is_busy_with(writes, tools.clock.now()) && led.may_gather() {
+            gather(&led, &tools, &mut under_way).await;
+            continue;
+        }
         let longest = tools.clock.longest_sleep();
         let sleep = wake.map_or(longest, |at| at.since(tools.clock.now())).min(longest);
         tokio::select! {
@@ -108,6 +114,18 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
     tools.absent.end(partition);
     if let Some(why) = led.broken() {
         let _ = tools.inputs.send(Input::GiveUp(why.to_owned())).await;
+    }
+}
+
+/// Sends what is due and takes its answers, while further writes wait for the next turn.
+async fn gather(led: &Led, tools: &Tools, under_way: &mut FuturesUnordered<impl Future<Output = Outcome>>) {
+    let mut gathering = std::pin::pin!(led.urgency.gather());
+    loop {
+        tokio::select! {
+            biased;
+            Some(outcome) = under_way.next() => led.came(tools.clock.now(), outcome),
+            () = &mut gathering => return,
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk_log::DiskLog;
 use super::facts::Facts;
+use super::gather::{ENOUGH_BYTES, Urgency};
 use super::growing::Growing;
 use super::progress::{Copied, Shortage};
 use super::traces::WriteTraces;
@@ -42,6 +43,8 @@ pub(super) struct Turn {
     pub(super) wake: Option<Time>,
     /// Of the writes in it for those that are not in the set.
     pub(super) difference_bytes: u64,
+    /// Made since the turn before.
+    pub(super) writes: u64,
 }
 
 /// What the log of a partition takes.
@@ -68,6 +71,8 @@ struct Inside {
     reported: Vec<(Report, Option<OpId>)>,
     /// Those it adds: the ring waits to hear once more that they have everything, now that both sets count.
     to_confirm: BTreeSet<NodeId>,
+    /// Since the last turn.
+    writes: u64,
 }
 
 /// A partition led by this node.
@@ -92,6 +97,7 @@ pub(in crate::node) struct Led {
     disk_log: OnceLock<Arc<DiskLog>>,
     facts: OnceLock<Arc<Facts>>,
     pub(super) traces: WriteTraces,
+    pub(super) urgency: Urgency,
 }
 
 impl fmt::Debug for Led {
@@ -114,6 +120,7 @@ impl Led {
                 set: None,
                 reported: Vec::new(),
                 to_confirm: BTreeSet::new(),
+                writes: 0,
             }),
             woken: Notify::new(),
             committed: Growing::new(Version::default()),
@@ -125,6 +132,7 @@ impl Led {
             disk_log: OnceLock::new(),
             facts: OnceLock::new(),
             traces: WriteTraces::default(),
+            urgency: Urgency::default(),
         })
     }
 
@@ -197,7 +205,7 @@ impl Led {
     /// What is to be done now; `None` at the end.
     pub(super) fn turn(&self, now: Time) -> Option<Turn> {
         let mut inside = self.inside();
-        let Inside { leader, set, to_confirm, reported, .. } = &mut *inside;
+        let Inside { leader, set, to_confirm, reported, writes, .. } = &mut *inside;
         let leader = leader.as_mut()?;
         let due = leader.due(now);
         let missed = due.iter().filter(|due| !leader.is_member(&due.to)).map(|due| written_bytes(&due.send));
@@ -207,7 +215,7 @@ impl Led {
         for node in leader.joined() {
             reports.extend(to_confirm.take(node).map(|node| (Report::CaughtUp(node), *set)));
         }
-        let turn = Turn { due, reports, wake: leader.next_wake(), difference_bytes };
+        let turn = Turn { due, reports, wake: leader.next_wake(), difference_bytes, writes: std::mem::take(writes) };
         self.publish(&inside);
         Some(turn)
     }
@@ -289,6 +297,14 @@ impl Led {
         self.copied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether the next message can wait: all who follow are in the set, and lack little.
+    pub(super) fn may_gather(&self) -> bool {
+        self.inside()
+            .leader
+            .as_ref()
+            .is_some_and(|leader| leader.has_only_in_sync() && leader.lacking_bytes() < ENOUGH_BYTES)
+    }
+
     /// What its log takes.
     pub(super) fn kept(&self) -> Kept {
         let of = |leader: &Leader| Kept {
@@ -350,6 +366,7 @@ impl Led {
     }
 
     async fn reaches(&self, version: Version) -> Result<(), NotCommitted> {
+        let _urging = self.urgency.urge();
         let reached = self.committed.wait_for(|upto| *upto >= version);
         self.ended.run_until_cancelled(reached).await.map(|_| ()).ok_or(NotCommitted)
     }
@@ -360,6 +377,7 @@ impl Led {
         self.woken.notify_one();
         async move {
             let ticket = ticket.ok_or(NotCommitted)?;
+            let _urging = self.urgency.urge();
             let answered = self.confirmed.wait_for(|confirmed| confirmed.covers(ticket) || confirmed.is_replaced());
             let answered = self.ended.run_until_cancelled(answered).await;
             answered.filter(|answer| answer.covers(ticket)).map(|_| ()).ok_or(NotCommitted)
@@ -392,6 +410,7 @@ impl ChangeLog for LedLog {
             self.0.ended.cancel();
             return;
         }
+        inside.writes += 1;
         self.0.publish(&inside);
         drop(inside);
         self.0.woken.notify_one();

@@ -5,10 +5,12 @@
 //! and messages around them.
 
 mod absent;
+mod apply;
 mod disk_log;
 mod drive;
 mod facts;
 pub(super) mod files;
+mod gather;
 mod growing;
 mod kept;
 mod leaving;
@@ -43,9 +45,9 @@ use super::events::EventSender;
 use super::hooks::{caught, caught_now};
 use super::parts::NodeParts;
 use super::supervise::Supervisor;
-use crate::replica::{Apply, Ask, Bounds, Follower, Leader, Log, Told};
+use crate::replica::{Ask, Bounds, Follower, Leader, Log, Told};
 use crate::ring::{CopySet, Input, OpId, Timing};
-use crate::service::{BoxError, Grant, Service};
+use crate::service::{Grant, Service};
 use crate::types::{Clock, Epoch, NodeId, NodeName, PartitionCount, PartitionId, Version};
 use absent::Absent;
 use drive::Tools;
@@ -148,6 +150,7 @@ impl Copies {
             pace: Pace::new(parts.copying.bytes_per_second, Arc::clone(&parts.clock)),
             copied_bytes: AtomicU64::new(0),
             difference_bytes: AtomicU64::new(0),
+            write_rate: Default::default(),
             absent: Absent::new(parts.returning.max_bytes),
         });
         let left = if kept.is_from_files() { kept.partitions() } else { BTreeSet::new() };
@@ -447,33 +450,6 @@ impl Copies {
                 follower.failed()
             }
         }
-    }
-
-    /// What the service is to do. One that panics could not: nothing of it is acknowledged, as after an error.
-    fn apply(&self, partition: PartitionId, apply: Vec<Apply>) -> Result<(), BoxError> {
-        caught_now(|| self.applied(partition, apply))?
-    }
-
-    fn applied(&self, partition: PartitionId, apply: Vec<Apply>) -> Result<(), BoxError> {
-        for apply in apply {
-            match apply {
-                Apply::Clear => {
-                    self.arriving.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
-                    self.service.clear(partition);
-                    if let Some(disk_log) = &self.disk_log {
-                        disk_log.arrives(partition);
-                    }
-                }
-                Apply::Changes(changes) => {
-                    self.service.copy_changes(partition, &changes)?;
-                    if let Some(disk_log) = &self.disk_log {
-                        disk_log.changes(partition, &changes);
-                    }
-                }
-                Apply::Chunk { body, age } => self.service.copy_chunk(partition, body, age)?,
-            }
-        }
-        Ok(())
     }
 }
 

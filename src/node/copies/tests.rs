@@ -11,7 +11,7 @@ use crate::cache::{CacheConfig, CacheService};
 use crate::replica::{Change, Due, Report, Send};
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::{Bus, Message};
-use crate::service::{Form, Gate, Release, Request, ServiceError, Validity};
+use crate::service::{BoxError, Form, Gate, Release, Request, ServiceError, Validity};
 use crate::types::{FencingToken, Generation, Incarnation, ManualClock, Process, RingName, Time};
 
 /// The least that a server may take.
@@ -64,6 +64,7 @@ fn on_a_switch(service: Arc<dyn Service>) -> (Copies, MemSwitch) {
         pace: Pace::new(u64::MAX, clock.clone()),
         copied_bytes: AtomicU64::new(0),
         difference_bytes: AtomicU64::new(0),
+        write_rate: Default::default(),
         absent: Absent::new(0),
     };
     let node = Copies {

@@ -24,7 +24,7 @@ impl WriteTraces {
         if let Some(carried) = trace::sampled() {
             let mut traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             traces.truncate(REMEMBERED_MAX - 1);
-            traces.push_front((version, carried.replace('\t', " ").replace('\n', "\t")));
+            traces.push_front((version, carried.replace(['\t', '\r'], " ").replace('\n', "\t")));
         }
     }
 

@@ -8,12 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
+use crate::coord::RingConfig;
+use crate::journal::is_type;
 use crate::ring::{Event, MemberChange, Origin, RemovalReason};
 use crate::service::Release;
 use crate::types::{NodeName, PartitionId};
 
 /// An entry has the time at which the server got it: one that waited so long says so.
 const LATE_FROM: Duration = Duration::from_secs(1);
+const FIELDS_MAX_BYTES: usize = 32 * 1024;
 
 /// An entry that is to be written.
 #[derive(Debug, PartialEq)]
@@ -27,6 +30,21 @@ pub(super) struct Draft {
 }
 
 impl Draft {
+    /// Services choose types and fields of their own.
+    pub(super) fn can_be_written(&self) -> bool {
+        is_type(self.kind) && self.more.to_string().len() <= FIELDS_MAX_BYTES
+    }
+
+    /// What of the configuration its event does not have.
+    pub(super) fn add_rules(&mut self, config: &RingConfig) {
+        self.more["replicas"] = json!(config.factor());
+        self.more["consistency"] = json!(config.consistency);
+        self.more["on_loss"] = json!(config.on_loss);
+        self.more["read_from"] = json!(config.read_from);
+        self.more["default_ttl"] = json!(config.default_ttl_ms.map(|ms| seconds(Duration::from_millis(ms))));
+        self.more["sliding"] = json!(config.sliding);
+    }
+
     /// As it is stored, so long after it happened.
     pub(super) fn json(&self, late: Duration) -> Bytes {
         let mut entry = if self.more.is_object() { self.more.clone() } else { json!({}) };
@@ -220,6 +238,13 @@ mod tests {
         assert_eq!(written(&mut scribe, &joined), None);
         assert_eq!(written(&mut scribe, &Event::Coordinating(true)), None);
         assert_eq!(written(&mut scribe, &joined), Some(json!({ "type": "node.joined", "node": "b" })));
+    }
+
+    #[test]
+    fn what_no_stream_would_take_is_not_queued() {
+        let can =
+            |kind, bytes| Scribe::new(name("a"), false).here(kind, json!({ "x": "x".repeat(bytes) })).can_be_written();
+        assert_eq!([can("job.failed", 9), can("job failed", 9), can("job.failed", 1 << 20)], [true, false, false]);
     }
 
     #[test]

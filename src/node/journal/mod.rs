@@ -124,13 +124,13 @@ impl Collector {
     }
 
     fn event(&mut self, event: &Event) {
-        let was_evicted = |node: &NodeName| {
-            let driven = self.ring.upgrade().and_then(|ring| ring.driven());
-            driven.is_some_and(|driven| driven.machine().was_evicted(node))
-        };
-        if let Some(draft) = self.scribe.entry(event, was_evicted) {
-            self.enqueue(draft);
+        let ring = self.ring.upgrade();
+        let was_evicted = |node: &NodeName| ring.as_ref().is_some_and(|ring| ring.was_evicted(node));
+        let Some(mut draft) = self.scribe.entry(event, was_evicted) else { return };
+        if let (Event::Config { .. }, Some(driven)) = (event, ring.and_then(|ring| ring.driven())) {
+            draft.add_rules(&driven.machine().config());
         }
+        self.enqueue(draft);
     }
 
     fn collect_notes(&mut self) {
@@ -150,7 +150,8 @@ impl Collector {
     }
 
     fn enqueue(&mut self, draft: Draft) {
-        self.missed += u64::from(self.queue.try_send((self.clock.now(), draft)).is_err());
+        // One that the stream never takes would hold up all behind it.
+        self.missed += u64::from(!draft.can_be_written() || self.queue.try_send((self.clock.now(), draft)).is_err());
     }
 }
 

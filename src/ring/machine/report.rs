@@ -204,6 +204,11 @@ impl Machine {
         owned.filter(|id| self.view.planned_owner(*id).is_some_and(|planned| *planned != self.who.node)).count()
     }
 
+    /// What operators have asked for.
+    pub(crate) fn config(&self) -> crate::coord::RingConfig {
+        self.view.config_in_force()
+    }
+
     /// Whether its lease was ended for it, as far as is known here.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
         self.view.leases.get(node).is_some_and(|seen| seen.record.state == LeaseState::Evicted)

@@ -27,7 +27,7 @@ impl Machine {
         let plan_with = |config: &RingConfig| {
             plan::plan_rows(self.who.partitions, members, claim, frozen, Wishes { config, kept: wishes.kept })
         };
-        plan::plan_sparing(&self.coordination.spared, wishes.config, claim, plan_with)
+        plan::plan_sparing(&self.coordination.spared, (members, wishes.config), claim, plan_with)
             .map_err(|error| error.to_string())
     }
 

@@ -3,16 +3,16 @@
 //! A cordon alone will not do: it has a node keep what it owns, and an overloaded one has to shed partitions to a newcomer. So only those
 //! are cordoned that the best plan would give something to.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{PlanError, Planned};
-use crate::coord::{Claim, RingConfig};
+use crate::coord::{Claim, PlanMember, RingConfig};
 use crate::types::{NodeName, PartitionId};
 
 /// `plan_with` plans under a configuration; `claim` is a partition's claim.
 pub(crate) fn plan_sparing<'a>(
     degraded: &BTreeSet<NodeName>,
-    config: &RingConfig,
+    (members, config): (&[PlanMember], &RingConfig),
     claim: impl Fn(PartitionId) -> Option<&'a Claim>,
     plan_with: impl Fn(&RingConfig) -> Result<Planned, PlanError>,
 ) -> Result<Planned, PlanError> {
@@ -30,14 +30,25 @@ pub(crate) fn plan_sparing<'a>(
         sparing = Some(plan_with(&config)?);
     }
     let Some(mut sparing) = sparing else { return Ok(best) };
-    // A busy node's copy is better than none.
-    for (row, wanted) in sparing.rows.iter_mut().zip(best.rows).filter(|(row, wanted)| row.len() < wanted.len()) {
-        let missing = wanted.len() - row.len();
-        let more: Vec<NodeName> = wanted.into_iter().filter(|node| !row.contains(node)).take(missing).collect();
-        row.extend(more);
-        row[1..].sort_unstable();
+    let zones = members.iter().map(|member| (&member.id.node, member.zone.as_deref())).collect();
+    for (row, wanted) in sparing.rows.iter_mut().zip(best.rows) {
+        make_as_safe(row, wanted, &zones);
     }
     Ok(sparing)
+}
+
+/// Gives the row as many copies, in as many zones, as the best plan has: a busy node's copy is better than none.
+fn make_as_safe(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTreeMap<&NodeName, Option<&str>>) {
+    let spread = |nodes: &[NodeName]| nodes.iter().map(|node| zones.get(node)).collect::<BTreeSet<_>>().len();
+    if row.len() >= best.len() && spread(row) >= spread(&best) {
+        return;
+    }
+    let (copies, mut seen) = (best.len().max(row.len()), BTreeSet::new());
+    let more: Vec<NodeName> = best.into_iter().filter(|node| !row.contains(node)).collect();
+    let (first_of_zone, others): (Vec<_>, Vec<_>) =
+        row.drain(..).chain(more).partition(|node| seen.insert(zones.get(node)));
+    row.extend(first_of_zone.into_iter().chain(others).take(copies));
+    row[1..].sort_unstable();
 }
 
 /// Whether the row makes the node an owner or a copy that it is not now.

@@ -65,7 +65,7 @@ impl Answer {
         epoch: Epoch,
         result: Result<Bytes, Refusal>,
     ) {
-        let message = match self {
+        let sending = match self {
             Self::Here(sender) => {
                 let reply = |payload| Reply { partition, node: me.node.clone(), epoch, payload };
                 // The asking task may have given up.
@@ -73,10 +73,10 @@ impl Answer {
                 return;
             }
             Self::Nobody => return,
-            Self::Native(subject) => native(subject, me, epoch, result),
-            Self::Plain(subject) => plain_message(subject, result),
+            Self::Native(subject) => bus.publish(native(subject, me, epoch, result)),
+            Self::Plain(subject) => bus.answer(plain_message(subject, result)),
         };
-        if let Err(error) = bus.publish(message).await {
+        if let Err(error) = sending.await {
             tracing::debug!(%partition, %error, "answer not sent");
         }
     }

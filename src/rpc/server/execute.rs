@@ -16,7 +16,7 @@ use crate::types::{PartitionId, Time, http_status_of, within};
 
 impl Server {
     /// What is done at once is done here, what waits becomes a task.
-    pub(super) async fn run(self: &Arc<Self>, grant: Grant, job: Job) {
+    pub(super) fn run(self: &Arc<Self>, grant: Grant, job: Job) {
         let mut execution = match &job.trace {
             None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
             Some(trace) => {

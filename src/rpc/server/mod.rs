@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
@@ -190,12 +191,20 @@ impl Server {
 
     /// Takes one request. Returns soon: executions that wait go on by themselves.
     pub async fn dispatch(self: &Arc<Self>, job: Job) {
+        if let Some(sending) = self.take(job) {
+            sending.await;
+        }
+    }
+
+    /// What is left to be sent, where it is not executed here. No future has the job: it would be moved with each that awaits it.
+    fn take(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
         match self.decide(job) {
-            Decision::Run(grant, job) => self.run(grant, job).await,
-            Decision::PassOn(job, route) => self.pass_on(job, &route).await,
-            Decision::Refuse(job, refusal) => self.refuse(job, refusal).await,
+            Decision::Run(grant, job) => self.run(grant, job),
+            Decision::PassOn(job, route) => return Some(Box::pin(async move { self.pass_on(job, &route).await })),
+            Decision::Refuse(job, refusal) => return Some(Box::pin(self.refuse(job, refusal))),
             Decision::Held => {}
         }
+        None
     }
 
     fn decide(&self, job: Job) -> Decision {
@@ -363,7 +372,9 @@ impl Server {
     pub async fn submit(self: &Arc<Self>, mut job: Job) -> oneshot::Receiver<Result<super::Reply, Refusal>> {
         let (answer, receiver) = oneshot::channel();
         job.answer = Answer::Here(answer);
-        self.dispatch(job).await;
+        if let Some(sending) = self.take(job) {
+            sending.await;
+        }
         receiver
     }
 

@@ -46,14 +46,19 @@ impl Job {
 
 impl Server {
     /// The answers to all of them, in one payload. What does not fit is told to ask by itself.
-    pub(crate) async fn execute_together(self: &Arc<Self>, payload: &Bytes) -> Result<Bytes, EnvelopeError> {
+    pub(crate) async fn execute_together(
+        self: &Arc<Self>,
+        payload: &Bytes,
+        trace: Option<String>,
+    ) -> Result<Bytes, EnvelopeError> {
         let room = self.parts.bus.max_payload().saturating_sub(AROUND_BYTES);
-        let mut under_way = Vec::new();
-        for frame in read(payload)? {
+        let (frames, now) = (read(payload)?, self.parts.clock.now());
+        let mut under_way = Vec::with_capacity(frames.len());
+        for frame in frames {
             let (head, payload) = open::<CallHead>(&frame)?;
             let reads = self.parts.service.only_reads(&head.operation);
-            let job = Job::arrived(head, payload, (self.parts.clock.now(), false), Answer::Nobody);
-            under_way.push((reads, self.submit(job).await));
+            let job = Job::arrived(head, payload, (now, false), Answer::Nobody);
+            under_way.push((reads, self.submit(Job { trace: trace.clone(), ..job }).await));
         }
         let mut answers = Frames::default();
         for (reads, answer) in under_way {

@@ -21,7 +21,9 @@ impl Server {
         let refusal = match tokio::time::timeout(left, prepared).await {
             Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
             Ok(Err(error)) => Refusal::Service(error),
-            Err(_) => Refusal::NotExecuted("what it needs was not there by its deadline".to_owned()),
+            Err(_) => Refusal::NotExecuted(
+                "what it waits for, such as a database behind the cache, was not there by its deadline".to_owned(),
+            ),
         };
         self.refuse(job, refusal).await;
     }
@@ -64,7 +66,7 @@ pub(super) async fn answered_after(
         Ok(Ok(())) => result,
         Ok(Err(error)) => Err(Refusal::Service(error)),
         Err(_) => Err(Refusal::Unknown(
-            "it was executed, and what its answer waits for was not done by its deadline".to_owned(),
+            "it was executed, and what its answer waits for, such as a database behind the cache, was not done by its deadline".to_owned(),
         )),
     }
 }

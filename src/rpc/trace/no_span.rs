@@ -17,7 +17,7 @@ impl Span {
         false
     }
 
-    pub(crate) fn at_door<'h>(_: impl FnOnce() -> String, _: impl Fn(&'static str) -> Option<&'h str>) -> Self {
+    pub(crate) fn at_door<'h>(_: impl FnOnce() -> String, _: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
         Self
     }
 

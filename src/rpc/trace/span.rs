@@ -64,6 +64,12 @@ impl Carrier {
     }
 }
 
+/// A value may have `=` in it, as base64 does; the SDK would end it there.
+fn with_padding_escaped(baggage: &str) -> String {
+    let members = baggage.split(',').filter_map(|member| member.split_once('='));
+    members.map(|(name, value)| format!("{name}={}", value.replace('=', "%3D"))).collect::<Vec<_>>().join(",")
+}
+
 fn known_baggage(context: &Context) -> impl Iterator<Item = KeyValue> {
     let known = BAGGAGE.into_iter().filter_map(|name| Some((name, context.baggage().get(name)?)));
     known
@@ -76,7 +82,9 @@ fn text_of(context: &Context) -> Option<String> {
     TraceContextPropagator::new().inject_context(context, &mut carrier);
     let baggage = Context::new().with_baggage(known_baggage(context).collect::<Baggage>());
     BaggagePropagator::new().inject_context(&baggage, &mut carrier);
-    if carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CARRIED_MAX_BYTES {
+    // It goes into headers, and the SDK lets control characters through.
+    let is_printable = carrier.0[1].bytes().all(|byte| (b' '..=b'~').contains(&byte));
+    if !is_printable || carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CARRIED_MAX_BYTES {
         carrier.0[1].clear();
     }
     (!carrier.0[0].is_empty()).then(|| carrier.0.join("\n").trim_end().to_owned())
@@ -97,11 +105,13 @@ impl Span {
         TRACER.get().is_some()
     }
 
-    /// Where a request with these headers comes in.
-    pub(crate) fn at_door<'h>(name: impl FnOnce() -> String, header: impl Fn(&'static str) -> Option<&'h str>) -> Self {
+    /// Where a request comes in; `lines` are those of a header.
+    pub(crate) fn at_door<'h>(name: impl FnOnce() -> String, lines: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
         let Some(tracer) = TRACER.get() else { return Self::NONE };
-        let context = Carrier(LINES.map(|name| header(name).unwrap_or_default().to_owned())).context();
-        let named = REQUEST_ID_HEADERS.into_iter().find_map(header).map(|id| KeyValue::new(REQUEST_ID, id.to_owned()));
+        let [parent, state, baggage] = LINES.map(|name| lines(name).join(","));
+        let context = Carrier([parent, state, with_padding_escaped(&baggage)]).context();
+        let named =
+            REQUEST_ID_HEADERS.into_iter().flat_map(lines).next().map(|id| KeyValue::new(REQUEST_ID, id.to_owned()));
         let baggage: Baggage = named.into_iter().chain(known_baggage(&context)).collect();
         Self::begin(tracer, &context.with_baggage(baggage), (name(), SpanRole::Answers))
     }
@@ -147,5 +157,18 @@ impl Span {
             self.set_text("error.type", &code);
             context.span().set_status(Status::error(code.to_owned()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// It would be refused as a header, and the write with it.
+    #[test]
+    fn a_tracestate_with_a_control_character_is_not_carried() {
+        let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let carried = |state| text_of(&Carrier([parent, state, ""].map(str::to_owned)).context()).unwrap();
+        assert_eq!((carried("a=bc"), carried("a=b\rc")), (format!("{parent}\na=bc"), parent.to_owned()));
     }
 }

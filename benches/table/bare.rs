@@ -1,0 +1,75 @@
+//! The baselines of `make table`: what is left of a request without the ring. Same allocator, runtimes and build as the program's.
+//!
+//! `bare http PORT` answers `GET` and `PUT`; `bare respond NATS NUMBER` answers a subject; `bare ask NATS IN_FLIGHT SECONDS` asks three of
+//! these in turn, and prints what `nats-ring bench --json` does.
+#![allow(clippy::print_stdout, clippy::disallowed_methods)]
+
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use axum::routing::get;
+use axum::serve::ListenerExt;
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::try_join_all;
+use tokio::runtime::{Builder, Runtime};
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+const VALUE: &[u8] = &[b'v'; 100];
+const SUBJECTS: [&str; 3] = ["bare.0", "bare.1", "bare.2"];
+
+type Done<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+fn main() -> Done {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["http", port] => Runtime::new()?.block_on(http(port.parse()?)),
+        ["respond", nats, number] => Runtime::new()?.block_on(respond(nats, number)),
+        ["ask", nats, in_flight, seconds] => {
+            let asking = ask(nats, in_flight.parse()?, Duration::from_secs(seconds.parse()?));
+            Builder::new_current_thread().enable_all().build()?.block_on(asking)
+        }
+        _ => Err("run by make table".into()),
+    }
+}
+
+async fn http(port: u16) -> Done {
+    let entry = get(async || VALUE).put(async |_: Bytes| StatusCode::NO_CONTENT);
+    let listener =
+        tokio::net::TcpListener::bind(("127.0.0.1", port)).await?.tap_io(|stream| drop(stream.set_nodelay(true)));
+    Ok(axum::serve(listener, axum::Router::new().route("/v1/keys/{*key}", entry)).await?)
+}
+
+async fn respond(nats: &str, number: &str) -> Done {
+    let client = async_nats::connect(nats).await?;
+    let mut requests = client.subscribe(format!("bare.{number}")).await?;
+    // On a worker, as a node's readers are.
+    let responding = tokio::spawn(async move {
+        while let Some(reply) = requests.next().await.and_then(|request| request.reply) {
+            client.publish(reply, Bytes::from_static(VALUE)).await?;
+        }
+        Ok(())
+    });
+    responding.await?
+}
+
+async fn ask(nats: &str, in_flight: usize, during: Duration) -> Done {
+    let (client, end) = (async_nats::connect(nats).await?, Instant::now() + during);
+    let one_after_another = async |first| {
+        let mut took = Vec::new();
+        for subject in SUBJECTS.into_iter().cycle().skip(first).take_while(|_| Instant::now() < end) {
+            let began = Instant::now();
+            client.request(subject, Bytes::from_static(b"key-1234")).await?;
+            took.push(began.elapsed());
+        }
+        Done::Ok(took)
+    };
+    let mut took = try_join_all((0..in_flight).map(one_after_another)).await?.concat();
+    took.sort_unstable();
+    let ms = |percent: usize| took[took.len() * percent / 100].as_secs_f64() * 1000.0;
+    let per_second = took.len() as f64 / during.as_secs_f64();
+    println!("{}", serde_json::json!({ "per_second": per_second, "p50_ms": ms(50), "p99_ms": ms(99) }));
+    Ok(())
+}

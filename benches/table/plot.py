@@ -1,0 +1,36 @@
+"""Draws lines over two axes as SVG."""
+
+import math
+
+COLOURS = ["#1f6feb", "#bf5700"]
+LEFT, RIGHT, TOP, BOTTOM = 60, 540, 40, 260
+
+
+def ticks(most: float) -> list[float]:
+    """Round numbers from 0 to beyond the most."""
+    power = 10 ** math.floor(math.log10(most / 5))
+    step = next(power * factor for factor in (1, 2, 5, 10) if power * factor * 5 >= most)
+    return [step * number for number in range(math.ceil(most / step) + 1)]
+
+
+def plot(across: str, up: str, lines: dict[str, list[tuple[float, float]]]) -> str:
+    xs, ys = (ticks(max(point[axis] for line in lines.values() for point in line)) for axis in (0, 1))
+
+    def place(x: float, y: float) -> tuple[int, int]:
+        return round(LEFT + (RIGHT - LEFT) * x / xs[-1]), round(BOTTOM - (BOTTOM - TOP) * y / ys[-1])
+
+    def text(x: float, y: float, words: str, anchor: str = "start", colour: str = "#333") -> str:
+        return f'<text x="{x}" y="{y}" text-anchor="{anchor}" fill="{colour}">{words}</text>'
+
+    parts = ['<rect width="620" height="310" fill="#fff"/>', text(LEFT, 22, up), text(300, 300, across, "middle")]
+    parts += [text(place(x, 0)[0], BOTTOM + 18, f"{x:,g}", "middle") for x in xs]
+    for y in ys:
+        height = place(0, y)[1]
+        parts += [f'<path d="M{LEFT} {height}H{RIGHT}" stroke="#ddd"/>', text(LEFT - 6, height + 4, f"{y:,g}", "end")]
+    for colour, (name, line) in zip(COLOURS, lines.items()):
+        points = [place(*point) for point in line]
+        path = " ".join(f"{x},{y}" for x, y in points)
+        parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
+        parts.append(text(points[-1][0] + 8, points[-1][1] + 4, name, colour=colour))
+    head = '<svg xmlns="http://www.w3.org/2000/svg" width="620" height="310" font-family="sans-serif" font-size="13">'
+    return "\n".join([head, *parts, "</svg>\n"])

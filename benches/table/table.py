@@ -1,0 +1,211 @@
+"""`make table`: measures the program beside its baselines and peers, in turns, and writes the figures of docs/performance.md.
+
+With names of groups as arguments it measures those, and writes nothing.
+"""
+
+import json
+import os
+import platform
+import re
+import shutil
+import sqlite3
+import sys
+import time
+from collections.abc import Callable, Iterator
+from itertools import count
+from statistics import median
+
+from ground import BARE, PROGRAM, ROOT, SECONDS, VALUE, Ground, Ring, number_in, output, resident_bytes, wrk
+from plot import plot
+
+ROUNDS = int(os.environ.get("ROUNDS") or 5)
+KEYS = [f"key-{number}" for number in range(1, 10_001)]
+UNITS = {"per_second": "{:,.0f}/s", "p50_ms": "{:.3g} ms", "p99_ms": "{:.3g} ms", "bytes": "{:.0f} bytes"}
+
+Figures = dict[str, float]
+Runs = list[Figures]
+
+
+def in_turns(*measures: Callable[[], Figures]) -> list[Runs]:
+    """So that whatever else the machine does hits all alike."""
+    return [list(runs) for runs in zip(*([measure() for measure in measures] for _ in range(ROUNDS)))]
+
+
+def row(what: str, ours: Runs, beside: str, theirs: Runs, aim: str = "", of: str = "per_second") -> str:
+    ratios = sorted(one[of] / other[of] for one, other in zip(ours, theirs))
+    ratio = median(ratios)
+    if aim:
+        is_met = ratio >= float(aim[1:]) if aim[0] == "≥" else ratio <= float(aim[1:])
+        aim += "" if is_met else ", **missed**"
+    own, other = (UNITS[of].format(median(run[of] for run in runs)) for runs in (ours, theirs))
+    spread = f" ({ratios[0]:.2f} to {ratios[-1]:.2f})" if len(ratios) > 1 else ""
+    return f"| {what} | {own} | {beside} | {other} | **{ratio:.2f}**{spread} | {aim} |"
+
+
+def timed(work: Callable[[], object], times: int = 31) -> Figures:
+    took = []
+    for _ in range(times):
+        began = time.perf_counter()
+        work()
+        took.append(time.perf_counter() - began)
+    return {"p50_ms": median(took) * 1000}
+
+
+def routed(ground: Ground) -> Iterator[str]:
+    for number in range(3):
+        ground.start(BARE, "respond", ground.nats, number)
+    ring = Ring(ground, 3)
+
+    def both(in_flight: int) -> list[Runs]:
+        return in_turns(lambda: ring.bench(in_flight), lambda: json.loads(output(BARE, "ask", ground.nats, in_flight, SECONDS)))
+
+    ours, bare = both(1)
+    yield row("routed get, one at a time, p50", ours, "a bare NATS request", bare, "≤ 1.05", "p50_ms")
+    for in_flight, aim in [(64, "≥ 0.85"), (256, "≥ 0.8")]:
+        ours, bare = both(in_flight)
+        yield row(f"routed gets, {in_flight} in flight", ours, "three bare responders", bare, aim)
+    yield row("their p99", ours, "the same", bare, "≤ 1.5", "p99_ms")
+
+
+def http(ground: Ground) -> Iterator[str]:
+    ring, (port, _) = Ring(ground, 1), ground.listening(BARE, "http")
+    ring.fill(KEYS)
+    for method, aim in [("GET", "≥ 0.85"), ("PUT", "≥ 0.75")]:
+        ours, bare = in_turns(lambda: wrk(ring.ports[0], method), lambda: wrk(port, method))
+        yield row(f"HTTP {method} at the owner, one node", ours, "a bare axum handler", bare, aim)
+
+
+def writes(ground: Ground) -> Iterator[str]:
+    ring = Ring(ground, 3)
+    reads, eventual, quorum = in_turns(
+        lambda: ring.bench(64), lambda: ring.bench(64, writes=True), lambda: ring.bench(64, "--consistency", "quorum", writes=True)
+    )
+    yield row("eventual writes, 64 in flight", eventual, "reads", reads, "≥ 0.75")
+    yield row("their p99", eventual, "the same", reads, "≤ 2", "p99_ms")
+    yield row("quorum writes, 64 in flight", quorum, "eventual ones", eventual, "≥ 0.8")
+
+
+def peers(ground: Ground) -> Iterator[str]:
+    ring, single, (port, _) = Ring(ground, 3), Ring(ground, 3, "--replicas", 1), ground.redis()
+    ring.fill(KEYS)
+
+    def kv_put() -> Figures:
+        load = ["--storage", "memory", "--clients", 8, "--size", 100, "--msgs", 40_000, "--no-progress"]
+        return {"per_second": number_in(r"aggregated stats: ([\d,]+) msgs/sec", output("nats", "-s", ground.nats, "bench", "kv", "put", *load))}
+
+    def redis(command: str) -> Figures:
+        said = output("redis-benchmark", "-h", "127.0.0.1", "-p", port, "-t", command, "-c", 64, "-d", 100, "-r", 10_000, "-q")
+        return {"per_second": number_in(r"([\d.]+) requests per second", said)}
+
+    one, three, kv = in_turns(lambda: single.bench(8, writes=True), lambda: ring.bench(8, writes=True), kv_put)
+    yield row("writes, 8 in flight, one copy", one, "`nats bench kv put`, in memory, one copy", kv, "≥ 1")
+    yield row("the same with three copies", three, "the same", kv, "≥ 0.7")
+    for method, command in [("PUT", "set"), ("GET", "get")]:
+        ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis(command))
+        yield row(f"HTTP {method} at any node", ours, f"`{command}` at one Redis, without copies", theirs)
+
+
+def batches(ground: Ground) -> Iterator[str]:
+    ring = Ring(ground, 3)
+    ring.fill(KEYS)
+    body = json.dumps([{"command": "get", "key": key} for key in KEYS[:1000]]).encode()
+    batch, singles = in_turns(
+        lambda: timed(lambda: ring.ask("POST", "/v1/batch", body)),
+        lambda: timed(lambda: [ring.ask("GET", f"/v1/keys/{key}") for key in KEYS[:20]]),
+    )
+    yield row("a batch of 1,000 reads, from Python", batch, "20 single reads", singles, "≤ 1", "p50_ms")
+
+
+def large(ground: Ground) -> Iterator[str]:
+    ring, (port, redis) = Ring(ground, 1), ground.redis()
+    keys = [f"{number:020}" for number in range(1_200_000)]
+
+    def overhead(pid: int, fill: Callable[[], object]) -> Runs:
+        before = resident_bytes(pid)
+        fill()
+        return [{"bytes": (resident_bytes(pid) - before) / len(keys) - 120}]
+
+    sets = "".join(f"SET {key} {VALUE}vv\r\n" for key in keys)
+    theirs = overhead(redis, lambda: output("redis-cli", "-h", "127.0.0.1", "-p", port, "--pipe", given=sets))
+    yield row("memory beyond key and value, 1.2 M entries", overhead(ring.pids[0], lambda: ring.fill(keys)), "Redis", theirs, "≤ 0.85", "bytes")
+    small, numbers = Ring(ground, 1), count()
+
+    def invalidate(of: Ring) -> Figures:
+        took = []
+        for _ in range(15):
+            of.fill(KEYS[:10], tags=["ten"])
+            took.append(timed(lambda: of.ask("DELETE", "/v1/keys?tag=ten"), 1)["p50_ms"])
+        return {"p50_ms": median(took)}
+
+    many, few = in_turns(lambda: invalidate(ring), lambda: invalidate(small))
+    yield row("invalidating 10 of 1.2 M", many, "10 of 10", few, "≤ 2", "p50_ms")
+
+    def reads(bans: int) -> Figures:
+        # Bans are looked at for what is older than they are, until the sweeper is through all entries.
+        ring.fill(KEYS, tags=["kept"])
+        for ban in range(bans):
+            ring.ask("DELETE", f"/v1/keys?{('tag', 'prefix')[ban % 2]}=key-{next(numbers)}x")
+        return wrk(ring.ports[0], "GET")
+
+    banned, plain = in_turns(lambda: reads(100), lambda: reads(0))
+    yield row("reads of entries older than 100 bans", banned, "of newer ones", plain, "≥ 0.9")
+
+
+def databases(ground: Ground) -> Iterator[str]:
+    modes, settings = ["write-through", "write-behind"], ground.folder / "stores.toml"
+    for mode in modes:
+        sqlite3.connect(ground.folder / mode).execute("create table t(k text primary key, v text)").connection.close()
+    store = "[[store]]\nurl = 'sqlite:{0}/{1}'\nprefix = '{1}:'\nmode = '{1}'\ntable = 't'\nkey = 'k'\nvalue = 'v'\n"
+    settings.write_text("".join(store.format(ground.folder, mode) for mode in modes))
+    ring, numbers = Ring(ground, 3, "--config", settings), count()
+
+    def put(prefix: str) -> Callable[[], Figures]:
+        return lambda: timed(lambda: ring.ask("PUT", f"/v1/keys/{prefix}:{next(numbers)}", json.dumps(VALUE).encode()), 301)
+
+    plain, *backed = in_turns(*map(put, ["plain", *modes]))
+    for mode, runs in zip(modes, backed):
+        yield row(f"a {mode} to SQLite, from Python", runs, "a write without a database", plain, of="p50_ms")
+
+
+def plots() -> None:
+    scaled: dict[str, list[tuple[float, float]]] = {"reads": [], "writes": []}
+    for nodes in range(1, 6):
+        with Ground() as ground:
+            ring = Ring(ground, nodes)
+            for name, line in scaled.items():
+                line.append((nodes, ring.bench(64, writes=name == "writes")["per_second"]))
+    (ROOT / "docs/performance-nodes.svg").write_text(plot("nodes, all on one machine", "requests a second, 64 in flight", scaled))
+    with Ground() as ground:
+        ring, rates = Ring(ground, 3), [int(scaled["reads"][2][1] * tenths / 10) for tenths in range(1, 9)]
+        runs = [(rate, ring.bench(256, "--rate", rate)) for rate in rates]
+    lines = {name: [(rate, run[f"{name}_ms"]) for rate, run in runs] for name in ["p50", "p99"]}
+    (ROOT / "docs/performance-latency.svg").write_text(plot("reads a second that are offered", "milliseconds from when a read was due", lines))
+
+
+def write_page(rows: list[str]) -> None:
+    versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in [PROGRAM, "nats-server", "redis-server"])
+    machine = f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}. {ROUNDS} rounds of {SECONDS} s."
+    table = "\n".join([machine, "", "| what | | beside | | ratio | aim |", "|---|---|---|---|---|---|", *rows])
+    page = ROOT / "docs/performance.md"
+    page.write_text(re.sub(r"(?s)(<!-- make table -->\n).*(<!-- end -->)", lambda found: f"{found[1]}{table}\n\n{found[2]}", page.read_text()))
+
+
+def main() -> None:
+    groups = {group.__name__: group for group in [routed, http, writes, peers, batches, large, databases]}
+    if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats"] if not shutil.which(tool)]:
+        sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk and redis-server")
+    if not set(sys.argv[1:]) <= set(groups):
+        sys.exit(f"the groups are {', '.join(groups)}")
+    rows = []
+    for name in sys.argv[1:] or groups:
+        with Ground() as ground:
+            for line in groups[name](ground):
+                print(line, flush=True)
+                rows.append(line)
+    if not sys.argv[1:]:
+        write_page(rows)
+        plots()
+
+
+if __name__ == "__main__":
+    main()

@@ -122,6 +122,7 @@ const DOCUMENTS: &[&str] = &[
     "docs/metrics.md",
     "docs/traces.md",
     "docs/topologies.md",
+    "docs/performance.md",
     "docs/faults.md",
     "docs/exploration.md",
     "docs/decisions/README.md",

@@ -9,11 +9,12 @@ use std::time::Duration;
 use async_nats::header::{HeaderMap, HeaderName, NATS_LAST_CONSUMER, NATS_LAST_STREAM};
 use async_nats::jetstream::consumer::{self, AckPolicy, DeliverPolicy, push};
 use async_nats::jetstream::context::{Context, GetStreamErrorKind};
+use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream::ClusterInfo;
 use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{Message, StatusCode, Subscriber};
 use futures::StreamExt;
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use futures::stream::{BoxStream, SelectAll};
 use tokio::time::Instant;
 
@@ -135,14 +136,34 @@ impl Source {
             return Err(OpenError::Passing(doubt));
         }
         let (created, head) = (info.created.to_string(), Revision(info.state.last_sequence));
-        let made = try_join_all(self.filters.iter().map(|filter| self.create_consumer(filter))).await?;
+        let counted = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
+        let made = try_join_all(self.filters.iter().map(|filter| self.create_consumer(filter)));
+        let (counted, made) = try_join(counted, made).await?;
         let server = |cluster: Option<&ClusterInfo>| cluster.and_then(|cluster| cluster.leader.clone());
         let at_leader = |made: &Made| server(info.cluster.as_ref()) == server(made.info.cluster.as_ref());
-        let expected = made.iter().map(|made| (made.info.num_pending, at_leader(made).then_some(head)));
+        let expected = made
+            .iter()
+            .zip(counted)
+            .map(|(made, keys)| (keys.max(made.info.num_pending), at_leader(made).then_some(head)));
         let mut state = Listing::new(self.filters.iter().cloned().zip(expected), head);
         let mut feed = self.feed(made, silence_max);
         feed.list(&mut state).await.map_err(OpenError::Passing)?;
         Ok(Opened { feed, created, head, state })
+    }
+
+    /// The stream's own count. That of a new consumer lacks keys that are rewritten in that moment, about once in a thousand times.
+    async fn count_keys(&self, filter: &str) -> Result<u64, OpenError> {
+        #[derive(serde::Deserialize)]
+        struct Subjects {
+            total: u64,
+        }
+        // A page beyond the last has their number without their names.
+        let page = serde_json::json!({ "subjects_filter": format!("{}{filter}", self.prefix), "offset": i32::MAX });
+        match self.jetstream.request(format!("STREAM.INFO.{}", self.stream), &page).await {
+            Ok(Response::Ok(Subjects { total })) => Ok(total),
+            Ok(Response::Err { error }) => Err(OpenError::Passing(error.to_string())),
+            Err(error) => Err(OpenError::Passing(error.to_string())),
+        }
     }
 
     async fn create_consumer(&self, filter: &str) -> Result<Made, OpenError> {

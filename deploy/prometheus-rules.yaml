@@ -128,7 +128,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "a node was silent for longer than its lease"
+          summary: "a node died, or was silent for longer than its lease"
           description: "the log of that node"
       - alert: NatsRingFaults
         expr: "increase(nats_ring_hook_failures_total[10m]) > 0 or increase(nats_ring_task_restarts_total[10m]) > 0"
@@ -161,4 +161,4 @@ groups:
           severity: warning
         annotations:
           summary: "the database refused writes"
-          description: "nats-ring store refused"
+          description: "nats-ring store refused --config FILE"

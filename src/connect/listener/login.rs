@@ -56,6 +56,7 @@ pub(super) fn connect_line(name: &str, who: &Login, nonce: &str, encrypted: bool
 fn proof(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
     #[cfg(not(feature = "nkeys"))]
     let _ = nonce;
+    #[cfg_attr(not(feature = "nkeys"), allow(clippy::infallible_destructuring_match))]
     let who = match who {
         Login::Known(who) => who,
         #[cfg(feature = "nkeys")]

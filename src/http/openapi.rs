@@ -59,7 +59,7 @@ fn schemas() -> Value {
             } },
         },
         "Key": { "type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES, "description": "At most so many bytes in UTF-8" },
-        "Seconds": { "type": "number", "exclusiveMinimum": 0, "maximum": MAX_TTL_SECONDS },
+        "Seconds": { "type": "number", "minimum": 0, "maximum": MAX_TTL_SECONDS, "description": "0 is as none given" },
         "ReadFrom": { "type": "string", "enum": ReadFrom::ALL.map(ReadFrom::as_str) },
         "Consistency": { "type": "string", "enum": ["eventual", "quorum", "strong"] },
     })
@@ -122,7 +122,10 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
         ttl["description"] = json!("Seconds that the entry lives from now on; Cache-Control: max-age does as well");
         if spec.name == "get-or-load" {
             ttl["description"] = json!("Seconds that the permit lasts, 10 unless told");
-            ttl["schema"] = json!({ "type": "number", "exclusiveMinimum": 0, "maximum": MAX_PERMIT.as_secs() });
+            ttl["schema"] = json!({ "type": "number", "minimum": 0, "maximum": MAX_PERMIT.as_secs() });
+        }
+        if spec.ttl == TakesTtl::Needed {
+            ttl["schema"] = json!({ "type": "number", "exclusiveMinimum": 0, "maximum": MAX_TTL_SECONDS });
         }
         parameters.push(ttl);
     }
@@ -152,6 +155,9 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
     }
     if spec.takes == Takes::Nothing {
         codes.push(ErrorCode::NotFound);
+    }
+    if spec.name == "get-or-load" {
+        codes.push(ErrorCode::Loading);
     }
     let mut responses = errors(&codes);
     for (status, description) in statuses {

@@ -22,7 +22,7 @@ pub(super) enum Answer {
     NotFound,
 }
 
-/// Of one client, or of all.
+/// Of all clients.
 pub(super) struct Figures {
     /// Microseconds.
     reads: Histogram<u64>,
@@ -71,23 +71,14 @@ impl Figures {
                 of.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
                 self.not_found += u64::from(answer == Answer::NotFound);
             }
-            Err(error) => self.failed(error, 1),
+            Err(error) => self.failed(error),
         }
     }
 
-    fn failed(&mut self, error: String, count: u64) {
+    fn failed(&mut self, error: String) {
         let is_new = !self.errors.contains_key(&error);
         let error = if is_new && self.errors.len() >= ERRORS_MAX { "other errors".to_owned() } else { error };
-        *self.errors.entry(error).or_default() += count;
-    }
-
-    /// Takes another client's in.
-    pub(super) fn add(&mut self, other: Self) -> Result<(), String> {
-        self.reads.add(&other.reads).map_err(|error| error.to_string())?;
-        self.writes.add(&other.writes).map_err(|error| error.to_string())?;
-        self.not_found += other.not_found;
-        other.errors.into_iter().for_each(|(error, count)| self.failed(error, count));
-        Ok(())
+        *self.errors.entry(error).or_default() += 1;
     }
 
     /// Requests that had an answer.
@@ -122,19 +113,17 @@ mod tests {
     #[test]
     fn figures_of_all_clients_are_one_and_what_failed_has_no_time() {
         let (read, write) = (Request::Read("k".to_owned()), Request::Write("k".to_owned()));
-        let mut all = Figures::new().unwrap();
+        let mut figures = Figures::new().unwrap();
         for client in 0..10 {
-            let mut figures = Figures::new().unwrap();
             for ms in 1..=100 {
                 figures.count(&read, Duration::from_millis(ms), Ok(Answer::Done));
             }
             figures.count(&write, Duration::from_secs(7), Ok(Answer::Done));
             figures.count(&read, Duration::from_secs(9), Err(format!("error {client}")));
             figures.count(&read, Duration::from_millis(1), Ok(Answer::NotFound));
-            all.add(figures).unwrap();
         }
-        all.elapsed = Duration::from_secs(2);
-        let results = all.results();
+        figures.elapsed = Duration::from_secs(2);
+        let results = figures.results();
         let (reads, writes) = (results.reads.unwrap(), results.writes.unwrap());
         assert_eq!((reads.count, reads.per_second, writes.count, results.not_found), (1010, 505.0, 10, 10));
         assert!((reads.p50_ms - 50.0).abs() < 0.1 && (reads.max_ms - 100.0).abs() < 0.2, "{reads:?}");

@@ -4,6 +4,7 @@
 //! takes a second would hide all that should have been sent meanwhile.
 #![allow(clippy::disallowed_methods)] // Time that decides nothing about the ring.
 
+use std::cell::RefCell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -52,23 +53,18 @@ pub(super) async fn fill(front: &Front, load: &Load, duration: Duration, tell: T
 
 /// Asks for as long as the pace says; figures of all requests.
 pub(super) async fn measure(front: &Front, load: &Load, pace: &Pace, tell: Tell<'_>) -> Done<Figures> {
-    let (began, sent, answered) = (Instant::now(), AtomicU64::new(0), AtomicU64::new(0));
-    let clients = (0..pace.in_flight).map(|_| client(front, load, pace, (began, &sent, &answered)));
-    let mut clients = stream::iter(clients).buffer_unordered(pace.in_flight as usize);
-    let all = async {
-        let mut all = Figures::new()?;
-        while let Some(figures) = clients.next().await {
-            all.add(figures?)?;
-        }
-        Ok::<_, String>(all)
-    };
+    // One for all, made before the clock runs: histograms are large, and the time that they take would count as the ring's.
+    let figures = RefCell::new(Figures::new().map_err(|error| Failure::internal("nothing was measured", error))?);
+    let (began, sent) = (Instant::now(), AtomicU64::new(0));
+    let clients = stream::iter(0..pace.in_flight)
+        .for_each_concurrent(None, |_| client(front, load, pace, (began, &sent, &figures)));
     let text = || {
-        let (seconds, answered) = (began.elapsed().as_secs_f64(), answered.load(Ordering::Relaxed));
+        let (seconds, answered) = (began.elapsed().as_secs_f64(), figures.borrow().answered());
         format!("{seconds:.0} s  {:.0} requests/s", answered as f64 / seconds)
     };
-    let mut all = telling(all, tell, text).await?.map_err(|error| Failure::internal("nothing was measured", error))?;
-    all.elapsed = began.elapsed();
-    Ok(all)
+    telling(clients, tell, text).await?;
+    figures.borrow_mut().elapsed = began.elapsed();
+    Ok(figures.into_inner())
 }
 
 /// One request after the other, until the time is over.
@@ -76,9 +72,9 @@ async fn client(
     front: &Front,
     load: &Load,
     pace: &Pace,
-    (began, sent, answered): (Instant, &AtomicU64, &AtomicU64),
-) -> Result<Figures, String> {
-    let (mut figures, mut rng) = (Figures::new()?, SmallRng::from_rng(&mut rand::rng()));
+    (began, sent, figures): (Instant, &AtomicU64, &RefCell<Figures>),
+) {
+    let mut rng = SmallRng::from_rng(&mut rand::rng());
     let (end, ttl) = (began + pace.duration, pace.duration + TTL_MORE);
     loop {
         let due = match pace.rate {
@@ -91,12 +87,11 @@ async fn client(
             None => Instant::now(),
         };
         if due >= end || Instant::now() >= end {
-            return Ok(figures);
+            return;
         }
         let request = load.draw(&mut rng);
         let answer = front.ask(&request, &load.value, ttl).await;
-        answered.fetch_add(1, Ordering::Relaxed);
-        figures.count(&request, due.elapsed(), answer);
+        figures.borrow_mut().count(&request, due.elapsed(), answer);
     }
 }
 

@@ -3,9 +3,9 @@
 //! Versions order all writes of a partition. So "what has this tag, or this prefix, and was written before here" is one small record,
 //! however many entries it covers. The sweeper takes these out; then the record goes.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::collections::{BTreeSet, HashMap};
 
+use foldhash::fast::RandomState;
 use serde::{Deserialize, Serialize};
 
 use super::command::as_bytes;
@@ -41,8 +41,10 @@ impl Selector<'_> {
 #[derive(Debug, Default)]
 pub(super) struct Bans {
     newest: Version,
-    prefixes: BTreeMap<Box<[u8]>, Version>,
-    tags: BTreeMap<Box<[u8]>, Version>,
+    prefixes: HashMap<Box<[u8]>, Version, RandomState>,
+    /// At which a key is cut to be looked up: few, however many prefixes there are.
+    prefix_lengths: BTreeSet<usize>,
+    tags: HashMap<Box<[u8]>, Version, RandomState>,
 }
 
 impl Bans {
@@ -65,7 +67,8 @@ impl Bans {
         let known = bans.entry(what.into()).or_default();
         *known = version.max(*known);
         if let Selector::All | Selector::Prefix(_) = selector {
-            // What it covers as well needs no record of its own; so few prefixes of a key are left.
+            self.prefix_lengths.insert(what.len());
+            // What it covers as well needs no record of its own.
             self.prefixes.retain(|known, of| *of >= version || known.len() == what.len() || !known.starts_with(what));
         }
     }
@@ -75,26 +78,9 @@ impl Bans {
         item.version < self.newest && (self.covers_key(item) || self.covers_tag(item))
     }
 
-    /// Goes down from the last prefix that is not behind the key: what is a prefix of it is among those that share its beginning.
     fn covers_key(&self, item: &Item<'_>) -> bool {
-        let mut upto = item.key;
-        while let Some((prefix, version)) =
-            self.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(upto))).next_back()
-        {
-            if item.key.starts_with(prefix) {
-                if item.version < *version {
-                    return true;
-                }
-                match prefix.split_last() {
-                    Some((_, shorter)) => upto = shorter,
-                    None => return false,
-                }
-            } else {
-                let common = prefix.iter().zip(item.key).take_while(|(a, b)| a == b).count();
-                upto = &item.key[..common];
-            }
-        }
-        false
+        let mut beginnings = self.prefix_lengths.iter().map_while(|length| item.key.get(..*length));
+        beginnings.any(|prefix| self.prefixes.get(prefix).is_some_and(|version| item.version < *version))
     }
 
     fn covers_tag(&self, item: &Item<'_>) -> bool {
@@ -106,6 +92,9 @@ impl Bans {
     pub(super) fn retire(&mut self, upto: Version) {
         self.prefixes.retain(|_, version| *version > upto);
         self.tags.retain(|_, version| *version > upto);
+        self.prefixes.shrink_to_fit();
+        self.tags.shrink_to_fit();
+        self.prefix_lengths = self.prefixes.keys().map(|prefix| prefix.len()).collect();
     }
 
     pub(super) fn newest(&self) -> Version {

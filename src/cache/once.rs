@@ -21,7 +21,7 @@ const REMEMBERED_MIN: usize = 3072;
 /// Fewer places than this are not worth giving back.
 const PLACES_IGNORED: usize = 64;
 /// What one takes: itself, and its place in the index with the room that is left there.
-const REMEMBERED_BYTES: usize = size_of::<Remembered>() + 48;
+const REMEMBERED_BYTES: usize = size_of::<Remembered>() + 64;
 /// For so long at most.
 pub(super) const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 /// A request is older than its sender says by the time it was on its way: by no more than its caller waits, as long as none asks for more.

@@ -6,7 +6,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use tokio::net::TcpListener;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -26,7 +25,7 @@ use crate::cache::CacheClient;
 use crate::config::{Added, Config, HttpLogin};
 use crate::container::is_container;
 use crate::http::front::{Answers, Front, count_events};
-use crate::http::{self, Access, AppState, Apps, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub};
+use crate::http::{self, Access, App, AppState, Apps, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub};
 use crate::node::Ring;
 use crate::ring::Event;
 
@@ -39,7 +38,7 @@ const UNWATCHED_LIMIT: Duration = Duration::from_secs(10);
 /// HTTP, which serves from the begin on: until the node is there, that it is not.
 struct Door {
     serving: JoinHandle<ServeEnd>,
-    app: watch::Sender<Option<Router>>,
+    app: watch::Sender<Option<App>>,
     /// Who has to show what.
     login: HttpLogin,
     /// Whoever asks is to ask another node next time.
@@ -260,7 +259,7 @@ fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> Failure {
 }
 
 /// The routes of a node that is there.
-fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> Router {
+fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> App {
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
     let client = match *near_cache {
         Some((max_bytes, max_staleness)) => {
@@ -279,11 +278,11 @@ fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> Router
     let front = Front { ring: node.ring.clone(), cache, metrics };
     let hub = WatchHub::new(node.ring.bus(), node.ring.status().ring);
     let state = AppState::new(client, Arc::new(front), RequestLimits::default()).watched_by(hub);
-    let app = http::app(state.leaving_once(leaving.clone()));
     tokio::spawn(until_draining(node.ring.events(), leaving.clone()));
-    match login.clone() {
-        HttpLogin::None => app,
-        HttpLogin::Token(token) => http::admitting(app, Access::Token(token)),
-        HttpLogin::UserPassword(name, password) => http::admitting(app, Access::User { name, password }),
-    }
+    let access = match login.clone() {
+        HttpLogin::None => None,
+        HttpLogin::Token(token) => Some(Access::Token(token)),
+        HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
+    };
+    App::new(state.leaving_once(leaving.clone()), access)
 }

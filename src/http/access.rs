@@ -26,7 +26,7 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    fn admits(&self, headers: &HeaderMap) -> bool {
+    pub(super) fn admits(&self, headers: &HeaderMap) -> bool {
         let shown = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes).unwrap_or_default();
         let (scheme, shown) = shown.split_at(shown.iter().position(|byte| *byte == b' ').unwrap_or(shown.len()));
         match self {
@@ -55,7 +55,7 @@ fn is_same(one: &[u8], other: &[u8]) -> bool {
 }
 
 /// The same routes, for those who show this.
-pub(crate) fn admitting(app: Router, access: Access) -> Router {
+pub(super) fn admitting(app: Router, access: Access) -> Router {
     app.layer(from_fn_with_state(Arc::new(access), admit))
 }
 

@@ -1,23 +1,71 @@
 //! What answers over HTTP: from the begin on that the process lives, and everything once the node is there.
 
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
-use axum::http::Uri;
+use axum::http::{Method, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tower::ServiceExt;
+use tower::Service;
 
-use super::ApiError;
+use super::access::admitting;
+use super::guard::RequestGuard;
+use super::{Access, ApiError, AppState, app, rest};
+use crate::rpc::trace::Span;
 use crate::types::ErrorCode;
 
 /// How long a request waits for the node to be there.
 const START_LIMIT: Duration = Duration::from_secs(20);
 
-type Started = watch::Receiver<Option<Router>>;
+type Started = watch::Receiver<Option<App>>;
+
+/// Routes, with a shortcut to the handlers of `GET` and `PUT` of an entry: finding a route takes longer than reading an entry.
+#[derive(Clone)]
+pub(crate) struct App {
+    routes: Router,
+    /// None where the routes are a program's, which may have laid anything around them.
+    shortcut: Option<(Arc<AppState>, Option<Access>)>,
+}
+
+impl App {
+    /// The routes of a node, for those who have access.
+    pub(crate) fn new(state: AppState, access: Option<Access>) -> Self {
+        let routes = access.iter().cloned().fold(app(state.clone()), admitting);
+        Self { routes, shortcut: Some((Arc::new(state), access)) }
+    }
+
+    fn of_routes(routes: Router) -> Self {
+        Self { routes, shortcut: None }
+    }
+
+    pub(super) async fn answer(&self, request: Request) -> Response {
+        let Some(state) = self.shortcut_for(&request) else {
+            let Ok::<_, Infallible>(response) = self.routes.clone().call(request).await;
+            return response;
+        };
+        let (guard, state) = (RequestGuard::new(&request, state.limits.request_timeout), State(Arc::clone(state)));
+        if request.method() == Method::GET {
+            guard.around(pin!(rest::get(state, request))).await
+        } else {
+            guard.around(pin!(rest::put(state, request))).await
+        }
+    }
+
+    /// Whoever is to be refused takes the routes, and so does all that is traced: a span is named by its route.
+    fn shortcut_for(&self, request: &Request) -> Option<&Arc<AppState>> {
+        let (state, access) = self.shortcut.as_ref()?;
+        let is_for_entry =
+            matches!(*request.method(), Method::GET | Method::PUT) && request.uri().path().starts_with(rest::KEYS);
+        let is_admitted = || access.as_ref().is_none_or(|access| access.admits(request.headers()));
+        (is_for_entry && !Span::is_on() && is_admitted()).then_some(state)
+    }
+}
 
 /// The routes of the moment.
 #[derive(Clone)]
@@ -29,18 +77,18 @@ pub(crate) struct Apps {
 impl Apps {
     /// All are there.
     pub(super) fn there(app: Router) -> Self {
-        Self { starting: Router::new(), started: watch::channel(Some(app)).1 }
+        Self { starting: Router::new(), started: watch::channel(Some(App::of_routes(app))).1 }
     }
 
     /// They come later, by the sender: until then `/health` and `/ready` are answered, and everything else waits.
-    pub(crate) fn coming() -> (watch::Sender<Option<Router>>, Self) {
+    pub(crate) fn coming() -> (watch::Sender<Option<App>>, Self) {
         let (sender, started) = watch::channel(None);
         let starting = Router::new().fallback(while_starting).with_state(started.clone());
         (sender, Self { starting, started })
     }
 
-    pub(super) fn now(&self) -> Router {
-        self.started.borrow().clone().unwrap_or_else(|| self.starting.clone())
+    pub(super) fn now(&self) -> App {
+        self.started.borrow().clone().unwrap_or_else(|| App::of_routes(self.starting.clone()))
     }
 }
 
@@ -63,7 +111,7 @@ async fn while_starting(State(mut started): State<Started>, uri: Uri, request: R
         _ => None,
     };
     match app {
-        Some(app) => app.oneshot(request).await.into_response(),
+        Some(app) => app.answer(request).await,
         None => not_ready(),
     }
 }

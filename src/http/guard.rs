@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -42,30 +42,47 @@ impl Service<Request> for Guarded {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let (span, limit) = (door_span(&request), self.limit);
+        let (guard, answering) = (RequestGuard::new(&request, self.limit), self.route.call(request));
+        Box::pin(async move { Ok(guard.around(pin!(answering)).await) })
+    }
+}
+
+/// The same for one request.
+pub(super) struct RequestGuard {
+    span: Span,
+    carried: Option<String>,
+    limit: Duration,
+}
+
+impl RequestGuard {
+    pub(super) fn new(request: &Request, limit: Duration) -> Self {
+        let span = door_span(request);
         let carried = span.carried().or_else(|| sound_trace(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
-        let answering = AssertUnwindSafe(carrying(carried, self.route.call(request))).catch_unwind();
-        Box::pin(async move {
-            let mut response = match within(limit, pin!(answering)).await {
-                Some(Ok(Ok(response))) => response,
-                Some(Err(_)) => {
-                    tracing::error!("a request's handler panicked");
-                    let message = "this node met an error of its own; the request may have been executed";
-                    ApiError::new(ErrorCode::Internal, message).into_response()
-                }
-                None => {
-                    let message = format!("no answer within {limit:?}; the request may have been executed");
-                    ApiError::new(ErrorCode::Unknown, message).into_response()
-                }
-            };
-            // A cache on the way may keep an answer that says nothing of it for as long as it likes (RFC 9111, 4.2.2).
-            response.headers_mut().entry(CACHE_CONTROL).or_insert(NO_CACHE);
-            span.set_number("http.response.status_code", response.status().as_u16().into());
-            if response.status().is_server_error() {
-                span.fail(response.status().as_str());
+        Self { span, carried, limit }
+    }
+
+    pub(super) async fn around(self, handler: Pin<&mut impl Future<Output: IntoResponse>>) -> Response {
+        let Self { span, carried, limit } = self;
+        let answering = pin!(AssertUnwindSafe(carrying(carried, handler)).catch_unwind());
+        let mut response = match within(limit, answering).await {
+            Some(Ok(answer)) => answer.into_response(),
+            Some(Err(_)) => {
+                tracing::error!("a request's handler panicked");
+                let message = "this node met an error of its own; the request may have been executed";
+                ApiError::new(ErrorCode::Internal, message).into_response()
             }
-            Ok(response)
-        })
+            None => {
+                let message = format!("no answer within {limit:?}; the request may have been executed");
+                ApiError::new(ErrorCode::Unknown, message).into_response()
+            }
+        };
+        // A cache on the way may keep an answer that says nothing of it for as long as it likes (RFC 9111, 4.2.2).
+        response.headers_mut().entry(CACHE_CONTROL).or_insert(NO_CACHE);
+        span.set_number("http.response.status_code", response.status().as_u16().into());
+        if response.status().is_server_error() {
+            span.fail(response.status().as_str());
+        }
+        response
     }
 }
 

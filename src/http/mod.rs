@@ -11,7 +11,7 @@
 //! - `access`: who may ask; `tls`: encrypted.
 //! - `key`, `headers`, `body`: what is taken from a request; `error`: refusals and their statuses; `guard`: around every
 //!   request.
-//! - [`bind`], [`serve`]: the listener, connections, and their end without cutting an answer.
+//! - [`bind`], [`serve`]: the listener, connections, and their end without cutting an answer; `timer`: how long a head may take.
 
 mod access;
 mod action;
@@ -29,12 +29,13 @@ mod rest;
 mod routes;
 mod serve;
 mod state;
+mod timer;
 mod tls;
 mod view;
 mod watch;
 
-pub(crate) use access::{Access, admitting};
-pub(crate) use apps::Apps;
+pub(crate) use access::Access;
+pub(crate) use apps::{App, Apps};
 pub use error::ApiError;
 pub use routes::{AppState, RequestLimits, app};
 pub(crate) use serve::serve_over;

@@ -81,7 +81,7 @@ pub struct AppState {
     pub(super) cache: CacheClient,
     pub(super) view: Arc<dyn NodeView>,
     pub(super) bodies: BodyBudget,
-    limits: RequestLimits,
+    pub(super) limits: RequestLimits,
     /// Once it is cancelled, requests should go elsewhere.
     pub(super) leaving: CancellationToken,
     pub(super) hub: Option<Arc<WatchHub>>,

@@ -1,6 +1,7 @@
 //! The listener and its connections: bounded in number and in the time a request's head may take; when it ends, every
 //! answer under way is still given.
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -9,20 +10,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use futures::{FutureExt, TryFutureExt};
+use axum::body::Body;
+use futures::FutureExt;
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tower::Service;
 
-use super::apps::Apps;
+use super::apps::{App, Apps};
+use super::timer::HeadTimer;
 use super::tls::TlsFiles;
 
 /// Pause after a connection could not be accepted, as when file descriptors have run out.
@@ -167,7 +171,7 @@ async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpS
 /// Answers all that comes over a connection.
 async fn answer(
     stream: TcpStream,
-    (app, tls): ((Router, CancellationToken), Option<Arc<TlsFiles>>),
+    (app, tls): ((App, CancellationToken), Option<Arc<TlsFiles>>),
     limits: ConnectionLimits,
     watcher: Watcher,
 ) {
@@ -182,25 +186,20 @@ async fn answer(
     }
 }
 
-async fn answer_on<S>(
-    stream: S,
-    (app, closing): (Router, CancellationToken),
-    limits: ConnectionLimits,
-    watcher: Watcher,
-) where
+async fn answer_on<S>(stream: S, (app, closing): (App, CancellationToken), limits: ConnectionLimits, watcher: Watcher)
+where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let closing = &closing;
-    let service = service_fn(move |request| {
-        app.clone().call(request).map_ok(move |mut response| {
-            if closing.is_cancelled() {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            }
-            response
-        })
+    let (app, closing) = (&app, &closing);
+    let service = service_fn(move |request: Request<Incoming>| async move {
+        let mut response = app.answer(request.map(Body::new)).await;
+        if closing.is_cancelled() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok::<_, Infallible>(response)
     });
     let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
+        .timer(HeadTimer::new())
         .header_read_timeout(limits.head_timeout)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = watcher.watch(connection).await {

@@ -270,9 +270,7 @@ impl Router {
                 call.found_nobody(route.epoch);
                 Try::Again(error.to_string())
             }
-            Err(RequestError::Timeout(_, waited)) => {
-                silent(format!("its owner {} did not answer within {waited:?}", route.owner))
-            }
+            Err(RequestError::Timeout(..)) => silent(format!("its owner {} did not answer in time", route.owner)),
         }
     }
 
@@ -414,8 +412,9 @@ impl Router {
 
     pub(super) fn begin_with<'a>(&self, (key, operation, payload): (Bytes, &'a str, Bytes), how: How) -> Call<'a> {
         let How { timeout, resend } = how;
-        let (partition, deadline) = (self.partition(&key), self.now() + timeout);
-        let sendings = Sendings::new(resend, || RequestId::draw(&self.parts.chance));
+        let now = self.now();
+        let (partition, deadline) = (self.partition(&key), now + timeout);
+        let sendings = Sendings::new(resend, || RequestId::draw_at(&self.parts.chance, now));
         let (earlier, copies_may_answer) = (EarlierSendings::default(), false);
         Call {
             partition,

@@ -25,6 +25,14 @@ impl RequestId {
         Self((u128::from(chance.number() >> 16) << 64) | u128::from(chance.number()))
     }
 
+    /// The same with the millisecond in place of 32 of its 112 random bits. So one sender's names sort by age, and an owner's index of them
+    /// changes at its ends, which are in the processor's cache.
+    pub(crate) fn draw_at(chance: &Chance, now: Time) -> Self {
+        const RANDOM_BITS: u32 = 80;
+        let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
+        Self((millisecond << RANDOM_BITS) | (Self::draw(chance).0 % (1 << RANDOM_BITS)))
+    }
+
     /// Whether it was drawn: only whoever drew it sends requests under it, and says so where one may be sent before. (Of users' names
     /// one in 65536 looks as if.)
     pub const fn is_drawn(self) -> bool {
@@ -98,6 +106,15 @@ mod tests {
             assert!(RequestId::named(bad.as_bytes(), "set", b"k").is_err(), "{bad:?}");
         }
         assert!(RequestId::named(&[b'x'; 64], "set", b"k").is_ok());
+    }
+
+    #[test]
+    fn names_drawn_at_a_time_sort_by_it_and_differ_within_a_millisecond() {
+        let chance = Chance::seeded(1);
+        let at = |nanos| RequestId::draw_at(&chance, Time::from_nanos(nanos));
+        assert!((0..100).map(|millisecond| at(millisecond * 1_000_000)).is_sorted());
+        assert_ne!(at(7), at(7));
+        assert!(at(u64::MAX).is_drawn());
     }
 
     #[test]

@@ -54,6 +54,12 @@ async fn who_shows_the_token_is_answered_over_tls_and_probes_need_none() {
     assert!(refused.contains("\"unauthorized\""), "{refused}");
     let answered = get(&node, &tls, "/stats", "authorization: Bearer secret\r\n").await;
     assert!(answered.starts_with("HTTP/1.1 200"), "{answered}");
+    for (shown, status) in
+        [("", 401), ("authorization: Bearer other\r\n", 401), ("authorization: Bearer secret\r\n", 400)]
+    {
+        let entry = get(&node, &tls, "/v1/keys/%zz", shown).await;
+        assert!(entry.starts_with(&format!("HTTP/1.1 {status}")), "{shown}: {entry}");
+    }
     assert!(Http::with_limit(LIMIT).get(&node.url("/health").await).await.is_err(), "not encrypted");
 }
 

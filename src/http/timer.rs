@@ -1,0 +1,69 @@
+//! Times the heads of all requests of a connection with one timer.
+//!
+//! Hyper asks for a new timer for each head, and each takes the runtime's lock twice. Moving one to a later time takes none.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use hyper::rt::{Sleep, Timer};
+
+/// Only the deadline that was asked for last holds: HTTP/1 reads one head at a time.
+#[derive(Clone)]
+pub(super) struct HeadTimer(Arc<Mutex<Pin<Box<tokio::time::Sleep>>>>);
+
+impl HeadTimer {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Mutex::new(Box::pin(tokio::time::sleep(Duration::ZERO)))))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Pin<Box<tokio::time::Sleep>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Timer for HeadTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+        self.sleep_until(self.now() + duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
+        self.lock().as_mut().reset(deadline.into());
+        Box::pin(self.clone())
+    }
+
+    #[allow(clippy::disallowed_methods, reason = "deadlines for the runtime's timer are on its clock")]
+    fn now(&self) -> Instant {
+        tokio::time::Instant::now().into()
+    }
+}
+
+impl Future for HeadTimer {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        self.lock().as_mut().poll(context)
+    }
+}
+
+impl Sleep for HeadTimer {}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_head_has_its_whole_time_however_long_the_request_before_took() {
+        let (timer, limit) = (HeadTimer::new(), Duration::from_secs(10));
+        for took in [limit / 2, limit * 2] {
+            assert_eq!(timer.sleep(limit).now_or_never(), None);
+            tokio::time::sleep(took).await;
+            let began = timer.now();
+            timer.sleep(limit).await;
+            assert_eq!(timer.now() - began, limit);
+        }
+    }
+}

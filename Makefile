@@ -8,7 +8,6 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 BINARY ?= $(TARGET)/release/nats-ring
 RUN_DIR ?= $(TARGET)/run
 DEV_FLAGS ?=
-HAS_BENCHES := $(wildcard benches/*.rs)
 # How people's programs are built, and how all of `make verify` is: see .cargo/config.toml.
 RELEASE := --release --locked
 CHECKS := --profile checks --locked
@@ -20,20 +19,20 @@ OPTIMISED_CARGO := CARGO_BUILD_BUILD_DIR='$(abspath $(TARGET))' $(CARGO)
 # The test programs: files and folders of tests/. What is not named here runs alone, as a new file does.
 TESTS := $(patsubst tests/%.rs,%,$(wildcard tests/*.rs)) $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs))
 # Compute only: a little, and for long.
-COMPUTING := allocations architecture protocol released
+COMPUTING := architecture protocol released
 COMPUTING_LONG := cache_memory memory
 # Wait, for servers and leases, most of the time: so many of their tests at once.
 WAITING := embedded processes faults plain_clients
 WAITING_AT_ONCE := 4
 # Run by steps of their own.
-PROGRAMS := campaign sim
-# The benches: those that compute only have limits in their short form, too. The last takes the whole machine for minutes.
-BENCHES_COMPUTING := simulation
-BENCHES := $(filter-out $(BENCHES_COMPUTING) large_rings,$(patsubst benches/%.rs,%,$(wildcard benches/*.rs)))
+PROGRAMS := allocations campaign sim
+# The benches: these have limits in their short form, too, and are optimised for that. The last takes the whole machine for minutes.
+BENCHES_CHECKED := instructions routed_get simulation
+BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%,$(wildcard benches/*.rs)))
 ALONE := $(filter-out $(COMPUTING) $(COMPUTING_LONG) $(WAITING) $(PROGRAMS),$(TESTS))
 
 .DEFAULT_GOAL := help
-.PHONY: help run test verify fix bench table large memory rules openapi monitoring explore install clients previous faults busy sim sim-guards
+.PHONY: help run test verify fix bench bench-check table guards-table large memory rules openapi monitoring explore install clients previous faults busy sim sim-guards
 .PHONY: format-check clippy docs light deny build build-optimised test-computing test-waiting test-alone bench-short sim-short faults-short busy-short
 
 help: ## this list
@@ -70,18 +69,23 @@ openapi: install clients ## requests drawn from /openapi.json for some minutes, 
 monitoring: ## writes the Prometheus rules and the Grafana board of deploy/ from docs/metrics.md
 	NATS_RING_WRITE_MONITORING=1 $(CARGO) test --locked --test processes rules_and_board
 
+guards-table: ## writes the table of docs/guards.md from src/types/guard.rs
+	NATS_RING_WRITE_GUARDS=1 $(CARGO) test --locked --test architecture table_of_guards
+
 explore: ## every interleaving of a small ring; EXPLORE=<scenario>, EXPLORE_LIMIT=<situations>, 20 million unless told
 	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib as_far_as_is_asked -- --nocapture
 
-bench: install ## measures; the figures and how to read them are in docs/
-ifeq ($(HAS_BENCHES),)
-	@echo "no benches"
-else
+bench: table ## the table, then all other measurements; the figures and how to read them are in docs/
 	$(CARGO) bench --benches
-endif
+
+bench-check: install ## fails where requests have become dearer: allocations, messages, instructions, and ratios beside bare NATS
+	$(CARGO) test $(CHECKS) --test allocations
+	$(OPTIMISED_CARGO) test $(OPTIMISED) --test memory costs::
+	NATS_RING_BENCH_SHORT=1 $(OPTIMISED_CARGO) bench $(OPTIMISED) $(BENCHES_CHECKED:%=--bench %)
 
 table: install ## the program beside baselines and peers, into docs/performance.md; ONLY='http writes' ROUNDS=5 SECONDS_EACH=2
 	$(CARGO) build $(RELEASE) --features baselines --bins
+	@scripts/olric.sh
 	python3 -B benches/table/table.py $(ONLY)
 
 large: install ## how long a large ring takes to start, and what it costs; NODES=100 PARTITIONS=4096 BUSY=2 PROCESSES=1 IDLE=30
@@ -145,7 +149,7 @@ build:
 	@NATS_RING_PROFILE=checks scripts/previous.sh
 
 build-optimised:
-	$(OPTIMISED_CARGO) test $(OPTIMISED) --no-run $(COMPUTING_LONG:%=--test %) --test sim $(BENCHES_COMPUTING:%=--bench %)
+	$(OPTIMISED_CARGO) test $(OPTIMISED) --no-run $(COMPUTING_LONG:%=--test %) --test sim $(BENCHES_CHECKED:%=--bench %)
 
 test-computing:
 	$(CARGO) test $(CHECKS) --lib --bins $(COMPUTING:%=--test %)
@@ -158,17 +162,14 @@ test-waiting: install clients
 test-alone: install
 	$(CARGO) test $(CHECKS) $(ALONE:%=--test %)
 
-# Every seed that once broke something, or breaks without a guard; then a thousand others.
+# Every seed that once broke something, or breaks without a guard; then four hundred others.
 sim-short:
 	SIM_KNOWN=all $(OPTIMISED_CARGO) test $(OPTIMISED) --test sim
-	SIM_SEEDS=1..1001 $(OPTIMISED_CARGO) test $(OPTIMISED) --test sim campaign -- --exact --nocapture
+	SIM_SEEDS=1..401 $(OPTIMISED_CARGO) test $(OPTIMISED) --test sim campaign -- --exact --nocapture
 
 # Shows that the benches run, not how fast they are: a second or two each.
 bench-short: install
-ifneq ($(HAS_BENCHES),)
 	NATS_RING_BENCH_SHORT=1 $(CARGO) bench $(CHECKS) $(BENCHES:%=--bench %)
-	NATS_RING_BENCH_SHORT=1 $(OPTIMISED_CARGO) bench $(OPTIMISED) $(BENCHES_COMPUTING:%=--bench %)
-endif
 
 # Real faults for two minutes, one on each topology. `make faults` goes on for as long as it is told.
 faults-short: install

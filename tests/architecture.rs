@@ -10,6 +10,7 @@ mod source;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nats_ring::types::guard::Guard;
 use source::{Source, blank_comments_and_literals};
 
 /// Per room, what it may use of the crate besides itself: a room, or a path within one.
@@ -286,6 +287,26 @@ fn the_files_that_the_page_on_architecture_names_are_there() {
     let named = page.split('`').filter(|text| text.starts_with("src/"));
     let missing: Vec<_> = named.clone().filter(|file| !root().join(file).exists()).collect();
     assert!(missing.is_empty() && named.count() > 30, "{missing:?}");
+}
+
+/// `make guards-table` writes the first three columns; seeds and tests are checked by `tests/sim`.
+#[test]
+fn the_table_of_guards_is_written_from_their_comments() {
+    let file = root().join("docs/guards.md");
+    let page = fs::read_to_string(&file).unwrap();
+    let rows = page.lines().skip_while(|line| !line.starts_with("| guard |")).skip(2);
+    let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
+    let row = |guard: &Guard| {
+        let (name, (rule, without)) =
+            (format!("| `{}`", guard.name()), guard.comment().split_once(" Without it: ").unwrap());
+        let shown = rows.iter().find(|row| row.starts_with(&name)).and_then(|row| row.splitn(4, " | ").nth(3));
+        format!("{name} |{rule} | {}{} | {}", without[..1].to_uppercase(), &without[1..], shown.unwrap_or("— | — |"))
+    };
+    let written = page.replace(&rows.join("\n"), &Guard::ALL.iter().map(row).collect::<Vec<_>>().join("\n"));
+    if std::env::var_os("NATS_RING_WRITE_GUARDS").is_some() {
+        return fs::write(file, written).unwrap();
+    }
+    assert!(written == page, "docs/guards.md is out of date: make guards-table");
 }
 
 #[test]

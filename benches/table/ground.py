@@ -21,7 +21,7 @@ BARE = str(BUILT / "bare")
 SECONDS = int(os.environ.get("SECONDS_EACH") or 2)
 VALUE = "v" * 98
 
-os.environ["PATH"] = f"{ROOT / 'nats/.bin'}{os.pathsep}{os.environ['PATH']}"
+os.environ["PATH"] = os.pathsep.join(map(str, [ROOT / "nats/.bin", BUILT.parent / "tools/bin", os.environ["PATH"]]))
 
 
 def output(*command: object, given: str = "") -> str:
@@ -79,14 +79,30 @@ class Ground(contextlib.ExitStack):
     def redis(self) -> tuple[int, int]:
         return self.listening("redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", self.folder, "--port")
 
+    def olric(self) -> int:
+        """The port of one of three nodes, with three asynchronous copies."""
+        ports, gossip = [free_port() for _ in range(3)], [free_port() for _ in range(3)]
+        for number, port in enumerate(ports):
+            quorums = dict.fromkeys(["writeQuorum", "readQuorum", "memberCountQuorum"], 1)
+            peers = [f"127.0.0.1:{other}" for other in gossip[:number]]
+            settings = {
+                "server": {"bindAddr": "127.0.0.1", "bindPort": port, "replicaCount": 3, "replicationMode": 1, **quorums},
+                "memberlist": {"environment": "local", "bindAddr": "127.0.0.1", "bindPort": gossip[number], "peers": peers, "maxJoinAttempts": 1},
+                "logging": {"level": "ERROR", "output": "stderr"},
+            }
+            (self.folder / f"{port}.yaml").write_text(json.dumps(settings))
+            self.start("olric-server", "-c", self.folder / f"{port}.yaml")
+            wait_for("Olric has joined", lambda: f":{port}" in output("redis-cli", "-h", "127.0.0.1", "-p", ports[0], "cluster.routingtable"))
+        return ports[0]
+
 
 class Ring:
     """Nodes that are at rest, with all their copies."""
 
-    def __init__(self, ground: Ground, nodes: int, *flags: object) -> None:
+    def __init__(self, ground: Ground, nodes: int, *flags: object, under: Iterable[str] = ()) -> None:
         self.ports = [free_port() for _ in range(nodes)]
         self.flags = ["--nats", ground.nats, "--platform", f"ring{self.ports[0]}"]
-        node = [PROGRAM, *self.flags, *flags, "--watched", "false"]
+        node = [*under, PROGRAM, *self.flags, *flags, "--watched", "false"]
         self.pids = [ground.start(*node, "--node", f"node-{n}", "--http", f":{port}") for n, port in enumerate(self.ports)]
         wait_for("the ring is at rest", self.is_at_rest)
         self.connection = http.client.HTTPConnection("127.0.0.1", self.ports[0], timeout=30)
@@ -95,8 +111,8 @@ class Ring:
         status = json.loads(output(PROGRAM, "status", "--json", *self.flags))
         return status["healthy"] and status["at_rest"] and sum(node["owned"] > 0 for node in status["nodes"]) == len(self.ports)
 
-    def bench(self, in_flight: int, *flags: object, writes: bool = False) -> dict[str, float]:
-        load = ["--duration", f"{SECONDS}s", "--in-flight", in_flight, "--writes", 100 * writes, "--keys", 2000]
+    def bench(self, in_flight: int, *flags: object, writes: bool = False, keys: int = 2000) -> dict[str, float]:
+        load = ["--duration", f"{SECONDS}s", "--in-flight", in_flight, "--writes", 100 * writes, "--keys", keys]
         return json.loads(output(PROGRAM, "bench", "--json", *self.flags, *load, *flags))["writes" if writes else "reads"]
 
     def ask(self, method: str, path: str, body: bytes | None = None) -> bytes:

@@ -12,14 +12,17 @@ import sqlite3
 import sys
 import time
 from collections.abc import Callable, Iterator
-from itertools import count
+from itertools import chain, count
 from statistics import median
 
-from ground import BARE, PROGRAM, ROOT, SECONDS, VALUE, Ground, Ring, number_in, output, resident_bytes, wrk
+from cores import scaling
+from ground import BARE, BUILT, PROGRAM, ROOT, SECONDS, VALUE, Ground, Ring, number_in, output, resident_bytes, wrk
 from plot import plot
 
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 KEYS = [f"key-{number}" for number in range(1, 10_001)]
+# So long an owner remembers each write, to execute none twice.
+NAMES_KEPT_SECONDS = 60
 UNITS = {"per_second": "{:,.0f}/s", "p50_ms": "{:.3g} ms", "p99_ms": "{:.3g} ms", "bytes": "{:.0f} bytes"}
 
 Figures = dict[str, float]
@@ -85,6 +88,11 @@ def writes(ground: Ground) -> Iterator[str]:
     yield row("quorum writes, 64 in flight", quorum, "eventual ones", eventual, "≥ 0.8")
 
 
+def redis_benchmark(port: int, *load: object) -> Figures:
+    said = output("redis-benchmark", "-h", "127.0.0.1", "-p", port, "-c", 64, "-r", len(KEYS), "-q", *load)
+    return {"per_second": number_in(r"([\d.]+) requests per second", said)}
+
+
 def peers(ground: Ground) -> Iterator[str]:
     ring, single, (port, _) = Ring(ground, 3), Ring(ground, 3, "--replicas", 1), ground.redis()
     ring.fill(KEYS)
@@ -93,16 +101,28 @@ def peers(ground: Ground) -> Iterator[str]:
         load = ["--storage", "memory", "--clients", 8, "--size", 100, "--msgs", 40_000, "--no-progress"]
         return {"per_second": number_in(r"aggregated stats: ([\d,]+) msgs/sec", output("nats", "-s", ground.nats, "bench", "kv", "put", *load))}
 
-    def redis(command: str) -> Figures:
-        said = output("redis-benchmark", "-h", "127.0.0.1", "-p", port, "-t", command, "-c", 64, "-d", 100, "-r", 10_000, "-q")
-        return {"per_second": number_in(r"([\d.]+) requests per second", said)}
+    def kv_get() -> Figures:
+        said = output("nats", "-s", ground.nats, "bench", "kv", "get", "--size", 100, "--msgs", 10_000, "--no-progress")
+        return {"per_second": number_in(r"stats: ([\d,]+) msgs/sec", said)}
 
     one, three, kv = in_turns(lambda: single.bench(8, writes=True), lambda: ring.bench(8, writes=True), kv_put)
     yield row("writes, 8 in flight, one copy", one, "`nats bench kv put`, in memory, one copy", kv, "≥ 1")
     yield row("the same with three copies", three, "the same", kv, "≥ 0.7")
+    ours, kv = in_turns(lambda: ring.bench(1), kv_get)
+    yield row("get through the library, one at a time", ours, "`nats bench kv get`", kv)
     for method, command in [("PUT", "set"), ("GET", "get")]:
-        ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis(command))
+        ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, "-d", 100, "-t", command))
         yield row(f"HTTP {method} at any node", ours, f"`{command}` at one Redis, without copies", theirs)
+
+
+def olric(ground: Ground) -> Iterator[str]:
+    ring, port = Ring(ground, 3), ground.olric()
+    ring.fill(KEYS)
+    output("redis-cli", "-h", "127.0.0.1", "-p", port, given="".join(f"dm.put map key-{number:012} {VALUE}\n" for number in range(len(KEYS))))
+    for method, command, value, aim in [("GET", "dm.get", [], "≥ 3"), ("PUT", "dm.put", [f"{VALUE}vv"], "≥ 2")]:
+        load = ["-n", 20_000, command, "map", "key-__rand_int__", *value]
+        ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, *load))
+        yield row(f"HTTP {method} at any node", ours, f"`{command}` at any of three Olric nodes", theirs, aim)
 
 
 def batches(ground: Ground) -> Iterator[str]:
@@ -120,14 +140,16 @@ def large(ground: Ground) -> Iterator[str]:
     ring, (port, redis) = Ring(ground, 1), ground.redis()
     keys = [f"{number:020}" for number in range(1_200_000)]
 
-    def overhead(pid: int, fill: Callable[[], object]) -> Runs:
-        before = resident_bytes(pid)
-        fill()
-        return [{"bytes": (resident_bytes(pid) - before) / len(keys) - 120}]
+    empty = {pid: resident_bytes(pid) for pid in [ring.pids[0], redis]}
 
-    sets = "".join(f"SET {key} {VALUE}vv\r\n" for key in keys)
-    theirs = overhead(redis, lambda: output("redis-cli", "-h", "127.0.0.1", "-p", port, "--pipe", given=sets))
-    yield row("memory beyond key and value, 1.2 M entries", overhead(ring.pids[0], lambda: ring.fill(keys)), "Redis", theirs, "≤ 0.85", "bytes")
+    def overhead(pid: int) -> Runs:
+        return [{"bytes": (resident_bytes(pid) - empty[pid]) / len(keys) - 120}]
+
+    output("redis-cli", "-h", "127.0.0.1", "-p", port, "--pipe", given="".join(f"SET {key} {VALUE}vv\r\n" for key in keys))
+    ring.fill(keys)
+    yield row("memory beyond key and value, 1.2 M entries, just written", overhead(ring.pids[0]), "Redis", overhead(redis), of="bytes")
+    time.sleep(NAMES_KEPT_SECONDS + 5)
+    yield row("the same a minute later", overhead(ring.pids[0]), "the same", overhead(redis), "≤ 0.8", "bytes")
     small, numbers = Ring(ground, 1), count()
 
     def invalidate(of: Ring) -> Figures:
@@ -182,26 +204,36 @@ def plots() -> None:
     (ROOT / "docs/performance-latency.svg").write_text(plot("reads a second that are offered", "milliseconds from when a read was due", lines))
 
 
-def write_page(rows: list[str]) -> None:
+def cores(ground: Ground) -> Iterator[str]:
+    yield scaling(ground, KEYS)
+
+
+def hits(_: Ground) -> Iterator[str]:
+    yield output(BUILT / "hit-ratio").strip()
+
+
+def write_page(measured: dict[str, list[str]]) -> None:
     versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in [PROGRAM, "nats-server", "redis-server"])
     machine = f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}. {ROUNDS} rounds of {SECONDS} s."
-    table = "\n".join([machine, "", "| what | | beside | | ratio | aim |", "|---|---|---|---|---|---|", *rows])
+    tables = {name: measured.pop(name) for name in ["cores", "hits"]}
+    tables["table"] = [machine, "", "| what | | beside | | ratio | aim |", "|---|---|---|---|---|---|", *chain(*measured.values())]
     page = ROOT / "docs/performance.md"
-    page.write_text(re.sub(r"(?s)(<!-- make table -->\n).*(<!-- end -->)", lambda found: f"{found[1]}{table}\n\n{found[2]}", page.read_text()))
+    place = r"(?s)(<!-- make (\w+) -->).*?(<!-- end -->)"
+    page.write_text(re.sub(place, lambda found: "\n".join([found[1], *tables[found[2]], "", found[3]]), page.read_text()))
 
 
 def main() -> None:
-    groups = {group.__name__: group for group in [routed, http, writes, peers, batches, large, databases]}
-    if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats"] if not shutil.which(tool)]:
-        sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk and redis-server")
+    groups = {group.__name__: group for group in [routed, http, writes, peers, olric, batches, large, databases, cores, hits]}
+    if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "valgrind"] if not shutil.which(tool)]:
+        sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk, redis-server and valgrind")
     if not set(sys.argv[1:]) <= set(groups):
         sys.exit(f"the groups are {', '.join(groups)}")
-    rows = []
+    rows: dict[str, list[str]] = {}
     for name in sys.argv[1:] or groups:
         with Ground() as ground:
             for line in groups[name](ground):
                 print(line, flush=True)
-                rows.append(line)
+                rows.setdefault(name, []).append(line)
     if not sys.argv[1:]:
         write_page(rows)
         plots()

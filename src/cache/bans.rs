@@ -110,7 +110,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cache::item::{NEVER, Written};
+    use crate::cache::item::{NEVER, WrittenAt};
     use crate::types::{Epoch, Time};
 
     fn version(sequence: u64) -> Version {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     fn item<'a>(key: &'a [u8], content_type: &'a [u8], at: u64) -> Item<'a> {
-        let written = Written::before(Time::ZERO, Duration::ZERO);
+        let written = WrittenAt::before(Time::ZERO, Duration::ZERO);
         Item { key, value: b"", content_type, version: version(at), deadline: NEVER, written }
     }
 

@@ -152,7 +152,7 @@ impl CacheService {
             }
             Comparison::Entries(keys) => {
                 let digests = partition.with_hashes(&keys, clock.now());
-                let chunk = snapshot::Writer::of(partition, digests, max_bytes, clock).next();
+                let chunk = snapshot::SnapshotWriter::of(partition, digests, max_bytes, clock).next();
                 let chunk = chunk.transpose().map_err(ServiceError::internal)?.unwrap_or_default();
                 native::encode(&Answer::Entries { chunk: &chunk }, chunk.len())
             }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::change::{Effect, Nameless, Unreadable};
 use super::command::{Answer, Command};
 use super::execute::{Encode, found, seen};
-use super::item::{Item, Written};
+use super::item::{Item, WrittenAt};
 use super::limits::UNAVAILABLE;
 use super::once::{REMEMBERED_FOR, Remembered};
 use super::outbox::Outbox;
@@ -73,7 +73,7 @@ impl Store {
         match effect {
             Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
                 let of_value = age.saturating_add(Duration::from_nanos(age_ns));
-                let (deadline, written) = (ends(ttl_ns), Written::before(now, of_value));
+                let (deadline, written) = (ends(ttl_ns), WrittenAt::before(now, of_value));
                 self.copy_item(partition, &Item { key, value, content_type, version, deadline, written }, now);
             }
             Effect::Delete { key } => {

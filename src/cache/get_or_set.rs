@@ -37,13 +37,13 @@ impl Store {
             let remembered = found.as_ref().and_then(|_| write.changed_nothing(&mut held, now, Some(version)));
             return Ok(self.counted((found, remembered.unwrap_or(version))));
         }
-        add(&self.counters.misses, 1);
+        add(self.counters.misses.local(), 1);
         Ok((None, self.replace(&mut held, write, value, now, Outcome::Stored { created: true })?))
     }
 
     /// Counts the reading of an entry.
     fn counted<T>(&self, got: (Option<T>, Version)) -> (Option<T>, Version) {
-        add(&self.counters.hits, u64::from(got.0.is_some()));
+        add(self.counters.hits.local(), u64::from(got.0.is_some()));
         got
     }
 }

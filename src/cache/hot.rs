@@ -11,7 +11,7 @@ use super::command::{Answer, Hot, Key};
 use super::execute::Encode;
 use super::store::{Store, ensure_serving, not_held};
 use crate::service::{Grant, ServiceError};
-use crate::types::{PartitionId, Time, Version};
+use crate::types::{PartitionId, Striped, Time, Version};
 
 /// One request in so many is looked at, by chance: what is asked for in a fixed order counts like anything else.
 const SAMPLED: u64 = 16;
@@ -29,7 +29,7 @@ type Sketch = CuckooTopK<(PartitionId, Bytes)>;
 
 #[derive(Default)]
 pub(super) struct HotKeys {
-    requests: AtomicU64,
+    requests: Striped<AtomicU64>,
     windows: Mutex<Windows>,
 }
 
@@ -51,7 +51,7 @@ fn is_sampled(number: u64) -> bool {
 impl HotKeys {
     /// A request for a key.
     pub(super) fn asked(&self, partition: PartitionId, key: &[u8], now: impl FnOnce() -> Time) {
-        if is_sampled(self.requests.fetch_add(1, Ordering::Relaxed)) {
+        if is_sampled(self.requests.local().fetch_add(1, Ordering::Relaxed)) {
             let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
             windows.turn(now());
             let new = || Sketch::with_seed(KEYS_MAX, WIDTH, DEPTH, DECAY, 0);

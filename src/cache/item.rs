@@ -6,16 +6,18 @@ use crate::types::{Epoch, Time, Version};
 
 /// What an entry costs beside its record: its slot in the tables of the map with the slack they have after growing, and
 /// its part of the remembered evicted keys. `tests/cache_memory.rs` measures that it is enough.
-const SLOT_BYTES: u64 = 112;
+const SLOT_BYTES: u64 = 96;
 /// What a time to live adds: its place in the index by deadline.
-pub(super) const DEADLINE_BYTES: u64 = 64;
+const DEADLINE_BYTES: u64 = 64;
+/// The most that another version and end add to the weight of an entry.
+pub(super) const LIFETIME_MAX_BYTES: u64 = DEADLINE_BYTES + (HEAD_MAX_BYTES - head_len(0)) as u64;
 
 /// When something was written, on the holder's own clock; it may be before that clock's zero, for an entry can be older
 /// than the machine that holds it now has been running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Written(i64);
+pub(super) struct WrittenAt(i64);
 
-impl Written {
+impl WrittenAt {
     /// So long before now.
     pub(super) fn before(now: Time, age: Duration) -> Self {
         let age = i64::try_from(age.as_nanos()).unwrap_or(i64::MAX);
@@ -28,12 +30,38 @@ impl Written {
     }
 }
 
-/// No key is longer than these bits can say; the others of its length are of that of the content type, which may have tags.
-const KEY_BITS: u32 = 11;
-/// Length of a record's head: epoch, sequence, deadline, moment written, length of value, key and content type, all
-/// little-endian; key, content type and value follow.
-pub(super) const RECORD_HEAD_BYTES: usize = 39;
-const LIFETIME_BYTES: usize = 24;
+/// A record's head says by its first byte which of two forms it has, and whether a deadline follows it. Then come, little-endian
+/// and in these widths: epoch, sequence, and the lengths of key, content type and value; and 8 bytes for the moment written.
+/// Key, content type and value follow. Most entries fit the narrow form. No record leaves the process.
+const NARROW: Widths = [2, 4, 1, 1, 2];
+const WIDE: Widths = [8, 8, 2, 2, 4];
+const IS_WIDE: u8 = 1;
+const HAS_DEADLINE: u8 = 2;
+const HEAD_MAX_BYTES: usize = head_len(IS_WIDE | HAS_DEADLINE);
+
+type Widths = [usize; 5];
+
+const fn head_len(flags: u8) -> usize {
+    let [epoch, sequence, key, content_type, value] = if flags & IS_WIDE == 0 { NARROW } else { WIDE };
+    1 + epoch + sequence + key + content_type + value + 8 + if flags & HAS_DEADLINE == 0 { 0 } else { 8 }
+}
+
+#[inline(always)] // With a width that is known it is one load.
+fn take_number(bytes: &mut &[u8], width: usize) -> u64 {
+    let mut number = [0; 8];
+    number[..width].copy_from_slice(&bytes[..width]);
+    *bytes = &bytes[width..];
+    u64::from_le_bytes(number)
+}
+
+#[inline(always)]
+fn take_numbers(bytes: &mut &[u8], widths: Widths) -> [u64; 5] {
+    let mut numbers = [0; 5];
+    for (number, width) in numbers.iter_mut().zip(widths) {
+        *number = take_number(bytes, width);
+    }
+    numbers
+}
 
 /// An entry; its bytes are elsewhere: in a request, a snapshot or the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +73,7 @@ pub(super) struct Item<'a> {
     pub(super) version: Version,
     /// When it ends; [`NEVER`] for one that does not.
     pub(super) deadline: Time,
-    pub(super) written: Written,
+    pub(super) written: WrittenAt,
 }
 
 impl<'a> Item<'a> {
@@ -58,44 +86,51 @@ impl<'a> Item<'a> {
         (self.deadline != NEVER).then(|| self.deadline.since(now))
     }
 
+    fn numbers(&self) -> [u64; 5] {
+        let Self { version, key, content_type, value, .. } = self;
+        [version.epoch.get(), version.sequence, key.len() as u64, content_type.len() as u64, value.len() as u64]
+    }
+
+    fn flags(&self) -> u8 {
+        let is_wide = self.numbers().into_iter().zip(NARROW).any(|(number, width)| number >> (8 * width) != 0);
+        u8::from(is_wide) * IS_WIDE + u8::from(self.deadline != NEVER) * HAS_DEADLINE
+    }
+
     pub(super) fn record_len(&self) -> usize {
-        RECORD_HEAD_BYTES + self.key.len() + self.content_type.len() + self.value.len()
+        head_len(self.flags()) + self.key.len() + self.content_type.len() + self.value.len()
+    }
+
+    /// As much of it counts as its first byte says.
+    fn head(&self) -> [u8; HEAD_MAX_BYTES] {
+        let (mut head, mut at) = ([self.flags(); HEAD_MAX_BYTES], 1);
+        let numbers = self.numbers().into_iter().zip(if head[0] & IS_WIDE == 0 { NARROW } else { WIDE });
+        for (number, width) in numbers.chain([(self.written.0 as u64, 8), (self.deadline.as_nanos(), 8)]) {
+            // What is beyond its width the next one overwrites.
+            head[at..at + 8].copy_from_slice(&number.to_le_bytes());
+            at += width;
+        }
+        head
     }
 
     /// Appends it as a record.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&lifetime(self.version, self.deadline));
-        out.extend_from_slice(&self.written.0.to_le_bytes());
-        out.extend_from_slice(&(self.value.len() as u32).to_le_bytes());
-        let type_len = self.content_type.len();
-        out.extend_from_slice(&((type_len >> 8 << KEY_BITS | self.key.len()) as u16).to_le_bytes());
-        out.push(type_len as u8);
-        out.extend_from_slice(self.key);
-        out.extend_from_slice(self.content_type);
-        out.extend_from_slice(self.value);
+        let head = self.head();
+        for part in [&head[..head_len(head[0])], self.key, self.content_type, self.value] {
+            out.extend_from_slice(part);
+        }
     }
 
     /// The record that these bytes begin with, as [`Item::write`] left it.
     pub(super) fn read(record: &'a [u8]) -> Self {
-        let (head, rest) = record.split_at(RECORD_HEAD_BYTES);
-        let number = |from: usize, len: usize| {
-            let mut bytes = [0; 8];
-            bytes[..len].copy_from_slice(&head[from..from + len]);
-            u64::from_le_bytes(bytes)
-        };
-        let (value_len, key_len) = (number(32, 4) as usize, number(36, 2) as usize);
-        let type_len = key_len >> KEY_BITS << 8 | number(38, 1) as usize;
-        let key_len = key_len & ((1 << KEY_BITS) - 1);
-        let (key, rest) = rest.split_at(key_len);
-        let (content_type, rest) = rest.split_at(type_len);
-        Self {
-            key,
-            value: &rest[..value_len],
-            content_type,
-            version: Version { epoch: Epoch::new(number(0, 8)), sequence: number(8, 8) },
-            deadline: Time::from_nanos(number(16, 8)),
-            written: Written(number(24, 8) as i64),
-        }
+        let (flags, mut rest) = (record[0], &record[1..]);
+        let [epoch, sequence, key_len, type_len, value_len] =
+            if flags & IS_WIDE == 0 { take_numbers(&mut rest, NARROW) } else { take_numbers(&mut rest, WIDE) };
+        let written = WrittenAt(take_number(&mut rest, 8) as i64);
+        let deadline = if flags & HAS_DEADLINE == 0 { NEVER } else { Time::from_nanos(take_number(&mut rest, 8)) };
+        let (key, rest) = rest.split_at(key_len as usize);
+        let (content_type, rest) = rest.split_at(type_len as usize);
+        let version = Version { epoch: Epoch::new(epoch), sequence };
+        Self { key, value: &rest[..value_len as usize], content_type, version, deadline, written }
     }
 
     /// In bytes of memory.
@@ -104,18 +139,14 @@ impl<'a> Item<'a> {
     }
 }
 
-/// Gives a record another version and end, in its place.
-pub(super) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Time) {
-    record[..LIFETIME_BYTES].copy_from_slice(&lifetime(version, deadline));
-}
-
-/// What a record begins with: epoch, sequence, deadline.
-fn lifetime(version: Version, deadline: Time) -> [u8; LIFETIME_BYTES] {
-    let mut out = [0; LIFETIME_BYTES];
-    for (at, number) in [version.epoch.get(), version.sequence, deadline.as_nanos()].into_iter().enumerate() {
-        out[at * 8..][..8].copy_from_slice(&number.to_le_bytes());
+/// Gives a record another version and end in its place, unless its head would have another length; whether it did.
+pub(super) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Time) -> bool {
+    let head = Item { version, deadline, ..Item::read(record) }.head();
+    let (fits, len) = (head[0] == record[0], head_len(head[0]));
+    if fits {
+        record[..len].copy_from_slice(&head[..len]);
     }
-    out
+    fits
 }
 
 /// What an entry weighs whose record has this length.
@@ -125,7 +156,7 @@ pub(super) fn weight_of_record(record_len: u64, has_deadline: bool) -> u64 {
 
 /// The most an entry can weigh whose key, content type and value have this length together.
 pub(super) fn heaviest(content_len: usize) -> u64 {
-    weight_of_record((RECORD_HEAD_BYTES + content_len) as u64, true)
+    weight_of_record((HEAD_MAX_BYTES + content_len) as u64, true)
 }
 
 /// No clock gets there in 580 years.
@@ -139,7 +170,7 @@ mod tests {
     #[test]
     fn a_record_is_read_back_as_it_was_written_and_rewritten() {
         let version = Version { epoch: Epoch::new(u64::MAX - 3), sequence: 1 << 40 };
-        let (written, deadline) = (Written(-5), Time::from_nanos(77));
+        let (written, deadline) = (WrittenAt(-5), Time::from_nanos(77));
         let item = Item { key: b"k", value: b"[1,2]", content_type: b"text/html", version, deadline, written };
         let mut record = Vec::new();
         item.write(&mut record);
@@ -151,18 +182,36 @@ mod tests {
         let mut record_of_longest = Vec::new();
         longest.write(&mut record_of_longest);
         assert_eq!(Item::read(&record_of_longest), longest);
-        let version = Version { epoch: Epoch::new(9), sequence: 3 };
-        rewrite_lifetime(&mut record, version, NEVER);
-        assert_eq!(Item::read(&record), Item { version, deadline: NEVER, ..item });
+        let (version, deadline) = (version.next(), Time::from_nanos(78));
+        assert!(rewrite_lifetime(&mut record, version, deadline));
+        assert!(!rewrite_lifetime(&mut record, version, NEVER));
+        assert!(!rewrite_lifetime(&mut record, Version::default(), deadline));
+        assert_eq!(Item::read(&record), Item { version, deadline, ..item });
+    }
+
+    #[test]
+    fn a_head_takes_19_bytes_until_any_number_is_one_too_large_for_that() {
+        let bytes = vec![7; 1 << 16];
+        for larger in 0..=5 {
+            let [epoch, sequence, key, content_type, value] =
+                std::array::from_fn(|at| (1_u64 << (8 * NARROW[at])) - u64::from(at != larger));
+            let [key, content_type, value] = [key, content_type, value].map(|len| &bytes[..len as usize]);
+            let version = Version { epoch: Epoch::new(epoch), sequence };
+            let item = Item { key, value, content_type, version, deadline: NEVER, written: WrittenAt(-1) };
+            let mut record = Vec::new();
+            item.write(&mut record);
+            assert_eq!(Item::read(&record), item);
+            assert_eq!(record.len() - key.len() - content_type.len() - value.len(), if larger == 5 { 19 } else { 33 });
+        }
     }
 
     #[test]
     fn an_age_is_kept_across_clocks_and_never_negative() {
         let second = Duration::from_secs(1);
         let early = Time::ZERO + second;
-        let written = Written::before(early, Duration::from_secs(3600));
+        let written = WrittenAt::before(early, Duration::from_secs(3600));
         assert_eq!(written.age(early + second), Duration::from_secs(3601));
-        assert_eq!(Written::before(early + second, Duration::ZERO).age(early), Duration::ZERO);
-        assert_eq!(Written::before(early, Duration::MAX).age(early).as_secs(), i64::MAX as u64 / 1_000_000_000);
+        assert_eq!(WrittenAt::before(early + second, Duration::ZERO).age(early), Duration::ZERO);
+        assert_eq!(WrittenAt::before(early, Duration::MAX).age(early).as_secs(), i64::MAX as u64 / 1_000_000_000);
     }
 }

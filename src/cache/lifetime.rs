@@ -9,7 +9,7 @@ use super::change::Effect;
 use super::command::Answer;
 use super::condition::Condition;
 use super::execute::{self, Encode};
-use super::item::{DEADLINE_BYTES, Item, NEVER};
+use super::item::{Item, LIFETIME_MAX_BYTES, NEVER};
 use super::modify::judged;
 use super::once::Outcome;
 use super::partition::Held;
@@ -70,7 +70,7 @@ impl Store {
         let (Write { grant, key, .. }, now) = (*write, self.clock().now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         if ttl.is_some() {
-            self.prepare_room(&partition, DEADLINE_BYTES, now);
+            self.prepare_room(&partition, LIFETIME_MAX_BYTES, now);
         }
         let mut held = partition.write();
         write.ensure_serving(&held, now)?;
@@ -144,11 +144,11 @@ impl Store {
     ) -> Result<(Bytes, Version), Refused> {
         let (Write { grant, key, .. }, now) = (*write, self.clock().now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        self.prepare_room(&partition, DEADLINE_BYTES, now);
+        self.prepare_room(&partition, LIFETIME_MAX_BYTES, now);
         let mut held = partition.write();
         write.ensure_serving(&held, now)?;
         let found = held.map.get(key, now);
-        add(if found.is_some() { &self.counters.hits } else { &self.counters.misses }, 1);
+        add(if found.is_some() { self.counters.hits.local() } else { self.counters.misses.local() }, 1);
         let Some(item) = found else { return Ok((encode(&Answer::Got(None))?, held.last_version())) };
         let version = held.next_version(grant.epoch());
         let renewed = Item { version, deadline: now + ttl, ..item };

@@ -290,7 +290,7 @@ impl Store {
         let held = partition.read();
         ensure_serving(&held, grant)?;
         if let Some(item) = held.map.get(key, now).filter(|item| !is_due(item)) {
-            add(&self.counters.hits, 1);
+            add(self.counters.hits.local(), 1);
             let answer = encode(&Answer::Got(Some(found(&item, now)))).map_err(Refused::by(item.version))?;
             return Ok((answer, item.version));
         }
@@ -302,7 +302,7 @@ impl Store {
         let item = held.map.get(key, now);
         let version = item.map_or(last, |item| item.version);
         if item.is_none() && held.permits.is_missing(key, now) {
-            add(&self.counters.misses, 1);
+            add(self.counters.misses.local(), 1);
             return Ok((encode(&Answer::Got(None))?, version));
         }
         let is_due = item.as_ref().is_none_or(is_due);
@@ -318,7 +318,7 @@ impl Store {
             Err(_) if item.is_some() => None,
             asked => asked?.flatten(),
         };
-        add(if item.is_some() { &self.counters.hits } else { &self.counters.misses }, 1);
+        add(if item.is_some() { self.counters.hits.local() } else { self.counters.misses.local() }, 1);
         let old = item.map(|item| found(&item, now));
         let answer = match (permit, old) {
             (Some(permit), old) => Answer::Permitted { permit, lasts_ms: lasts.as_millis() as u64, old },

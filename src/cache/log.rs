@@ -4,7 +4,7 @@
 //! keep those pages, and after a change in the sizes of values twice the memory was resident (measured with three
 //! allocators). Here the records that stay are moved together, and whole segments go back to the heap.
 
-use super::item::{Item, RECORD_HEAD_BYTES, rewrite_lifetime};
+use super::item::{Item, NEVER, rewrite_lifetime};
 use crate::types::{Time, Version};
 
 /// A log has about this many segments when it is full: few enough to be allocated in large blocks, enough for the one
@@ -22,13 +22,23 @@ const DEAD_PART: u64 = 12;
 pub(super) struct Place {
     segment: u32,
     offset: u32,
-    len: u32,
+    /// The length, and below it a bit for whether the entry has a deadline: tables hold one of these for each entry.
+    len_and_flag: u32,
 }
 
 impl Place {
+    fn of(item: &Item<'_>, segment: u32, offset: usize) -> Self {
+        let len_and_flag = (item.record_len() as u32) << 1 | u32::from(item.deadline != NEVER);
+        Self { segment, offset: offset as u32, len_and_flag }
+    }
+
+    pub(super) fn has_deadline(self) -> bool {
+        self.len_and_flag & 1 == 1
+    }
+
     /// Length of the record.
     pub(super) fn len(self) -> u64 {
-        u64::from(self.len)
+        u64::from(self.len_and_flag >> 1)
     }
 }
 
@@ -63,30 +73,35 @@ impl Log {
         let len = item.record_len();
         let index = self.segment_for(len);
         let segment = &mut self.segments[index as usize];
-        let offset = segment.bytes.len() as u32;
+        let offset = segment.bytes.len();
         item.write(&mut segment.bytes);
         segment.live += len;
         self.live += len as u64;
-        Place { segment: index, offset, len: len as u32 }
+        Place::of(item, index, offset)
     }
 
     /// The record at a place that was not released.
     pub(super) fn read(&self, place: Place) -> Item<'_> {
         let from = place.offset as usize;
-        Item::read(&self.segments[place.segment as usize].bytes[from..from + place.len as usize])
+        Item::read(&self.segments[place.segment as usize].bytes[from..from + place.len() as usize])
     }
 
-    /// Gives the record there another version and end.
-    pub(super) fn rewrite_lifetime(&mut self, place: Place, version: Version, deadline: Time) {
+    /// Gives the record there another version and end; says where it is from now on.
+    pub(super) fn rewrite_lifetime(&mut self, place: Place, version: Version, deadline: Time) -> Place {
         let from = place.offset as usize;
-        let record = &mut self.segments[place.segment as usize].bytes[from..from + place.len as usize];
-        rewrite_lifetime(record, version, deadline);
+        let record = &mut self.segments[place.segment as usize].bytes[from..from + place.len() as usize];
+        if rewrite_lifetime(record, version, deadline) {
+            return place;
+        }
+        let record = record.to_vec();
+        self.release(place);
+        self.append(&Item { version, deadline, ..Item::read(&record) })
     }
 
     /// The record there is dead. A segment without live records is given back.
     pub(super) fn release(&mut self, place: Place) {
         let segment = &mut self.segments[place.segment as usize];
-        segment.live -= place.len as usize;
+        segment.live -= place.len() as usize;
         self.live -= place.len();
         self.dead += place.len();
         if segment.live == 0 {
@@ -165,12 +180,12 @@ impl Taken {
         let mut offset = 0;
         std::iter::from_fn(move || {
             let rest = &self.bytes[offset..];
-            if rest.len() < RECORD_HEAD_BYTES {
+            if rest.is_empty() {
                 return None;
             }
             let item = Item::read(rest);
-            let place = Place { segment: self.segment, offset: offset as u32, len: item.record_len() as u32 };
-            offset += item.record_len();
+            let place = Place::of(&item, self.segment, offset);
+            offset += place.len() as usize;
             Some((place, item))
         })
     }
@@ -185,10 +200,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cache::item::{NEVER, Written};
+    use crate::cache::item::WrittenAt;
 
     fn item<'a>(key: &'a [u8], value: &'a [u8]) -> Item<'a> {
-        let written = Written::before(Time::ZERO, Duration::ZERO);
+        let written = WrittenAt::before(Time::ZERO, Duration::ZERO);
         Item { key, value, content_type: b"", version: Version::default(), deadline: NEVER, written }
     }
 

@@ -15,6 +15,7 @@ use super::bans::{Bans, Selector};
 use super::deadlines::Deadlines;
 use super::item::{Item, NEVER, weight_of_record};
 use super::log::{Log, Place};
+use super::prehashed::Prehashed;
 use super::recent::key_hash;
 use crate::types::{Time, Version};
 
@@ -23,76 +24,51 @@ const HOT_SHARE: f64 = 0.9;
 /// Weight of an entry while none is known, to guess how many evicted keys are worth remembering.
 const ASSUMED_WEIGHT: u64 = 1024;
 /// Tables larger than this for each entry they are sized for are rebuilt (they never shrink by themselves).
-const TABLE_BYTES_PER_ENTRY: usize = 96;
+const TABLE_BYTES_PER_ENTRY: usize = 88;
 /// Below this, tables are not worth rebuilding.
 const TABLE_BYTES_IGNORED: usize = 32 * 1024;
 /// Each change of capacity rounds the number of remembered keys down; after this many it is set anew.
 const RESIZES_UNTIL_REBUILD: u32 = 256;
 
-/// A key in the tables: 128 bits of its hash, seeded per map. The record has the key itself and is compared; should two
+/// A key in the tables: 96 bits of its hash, seeded per map. The record has the key itself and is compared; should two
 /// keys ever agree, the one written later takes the place of the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(super) struct KeyDigest([u64; 2]);
-
-/// An entry in the tables.
-#[derive(Debug, Clone, Copy)]
-struct Slot {
-    place: Place,
-    has_deadline: bool,
-}
+pub(super) struct KeyDigest([u32; 3]);
 
 struct ByWeight;
 
-impl Weighter<KeyDigest, Slot> for ByWeight {
-    fn weight(&self, _digest: &KeyDigest, slot: &Slot) -> u64 {
-        weight_of_record(slot.place.len(), slot.has_deadline)
+impl Weighter<KeyDigest, Place> for ByWeight {
+    fn weight(&self, _digest: &KeyDigest, place: &Place) -> u64 {
+        weight_of_record(place.len(), place.has_deadline())
     }
 }
 
 /// Collects what the policy let go, so that counters, log and the index by deadline can follow. Shared, because changing
 /// the capacity reports to nobody else; never contended, because the map has one user at a time.
 #[derive(Clone, Default)]
-struct Collect(Arc<Mutex<Vec<(KeyDigest, Slot)>>>);
+struct Collect(Arc<Mutex<Vec<(KeyDigest, Place)>>>);
 
 impl Collect {
-    fn take(&self) -> Vec<(KeyDigest, Slot)> {
+    fn take(&self) -> Vec<(KeyDigest, Place)> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Lifecycle<KeyDigest, Slot> for Collect {
+impl Lifecycle<KeyDigest, Place> for Collect {
     type RequestState = ();
 
-    fn on_evict(&self, (): &mut (), digest: KeyDigest, slot: Slot) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((digest, slot));
+    fn on_evict(&self, (): &mut (), digest: KeyDigest, place: Place) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((digest, place));
     }
 }
 
 impl Hash for KeyDigest {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        hasher.write_u64(self.0[0]);
+        hasher.write_u64(u64::from(self.0[1]) << 32 | u64::from(self.0[0]));
     }
 }
 
-/// Passes a digest on as it is: that is a hash already, with a secret seed against chosen keys.
-#[derive(Default)]
-struct Prehashed(u64);
-
-impl Hasher for Prehashed {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes.iter().fold(self.0, |hash, byte| hash.rotate_left(8) ^ u64::from(*byte));
-    }
-
-    fn write_u64(&mut self, digest: u64) {
-        self.0 = digest;
-    }
-}
-
-type Entries = Cache<KeyDigest, Slot, ByWeight, BuildHasherDefault<Prehashed>, Collect>;
+type Entries = Cache<KeyDigest, Place, ByWeight, BuildHasherDefault<Prehashed>, Collect>;
 
 /// How many entries went, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -177,8 +153,8 @@ impl BoundedMap {
 
     /// The live entry with this key.
     pub(super) fn get(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
-        let slot = self.entries.get(&self.digest(key))?;
-        Some(self.log.read(slot.place)).filter(|item| item.key == key && !self.is_over(item, now))
+        let place = *self.entries.get(&self.digest(key))?;
+        Some(self.log.read(place)).filter(|item| item.key == key && !self.is_over(item, now))
     }
 
     /// The live entry with this key; does not count as a use of it.
@@ -193,8 +169,8 @@ impl BoundedMap {
 
     /// An entry if it still lives; does not count as a use of it.
     pub(super) fn peek(&self, digest: KeyDigest, now: Time) -> Option<Item<'_>> {
-        let slot = self.entries.peek(&digest)?;
-        Some(self.log.read(slot.place)).filter(|item| !self.is_over(item, now))
+        let place = *self.entries.peek(&digest)?;
+        Some(self.log.read(place)).filter(|item| !self.is_over(item, now))
     }
 
     /// Whether an entry counts as gone, though it is held.
@@ -226,11 +202,11 @@ impl BoundedMap {
         let mut walk = self.walk.take().unwrap_or_else(|| Walk { left: self.digests(), upto: self.bans.newest() });
         let looked_at = max_looked_at.min(walk.left.len());
         for digest in walk.left.split_off(walk.left.len() - looked_at) {
-            if let Some(slot) = self.entries.peek(&digest).copied()
-                && self.bans.cover(&self.log.read(slot.place))
+            if let Some(place) = self.entries.peek(&digest).copied()
+                && self.bans.cover(&self.log.read(place))
             {
                 self.entries.remove(&digest);
-                self.forget(slot, now);
+                self.forget(place, now);
             }
         }
         if walk.left.is_empty() {
@@ -269,10 +245,10 @@ impl BoundedMap {
     /// Whether it stayed, and whether a live one with its key went for it.
     fn insert_once(&mut self, digest: KeyDigest, item: &Item<'_>, now: Time, gone: &mut Gone) -> (bool, bool) {
         let place = self.log.append(item);
-        self.entries.insert(digest, Slot { place, has_deadline: item.deadline != NEVER });
+        self.entries.insert(digest, place);
         let (mut admitted, mut replaced) = (true, false);
         for (old_digest, old) in self.out.take() {
-            if old.place == place {
+            if old == place {
                 admitted = false;
                 self.log.release(place);
                 continue;
@@ -291,12 +267,12 @@ impl BoundedMap {
     /// Takes an entry out; `Some(true)` where a live one was there, `Some(false)` an expired one.
     pub(super) fn remove(&mut self, key: &[u8], now: Time) -> Option<bool> {
         let digest = self.digest(key);
-        let slot = *self.entries.peek(&digest)?;
-        if self.log.read(slot.place).key != key {
+        let place = *self.entries.peek(&digest)?;
+        if self.log.read(place).key != key {
             return None;
         }
         self.entries.remove(&digest);
-        let expired = self.forget(slot, now);
+        let expired = self.forget(place, now);
         self.tidy();
         Some(!expired)
     }
@@ -305,10 +281,10 @@ impl BoundedMap {
     pub(super) fn remove_hashed(&mut self, hash: u64, version: Version, now: Time) -> bool {
         let is_it = |item: &Item<'_>| item.version == version && key_hash(item.key) == hash;
         let found = self.digests().into_iter().find(|digest| self.peek(*digest, now).is_some_and(|item| is_it(&item)));
-        let Some(slot) = found.and_then(|digest| self.entries.remove(&digest)).map(|(_, slot)| slot) else {
+        let Some(place) = found.and_then(|digest| self.entries.remove(&digest)).map(|(_, place)| place) else {
             return false;
         };
-        self.forget(slot, now);
+        self.forget(place, now);
         self.tidy();
         true
     }
@@ -320,12 +296,11 @@ impl BoundedMap {
             return Gone::default();
         }
         let digest = self.digest(key);
-        if let Some(mut slot) = self.entries.get_mut(&digest) {
-            if slot.has_deadline {
+        if let Some(mut place) = self.entries.get_mut(&digest) {
+            if place.has_deadline() {
                 self.deadlines.forget_one();
             }
-            self.log.rewrite_lifetime(slot.place, version, deadline);
-            slot.has_deadline = deadline != NEVER;
+            *place = self.log.rewrite_lifetime(*place, version, deadline);
         }
         if deadline != NEVER {
             self.deadlines.add(deadline, digest);
@@ -342,11 +317,11 @@ impl BoundedMap {
         let mut swept = 0;
         while swept < max_entries {
             let Some((deadline, digest)) = self.deadlines.pop_due(now) else { break };
-            if let Some(slot) = self.entries.peek(&digest).copied()
-                && self.log.read(slot.place).deadline == deadline
+            if let Some(place) = self.entries.peek(&digest).copied()
+                && self.log.read(place).deadline == deadline
             {
                 self.entries.remove(&digest);
-                self.forget(slot, now);
+                self.forget(place, now);
                 swept += 1;
             }
         }
@@ -380,8 +355,8 @@ impl BoundedMap {
 
     fn account_out(&mut self, now: Time) -> Gone {
         let mut gone = Gone::default();
-        for (_, slot) in self.out.take() {
-            gone.count(self.forget(slot, now));
+        for (_, place) in self.out.take() {
+            gone.count(self.forget(place, now));
         }
         self.tidy();
         self.has_evicted |= gone.evicted > 0;
@@ -389,12 +364,12 @@ impl BoundedMap {
     }
 
     /// Takes what is no longer in the tables out of index and log; says whether it had expired.
-    fn forget(&mut self, slot: Slot, now: Time) -> bool {
-        let expired = self.is_over(&self.log.read(slot.place), now);
-        if slot.has_deadline {
+    fn forget(&mut self, place: Place, now: Time) -> bool {
+        let expired = self.is_over(&self.log.read(place), now);
+        if place.has_deadline() {
             self.deadlines.forget_one();
         }
-        self.log.release(slot.place);
+        self.log.release(place);
         expired
     }
 
@@ -404,15 +379,15 @@ impl BoundedMap {
         if self.deadlines.is_mostly_stale() {
             let (entries, log) = (&self.entries, &self.log);
             self.deadlines.retain(|deadline, digest| {
-                entries.peek(&digest).is_some_and(|slot| log.read(slot.place).deadline == deadline)
+                entries.peek(&digest).is_some_and(|place| log.read(*place).deadline == deadline)
             });
         }
         while let Some(taken) = self.log.take_sparse() {
             for (place, item) in taken.records() {
                 let digest = self.digest(item.key);
-                let is_live = self.entries.peek(&digest).is_some_and(|slot| slot.place == place);
-                if is_live && let Some(mut slot) = self.entries.peek_mut(&digest) {
-                    slot.place = self.log.append(&item);
+                let is_live = self.entries.peek(&digest).is_some_and(|now_at| *now_at == place);
+                if is_live && let Some(mut place) = self.entries.peek_mut(&digest) {
+                    *place = self.log.append(&item);
                 }
             }
         }
@@ -420,7 +395,7 @@ impl BoundedMap {
 
     fn digest(&self, key: &[u8]) -> KeyDigest {
         let hash = xxh3_128_with_seed(key, self.seed);
-        KeyDigest([hash as u64, (hash >> 64) as u64])
+        KeyDigest([hash as u32, (hash >> 32) as u32, (hash >> 64) as u32])
     }
 
     fn tables_too_large(&self) -> bool {
@@ -437,8 +412,8 @@ impl BoundedMap {
     fn rebuild(&mut self) {
         let entries = build(self.capacity, self.average_weight(), self.out.clone());
         let mut old = std::mem::replace(&mut self.entries, entries);
-        for (digest, slot) in old.drain() {
-            self.entries.insert(digest, slot);
+        for (digest, place) in old.drain() {
+            self.entries.insert(digest, place);
         }
         (self.built_for, self.resizes) = (self.capacity, 0);
     }

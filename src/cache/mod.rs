@@ -11,7 +11,7 @@
 //! - `batch`: several commands at once; `selection`, `listing`, `bans`, `tags`: what is asked of all keys, and what says which are meant.
 //! - `limits`, `content_type`, `condition`: what is accepted, what a value is, what must hold for a write.
 //! - `item`, `log`, `deadlines`, `map`: an entry, the memory entries are kept in, which end next, and a partition's bounded map of them.
-//! - `budget`, `partition`, `store`: the partitions held here, and the memory they share; `sharing`: with what is no entry.
+//! - `budget`, `partition`, `partitions`, `store`: the partitions held here, and the memory they share; `sharing`: with what is no entry.
 //! - `get_or_set`, `modify`, `merge`, `lifetime`: what reads and writes in one.
 //! - `once`: which writes were executed, by their names; `write`: what every write does once it is done.
 //! - `backing`: what is behind the cache, and loads what it does not have; `load`, `permits`: of all who miss an entry, one loads it.
@@ -58,8 +58,10 @@ mod near;
 mod once;
 mod outbox;
 mod partition;
+mod partitions;
 mod permits;
 pub mod plain;
+mod prehashed;
 mod recent;
 mod refused;
 mod repair;

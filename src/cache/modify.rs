@@ -226,7 +226,7 @@ impl Store {
             None => {}
         }
         let Some(item) = held.map.look(key, now) else {
-            add(&self.counters.misses, 1);
+            add(self.counters.misses.local(), 1);
             held.permits.end(key);
             let version = write.changed_nothing(&mut held, now, None).unwrap_or(held.last_version());
             return Ok((encode(&Answer::Replaced { old: None, version })?, version));
@@ -239,7 +239,7 @@ impl Store {
         write.done(&mut held, version, now, Outcome::Deleted { existed: true }, &Effect::Delete { key });
         held.permits.end(key);
         self.feed.tell("delete", write, version, b"");
-        add(&self.counters.hits, 1);
+        add(self.counters.hits.local(), 1);
         Ok((answer, version))
     }
 }

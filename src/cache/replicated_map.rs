@@ -44,6 +44,13 @@ impl<V> fmt::Debug for ReplicatedMap<V> {
     }
 }
 
+impl CacheClient {
+    /// The whole cache as a map from `&str` to values of this type: `cache.typed::<User>().get("user:1")`.
+    pub fn typed<V: Serialize + DeserializeOwned>(&self) -> ReplicatedMap<V> {
+        ReplicatedMap { cache: self.clone(), begin: String::new(), ttl: None, values: PhantomData }
+    }
+}
+
 impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// The map of this name, in whatever ring the client speaks to. It is there as soon as something is in it.
     pub fn new(cache: CacheClient, name: &str) -> Self {
@@ -170,7 +177,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     }
 
     fn all(&self) -> Selection {
-        Selection::Prefix(self.begin.clone().into())
+        if self.begin.is_empty() { Selection::All } else { Selection::Prefix(self.begin.clone().into()) }
     }
 
     fn key(&self, key: &str) -> Bytes {

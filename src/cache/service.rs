@@ -267,12 +267,12 @@ impl CacheService {
     }
 
     /// The state of a partition that this node owns, as chunks.
-    fn writer(&self, grant: &Grant, max_bytes: usize) -> Result<snapshot::Writer, ServiceError> {
-        Ok(snapshot::Writer::new(self.store.owned(grant)?, max_bytes, self.store.clock().clone()))
+    fn writer(&self, grant: &Grant, max_bytes: usize) -> Result<snapshot::SnapshotWriter, ServiceError> {
+        Ok(snapshot::SnapshotWriter::new(self.store.owned(grant)?, max_bytes, self.store.clock().clone()))
     }
 }
 
-fn chunks(writer: snapshot::Writer) -> Chunks {
+fn chunks(writer: snapshot::SnapshotWriter) -> Chunks {
     futures::stream::iter(writer).map(|chunk| chunk.map_err(BoxError::from)).boxed()
 }
 
@@ -430,7 +430,7 @@ impl Service for CacheService {
         let partition = self.store.partition(partition)?;
         // The largest entry fits: it came in a message.
         let max_bytes = chunk_bytes.max(2 * self.limits.max_value_bytes);
-        let writer = snapshot::Writer::new(partition, max_bytes, self.store.clock().clone());
+        let writer = snapshot::SnapshotWriter::new(partition, max_bytes, self.store.clock().clone());
         Some(Box::new(writer.map(|chunk| chunk.map_err(BoxError::from))))
     }
 

@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::command::as_bytes;
 use super::content_type;
-use super::item::{Item, NEVER, Written};
+use super::item::{Item, NEVER, WrittenAt};
 use super::map::KeyDigest;
 use super::once::{Executed, Memory, Outcome, Remembered};
 use super::outbox::PendingWrite;
@@ -127,7 +127,7 @@ struct Entry<'a> {
 }
 
 /// Makes the chunks, one by one, as they are asked for.
-pub(super) struct Writer {
+pub(super) struct SnapshotWriter {
     partition: Arc<Partition>,
     /// What is still to be written.
     left: Vec<KeyDigest>,
@@ -146,7 +146,7 @@ pub(super) struct Writer {
     names: Option<(VecDeque<Remembered>, Option<Time>)>,
 }
 
-impl Writer {
+impl SnapshotWriter {
     /// Of the entries that the partition has now.
     pub(super) fn new(partition: Arc<Partition>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
         let began = clock.now();
@@ -227,7 +227,7 @@ impl Writer {
     }
 }
 
-impl Writer {
+impl SnapshotWriter {
     /// What one trailer tells; it is the last one where nothing is left.
     fn told(&mut self, now: Time) -> Told {
         let fit = self.max_bytes.saturating_sub(2 * AROUND_CHUNK_BYTES + CHECKSUM_BYTES) / TOLD_BYTES;
@@ -263,7 +263,7 @@ impl Recalled {
     }
 }
 
-impl Iterator for Writer {
+impl Iterator for SnapshotWriter {
     type Item = Result<Bytes, SnapshotError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -440,7 +440,7 @@ fn entries(
         content_type::check_stored(entry.content_type).map_err(|error| damaged(error.message))?;
         let left = |remaining: u64| Duration::from_nanos(remaining.saturating_sub(waited_ns));
         let deadline = entry.remaining_ns.map_or(NEVER, |remaining| now + left(remaining));
-        let written = Written::before(now, Duration::from_nanos(entry.age_ns.saturating_add(waited_ns)));
+        let written = WrittenAt::before(now, Duration::from_nanos(entry.age_ns.saturating_add(waited_ns)));
         let Entry { key, value, content_type, version, .. } = entry;
         take(Item { key, value, content_type, version, deadline, written })?;
     }

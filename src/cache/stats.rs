@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 
 use super::map::Gone;
+use crate::types::Striped;
 
 /// The cache of one node in figures. Counters run since the process started.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
@@ -56,8 +57,8 @@ impl Held {
 
 #[derive(Debug, Default)]
 pub(super) struct Counters {
-    pub(super) hits: AtomicU64,
-    pub(super) misses: AtomicU64,
+    pub(super) hits: Striped<AtomicU64>,
+    pub(super) misses: Striped<AtomicU64>,
     pub(super) expired: AtomicU64,
     pub(super) evicted: AtomicU64,
     pub(super) failures: AtomicU64,

@@ -2,10 +2,8 @@
 //!
 //! Locks, in this order, and never two partitions at once: budget, table, partition. None is held over an await.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::budget::Budget;
@@ -13,13 +11,14 @@ use super::change::Effect;
 use super::condition::Condition;
 use super::feed::Feed;
 use super::hot::HotKeys;
-use super::item::{Item, NEVER, Written, heaviest};
+use super::item::{Item, NEVER, WrittenAt, heaviest};
 use super::limits::{UNAVAILABLE, too_large};
 use super::listing::Listings;
 use super::map::BoundedMap;
 use super::once::Outcome;
 use super::outbox::OnItsWay;
 use super::partition::{Held, Partition, Tenure};
+use super::partitions::PartitionTable;
 use super::permits::Loaded;
 use super::refused::Refused;
 use super::repair::RepairCounters;
@@ -33,8 +32,6 @@ use crate::types::{Chance, Clock, ErrorCode, PartitionId, Time, Version};
 const SWEPT_BEFORE_EVICTION: usize = 32;
 /// Entries taken out of one partition at a time: the longest that sweeping keeps requests waiting.
 const SWEPT_AT_ONCE: usize = 256;
-
-type Table = BTreeMap<PartitionId, Arc<Partition>>;
 
 /// A value to be stored.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +62,7 @@ pub(super) struct Store {
     clock: Arc<dyn Clock>,
     /// For the seeds of the maps.
     chance: Chance,
-    table: RwLock<Table>,
+    table: PartitionTable,
     budget: Mutex<Budget>,
     /// How often memory became free for others to take.
     pub(super) freed: AtomicU64,
@@ -89,7 +86,7 @@ impl Store {
             bound_bytes,
             clock,
             chance,
-            table: RwLock::default(),
+            table: PartitionTable::default(),
             budget: Mutex::new(Budget::new(bound_bytes)),
             freed: AtomicU64::new(0),
             swept_last: Mutex::new(None),
@@ -130,7 +127,7 @@ impl Store {
         let held = partition.read();
         write.ensure_serving(&held, now)?;
         let found = held.map.get(key, now);
-        add(if found.is_some() { &self.counters.hits } else { &self.counters.misses }, 1);
+        add(if found.is_some() { self.counters.hits.local() } else { self.counters.misses.local() }, 1);
         self.notes.read((grant.partition, key), found.is_some(), now);
         let version = found.map_or(held.last_version(), |item| item.version);
         Ok((answer(found, now), version))
@@ -199,7 +196,7 @@ impl Store {
         let Write { grant, key, .. } = *write;
         let version = held.next_version(grant.epoch());
         let NewValue { bytes: value, content_type, ttl } = value;
-        let (deadline, written) = (deadline(ttl, now), Written::before(now, Duration::ZERO));
+        let (deadline, written) = (deadline(ttl, now), WrittenAt::before(now, Duration::ZERO));
         self.insert(held, &Item { key, value, content_type, version, deadline, written }, now)?;
         let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: 0 };
         write.done(held, version, now, outcome, &effect);
@@ -270,14 +267,14 @@ impl Store {
 
     /// Lets a partition go; its memory is for [`Store::free`] to free, which may take a while.
     pub(super) fn take(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        self.write_table().remove(&id)
+        self.table.remove(id)
     }
 
     /// Frees what was taken; only then its memory is there for others.
     pub(super) fn free(&self, id: PartitionId, taken: Option<Arc<Partition>>) {
         drop(taken);
         let mut budget = self.budget();
-        if !self.read_table().contains_key(&id) {
+        if self.table.get(id).is_none() {
             budget.remove(id);
             self.freed.fetch_add(1, Ordering::SeqCst);
         }
@@ -319,7 +316,7 @@ impl Store {
     }
 
     pub(super) fn stats(&self) -> CacheStats {
-        let (hits, misses) = (read(&self.counters.hits), read(&self.counters.misses));
+        let (hits, misses) = (self.counters.hits.sum(), self.counters.misses.sum());
         let mut stats = CacheStats {
             hits,
             misses,
@@ -330,7 +327,7 @@ impl Store {
             capacity_bytes: self.budget().for_entries(),
             ..CacheStats::default()
         };
-        for partition in self.read_table().values() {
+        for partition in self.table.all() {
             let held = partition.read();
             let (entries, with_ttl) = (held.map.len() as u64, held.map.with_deadline() as u64);
             let whose = if held.is_copy() { &mut stats.copied } else { &mut stats.owned };
@@ -426,37 +423,25 @@ impl Store {
         let mut budget = self.budget();
         budget.add(id);
         self.freed.fetch_add(1, Ordering::SeqCst);
-        self.write_table().insert(id, partition.clone());
+        self.table.insert(partition.clone());
         partition
     }
 
     /// All partitions, beginning after the one swept last.
     fn partitions_to_sweep(&self) -> Vec<Arc<Partition>> {
         let last = *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner);
-        let table = self.read_table();
-        let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-        let before = last.map_or(Bound::Excluded(PartitionId::new(0)), Bound::Included);
-        table
-            .range((after, Bound::Unbounded))
-            .chain(table.range((Bound::Unbounded, before)))
-            .map(|(_, p)| p.clone())
-            .collect()
+        let mut all = self.table.all();
+        let swept = all.partition_point(|partition| Some(partition.id) <= last);
+        all.rotate_left(swept);
+        all
     }
 
     pub(super) fn partitions(&self) -> Vec<Arc<Partition>> {
-        self.read_table().values().cloned().collect()
+        self.table.all()
     }
 
     pub(super) fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        self.read_table().get(&id).cloned()
-    }
-
-    fn read_table(&self) -> RwLockReadGuard<'_, Table> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write_table(&self) -> RwLockWriteGuard<'_, Table> {
-        self.table.write().unwrap_or_else(PoisonError::into_inner)
+        self.table.get(id)
     }
 
     pub(super) fn budget(&self) -> MutexGuard<'_, Budget> {

@@ -4,92 +4,69 @@
 //! it is connected again. Here a waiting request is an entry that its own guard removes, and nothing is sent while
 //! disconnected.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::{Client, HeaderMap, Message, PublishError, StatusCode, Subject};
 use bytes::Bytes;
 use futures::StreamExt;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::acknowledgement::acknowledging_stream;
+use super::bundle::{ACCEPTANCE, Bundler, Carriage, FRAMES_MAX, ReplyTo, frames};
 use super::link::is_connected;
 use super::told::Told;
+use super::waiting::{Answerer, InboxError, WaitingRequests};
 use crate::types::within;
 
-/// Whose answer is waited for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answerer {
-    /// A node, or whoever else listens: what a stream says that stores the subject as well is passed over.
-    Listener,
-    /// JetStream, or this connection itself.
-    Server,
-}
-
-struct Waiter {
-    answerer: Answerer,
-    answer: oneshot::Sender<Message>,
-}
-
-type Waiting = Mutex<HashMap<u64, Waiter>>;
-
-/// Why a request has no answer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum InboxError {
-    /// Not connected: nothing was sent.
-    Disconnected,
-    /// The client refused it, or its queue stayed full: nothing was sent.
-    NotSent(String),
-    /// Nobody subscribes to the subject.
-    NoResponders,
-    /// Sent, and no answer in time.
-    Timeout,
-}
+/// While fewer requests wait for answers, the next goes at once: there is hardly another to go with it.
+const BUNDLED_FROM: usize = 4;
 
 /// The replies of one connection's requests.
 pub(crate) struct Inbox {
     client: Client,
     prefix: String,
-    next: AtomicU64,
     asked: AtomicU64,
     answered: AtomicU64,
-    waiting: Arc<Waiting>,
+    waiting: Arc<WaitingRequests>,
+    bundler: Bundler,
     _reader: AbortOnDropHandle<()>,
 }
 
-/// Takes the entry away when the request ends, however it ends.
-struct WaitingRequest<'a> {
-    waiting: &'a Waiting,
-    token: u64,
-}
-
-impl Drop for WaitingRequest<'_> {
-    fn drop(&mut self) {
-        lock(self.waiting).remove(&self.token);
+/// Gives what has come to those who wait for it.
+fn deliver(message: Message, waiting: &WaitingRequests, bundler: &Bundler, told: &Told) {
+    let Some((_, reply_to)) = ReplyTo::of(&message.subject) else { return };
+    let is_unheard = message.status == Some(StatusCode::NO_RESPONDERS);
+    match reply_to {
+        ReplyTo::Answers => {
+            for (token, payload) in frames(message.payload) {
+                match token {
+                    ACCEPTANCE => bundler.accepted(&payload),
+                    token => waiting.end(token, Ok(bare(payload))),
+                }
+            }
+        }
+        ReplyTo::Bundle(first) if is_unheard => {
+            waiting.fail(first..first.saturating_add(FRAMES_MAX), &InboxError::NoResponders);
+        }
+        ReplyTo::Bundle(_) => acknowledging_stream(&message.payload).iter().for_each(|name| told.stream_answered(name)),
+        ReplyTo::Single(token) | ReplyTo::Offer(token) | ReplyTo::Bundled(token) => {
+            let is_for_listener = waiting.answerer(token) == Some(Answerer::Listener);
+            match is_for_listener.then(|| acknowledging_stream(&message.payload)).flatten() {
+                Some(stream) => told.stream_answered(&stream),
+                None if is_unheard => waiting.end(token, Err(InboxError::NoResponders)),
+                None => waiting.end(token, Ok(message)),
+            }
+        }
     }
 }
 
-fn lock(waiting: &Waiting) -> std::sync::MutexGuard<'_, HashMap<u64, Waiter>> {
-    waiting.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Who waits for this message, if it is the answer.
-fn take(waiting: &Waiting, token: u64, message: &Message, told: &Told) -> Option<Waiter> {
-    let mut waiting = lock(waiting);
-    let Entry::Occupied(waiter) = waiting.entry(token) else { return None };
-    if waiter.get().answerer == Answerer::Listener
-        && let Some(stream) = acknowledging_stream(&message.payload)
-    {
-        told.stream_answered(&stream);
-        return None;
-    }
-    Some(waiter.remove())
+fn bare(payload: Bytes) -> Message {
+    let (subject, length) = (Subject::from_static(""), payload.len());
+    Message { subject, reply: None, payload, headers: None, status: None, description: None, length }
 }
 
 impl Inbox {
@@ -97,20 +74,22 @@ impl Inbox {
     pub(super) async fn open(client: Client, told: Arc<Told>) -> Result<Self, async_nats::SubscribeError> {
         let prefix = format!("{}.", client.new_inbox());
         let mut replies = client.subscribe(format!("{prefix}*")).await?;
-        let waiting = Arc::new(Waiting::default());
-        let (entries, prefix_bytes) = (Arc::clone(&waiting), prefix.len());
-        let reader = tokio::spawn(async move {
-            while let Some(message) = replies.next().await {
-                let token = message.subject.get(prefix_bytes..).and_then(|token| token.parse().ok());
-                let waiter = token.and_then(|token| take(&entries, token, &message, &told));
-                if let Some(waiter) = waiter {
-                    // The requester may have given up in this very moment.
-                    let _ = waiter.answer.send(message);
+        let waiting = Arc::new(WaitingRequests::default());
+        let bundler = Bundler::start(client.clone(), prefix.clone(), Arc::clone(&waiting));
+        let reader = tokio::spawn({
+            let (waiting, bundler) = (Arc::clone(&waiting), bundler.clone());
+            async move {
+                while let Some(message) = replies.next().await {
+                    deliver(message, &waiting, &bundler, &told);
                 }
             }
         });
-        let [next, asked, answered] = [const { AtomicU64::new(0) }; 3];
-        Ok(Self { client, prefix, next, asked, answered, waiting, _reader: AbortOnDropHandle::new(reader) })
+        let (asked, answered) = Default::default();
+        Ok(Self { client, prefix, asked, answered, waiting, bundler, _reader: AbortOnDropHandle::new(reader) })
+    }
+
+    pub(crate) fn bundler(&self) -> &Bundler {
+        &self.bundler
     }
 
     /// Sends and waits for the first answer of that kind.
@@ -123,11 +102,26 @@ impl Inbox {
         timeout: Duration,
     ) -> Result<Message, InboxError> {
         self.asked.fetch_add(1, Ordering::Relaxed);
-        let message = self.exchange(answerer, timeout, |reply| self.publish(subject, reply, headers, payload)).await?;
-        if message.status == Some(StatusCode::NO_RESPONDERS) {
-            return Err(InboxError::NoResponders);
-        }
-        Ok(message)
+        self.exchange(answerer, ReplyTo::Single, timeout, |reply| self.publish(subject, reply, headers, payload)).await
+    }
+
+    /// The same to a node, in a bundle where that is worth it.
+    pub(crate) async fn request_node(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<Message, InboxError> {
+        self.asked.fetch_add(1, Ordering::Relaxed);
+        let is_busy = self.pending() >= BUNDLED_FROM;
+        let reply_to = match if is_busy { self.bundler.request(subject, &payload) } else { Carriage::Single } {
+            Carriage::Bundled(request) => return request.answer(Instant::now() + timeout).await,
+            Carriage::WithOffer => ReplyTo::Offer,
+            Carriage::Single => ReplyTo::Single,
+        };
+        let send = |reply| self.publish(subject.into(), reply, None, payload);
+        // Boxed: it is several times as large as all that a bundled request needs.
+        Box::pin(self.exchange(Answerer::Listener, reply_to, timeout, send)).await
     }
 
     /// What was asked was answered, by JetStream and not by one server for itself.
@@ -142,12 +136,14 @@ impl Inbox {
 
     /// Whether what another connection sends arrives here in time.
     pub(super) async fn hears(&self, other: &Client, timeout: Duration) -> bool {
-        self.exchange(Answerer::Server, timeout, |own| other.publish(own, Bytes::new())).await.is_ok()
+        self.exchange(Answerer::Server, ReplyTo::Single, timeout, |own| other.publish(own, Bytes::new())).await.is_ok()
     }
 
     /// A message from this connection to itself: what was sent before it has reached the server when it is back.
     pub(crate) async fn round_trip(&self, timeout: Duration) -> Result<(), InboxError> {
-        self.exchange(Answerer::Server, timeout, |own| self.client.publish(own, Bytes::new())).await.map(|_| ())
+        self.exchange(Answerer::Server, ReplyTo::Single, timeout, |own| self.client.publish(own, Bytes::new()))
+            .await
+            .map(|_| ())
     }
 
     async fn publish(
@@ -167,6 +163,7 @@ impl Inbox {
     async fn exchange<F>(
         &self,
         answerer: Answerer,
+        reply_to: fn(u64) -> ReplyTo,
         timeout: Duration,
         send: impl FnOnce(String) -> F,
     ) -> Result<Message, InboxError>
@@ -177,23 +174,18 @@ impl Inbox {
             return Err(InboxError::Disconnected);
         }
         let deadline = Instant::now() + timeout;
-        let token = self.next.fetch_add(1, Ordering::Relaxed);
-        let (answer, rx) = oneshot::channel();
-        lock(&self.waiting).insert(token, Waiter { answerer, answer });
-        let _pending = WaitingRequest { waiting: &self.waiting, token };
-
-        let reply = [&self.prefix, itoa::Buffer::new().format(token)].concat();
-        match within(timeout, pin!(send(reply))).await {
-            Some(Ok(())) => {}
-            Some(Err(error)) => return Err(InboxError::NotSent(error.to_string())),
-            None => return Err(InboxError::NotSent("the send queue stayed full".to_owned())),
-        }
-        // A reader that is gone means a connection closed after sending: as silent as a time-out.
-        tokio::time::timeout_at(deadline, rx).await.ok().and_then(Result::ok).ok_or(InboxError::Timeout)
+        let token = self.waiting.reserve(1);
+        let request = self.waiting.add(token, answerer);
+        let sending = async {
+            self.bundler.flushed().await;
+            send(reply_to(token).at(&self.prefix)).await
+        };
+        InboxError::of_sending(within(timeout, pin!(sending)).await)?;
+        request.answer(deadline).await
     }
 
     /// Requests that wait for an answer.
     pub(crate) fn pending(&self) -> usize {
-        lock(&self.waiting).len()
+        self.waiting.len()
     }
 }

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods)] // The client's own timers: nothing here decides ownership.
 
 mod acknowledgement;
+mod bundle;
 mod error;
 mod inbox;
 mod link;
@@ -15,6 +16,7 @@ mod server_change;
 mod tls;
 mod told;
 mod version;
+mod waiting;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -27,14 +29,16 @@ use tokio::time::Instant;
 
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
+pub(crate) use bundle::{Bundler, SEND_TIMEOUT};
 pub use error::{ConnectError, SERVER_VERSION_MIN};
-pub(crate) use inbox::{Answerer, Inbox, InboxError};
+pub(crate) use inbox::Inbox;
 pub(crate) use listener::{Arrived, Heard, Listener};
 pub use options::{ConnectOptions, Credentials};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub use tls::Tls;
 use told::Told;
 pub(crate) use version::{check_version, loses_keys};
+pub(crate) use waiting::{Answerer, InboxError};
 
 /// How long JetStream may take until it is there, for a client that is connected already.
 const OWN_CLIENT_WAIT: Duration = Duration::from_secs(30);

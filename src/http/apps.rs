@@ -44,6 +44,11 @@ impl App {
         Self { routes, shortcut: None }
     }
 
+    /// Whether the routes are known to be a node's own.
+    pub(super) fn is_of_node(&self) -> bool {
+        self.shortcut.is_some()
+    }
+
     pub(super) async fn answer(&self, request: Request) -> Response {
         let Some(state) = self.shortcut_for(&request) else {
             let Ok::<_, Infallible>(response) = self.routes.clone().call(request).await;

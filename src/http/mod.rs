@@ -25,6 +25,7 @@ mod headers;
 mod key;
 mod openapi;
 mod operations;
+mod oversized;
 mod rest;
 mod routes;
 mod serve;

@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::apps::{App, Apps};
+use super::oversized::Explaining;
 use super::timer::HeadTimer;
 use super::tls::TlsFiles;
 
@@ -201,7 +202,7 @@ where
     let connection = http1::Builder::new()
         .timer(HeadTimer::new())
         .header_read_timeout(limits.head_timeout)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(Explaining::new(stream, app.is_of_node())), service);
     if let Err(error) = watcher.watch(connection).await {
         tracing::debug!(%error, "http connection ended");
     }

@@ -8,23 +8,19 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
+use super::requests::RequestMetrics;
 use super::{Figure, Gauges, Hook, MoveEnd, Outcome, PREFIX, process};
 
-/// Label of operations that nobody registered.
-const OTHER: &str = "other";
-
-const LATENCY_BUCKETS_SECONDS: [f64; 15] =
-    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0];
 const PAUSE_BUCKETS_SECONDS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 const MOVE_BUCKETS_SECONDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0];
 
 type Labels = Vec<(&'static str, &'static str)>;
 
-/// The counters and histograms of a node. Recording takes an atomic addition, for histograms a short lock.
+/// The counters and histograms of a node. Recording a request takes no lock.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    operations: Vec<Operation>,
+    requests: RequestMetrics,
     epoch_changes: Counter,
     moves: [Counter; MoveEnd::ALL.len()],
     move_duration: Histogram,
@@ -35,23 +31,16 @@ pub struct Metrics {
     confirmed_requests: Counter,
 }
 
-#[derive(Debug)]
-struct Operation {
-    name: &'static str,
-    outcomes: [Counter; Outcome::ALL.len()],
-    latency: Histogram,
-}
-
 impl Metrics {
     /// All at zero. Requests are told apart by these operations; any other is counted as `other`.
     pub fn new(operations: &[&'static str]) -> Self {
         let mut registry = Registry::with_prefix(PREFIX);
-        let known = operations.iter().copied().filter(|name| *name != OTHER);
-        let operations = register_operations(&mut registry, known.chain([OTHER]));
+        let requests = RequestMetrics::new(operations);
+        registry.register_collector(Box::new(requests.clone()));
         let moves = register_family(&mut registry, "moves", MOVES_HELP, "end", MoveEnd::ALL.map(MoveEnd::label));
         let hooks = register_family(&mut registry, "hook_failures", HOOKS_HELP, "hook", Hook::ALL.map(Hook::label));
         Self {
-            operations,
+            requests,
             moves,
             hook_failures: hooks,
             epoch_changes: register_counter(&mut registry, "epoch_changes", EPOCHS_HELP),
@@ -66,11 +55,7 @@ impl Metrics {
 
     /// A request was answered, or given up.
     pub fn record_request(&self, operation: &str, outcome: Outcome, elapsed: Duration) {
-        let found = self.operations.iter().find(|known| known.name == operation).or(self.operations.last());
-        if let Some(operation) = found {
-            operation.outcomes[outcome as usize].inc();
-            operation.latency.observe(elapsed.as_secs_f64());
-        }
+        self.requests.record(operation, outcome, elapsed);
     }
 
     /// This node became a partition's owner, at a new epoch.
@@ -130,8 +115,6 @@ impl Metrics {
     }
 }
 
-const REQUESTS_HELP: &str = "Requests by operation and outcome; the outcome is ok or the error code";
-const LATENCY_HELP: &str = "Time from a request's arrival to its answer, by operation";
 const EPOCHS_HELP: &str = "How often this node became a partition's owner, at a new epoch";
 const MOVES_HELP: &str = "Planned moves of partitions away from this node, by how they ended";
 const MOVE_DURATION_HELP: &str = "Time of a planned move, from its first step to the target's claim";
@@ -140,21 +123,6 @@ const HOOKS_HELP: &str = "Hooks of the service that failed or did not end in tim
 const EVICTIONS_HELP: &str = "Evictions of members seen by this node";
 const CONFIRMED_HELP: &str = "Requests answered while the lease was suspended, with what all copies had confirmed";
 const RESTARTS_HELP: &str = "Background tasks that failed and were started again";
-
-fn register_operations(registry: &mut Registry, names: impl Iterator<Item = &'static str>) -> Vec<Operation> {
-    let requests = Family::<Labels, Counter>::default();
-    let seconds: fn() -> Histogram = || Histogram::new(LATENCY_BUCKETS_SECONDS);
-    let latency = Family::<Labels, Histogram, fn() -> Histogram>::new_with_constructor(seconds);
-    registry.register("requests", REQUESTS_HELP, requests.clone());
-    registry.register_with_unit("request_duration", LATENCY_HELP, Unit::Seconds, latency.clone());
-    let one = |name| Operation {
-        name,
-        outcomes: Outcome::ALL
-            .map(|outcome| requests.get_or_create_owned(&vec![("operation", name), ("outcome", outcome.label())])),
-        latency: latency.get_or_create_owned(&vec![("operation", name)]),
-    };
-    names.map(one).collect()
-}
 
 /// One counter per label value, each shown from the start, at zero.
 fn register_family<const N: usize>(

@@ -7,6 +7,7 @@
 mod counted;
 mod labels;
 mod process;
+mod requests;
 mod scrape;
 
 pub use counted::Metrics;

@@ -25,7 +25,7 @@ use crate::ring::{Input, Offer, OpId};
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::envelope::{ChunkHead, FarewellHead, OfferHead, open};
 use crate::rpc::micro::MicroService;
-use crate::rpc::server::{Answer, Job, Refusal, Server, plain_message};
+use crate::rpc::server::{Answer, Job, ReadGroup, Refusal, Server, plain_message};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::trace::{Span, carrying};
 use crate::rpc::{
@@ -130,21 +130,19 @@ impl Entrance {
         }
     }
 
-    /// Reads this node's own subject until it ends.
-    pub(super) async fn read_own(self: Arc<Self>, mut messages: Subscription) {
-        while let Some(message) = messages.next().await {
-            match Intent::parse(subject::last_token(&message.subject)) {
-                Some(Intent::Call) => self.call(message, false).await,
-                Some(Intent::Again) => self.call(message, true).await,
-                Some(Intent::Chunk) => self.chunk(message).await,
-                Some(Intent::Offer) => self.offer(message).await,
-                Some(Intent::Copy) => self.copy(message).await,
-                Some(Intent::Switch) => self.switch(message).await,
-                Some(Intent::Farewell) => self.farewell(message),
-                Some(Intent::Drain) => self.drain(message).await,
-                Some(Intent::Status) => self.status(message).await,
-                None => self.give_back(message).await,
-            }
+    /// A message on this node's own subject.
+    pub(super) async fn own(&self, message: Message, group: Option<&mut ReadGroup>) {
+        match Intent::parse(subject::last_token(&message.subject)) {
+            Some(Intent::Call) => self.call(message, false, group).await,
+            Some(Intent::Again) => self.call(message, true, None).await,
+            Some(Intent::Chunk) => self.chunk(message).await,
+            Some(Intent::Offer) => self.offer(message).await,
+            Some(Intent::Copy) => self.copy(message).await,
+            Some(Intent::Switch) => self.switch(message).await,
+            Some(Intent::Farewell) => self.farewell(message),
+            Some(Intent::Drain) => self.drain(message).await,
+            Some(Intent::Status) => self.status(message).await,
+            None => self.give_back(message).await,
         }
     }
 

@@ -11,8 +11,9 @@ use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::TryRecvError;
 
+use super::report::phase;
 use super::ring::{Ring, WeakRing};
-use super::status::{Phase, Status};
+use super::status::Phase;
 use crate::health::{
     AlertBook, AlertChange, AlertRules, Degradation, Health, HealthReport, NodeLoad, RingSigns, Usage, Vitals,
 };
@@ -113,9 +114,8 @@ impl Monitor {
 
     /// Answers what the others are to be told, if it is time for that.
     fn look(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
-        let (status, vitals, error) = (ring.status(), ring.inner.parts.service.vitals(), self.last_error());
-        let signs = signs(ring, &status);
-        let load = NodeLoad::new(status.node.clone(), usage, self.degradation.judge(now, usage, error.as_deref()));
+        let (signs, vitals, error) = (signs(ring), ring.inner.parts.service.vitals(), self.last_error());
+        let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.judge(now, usage, error.as_deref()));
         for change in self.alerts.update(now, &self.rules.conditions(&signs, &vitals, &load)) {
             self.report_at = now;
             ring.inner.events.emit(match change {
@@ -125,12 +125,12 @@ impl Monitor {
         }
         if now >= self.figures_at {
             self.figures_at = now + FIGURES_EVERY;
-            note_figures(ring, (&status, &vitals, &load));
+            note_figures(ring, &vitals, &load);
         }
         let pause = REPORT_PAUSE_PER_NODE * u32::try_from(signs.active).unwrap_or(1);
         let good_for_ms =
             u32::try_from(((pause + LOOK_EVERY) * (REPORTS_LOST_MAX + 1)).as_millis()).unwrap_or(u32::MAX);
-        let mut report = HealthReport { load, alerts: self.alerts.list(now, &status.node), good_for_ms };
+        let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), good_for_ms };
         let board = ring.inner.router.health();
         board.put(now, report.clone());
         if let Some(driven) = ring.driven() {
@@ -143,7 +143,7 @@ impl Monitor {
         // Each node has its own view of the ring.
         report.alerts.retain(|alert| alert.node.is_some());
         let payload = serde_json::to_vec(&report).ok()?.into();
-        Some(Message { subject: subject::health(&status.ring), payload, ..Message::default() })
+        Some(Message { subject: subject::health(&ring.inner.parts.ring), payload, ..Message::default() })
     }
 
     /// Since the last look. Only faults of this very node count: what NATS or a database does hits all alike.
@@ -162,22 +162,29 @@ impl Monitor {
     }
 }
 
-fn signs(ring: &Ring, status: &Status) -> RingSigns {
-    let active = status.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
+/// Not from its status: with thousands of partitions that takes milliseconds.
+fn signs(ring: &Ring) -> RingSigns {
+    let (shown, margin) = (ring.inner.shown.borrow().clone(), ring.inner.gates.borrow().margin());
+    let machine = shown.driven.as_ref().map(|driven| driven.machine());
+    let (report, under_replicated, moves_due) = machine
+        .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.moves_due()))
+        .unwrap_or_default();
+    let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
     RingSigns {
         active: active.clone().count(),
-        unreachable: status.members.iter().filter(|member| member.state == "unreachable").count(),
-        zones: active.filter_map(|member| member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
-        under_replicated: status.under_replicated(),
-        moves_due: ring.driven().map_or(0, |driven| driven.machine().moves_due()),
-        copied_bytes: status.copied_bytes,
-        lease_margin: (!matches!(status.phase, Phase::Joining | Phase::Left)).then_some(status.lease_margin),
+        unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
+        zones: active.filter_map(|active| active.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
+        under_replicated,
+        moves_due,
+        copied_bytes: shown.copies.as_ref().map_or(0, |copies| copies.copied_bytes()),
+        lease_margin: (!matches!(phase(&report, margin), Phase::Joining | Phase::Left)).then_some(margin),
         lease: ring.inner.parts.timing.lease,
     }
 }
 
-fn note_figures(ring: &Ring, (status, vitals, load): (&Status, &Vitals, &NodeLoad)) {
+fn note_figures(ring: &Ring, vitals: &Vitals, load: &NodeLoad) {
     let Some(notes) = ring.inner.router.notes() else { return };
+    let status = ring.status();
     let Vitals { entries, bytes, hits, misses, evicted, .. } = vitals;
     let figures = json!({
         "cpu": load.cpu, "memory": load.memory, "owned": status.owned(), "under_replicated": status.under_replicated_here(),

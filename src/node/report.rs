@@ -83,7 +83,7 @@ fn tenths(span: Duration) -> f64 {
     (span.as_secs_f64() * 10.0).round() / 10.0
 }
 
-fn phase(report: &Report, margin: Duration) -> Phase {
+pub(super) fn phase(report: &Report, margin: Duration) -> Phase {
     match report {
         _ if report.over => Phase::Left,
         _ if report.start == 0 => Phase::Joining,

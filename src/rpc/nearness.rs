@@ -12,7 +12,7 @@ const KNOWN_FOR: Duration = Duration::from_secs(10);
 const WEIGHT: u32 = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Nearness(Mutex<HashMap<NodeId, Measured>>);
+pub(super) struct Nearness(Mutex<HashMap<NodeId, Measured, foldhash::fast::RandomState>>);
 
 #[derive(Debug, Clone, Copy)]
 struct Measured {

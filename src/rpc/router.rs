@@ -23,7 +23,9 @@ use super::table::{Route, RouteTable};
 use super::trace::carried;
 use crate::health::HealthBoard;
 use crate::service::{Form, Notes, Request, ServiceError, UNKNOWN};
-use crate::types::{Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Time, within};
+use crate::types::{
+    Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Striped, Time, within,
+};
 
 /// First pause before another try; doubles, with jitter, up to [`LAST_PAUSE`]. A change of the route ends it early.
 const FIRST_PAUSE: Duration = Duration::from_millis(4);
@@ -55,7 +57,7 @@ pub struct RouterParts {
 pub struct Router {
     parts: RouterParts,
     /// The server of this process, if it is a node: what it owns never touches the network.
-    server: RwLock<Option<Arc<Server>>>,
+    server: Striped<RwLock<Option<Arc<Server>>>>,
     resends: AtomicU64,
     pub(super) copies: CopySources,
     health: HealthBoard,
@@ -95,7 +97,7 @@ impl Router {
     pub fn new(parts: RouterParts) -> Self {
         Self {
             parts,
-            server: RwLock::new(None),
+            server: Striped::default(),
             resends: AtomicU64::new(0),
             copies: CopySources::default(),
             health: HealthBoard::default(),
@@ -127,7 +129,7 @@ impl Router {
 
     /// Requests for what this process owns go straight to this server.
     pub fn set_server(&self, server: Option<Arc<Server>>) {
-        *self.server.write().unwrap_or_else(PoisonError::into_inner) = server;
+        self.server.iter().for_each(|known| known.write().unwrap_or_else(PoisonError::into_inner).clone_from(&server));
     }
 
     /// The partition of a key.
@@ -155,7 +157,7 @@ impl Router {
     }
 
     pub(super) fn server(&self) -> Option<Arc<Server>> {
-        self.server.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.server.local().read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     async fn attempt(&self, call: &mut Call<'_>) -> Try {
@@ -217,7 +219,9 @@ impl Router {
 
     /// It is sent now: by which name.
     pub(super) fn send(&self, call: &mut Call<'_>, now: Time) -> Option<Once> {
-        self.resends.fetch_add(u64::from(call.sendings.is_again()), Ordering::Relaxed);
+        if call.sendings.is_again() {
+            self.resends.fetch_add(1, Ordering::Relaxed);
+        }
         call.sendings.send(now)
     }
 

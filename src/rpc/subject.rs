@@ -78,6 +78,17 @@ pub fn node_start(ring: &RingName, node: &NodeName, incarnation: &str) -> String
     [ring.as_str(), ".node.", node.as_str(), ".", incarnation].concat()
 }
 
+/// Whether a subscription of this pattern is a node's own.
+pub(crate) fn is_of_one_node(pattern: &str) -> bool {
+    let tokens: Vec<&str> = pattern.split('.').collect();
+    matches!(tokens[..], [ring, "node", node, incarnation, _] if ![ring, node, incarnation].contains(&"*"))
+}
+
+/// Whether requests to this subject come by the thousand, and may share messages where its reader agrees.
+pub(crate) fn takes_bundles(subject: &str) -> bool {
+    subject.ends_with(".call") || subject.ends_with(".copy")
+}
+
 /// `<ring>.node.identity`: every node, whatever its lease; which ring it is.
 pub(crate) fn identity(ring: &RingName) -> String {
     [ring.as_str(), ".node.identity"].concat()
@@ -96,7 +107,7 @@ pub(crate) fn all(ring: &RingName, operations: &[&str]) -> Vec<String> {
 
 /// The last token of a subject.
 pub fn last_token(subject: &str) -> &str {
-    subject.rsplit('.').next().unwrap_or(subject)
+    subject.bytes().rposition(|byte| byte == b'.').map_or(subject, |dot| &subject[dot + 1..])
 }
 
 /// What a message on a node's subject is for: its last token.

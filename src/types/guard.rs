@@ -5,16 +5,24 @@
 //! (`without`): the simulation must then find what their absence does. `docs/guards.md` says what it found.
 
 macro_rules! guards {
-    ($($(#[$doc:meta])+ $name:ident = $text:literal,)+) => {
+    ($($(#[doc = $doc:literal])+ $name:ident = $text:literal,)+) => {
         /// A rule whose absence breaks a promise.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Guard {
-            $($(#[$doc])+ $name,)+
+            $($(#[doc = $doc])+ $name,)+
         }
 
         impl Guard {
             /// All of them.
             pub const ALL: &[Self] = &[$(Self::$name,)+];
+
+            /// Its comment, on one line: `docs/guards.md` is written from it.
+            #[cfg(feature = "guard-switches")]
+            pub const fn comment(self) -> &'static str {
+                match self {
+                    $(Self::$name => concat!($($doc),+),)+
+                }
+            }
 
             /// As documents and tests name it.
             pub const fn name(self) -> &'static str {

@@ -14,6 +14,7 @@ mod ids;
 mod process;
 mod read_from;
 mod request_id;
+mod striped;
 mod throttle;
 mod time;
 mod version;
@@ -32,6 +33,7 @@ pub use ids::{
 pub use process::Process;
 pub use read_from::{ReadFrom, UnknownReadFrom};
 pub use request_id::{InvalidRequestName, Once, REQUEST_NAME_MAX_BYTES, RequestId};
+pub(crate) use striped::Striped;
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub use version::{Version, VersionError};

@@ -19,6 +19,7 @@ mod server_conf;
 
 use common::eventually;
 
+mod bundles;
 mod bus_conformance;
 mod connect;
 mod hooks;

@@ -110,3 +110,31 @@ async fn a_closed_client_refuses_and_a_dropped_one_leaves_no_consumer_behind() {
     .await;
     ring.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn reads_that_pile_up_at_nodes_with_many_threads_get_their_own_values_also_while_one_leaves() {
+    let server = NatsServer::start();
+    let start = async |name: &str| {
+        let node = NodeName::new(name).unwrap();
+        let config = CacheConfig { memory_bytes: 1 << 26, max_value_bytes: 1024, node: node.clone() };
+        let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
+        nats_ring::NodeBuilder::new(server.connect_options(), ring_name(), node).start(cache).await.unwrap()
+    };
+    let (one, two) = (start("one").await, start("two").await);
+    settled(&one, 2, SOON).await;
+    let client = RingClient::connect(server.connect_options(), ring_name()).await.unwrap();
+    let cache = CacheClient::new(Arc::new(client), Limits::default());
+    let numbers = cache.typed::<u32>();
+    let write_and_read = async |number: u32| {
+        let key = format!("key-{number}");
+        numbers.insert(&key, &number).await.unwrap();
+        for _ in 0..10 {
+            assert_eq!(numbers.get(&key).await.unwrap(), Some(number));
+        }
+    };
+    futures::future::join_all((0..200).map(write_and_read)).await;
+    tokio::join!(futures::future::join_all((200..400).map(write_and_read)), one.shutdown()).1.unwrap();
+    assert_eq!(numbers.len().await.unwrap(), 400);
+    assert_eq!(cache.get("key-7".into()).await.unwrap().found.unwrap().value, "7", "typed keys have no prefix");
+    two.shutdown().await.unwrap();
+}

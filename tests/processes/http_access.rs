@@ -80,3 +80,30 @@ async fn half_a_login_half_a_certificate_and_files_of_another_kind_are_refused_b
         assert!(node.log().contains(says), "{flags:?}: {}", node.log());
     }
 }
+
+#[tokio::test]
+async fn a_path_or_headers_too_long_for_http_are_refused_in_json_and_a_value_that_looks_so_stays_as_it_is() {
+    let server = NatsServer::start();
+    let node = NodeProcess::spawn("node-1", &server.url(), &[]);
+    node.wait_ready(LIMIT).await;
+    let exchange = async |request: String| {
+        let (mut stream, mut answer) = (TcpStream::connect(node.address().await).await.unwrap(), String::new());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        tokio::time::timeout(LIMIT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+        answer
+    };
+    for (status, path, headers) in
+        [(414, "k".repeat(70_000), String::new()), (431, String::new(), "a: b\r\n".repeat(101))]
+    {
+        let answer = exchange(format!("GET /v1/keys/{path} HTTP/1.1\r\n{headers}\r\n")).await;
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        assert!(
+            head.starts_with(&format!("HTTP/1.1 {status} ")) && head.contains(&format!("length: {}\r", body.len())),
+            "{answer}"
+        );
+        assert_eq!(serde_json::from_str::<serde_json::Value>(body).unwrap()["error"]["code"], "too_large");
+    }
+    let value = "HTTP/1.1 414 URI Too Long\r\ncontent-length: 0\r\n\r\n";
+    let put = format!("PUT /v1/keys/k HTTP/1.1\r\ncontent-length: {}\r\n\r\n{value}", value.len());
+    assert!(exchange(put + "GET /v1/keys/k HTTP/1.1\r\nconnection: close\r\n\r\n").await.ends_with(value));
+}

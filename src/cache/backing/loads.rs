@@ -282,13 +282,14 @@ impl CacheService {
         grant: &Grant,
         request: &Request,
     ) -> Result<(Bytes, Option<Version>), ServiceError> {
-        let until = self.now() + LOADS_AGAIN;
+        let mut until = None;
         loop {
             let executed = self.execute(grant, request).await;
             let Err(error) = &executed else { return executed };
             if error.code != NOT_LOADED {
                 return executed;
             }
+            let until = *until.get_or_insert_with(|| self.now() + LOADS_AGAIN);
             if let Some(loaded) = self.to_be_loaded(grant, request)
                 && !matches!(tokio::time::timeout(until.since(self.now()), loaded).await, Ok(Ok(())))
             {

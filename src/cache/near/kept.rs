@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::hash::{BuildHasher, Hasher};
+use std::hash::BuildHasherDefault;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,6 +17,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 use tokio::sync::{Notify, Semaphore};
 
 use super::NearStats;
+use crate::cache::prehashed::Prehashed;
 use crate::cache::recent::key_hash;
 use crate::cache::replies::{CacheEntry, GetReply};
 use crate::types::guard::{Guard, holds};
@@ -123,35 +124,6 @@ pub(super) struct Hit {
     pub(super) is_due: bool,
 }
 
-/// The keys are hashes.
-#[derive(Clone, Default)]
-struct HashedAlready;
-
-#[derive(Default)]
-struct Same(u64);
-
-impl Hasher for Same {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes.iter().fold(self.0, |hash, byte| hash << 8 | u64::from(*byte));
-    }
-
-    fn write_u64(&mut self, hash: u64) {
-        self.0 = hash;
-    }
-}
-
-impl BuildHasher for HashedAlready {
-    type Hasher = Same;
-
-    fn build_hasher(&self) -> Same {
-        Same(0)
-    }
-}
-
 #[derive(Clone)]
 struct ByBytes;
 
@@ -163,7 +135,7 @@ impl Weighter<u64, Arc<NearEntry>> for ByBytes {
     }
 }
 
-type Answers = Cache<u64, Arc<NearEntry>, ByBytes, HashedAlready>;
+type Answers = Cache<u64, Arc<NearEntry>, ByBytes, BuildHasherDefault<Prehashed>>;
 
 /// See the file.
 pub(super) struct NearEntries {
@@ -390,7 +362,7 @@ fn table(max_bytes: u64) -> Answers {
     let shards = 1 << shards.ilog2();
     builder.shards(shards).estimated_items_capacity(estimated).weight_capacity(max_bytes.max(1));
     let Ok(options) = builder.build() else { unreachable!("both capacities are given") };
-    Cache::with_options(options, ByBytes, HashedAlready, DefaultLifecycle::default())
+    Cache::with_options(options, ByBytes, BuildHasherDefault::default(), DefaultLifecycle::default())
 }
 
 /// An answer as of now; `None` where the entry has ended since.

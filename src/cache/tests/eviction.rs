@@ -1,7 +1,7 @@
 //! The memory bound: kept, shared between partitions, and never a silent refusal.
 
 use super::*;
-use crate::cache::item::{Item, NEVER, Written};
+use crate::cache::item::{Item, NEVER, WrittenAt};
 use crate::cache::map::{BoundedMap, Gone};
 use crate::types::Time;
 
@@ -37,7 +37,7 @@ fn an_entry_whose_successor_was_not_admitted_counts_as_evicted() {
     let mut map = BoundedMap::new(1);
     map.resize(2000, now);
     let mut put = |len| {
-        let (value, written) = (text(len), Written::before(now, Duration::ZERO));
+        let (value, written) = (text(len), WrittenAt::before(now, Duration::ZERO));
         let item =
             Item { key: b"k", value: &value, content_type: b"", version: version(1, 1), deadline: NEVER, written };
         map.insert(&item, now)

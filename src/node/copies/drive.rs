@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::absent::Absent;
 use super::gather::WriteRate;
-use super::led::{Came, Led, Outcome, Turn};
+use super::led::{Came, DriveStep, Led, Outcome};
 use super::making::copy;
 use super::pace::Pace;
 use super::traces::HEADERS_MAX_BYTES;
@@ -80,7 +80,7 @@ impl Tools {
 pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
     let (partition, epoch) = (led.partition(), led.epoch());
     let mut under_way = FuturesUnordered::new();
-    while let Some(Turn { due, reports, wake, difference_bytes, writes }) = led.turn(tools.clock.now()) {
+    while let Some(DriveStep { due, reports, wake, difference_bytes, writes }) = led.turn(tools.clock.now()) {
         tools.difference_bytes.fetch_add(difference_bytes, Ordering::Relaxed);
         tools.absent.weigh(&led, tools.service.as_ref());
         for (report, set) in reports {

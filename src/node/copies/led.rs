@@ -36,7 +36,7 @@ pub(super) enum Came {
 }
 
 /// What one turn of the driving task has to do.
-pub(super) struct Turn {
+pub(super) struct DriveStep {
     pub(super) due: Vec<Due>,
     /// With the set that they are about.
     pub(super) reports: Vec<(Report, Option<OpId>)>,
@@ -203,7 +203,7 @@ impl Led {
     }
 
     /// What is to be done now; `None` at the end.
-    pub(super) fn turn(&self, now: Time) -> Option<Turn> {
+    pub(super) fn turn(&self, now: Time) -> Option<DriveStep> {
         let mut inside = self.inside();
         let Inside { leader, set, to_confirm, reported, writes, .. } = &mut *inside;
         let leader = leader.as_mut()?;
@@ -215,7 +215,8 @@ impl Led {
         for node in leader.joined() {
             reports.extend(to_confirm.take(node).map(|node| (Report::CaughtUp(node), *set)));
         }
-        let turn = Turn { due, reports, wake: leader.next_wake(), difference_bytes, writes: std::mem::take(writes) };
+        let turn =
+            DriveStep { due, reports, wake: leader.next_wake(), difference_bytes, writes: std::mem::take(writes) };
         self.publish(&inside);
         Some(turn)
     }

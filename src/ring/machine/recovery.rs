@@ -133,7 +133,11 @@ impl Machine {
         if !any_gone && !self.waits_for_operators() {
             return Vec::new();
         }
-        self.who.partitions.ids().filter_map(|partition| Some((partition, self.waits(partition)?))).collect()
+        // Asked several times a second: sets are looked into only while one of them names somebody who is gone.
+        let gone: Vec<&NodeId> = self.view.named().filter(|id| self.view.plan_says_gone(id)).collect();
+        let lost = self.view.claims.iter().filter(|(_, seen)| seen.record.replicas.iter().all(|id| gone.contains(&id)));
+        let lost = lost.map(|(partition, _)| *partition).filter(|partition| self.who.partitions.contains(*partition));
+        lost.filter_map(|partition| Some((partition, self.waits(partition)?))).collect()
     }
 
     /// What a partition without an owner waits for, whichever node is to start it: all that its claim records are gone.

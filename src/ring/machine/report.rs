@@ -128,6 +128,18 @@ impl Machine {
     /// What this node knows right now.
     pub fn report(&self) -> Report {
         Report {
+            partitions: self.who.partitions.ids().map(|p| self.partition_report(p)).collect(),
+            copies: self.who.partitions.ids().map(|p| self.copies_report(p)).collect(),
+            waits: self.all_waits(),
+            places_kept: self.places_reports(),
+            moves: self.move_reports(),
+            ..self.brief_report()
+        }
+    }
+
+    /// The same without what is said of each partition.
+    pub(crate) fn brief_report(&self) -> Report {
+        Report {
             start: self.lease.as_ref().map_or(0, |lease| lease.incarnation.start),
             joined: self.id().is_some_and(|id| self.view.plan_member(&id.node) == Some(&id)),
             suspended: self.lease.is_some() && !self.may_act(),
@@ -136,14 +148,10 @@ impl Machine {
             lease_margin: self.lease_margin(),
             plan_version: self.view.plan.as_ref().map_or(0, |plan| plan.record.version),
             members: self.member_reports(),
-            partitions: self.who.partitions.ids().map(|p| self.partition_report(p)).collect(),
-            copies: self.who.partitions.ids().map(|p| self.copies_report(p)).collect(),
-            waits: self.all_waits(),
             rules: self.view.config_in_force().copy_rules(),
             copies_wanted: self.copies_wanted(),
-            places_kept: self.places_reports(),
-            moves: self.move_reports(),
             table_seen: self.ring_seen,
+            ..Report::default()
         }
     }
 
@@ -199,9 +207,17 @@ impl Machine {
 
     /// How many partitions are owned here that the plan gives to others.
     pub(crate) fn moves_due(&self) -> usize {
-        let owned =
-            self.who.partitions.ids().filter(|id| self.view.holder(*id).is_some_and(|holder| self.is_me(holder)));
-        owned.filter(|id| self.view.planned_owner(*id).is_some_and(|planned| *planned != self.who.node)).count()
+        let owned = self.view.claims.iter().filter(|(_, seen)| seen.record.holder().is_some_and(|id| self.is_me(id)));
+        owned.filter(|(id, _)| self.view.planned_owner(**id).is_some_and(|planned| *planned != self.who.node)).count()
+    }
+
+    /// How many partitions have fewer live copies than there can be. Cheap enough to be asked every second.
+    pub(crate) fn under_replicated(&self) -> usize {
+        let (wanted, all) = (self.copies_wanted(), usize::from(self.who.partitions.get()));
+        let unplanned: Vec<&NodeId> = self.view.named().filter(|id| !self.is_planned(id)).collect();
+        let sets = self.view.claims.values().map(|seen| &seen.record.replicas);
+        let whole = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
+        if wanted == 0 { 0 } else { all.saturating_sub(whole) }
     }
 
     /// What operators have asked for.

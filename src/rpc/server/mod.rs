@@ -8,6 +8,7 @@ mod answer;
 mod confirm;
 mod execute;
 mod slot;
+mod spread;
 mod together;
 mod waiting;
 
@@ -31,6 +32,7 @@ use crate::types::{Clock, Epoch, NodeId, PartitionCount, PartitionId, Process, T
 
 pub use answer::{Answer, Refusal, error_body, plain_message};
 use slot::{Mode, Slot};
+pub(crate) use spread::ReadGroup;
 
 /// Listens to what becomes of requests, for figures.
 pub trait RequestObserver: Send + Sync + 'static {
@@ -198,7 +200,11 @@ impl Server {
 
     /// What is left to be sent, where it is not executed here. No future has the job: it would be moved with each that awaits it.
     fn take(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
-        match self.decide(job) {
+        self.carry_out(self.decide(job))
+    }
+
+    fn carry_out(self: &Arc<Self>, decision: Decision) -> Option<BoxFuture<'_, ()>> {
+        match decision {
             Decision::Run(grant, job) => self.run(grant, job),
             Decision::PassOn(job, route) => return Some(Box::pin(async move { self.pass_on(job, &route).await })),
             Decision::Refuse(job, refusal) => return Some(Box::pin(self.refuse(job, refusal))),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::load::Request;
+use super::load::BenchRequest;
 
 /// Three digits of every time are right.
 const DIGITS: u8 = 3;
@@ -17,13 +17,13 @@ const ERRORS_MAX: usize = 20;
 
 /// What an answer says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum BenchAnswer {
     Done,
     NotFound,
 }
 
 /// Of all clients.
-pub(super) struct Figures {
+pub(super) struct Measurements {
     /// Microseconds.
     reads: Histogram<u64>,
     writes: Histogram<u64>,
@@ -54,22 +54,22 @@ pub(super) struct Latencies {
     pub(super) max_ms: f64,
 }
 
-impl Figures {
+impl Measurements {
     pub(super) fn new() -> Result<Self, String> {
         let histogram = || Histogram::new_with_max(LONGEST_US, DIGITS).map_err(|error| error.to_string());
         let (not_found, errors, elapsed) = (0, BTreeMap::new(), Duration::ZERO);
         Ok(Self { reads: histogram()?, writes: histogram()?, not_found, errors, elapsed })
     }
 
-    pub(super) fn count(&mut self, request: &Request, took: Duration, answer: Result<Answer, String>) {
+    pub(super) fn count(&mut self, request: &BenchRequest, took: Duration, answer: Result<BenchAnswer, String>) {
         let of = match request {
-            Request::Read(_) => &mut self.reads,
-            Request::Write(_) => &mut self.writes,
+            BenchRequest::Read(_) => &mut self.reads,
+            BenchRequest::Write(_) => &mut self.writes,
         };
         match answer {
             Ok(answer) => {
                 of.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-                self.not_found += u64::from(answer == Answer::NotFound);
+                self.not_found += u64::from(answer == BenchAnswer::NotFound);
             }
             Err(error) => self.failed(error),
         }
@@ -112,15 +112,15 @@ mod tests {
 
     #[test]
     fn figures_of_all_clients_are_one_and_what_failed_has_no_time() {
-        let (read, write) = (Request::Read("k".to_owned()), Request::Write("k".to_owned()));
-        let mut figures = Figures::new().unwrap();
+        let (read, write) = (BenchRequest::Read("k".to_owned()), BenchRequest::Write("k".to_owned()));
+        let mut figures = Measurements::new().unwrap();
         for client in 0..10 {
             for ms in 1..=100 {
-                figures.count(&read, Duration::from_millis(ms), Ok(Answer::Done));
+                figures.count(&read, Duration::from_millis(ms), Ok(BenchAnswer::Done));
             }
-            figures.count(&write, Duration::from_secs(7), Ok(Answer::Done));
+            figures.count(&write, Duration::from_secs(7), Ok(BenchAnswer::Done));
             figures.count(&read, Duration::from_secs(9), Err(format!("error {client}")));
-            figures.count(&read, Duration::from_millis(1), Ok(Answer::NotFound));
+            figures.count(&read, Duration::from_millis(1), Ok(BenchAnswer::NotFound));
         }
         figures.elapsed = Duration::from_secs(2);
         let results = figures.results();
@@ -133,9 +133,9 @@ mod tests {
 
     #[test]
     fn errors_that_are_all_different_are_told_as_others() {
-        let mut figures = Figures::new().unwrap();
+        let mut figures = Measurements::new().unwrap();
         for number in 0..100 {
-            figures.count(&Request::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
+            figures.count(&BenchRequest::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
         }
         assert_eq!((figures.errors.len(), figures.errors["other errors"]), (ERRORS_MAX + 1, 80));
     }

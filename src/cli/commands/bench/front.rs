@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::super::super::exit::{Code, Failure};
 use super::super::super::http_client::Http;
 use super::super::client::ClientArgs;
-use super::figures::Answer;
-use super::load::Request;
+use super::figures::BenchAnswer;
+use super::load::BenchRequest;
 use crate::cache::{CacheClient, Limits};
 use crate::client::{ClientError, RingClient};
 use crate::rpc::{Bus, subject};
@@ -33,13 +33,13 @@ pub(in crate::cli) enum FrontKind {
 }
 
 /// One of them, ready.
-pub(super) enum Front {
+pub(super) enum BenchClient {
     Library(CacheClient),
     Nats { bus: Arc<dyn Bus>, ring: RingName, consistency: Option<Consistency> },
     Http { http: Http, nodes: Vec<String>, next: AtomicUsize },
 }
 
-impl Front {
+impl BenchClient {
     pub(super) async fn open(
         kind: FrontKind,
         client: &ClientArgs,
@@ -78,14 +78,19 @@ impl Front {
     }
 
     /// Makes one request; what is written ends by itself after `ttl`.
-    pub(super) async fn ask(&self, request: &Request, value: &Bytes, ttl: Duration) -> Result<Answer, String> {
+    pub(super) async fn ask(
+        &self,
+        request: &BenchRequest,
+        value: &Bytes,
+        ttl: Duration,
+    ) -> Result<BenchAnswer, String> {
         match self {
             Self::Library(cache) => by_library(cache, request, value, ttl).await,
             Self::Nats { bus, ring, consistency } => {
                 let raw = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
                 let (operation, body) = match request {
-                    Request::Read(key) => ("get", json!({ "key": key, "consistency": consistency })),
-                    Request::Write(key) => {
+                    BenchRequest::Read(key) => ("get", json!({ "key": key, "consistency": consistency })),
+                    BenchRequest::Write(key) => {
                         let body =
                             json!({ "key": key, "value": raw()?, "ttl": ttl.as_secs(), "consistency": consistency });
                         ("set", body)
@@ -98,15 +103,15 @@ impl Front {
             Self::Http { http, nodes, next } => {
                 let node = &nodes[next.fetch_add(1, Ordering::Relaxed) % nodes.len()];
                 let answer = match request {
-                    Request::Read(key) => http.get(node, &format!("/v1/keys/{key}")).await,
-                    Request::Write(key) => {
+                    BenchRequest::Read(key) => http.get(node, &format!("/v1/keys/{key}")).await,
+                    BenchRequest::Write(key) => {
                         let path = format!("/v1/keys/{key}?ttl={}", ttl.as_secs());
                         http.put(node, &path, value.clone()).await
                     }
                 }?;
                 match answer.status {
-                    200..=299 => Ok(Answer::Done),
-                    404 => Ok(Answer::NotFound),
+                    200..=299 => Ok(BenchAnswer::Done),
+                    404 => Ok(BenchAnswer::NotFound),
                     _ => Err(reason(&answer.body)),
                 }
             }
@@ -139,25 +144,30 @@ async fn check(http: &Http, node: &str, client: &ClientArgs) -> Result<(), Failu
     Err(Failure::new(Code::NoRing, message))
 }
 
-async fn by_library(cache: &CacheClient, request: &Request, value: &Bytes, ttl: Duration) -> Result<Answer, String> {
+async fn by_library(
+    cache: &CacheClient,
+    request: &BenchRequest,
+    value: &Bytes,
+    ttl: Duration,
+) -> Result<BenchAnswer, String> {
     match request {
-        Request::Read(key) => {
+        BenchRequest::Read(key) => {
             let reply = cache.get(key.clone().into()).await.map_err(|error| error.to_string())?;
-            Ok(if reply.found.is_some() { Answer::Done } else { Answer::NotFound })
+            Ok(if reply.found.is_some() { BenchAnswer::Done } else { BenchAnswer::NotFound })
         }
-        Request::Write(key) => {
+        BenchRequest::Write(key) => {
             cache.set(key.clone().into(), value.clone(), Some(ttl)).await.map_err(|error| error.to_string())?;
-            Ok(Answer::Done)
+            Ok(BenchAnswer::Done)
         }
     }
 }
 
-fn read_json(payload: &[u8]) -> Result<Answer, String> {
+fn read_json(payload: &[u8]) -> Result<BenchAnswer, String> {
     let answer: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
     match answer.get("error") {
         Some(_) => Err(reason(payload)),
-        None if answer["found"] == json!(false) => Ok(Answer::NotFound),
-        None => Ok(Answer::Done),
+        None if answer["found"] == json!(false) => Ok(BenchAnswer::NotFound),
+        None => Ok(BenchAnswer::Done),
     }
 }
 

@@ -6,7 +6,7 @@ use rand_distr::{Distribution, Zipf};
 
 /// What all requests of one run are drawn from.
 #[derive(Clone)]
-pub(super) struct Load {
+pub(super) struct Workload {
     /// No other run has these keys.
     prefix: String,
     pub(super) keys: u64,
@@ -18,12 +18,12 @@ pub(super) struct Load {
 
 /// One request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Request {
+pub(super) enum BenchRequest {
     Read(String),
     Write(String),
 }
 
-impl Load {
+impl Workload {
     /// Values are JSON texts of this size; an exponent of zero asks for all keys alike.
     pub(super) fn new(keys: u64, value_bytes: usize, write_percent: u32, exponent: f64) -> Self {
         let value = format!("\"{}\"", "x".repeat(value_bytes.saturating_sub(2))).into();
@@ -38,14 +38,14 @@ impl Load {
     }
 
     /// Draws the next one.
-    pub(super) fn draw(&self, rng: &mut impl Rng) -> Request {
+    pub(super) fn draw(&self, rng: &mut impl Rng) -> BenchRequest {
         let number = match &self.uneven {
             // Ranks begin with 1.
             Some(zipf) => zipf.sample(rng) as u64 - 1,
             None => rng.random_range(0..self.keys),
         };
         let key = self.key(number.min(self.keys - 1));
-        if rng.random_range(0..100) < self.write_percent { Request::Write(key) } else { Request::Read(key) }
+        if rng.random_range(0..100) < self.write_percent { BenchRequest::Write(key) } else { BenchRequest::Read(key) }
     }
 }
 
@@ -64,27 +64,27 @@ mod tests {
 
     use super::*;
 
-    fn drawn(load: &Load, count: usize) -> (BTreeMap<String, usize>, usize) {
+    fn drawn(load: &Workload, count: usize) -> (BTreeMap<String, usize>, usize) {
         let (mut rng, mut keys, mut writes) = (StdRng::seed_from_u64(1), BTreeMap::new(), 0);
         for _ in 0..count {
-            let (Request::Read(key) | Request::Write(key)) = &load.draw(&mut rng).clone();
+            let (BenchRequest::Read(key) | BenchRequest::Write(key)) = &load.draw(&mut rng).clone();
             *keys.entry(key.clone()).or_default() += 1;
         }
         for _ in 0..count {
-            writes += usize::from(matches!(load.draw(&mut rng), Request::Write(_)));
+            writes += usize::from(matches!(load.draw(&mut rng), BenchRequest::Write(_)));
         }
         (keys, writes)
     }
 
     #[test]
     fn keys_are_asked_for_evenly_or_the_first_ones_most_and_writes_have_their_share() {
-        let even = Load::new(100, 10, 20, 0.0);
+        let even = Workload::new(100, 10, 20, 0.0);
         let (keys, writes) = drawn(&even, 10_000);
         assert!(keys.len() == 100 && keys.values().all(|count| (50..200).contains(count)), "{keys:?}");
         assert!((1_800..2_200).contains(&writes), "{writes}");
         assert_eq!(&even.value[..], b"\"xxxxxxxx\"");
 
-        let uneven = Load::new(100, 10, 0, 1.0);
+        let uneven = Workload::new(100, 10, 0, 1.0);
         let (keys, writes) = drawn(&uneven, 10_000);
         let first = keys[&uneven.key(0)];
         // A harmonic series of 100 members adds up to 5.19.

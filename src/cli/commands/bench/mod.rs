@@ -17,8 +17,8 @@ use super::client::ClientArgs;
 use super::output::{Cell, Done, Table};
 use crate::types::Consistency;
 use figures::{Latencies, Results};
-use front::{Front, FrontKind};
-use load::Load;
+use front::{BenchClient, FrontKind};
+use load::Workload;
 
 pub(super) const EXAMPLES: &str = "\
 Stores entries of its own first, which end by themselves a few minutes later, then reads and writes them.
@@ -76,10 +76,10 @@ pub(in crate::cli) struct BenchArgs {
 pub(super) async fn bench(args: BenchArgs) -> Done {
     let mut output = args.client.output();
     let mut signals = Signals::listen()?;
-    let load = Load::new(args.keys, args.value_size as usize, args.writes, args.zipf);
+    let load = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
     let front =
-        Front::open(args.by, &args.client, args.consistency, (&args.http_at, args.http_token.as_deref())).await?;
-    let pace = run::Pace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
+        BenchClient::open(args.by, &args.client, args.consistency, (&args.http_at, args.http_token.as_deref())).await?;
+    let pace = run::BenchPace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
     let mut tell = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
     let measured = async {
         run::fill(&front, &load, args.duration, &mut tell).await?;

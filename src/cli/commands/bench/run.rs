@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use super::super::super::exit::{Code, Failure};
 use super::super::output::Done;
-use super::figures::Figures;
-use super::front::Front;
-use super::load::{Load, Request};
+use super::figures::Measurements;
+use super::front::BenchClient;
+use super::load::{BenchRequest, Workload};
 
 /// How long the entries outlive the measuring.
 const TTL_MORE: Duration = Duration::from_secs(300);
@@ -26,7 +26,7 @@ const TELL_EVERY: Duration = Duration::from_millis(500);
 const FILL_AT_ONCE: usize = 128;
 
 /// How many requests, and for how long.
-pub(super) struct Pace {
+pub(super) struct BenchPace {
     pub(super) in_flight: u32,
     /// A second; `None` is as many as are answered.
     pub(super) rate: Option<u32>,
@@ -36,12 +36,12 @@ pub(super) struct Pace {
 type Tell<'a> = &'a mut dyn FnMut(&str) -> Done;
 
 /// Stores every key once.
-pub(super) async fn fill(front: &Front, load: &Load, duration: Duration, tell: Tell<'_>) -> Done {
+pub(super) async fn fill(front: &BenchClient, load: &Workload, duration: Duration, tell: Tell<'_>) -> Done {
     let (ttl, stored) = (duration + TTL_MORE, AtomicU64::new(0));
     let filling = stream::iter((0..load.keys).map(Ok)).try_for_each_concurrent(FILL_AT_ONCE, |number| {
         let stored = &stored;
         async move {
-            front.ask(&Request::Write(load.key(number)), &load.value, ttl).await?;
+            front.ask(&BenchRequest::Write(load.key(number)), &load.value, ttl).await?;
             stored.fetch_add(1, Ordering::Relaxed);
             Ok::<(), String>(())
         }
@@ -52,9 +52,14 @@ pub(super) async fn fill(front: &Front, load: &Load, duration: Duration, tell: T
 }
 
 /// Asks for as long as the pace says; figures of all requests.
-pub(super) async fn measure(front: &Front, load: &Load, pace: &Pace, tell: Tell<'_>) -> Done<Figures> {
+pub(super) async fn measure(
+    front: &BenchClient,
+    load: &Workload,
+    pace: &BenchPace,
+    tell: Tell<'_>,
+) -> Done<Measurements> {
     // One for all, made before the clock runs: histograms are large, and the time that they take would count as the ring's.
-    let figures = RefCell::new(Figures::new().map_err(|error| Failure::internal("nothing was measured", error))?);
+    let figures = RefCell::new(Measurements::new().map_err(|error| Failure::internal("nothing was measured", error))?);
     let (began, sent) = (Instant::now(), AtomicU64::new(0));
     let clients = stream::iter(0..pace.in_flight)
         .for_each_concurrent(None, |_| client(front, load, pace, (began, &sent, &figures)));
@@ -69,10 +74,10 @@ pub(super) async fn measure(front: &Front, load: &Load, pace: &Pace, tell: Tell<
 
 /// One request after the other, until the time is over.
 async fn client(
-    front: &Front,
-    load: &Load,
-    pace: &Pace,
-    (began, sent, figures): (Instant, &AtomicU64, &RefCell<Figures>),
+    front: &BenchClient,
+    load: &Workload,
+    pace: &BenchPace,
+    (began, sent, figures): (Instant, &AtomicU64, &RefCell<Measurements>),
 ) {
     let mut rng = SmallRng::from_rng(&mut rand::rng());
     let (end, ttl) = (began + pace.duration, pace.duration + TTL_MORE);

@@ -1,0 +1,29 @@
+"""Counts which share of a read only one task of a node can do, and says what follows for more cores."""
+
+import re
+from collections.abc import Callable
+
+from ground import Ground, Ring, output, wrk
+
+# The tasks of which a node has one, by their functions.
+SINGLE_TASKS = {"the reader of its subject": r"Entrance>?::read_own::\{\{closure\}\}", "its connection to NATS": r"ProcessFut as .*::poll"}
+CORES = [8, 32]
+
+
+def scaling(ground: Ground, keys: list[str]) -> str:
+    callgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={ground.folder}/counts"]
+    ring = Ring(ground, 1, "--lease", "30s", under=["env", "TOKIO_WORKER_THREADS=8", *callgrind])
+    ring.fill(keys)
+
+    def row(what: str, load: Callable[[], object]) -> str:
+        output("callgrind_control", "--zero", ring.pids[0])
+        load()
+        output("callgrind_control", "--dump", ring.pids[0])
+        counts = output("callgrind_annotate", "--inclusive=yes", "--auto=no", "--threshold=100", max(ground.folder.glob("counts.*")))
+        shares = [max(map(float, re.findall(rf"\( *([\d.]+)%\).*{task}", counts)), default=0) for task in SINGLE_TASKS.values()]
+        gains = [100 / max(100 / cores, *shares) for cores in CORES]
+        return " | ".join([f"| {what}", *(f"{share:.0f} %" for share in shares), *(f"{gain:.1f} ×" for gain in gains)]) + " |"
+
+    head = " | ".join(["| reads", *SINGLE_TASKS, *(f"{cores} cores" for cores in CORES)]) + " |\n|---|---|---|---|---|"
+    over_http = row("over HTTP, at the owner", lambda: wrk(ring.ports[0], "GET"))
+    return "\n".join([head, over_http, row("routed, 256 in flight", lambda: ring.bench(256, keys=100))])

@@ -1,0 +1,35 @@
+//! Finds the partitions that are held here by their numbers, with no lock that all of them share.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use super::partition::Partition;
+use crate::types::{PartitionId, Striped};
+
+#[derive(Default)]
+pub(super) struct PartitionTable(Striped<RwLock<BTreeMap<PartitionId, Arc<Partition>>>>);
+
+impl PartitionTable {
+    pub(super) fn get(&self, id: PartitionId) -> Option<Arc<Partition>> {
+        self.0.at(id.index()).read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    pub(super) fn insert(&self, partition: Arc<Partition>) {
+        let id = partition.id;
+        self.0.at(id.index()).write().unwrap_or_else(PoisonError::into_inner).insert(id, partition);
+    }
+
+    pub(super) fn remove(&self, id: PartitionId) -> Option<Arc<Partition>> {
+        self.0.at(id.index()).write().unwrap_or_else(PoisonError::into_inner).remove(&id)
+    }
+
+    /// In the order of their numbers.
+    pub(super) fn all(&self) -> Vec<Arc<Partition>> {
+        let mut all = Vec::new();
+        for stripe in self.0.iter() {
+            all.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());
+        }
+        all.sort_unstable_by_key(|partition| partition.id);
+        all
+    }
+}

@@ -1,0 +1,108 @@
+//! The requests of one connection that wait for an answer, by their tokens.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use async_nats::{Message, PublishError};
+use foldhash::fast::RandomState;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// Whose answer is waited for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Answerer {
+    /// A node, or whoever else listens: what a stream says that stores the subject as well is passed over.
+    Listener,
+    /// JetStream, or this connection itself.
+    Server,
+}
+
+/// Why a request has no answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum InboxError {
+    /// Not connected: nothing was sent.
+    Disconnected,
+    /// The client refused it, or its queue stayed full: nothing was sent.
+    NotSent(String),
+    /// Nobody subscribes to the subject.
+    NoResponders,
+    /// Sent, and no answer in time.
+    Timeout,
+}
+
+impl InboxError {
+    /// `None`: it took too long.
+    pub(super) fn of_sending(sent: Option<Result<(), PublishError>>) -> Result<(), Self> {
+        let sent = sent.ok_or_else(|| Self::NotSent("the send queue stayed full".to_owned()))?;
+        sent.map_err(|error| Self::NotSent(error.to_string()))
+    }
+}
+
+type Waiters = HashMap<u64, (Answerer, oneshot::Sender<Result<Message, InboxError>>), RandomState>;
+
+#[derive(Default)]
+pub(super) struct WaitingRequests {
+    next_token: AtomicU64,
+    waiters: Mutex<Waiters>,
+}
+
+impl WaitingRequests {
+    fn waiters(&self) -> MutexGuard<'_, Waiters> {
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The first of so many tokens in a row.
+    pub(super) fn reserve(&self, tokens: u64) -> u64 {
+        self.next_token.fetch_add(tokens, Ordering::Relaxed)
+    }
+
+    pub(super) fn add(&self, token: u64, answerer: Answerer) -> WaitingRequest<'_> {
+        let (sender, answer) = oneshot::channel();
+        self.waiters().insert(token, (answerer, sender));
+        WaitingRequest { all: self, token, answer }
+    }
+
+    pub(super) fn answerer(&self, token: u64) -> Option<Answerer> {
+        self.waiters().get(&token).map(|(answerer, _)| *answerer)
+    }
+
+    pub(super) fn end(&self, token: u64, result: Result<Message, InboxError>) {
+        let waiter = self.waiters().remove(&token);
+        if let Some((_, sender)) = waiter {
+            // The requester may have given up in this very moment.
+            let _ = sender.send(result);
+        }
+    }
+
+    pub(super) fn fail(&self, tokens: Range<u64>, error: &InboxError) {
+        tokens.for_each(|token| self.end(token, Err(error.clone())));
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.waiters().len()
+    }
+}
+
+/// Leaves nothing behind, however it ends.
+pub(super) struct WaitingRequest<'a> {
+    all: &'a WaitingRequests,
+    token: u64,
+    answer: oneshot::Receiver<Result<Message, InboxError>>,
+}
+
+impl WaitingRequest<'_> {
+    pub(super) async fn answer(mut self, deadline: Instant) -> Result<Message, InboxError> {
+        let answer = tokio::time::timeout_at(deadline, &mut self.answer).await;
+        answer.ok().and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
+    }
+}
+
+impl Drop for WaitingRequest<'_> {
+    fn drop(&mut self) {
+        if !self.answer.is_terminated() {
+            self.all.waiters().remove(&self.token);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Gives a body to the two refusals that hyper writes by itself, of a path and of headers that are too long. It has no hook for them.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::rpc::server::error_body;
+use crate::types::ErrorCode;
+
+const REFUSALS: [(&str, &str); 2] = [
+    (
+        "414 URI Too Long\r\n",
+        "path and query are over the limit of 64 KiB: a key has 1024 bytes at most, a value goes into the body",
+    ),
+    (
+        "431 Request Header Fields Too Large\r\n",
+        "the request's head is over the limit of 100 headers or 400 KiB: a value goes into the body",
+    ),
+];
+const VERSION_BYTES: usize = "HTTP/1.1 ".len();
+
+/// A connection. Only the first write after a flush is looked at: hyper writes a whole value together with its head, so no value is
+/// taken for one.
+pub(super) struct Explaining<S> {
+    stream: S,
+    /// Not for a program's own routes, which may stream anything.
+    is_on: bool,
+    is_at_head: bool,
+    unwritten: Bytes,
+}
+
+impl<S> Explaining<S> {
+    pub(super) fn new(stream: S, is_on: bool) -> Self {
+        Self { stream, is_on, is_at_head: is_on, unwritten: Bytes::new() }
+    }
+
+    fn replaces(&mut self, written: &[u8]) -> bool {
+        let explained = std::mem::take(&mut self.is_at_head).then(|| explained(written)).flatten();
+        explained.map(|answer| self.unwritten = answer).is_some()
+    }
+}
+
+fn explained(head: &[u8]) -> Option<Bytes> {
+    let status = head.get(VERSION_BYTES..).filter(|_| head.starts_with(b"HTTP/1."))?;
+    let (_, message) = REFUSALS.iter().find(|(line, _)| status.starts_with(line.as_bytes()))?;
+    let (before, after) = std::str::from_utf8(head).ok()?.split_once("content-length: 0\r\n")?;
+    let body = error_body(ErrorCode::TooLarge.as_str(), message);
+    let head = format!("{before}content-type: application/json\r\ncontent-length: {}\r\n{after}", body.len());
+    Some([head.as_bytes(), &body].concat().into())
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Explaining<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, into)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Explaining<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.replaces(bytes) {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let [only] = parts {
+            return self.poll_write(cx, only);
+        }
+        self.is_at_head = false;
+        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        while !this.unwritten.is_empty() {
+            match ready!(Pin::new(&mut this.stream).poll_write(cx, &this.unwritten))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => this.unwritten.advance(written),
+            }
+        }
+        this.is_at_head = this.is_on;
+        Pin::new(&mut this.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.as_mut().poll_flush(cx))?;
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,76 @@
+//! Counts requests and their times without a lock: each thread has its own figures, and a scrape adds them up.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Unit;
+
+use super::Outcome;
+use crate::types::Striped;
+
+/// Label of operations that nobody registered.
+const OTHER: &str = "other";
+/// The last is written as `+Inf`.
+const BUCKETS_SECONDS: [f64; 16] =
+    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, f64::MAX];
+const REQUESTS_HELP: &str = "Requests by operation and outcome; the outcome is ok or the error code.";
+const LATENCY_HELP: &str = "Time from a request's arrival to its answer, by operation.";
+
+#[derive(Debug, Default)]
+struct RequestCounts {
+    outcomes: [AtomicU64; Outcome::ALL.len()],
+    buckets: [AtomicU64; BUCKETS_SECONDS.len()],
+    nanos: AtomicU64,
+}
+
+/// By operation.
+#[derive(Debug, Clone)]
+pub(super) struct RequestMetrics(Arc<[(&'static str, Striped<RequestCounts>)]>);
+
+impl RequestMetrics {
+    pub(super) fn new(operations: &[&'static str]) -> Self {
+        let first = |(at, name): &(usize, &str)| *name != OTHER && !operations[..*at].contains(name);
+        let known = operations.iter().copied().enumerate().filter(first).map(|(_, name)| name);
+        Self(known.chain([OTHER]).map(|name| (name, Striped::default())).collect())
+    }
+
+    pub(super) fn record(&self, operation: &str, outcome: Outcome, elapsed: Duration) {
+        let Some((_, counts)) = self.0.iter().find(|(name, _)| *name == operation).or(self.0.last()) else { return };
+        let (counts, seconds) = (counts.local(), elapsed.as_secs_f64());
+        counts.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
+        counts.buckets[BUCKETS_SECONDS.partition_point(|most| *most < seconds)].fetch_add(1, Ordering::Relaxed);
+        counts.nanos.fetch_add(elapsed.as_nanos() as u64, Ordering::Relaxed);
+    }
+}
+
+fn sum(counts: &Striped<RequestCounts>, of: impl Fn(&RequestCounts) -> &AtomicU64) -> u64 {
+    counts.iter().map(|counts| of(counts).load(Ordering::Relaxed)).fold(0, u64::wrapping_add)
+}
+
+impl Collector for RequestMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut requests = encoder.encode_descriptor("requests", REQUESTS_HELP, None, MetricType::Counter)?;
+        for (operation, counts) in self.0.iter() {
+            for outcome in Outcome::ALL {
+                let labels = [("operation", *operation), ("outcome", outcome.label())];
+                let count = sum(counts, |counts| &counts.outcomes[outcome as usize]);
+                requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
+            }
+        }
+        let mut latency =
+            encoder.encode_descriptor("request_duration", LATENCY_HELP, Some(&Unit::Seconds), MetricType::Histogram)?;
+        for (operation, counts) in self.0.iter() {
+            let buckets: [_; BUCKETS_SECONDS.len()] =
+                std::array::from_fn(|at| (BUCKETS_SECONDS[at], sum(counts, |counts| &counts.buckets[at])));
+            let seconds = Duration::from_nanos(sum(counts, |counts| &counts.nanos)).as_secs_f64();
+            let (labels, count) = ([("operation", *operation)], buckets.iter().map(|(_, count)| count).sum());
+            latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,260 @@
+//! The bus over a real NATS connection.
+//!
+//! In and out: [`Message`]s. What the client would queue while disconnected is refused here, requests go through the
+//! connection's own inbox, and a subscription keeps no more unread messages than its capacity.
+
+mod subscription;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use async_nats::{HeaderMap, StatusCode};
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::heard::Listening;
+use super::{Bus, BusError, Headers, Message, RequestError, Subscription, subject, way_back};
+use crate::connect::{Answerer, Bundler, Connection, Connections, InboxError, Listener, SEND_TIMEOUT};
+use crate::types::within;
+
+/// How long a round trip is waited for before it is known to be a long one.
+const IN_FORCE_PATIENCE: Duration = Duration::from_millis(500);
+/// How long a round trip to the server may take.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// [`Bus`] over a [`Connection`]. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct NatsBus {
+    connection: Connection,
+    listener: Option<Listener>,
+    dropped: Arc<AtomicU64>,
+}
+
+impl NatsBus {
+    /// The bus of this connection.
+    pub fn new(connection: Connection) -> Self {
+        Self { connection, listener: None, dropped: Arc::default() }
+    }
+
+    /// Requests that wait for an answer right now.
+    pub fn pending(&self) -> usize {
+        self.connection.inbox().pending()
+    }
+
+    /// Beyond a gateway a client's new subscription may not be known yet. A server knows the way back all the same, but only for the
+    /// connection that it gave the request to.
+    fn answering(&self) -> Option<&Listener> {
+        self.listener.as_ref().filter(|_| self.connection.is_clustered())
+    }
+
+    fn check(&self, headers: &Headers, payload: &Bytes) -> Result<(), BusError> {
+        if !self.connection.is_connected() {
+            return Err(BusError::Disconnected);
+        }
+        let (size, limit) = (wire_bytes(headers, payload), self.connection.max_payload());
+        if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
+    }
+
+    fn bundler(&self) -> &Bundler {
+        self.connection.inbox().bundler()
+    }
+
+    async fn publish_single(&self, message: Message) -> Result<(), BusError> {
+        let Message { subject, reply, headers, payload } = message;
+        let client = self.connection.client();
+        let send = async {
+            self.bundler().flushed().await;
+            match (reply, header_map(&headers)?) {
+                (None, None) => client.publish(subject, payload).await,
+                (None, Some(headers)) => client.publish_with_headers(subject, headers, payload).await,
+                (Some(reply), None) => client.publish_with_reply(subject, reply, payload).await,
+                (Some(reply), Some(map)) => client.publish_with_reply_and_headers(subject, reply, map, payload).await,
+            }
+            .map_err(|error| BusError::Client(error.to_string()))
+        };
+        within(SEND_TIMEOUT, pin!(send))
+            .await
+            .unwrap_or_else(|| Err(BusError::Client(format!("the send queue stayed full for {SEND_TIMEOUT:?}"))))
+    }
+
+    fn refused(&self, error: InboxError) -> BusError {
+        match error {
+            InboxError::Disconnected => BusError::Disconnected,
+            InboxError::NotSent(reason) => BusError::Client(reason),
+            InboxError::NoResponders => BusError::Client("no responders".to_owned()),
+            InboxError::Timeout if !self.connection.is_connected() => BusError::Disconnected,
+            InboxError::Timeout => BusError::Client("the server did not answer in time".to_owned()),
+        }
+    }
+}
+
+impl From<&Connections> for NatsBus {
+    /// The bus of a node: what plain clients send arrives by a connection of its own.
+    fn from(connections: &Connections) -> Self {
+        Self { listener: connections.listener(), ..Self::new(connections.data().clone()) }
+    }
+}
+
+/// What the server counts against `max_payload`: the header block and the payload.
+fn wire_bytes(headers: &Headers, payload: &Bytes) -> usize {
+    if headers.is_empty() {
+        return payload.len();
+    }
+    let lines: usize = headers.iter().map(|(name, value)| name.len() + value.len() + ": \r\n".len()).sum();
+    "NATS/1.0\r\n\r\n".len() + lines + payload.len()
+}
+
+/// `None` where there are none, so that the usual message allocates no map.
+fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
+    if headers.is_empty() {
+        return Ok(None);
+    }
+    let mut map = HeaderMap::new();
+    for (name, value) in headers {
+        let bad = |what: &str| BusError::Client(format!("header '{name}' has {what} that cannot be sent"));
+        let header = name.parse::<async_nats::HeaderName>().map_err(|_| bad("a name"))?;
+        let value = value.parse::<async_nats::HeaderValue>().map_err(|_| bad("a value"))?;
+        map.append(header, value);
+    }
+    Ok(Some(map))
+}
+
+fn received(message: async_nats::Message) -> Message {
+    let unheard = (message.status == Some(StatusCode::NO_RESPONDERS)).then(way_back::unheard);
+    let headers: Headers = message.headers.map_or_else(Vec::new, |map| {
+        let pairs = map.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
+        pairs.map(|(name, value)| (name.to_string(), value.to_string())).collect()
+    });
+    Message {
+        subject: message.subject.as_str().to_owned(),
+        reply: message.reply.map(|reply| reply.as_str().to_owned()),
+        headers: headers.into_iter().chain(unheard).collect(),
+        payload: message.payload,
+    }
+}
+
+#[async_trait]
+impl Bus for NatsBus {
+    async fn publish(&self, message: Message) -> Result<(), BusError> {
+        self.check(&message.headers, &message.payload)?;
+        let is_bare = message.reply.is_none() && message.headers.is_empty();
+        if is_bare && self.bundler().answer(&message.subject, &message.payload) {
+            // Who answers many in a row lets them be sent in between.
+            tokio::task::coop::consume_budget().await;
+            return Ok(());
+        }
+        Box::pin(self.publish_single(message)).await
+    }
+
+    async fn request(
+        &self,
+        subject: &str,
+        headers: Headers,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<Message, RequestError> {
+        self.check(&headers, &payload)?;
+        let inbox = self.connection.inbox();
+        let answer = match header_map(&headers)? {
+            None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
+            map => Box::pin(inbox.request(Answerer::Listener, subject.into(), map, payload, timeout)).await,
+        };
+        match answer {
+            Ok(message) => Ok(received(message)),
+            Err(InboxError::NoResponders) => Err(RequestError::NoResponders(subject.to_owned())),
+            Err(InboxError::Timeout) => Err(RequestError::Timeout(subject.to_owned(), timeout)),
+            Err(error) => Err(RequestError::NotSent(self.refused(error))),
+        }
+    }
+
+    async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
+        subscription::open(self, subject, queue, capacity).await
+    }
+
+    async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
+        if let Some(listener) = &self.listener {
+            let heard = listener.subscribe(subject, queue, capacity);
+            // On a long way the round trip is not waited for: what is sent from now on by another connection is hardly there before.
+            let in_force = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
+            if in_force.is_ok()
+                || listener.is_connected()
+                || !listener.is_refused() && tokio::time::timeout(SEND_TIMEOUT, listener.in_force()).await.is_ok()
+                // NATS is away: both come back together.
+                || !self.connection.is_connected()
+            {
+                return Ok(Box::new(Listening::new(heard)));
+            }
+            // The listener has warned, once for all subjects.
+            tracing::debug!(subject, "requests arrive by the data connection: one that is no text would cut that");
+        }
+        // Where a server has no room for one more connection, say: better than not to hear at all.
+        self.subscribe(subject, queue, capacity).await
+    }
+
+    async fn answer(&self, message: Message) -> Result<(), BusError> {
+        let Message { subject, headers, payload, .. } = &message;
+        // What goes back by another node keeps its order with all else that goes there.
+        if let Some(listener) = self.answering().filter(|_| !way_back::leads_to_node(subject)) {
+            self.check(headers, payload)?;
+            if listener.publish(subject, headers, payload) {
+                return Ok(());
+            }
+        }
+        self.publish(message).await
+    }
+
+    async fn flush(&self) -> Result<(), BusError> {
+        if let Some(listener) = self.answering().filter(|listener| listener.is_connected()) {
+            // Where the server is away, the round trip below says so.
+            let _ = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
+        }
+        self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.refused(error))
+    }
+
+    fn is_connected(&self) -> bool {
+        self.connection.is_connected()
+    }
+
+    fn connects(&self) -> u64 {
+        self.connection.client().statistics().connects.load(Ordering::Relaxed)
+    }
+
+    fn domain(&self) -> Option<String> {
+        self.connection.domain()
+    }
+
+    fn is_clustered(&self) -> bool {
+        self.connection.is_clustered()
+    }
+
+    fn max_payload(&self) -> usize {
+        self.connection.max_payload()
+    }
+
+    fn dropped(&self) -> u64 {
+        let unheard = self.listener.as_ref().map_or(0, Listener::dropped);
+        self.dropped.load(Ordering::Relaxed) + self.connection.slow_consumers() + unheard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_count_against_the_limit_and_their_absence_costs_nothing() {
+        let payload = Bytes::from_static(b"12345");
+        assert_eq!(wire_bytes(&Vec::new(), &payload), 5);
+        let headers = vec![("A".to_owned(), "b".to_owned())];
+        assert_eq!(wire_bytes(&headers, &payload), "NATS/1.0\r\nA: b\r\n\r\n12345".len());
+        assert_eq!(header_map(&Vec::new()), Ok(None));
+    }
+
+    #[test]
+    fn a_header_that_would_break_the_protocol_is_refused() {
+        let headers = vec![("A".to_owned(), "b\r\nC: d".to_owned())];
+        assert!(matches!(header_map(&headers), Err(BusError::Client(_))));
+    }
+}

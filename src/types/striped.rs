@@ -1,0 +1,55 @@
+//! Several of one thing, so that threads which use it all the time do not take its cache line from each other.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+const STRIPES: usize = 32;
+
+/// Processors fetch lines of 64 bytes in pairs.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Stripe<T>(T);
+
+/// One for each of 32 threads; further threads share them.
+#[derive(Debug, Default)]
+pub(crate) struct Striped<T>(Box<[Stripe<T>; STRIPES]>);
+
+impl<T> Striped<T> {
+    /// This thread's.
+    pub(crate) fn local(&self) -> &T {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static THREAD: usize = THREADS.fetch_add(1, Ordering::Relaxed));
+        self.at(THREAD.with(|number| *number))
+    }
+
+    /// The same one for the same number, on any thread.
+    pub(crate) fn at(&self, number: usize) -> &T {
+        &self.0[number % STRIPES].0
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.0.iter().map(|stripe| &stripe.0)
+    }
+}
+
+impl Striped<AtomicU64> {
+    pub(crate) fn sum(&self) -> u64 {
+        self.iter().map(|part| part.load(Ordering::Relaxed)).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_count_apart_and_the_sum_has_all() {
+        let counter = Striped::<AtomicU64>::default();
+        std::thread::scope(|scope| {
+            for _ in 0..100 {
+                scope.spawn(|| counter.local().fetch_add(1, Ordering::Relaxed));
+            }
+        });
+        assert_eq!(counter.sum(), 100);
+        assert!(counter.iter().all(|part| part.load(Ordering::Relaxed) < 50));
+    }
+}

@@ -1,0 +1,141 @@
+//! Requests that share messages keep every promise of those that go by themselves, on a real server.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::join_all;
+use nats_ring::rpc::nats::NatsBus;
+use nats_ring::rpc::{Bus, Message, RequestError, Subscription};
+use tokio::time::timeout;
+
+use crate::common::nats_server::NatsServer;
+
+const LIMIT: Duration = Duration::from_secs(10);
+const NODE: &str = "ring.node.a.1.*";
+const CALL: &str = "ring.node.a.1.call";
+
+async fn ask(bus: &NatsBus, payloads: &[Bytes]) -> Vec<Result<Bytes, RequestError>> {
+    let one = async |payload: &Bytes| {
+        bus.request(CALL, Vec::new(), payload.clone(), LIMIT).await.map(|answer| answer.payload)
+    };
+    join_all(payloads.iter().map(one)).await
+}
+
+fn numbered(count: usize) -> Vec<Bytes> {
+    (0..count).map(|number| number.to_string().into()).collect()
+}
+
+fn echoed(payloads: &[Bytes]) -> Vec<Result<Bytes, RequestError>> {
+    payloads.iter().cloned().map(Ok).collect()
+}
+
+async fn take(requests: &mut Subscription, count: usize) -> Vec<Message> {
+    timeout(LIMIT, requests.take(count).collect()).await.unwrap()
+}
+
+async fn echo(bus: &NatsBus, requests: Vec<Message>) {
+    for Message { reply, payload, .. } in requests {
+        bus.publish(Message { subject: reply.unwrap(), payload, ..Message::default() }).await.unwrap();
+    }
+}
+
+/// A caller and a node that have agreed on bundles.
+struct Pair {
+    server: NatsServer,
+    caller: NatsBus,
+    node: NatsBus,
+    requests: Subscription,
+}
+
+impl Pair {
+    async fn agreed() -> Self {
+        let server = NatsServer::start();
+        let (caller, node) = (NatsBus::new(server.connect().await), NatsBus::new(server.connect().await));
+        let requests = node.subscribe(NODE, None, 10_000).await.unwrap();
+        node.flush().await.unwrap();
+        let mut pair = Self { server, caller, node, requests };
+        pair.exchange(&numbered(10)).await;
+        pair
+    }
+
+    async fn exchange(&mut self, payloads: &[Bytes]) {
+        let answering = async { echo(&self.node, take(&mut self.requests, payloads.len()).await).await };
+        assert_eq!(tokio::join!(ask(&self.caller, payloads), answering).0, echoed(payloads));
+        assert_eq!(self.caller.pending(), 0);
+    }
+}
+
+#[tokio::test]
+async fn of_thirty_requests_at_once_four_go_by_themselves_and_the_rest_in_one_message_each_way() {
+    let mut pair = Pair::agreed().await;
+    let observer = NatsBus::new(pair.server.connect().await);
+    observer.flush().await.unwrap();
+    let mut seen = observer.subscribe(">", None, 1000).await.unwrap();
+    observer.flush().await.unwrap();
+    take(&mut seen, 1).await;
+    pair.exchange(&numbered(30)).await;
+    pair.node.publish(Message { subject: "end".into(), ..Message::default() }).await.unwrap();
+    let messages = seen.take_while(|message| std::future::ready(message.subject != "end")).count();
+    assert_eq!(timeout(LIMIT, messages).await.unwrap(), 2 * (4 + 1));
+}
+
+#[tokio::test]
+async fn each_gets_its_own_answer_whatever_their_number_and_sizes() {
+    let mut pair = Pair::agreed().await;
+    pair.exchange(&numbered(9000)).await;
+    let sized = (0..250_u8).map(|number| vec![number; [0, 4096, 100, 4097, 70_000][usize::from(number % 5)]].into());
+    pair.exchange(&sized.collect::<Vec<_>>()).await;
+}
+
+#[tokio::test]
+async fn no_answer_waits_for_another_of_its_bundle_and_any_client_may_give_it() {
+    let Pair { server, caller, node, mut requests } = Pair::agreed().await;
+    let (payloads, other) = (numbered(20), async_nats::connect(server.url()).await.unwrap());
+    let answering = async {
+        let mut all = take(&mut requests, 20).await;
+        let slow = all.remove(10);
+        echo(&node, all).await;
+        let only_one_waits = || async { (caller.pending() == 1).then_some(()).ok_or(caller.pending()) };
+        crate::eventually::eventually(LIMIT, "the others are answered", only_one_waits).await;
+        other.publish(slow.reply.unwrap(), slow.payload).await.unwrap();
+    };
+    assert_eq!(tokio::join!(ask(&caller, &payloads), answering).0, echoed(&payloads));
+}
+
+#[tokio::test]
+async fn what_goes_by_itself_arrives_behind_what_was_bundled_before() {
+    let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
+    let payloads = numbered(20);
+    let mut asking = std::pin::pin!(ask(&caller, &payloads));
+    assert!(futures::poll!(&mut asking).is_pending());
+    caller.publish(Message { subject: CALL.into(), payload: "20".into(), ..Message::default() }).await.unwrap();
+    let arrived: Vec<_> = take(&mut requests, 21).await.into_iter().map(|request| request.payload).collect();
+    assert_eq!(arrived, numbered(21));
+}
+
+#[tokio::test]
+async fn all_of_a_bundle_hear_at_once_that_nobody_listens() {
+    let Pair { server: _server, caller, node, requests } = Pair::agreed().await;
+    drop(requests);
+    // The client unsubscribes in a task of its own.
+    node.flush().await.unwrap();
+    node.flush().await.unwrap();
+    assert_eq!(ask(&caller, &numbered(100)).await, vec![Err(RequestError::NoResponders(CALL.into())); 100]);
+}
+
+#[tokio::test]
+async fn a_reader_that_knows_no_bundles_gets_none() {
+    let server = NatsServer::start();
+    let (caller, older) = (NatsBus::new(server.connect().await), async_nats::connect(server.url()).await.unwrap());
+    let (mut requests, payloads) = (older.subscribe(NODE).await.unwrap(), numbered(100));
+    older.request("nobody", Bytes::new()).await.unwrap_err();
+    tokio::spawn(async move {
+        while let Some(request) = requests.next().await {
+            older.publish(request.reply.unwrap(), request.payload).await.unwrap();
+        }
+    });
+    for _ in 0..3 {
+        assert_eq!(ask(&caller, &payloads).await, echoed(&payloads));
+    }
+}

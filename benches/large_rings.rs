@@ -22,8 +22,8 @@ use worker::{Crowd, Worker};
 
 /// A ring that is not whole by then never is.
 const WHOLE_LIMIT: Duration = Duration::from_secs(300);
-/// What is left to do once a ring is whole is over by then.
-const CALM: Duration = Duration::from_secs(5);
+/// What is left to do once a ring is whole is over by then: last of all, each node lists everything once more.
+const CALM: Duration = Duration::from_secs(45);
 
 struct Size {
     nodes: usize,

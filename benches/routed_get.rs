@@ -3,7 +3,8 @@
 //! `make bench`. One nats-server, one node as a process of its own that owns half of the keys, and this process: a node
 //! that asks for keys of the other, and a bare client that asks a bare responder (a process of its own, too). Each round
 //! asks both, in turn, so that whatever else the machine does hits both alike. Printed: percentiles, the ratio of the
-//! medians beside its limit, and requests a second with 64 in flight. `NATS_RING_BENCH_SHORT=1`: a second or two, no limit.
+//! medians beside its limit, and requests a second with 64 in flight. `NATS_RING_BENCH_SHORT=1`: a few seconds,
+//! as the program runs alone, with limits that noise does not reach.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, clippy::disallowed_methods)]
 
 #[path = "../tests/common/mod.rs"]
@@ -25,6 +26,9 @@ use nats_ring::types::{BootClock, NodeName, RingName};
 
 /// The median of a routed get may take this much of a bare request-reply's.
 const LIMIT: f64 = 1.5;
+/// The same in a short run of the checks' build, and the least share of the bare rate in any.
+const SHORT_LIMIT: f64 = 2.0;
+const RATE_LEAST: f64 = 0.5;
 /// What a hit of a near cache should take beside that of a bare map.
 const NEAR_AIM: Duration = Duration::from_nanos(150);
 const VALUE_BYTES: usize = 100;
@@ -43,23 +47,20 @@ fn main() {
     }
     let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
     let plan = if short {
-        Plan { rounds: 300, throughput: Duration::from_millis(200), slices: 1 }
+        Plan { rounds: 2000, throughput: Duration::from_millis(300), slices: 7 }
     } else {
         Plan { rounds: 20_000, throughput: Duration::from_secs(1), slices: 5 }
     };
-    let mut ratios = Vec::new();
-    for (shape, node_threads, own_threads) in
-        [("2 threads each", "2", 2), ("1 thread each", "1", 1), ("node 1, client 2", "1", 2)]
-    {
-        let ratio = runtime(own_threads).block_on(measure(shape, node_threads, &plan));
-        ratios.push(ratio);
+    let (time, rate) = runtime(2).block_on(measure("2 threads each", "2", &plan));
+    if !short {
+        runtime(1).block_on(measure("1 thread each", "1", &plan));
+        runtime(2).block_on(measure("node 1, client 2", "1", &plan));
     }
-    let best = ratios.iter().copied().fold(f64::INFINITY, f64::min);
+    let limit = if short { SHORT_LIMIT } else { LIMIT };
     println!(
-        "routed get / bare request-reply, medians: best {best:.2}, as the program runs {:.2}, limit {LIMIT}",
-        ratios[0]
+        "routed get / bare request-reply, as the program runs: time {time:.2}, limit {limit}; rate {rate:.2}, at least {RATE_LEAST}"
     );
-    assert!(short || ratios[0] <= LIMIT, "a routed get takes {:.2} of a bare request-reply, limit {LIMIT}", ratios[0]);
+    assert!(time <= limit && rate >= RATE_LEAST, "a routed get has become too slow");
 }
 
 fn runtime(threads: usize) -> tokio::runtime::Runtime {
@@ -95,7 +96,7 @@ async fn start_here(server: &NatsServer) -> (Ring, CacheClient) {
     (ring, client)
 }
 
-async fn measure(shape: &str, node_threads: &str, plan: &Plan) -> f64 {
+async fn measure(shape: &str, node_threads: &str, plan: &Plan) -> (f64, f64) {
     let server = NatsServer::start();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--node", "other", "--nats", &server.url(), "--http", ":0"]);
@@ -119,9 +120,9 @@ async fn measure(shape: &str, node_threads: &str, plan: &Plan) -> f64 {
     }
     let ratio = latency(shape, &cache, &bare, &keys, plan.rounds).await;
     near_cache(shape, &cache, &keys, plan.rounds).await;
-    throughput(shape, &cache, &bare, &keys, plan).await;
+    let share = throughput(shape, &cache, &bare, &keys, plan).await;
     ring.shutdown().await.unwrap();
-    ratio
+    (ratio, share)
 }
 
 async fn ask_ring(cache: &CacheClient, key: &Bytes) {
@@ -194,7 +195,7 @@ fn percentile(all: &mut [Duration], share: f64) -> Duration {
     all[((all.len() - 1) as f64 * share) as usize]
 }
 
-async fn throughput(shape: &str, cache: &CacheClient, bare: &async_nats::Client, keys: &[Bytes], plan: &Plan) {
+async fn throughput(shape: &str, cache: &CacheClient, bare: &async_nats::Client, keys: &[Bytes], plan: &Plan) -> f64 {
     let payload = Bytes::from(vec![b'v'; VALUE_BYTES]);
     let (mut routed, mut plain) = (Vec::new(), Vec::new());
     for _ in 0..plan.slices {
@@ -208,6 +209,9 @@ async fn throughput(shape: &str, cache: &CacheClient, bare: &async_nats::Client,
         format!("{low:.0}..{high:.0}/s")
     };
     println!("{shape:18} {IN_FLIGHT} in flight: routed {}, bare {}", spread(&routed), spread(&plain));
+    let mut shares: Vec<f64> = routed.iter().zip(&plain).map(|(routed, plain)| routed / plain).collect();
+    shares.sort_by(f64::total_cmp);
+    shares[shares.len() / 2]
 }
 
 async fn rate<F: Future<Output = ()>>(during: Duration, requests: impl futures::Stream<Item = F>) -> f64 {

@@ -23,6 +23,7 @@ ROUNDS = int(os.environ.get("ROUNDS") or 5)
 KEYS = [f"key-{number}" for number in range(1, 10_001)]
 # So long an owner remembers each write, to execute none twice.
 NAMES_KEPT_SECONDS = 60
+TWO_WALKS_SECONDS = 14
 UNITS = {"per_second": "{:,.0f}/s", "p50_ms": "{:.3g} ms", "p99_ms": "{:.3g} ms", "bytes": "{:.0f} bytes"}
 
 Figures = dict[str, float]
@@ -164,6 +165,7 @@ def large(ground: Ground) -> Iterator[str]:
 
     def reads(bans: int) -> Figures:
         # Bans are looked at for what is older than they are, until the sweeper is through all entries.
+        time.sleep(0 if bans else TWO_WALKS_SECONDS)
         ring.fill(KEYS, tags=["kept"])
         for ban in range(bans):
             ring.ask("DELETE", f"/v1/keys?{('tag', 'prefix')[ban % 2]}=key-{next(numbers)}x")

@@ -52,6 +52,11 @@ impl Bans {
         self.prefixes.is_empty() && self.tags.is_empty()
     }
 
+    /// Whether it is time to make room for more.
+    pub(super) fn are_many(&self) -> bool {
+        self.prefixes.len() + self.tags.len() >= BANS_MAX / 16
+    }
+
     pub(super) fn are_full(&self) -> bool {
         self.prefixes.len() + self.tags.len() >= BANS_MAX
     }

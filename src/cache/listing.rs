@@ -32,6 +32,7 @@ const KEPT: usize = 8;
 const KEPT_FOR: Duration = Duration::from_secs(30);
 /// Of each partition, at every tick of the sweeper, while something is to be taken out.
 const BANNED_PER_TICK: usize = 1024;
+const BANNED_AT_ONCE: usize = 256;
 
 /// The selected entries of a partition as its first page was asked for, in the order of their hashes.
 struct Listing {
@@ -201,13 +202,13 @@ impl Store {
 
     /// Takes out some of what was invalidated.
     pub(super) fn sweep_banned(&self, partition: &Partition, now: Time) {
-        let mut left = BANNED_PER_TICK;
-        while left > 0 {
-            let looked_at = partition.write().map.sweep_banned(now, LOOKED_AT_ONCE.min(left) / 4);
-            if looked_at == 0 {
+        for _ in 0..BANNED_PER_TICK / BANNED_AT_ONCE {
+            let map = &mut partition.write().map;
+            let before = map.len();
+            // A walk that frees nothing is in no hurry, and leaves the processor to requests.
+            if map.sweep_banned(now, BANNED_AT_ONCE) == 0 || map.len() == before && !map.has_many_bans() {
                 return;
             }
-            left = left.saturating_sub(looked_at);
         }
     }
 }

@@ -188,6 +188,10 @@ impl BoundedMap {
         self.whole_from = moment;
     }
 
+    pub(super) fn has_many_bans(&self) -> bool {
+        self.bans.are_many()
+    }
+
     /// Whether no more can be selected until the sweeper has been here.
     pub(super) fn has_too_many_bans(&self) -> bool {
         self.bans.are_full()

@@ -14,6 +14,12 @@ const KEPT_MS: isize = 1000;
 const ROOM_BYTES: u64 = 192 * 1024 * 1024;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
+/// Entries that grow by so much between two looks are being filled in. Their tables double meanwhile, and the half that is not used
+/// yet takes no memory only on fresh pages.
+const FILLING_BYTES: u64 = 256 * 1024;
+/// jemalloc gives pages back in the course of its work, so a node at rest would keep them.
+const PURGE_EVERY_LOOKS: u64 = 50;
+
 /// Has jemalloc give freed pages back to the system at once, not after ten seconds: the bound on memory rests on it. To be called
 /// first in `main`. Where another allocator is in use it changes nothing.
 pub fn give_freed_memory_back_at_once() {
@@ -21,13 +27,15 @@ pub fn give_freed_memory_back_at_once() {
     let _ = set_decays(0);
 }
 
-/// Has freed pages used again while the process is far below this bound; never ends.
-pub(super) async fn keep_freed_memory_while_there_is_room(memory_bytes: u64) {
-    let mut is_kept = false;
-    loop {
+/// Has freed pages used again while the process is far below this bound and its entries do not grow; never ends.
+pub(super) async fn keep_freed_memory_while_there_is_room(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
+    let (mut is_kept, mut held_bytes) = (false, 0);
+    for look in (0..PURGE_EVERY_LOOKS).cycle() {
+        let is_filling = std::mem::replace(&mut held_bytes, entries_bytes()) + FILLING_BYTES < held_bytes;
         let has_room = resident_bytes().is_some_and(|resident| resident + ROOM_BYTES < memory_bytes);
-        if std::mem::replace(&mut is_kept, has_room) != has_room {
-            let _ = set_decays(if has_room { KEPT_MS } else { 0 });
+        let keeps = has_room && !is_filling && look > 0;
+        if std::mem::replace(&mut is_kept, keeps) != keeps {
+            let _ = set_decays(if keeps { KEPT_MS } else { 0 });
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }

@@ -66,8 +66,6 @@ impl Door {
 pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     memory::tell(config.memory_bytes + added.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
-    let keeping = allocator::keep_freed_memory_while_there_is_room(config.memory_bytes);
-    let _keeping = AbortOnDropHandle::new(tokio::spawn(keeping));
     let (mut parent, unwatched) = Parent::split(Parent::find());
     let mut unwatched = pin!(unwatched);
     if let Some(file) = &added.life_file {
@@ -85,7 +83,9 @@ pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
         }
         () = &mut unwatched => return Ok(()),
     };
-    let cache = Arc::clone(&started.cache);
+    let (cache, weighed) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
+    let keeping = allocator::keep_freed_memory_while_there_is_room(config.memory_bytes, move || weighed.stats().bytes);
+    let _keeping = AbortOnDropHandle::new(tokio::spawn(keeping));
     let ended = live(started, door, address, (signals, &mut parent, unwatched)).await;
     let ended = ended.and_then(|()| match cache.writes_left_behind() {
         0 => Ok(()),

@@ -24,6 +24,8 @@ use crate::types::within;
 
 /// While fewer requests wait for answers, the next goes at once: there is hardly another to go with it.
 const BUNDLED_FROM: usize = 4;
+/// Requests come in waves: so many after a busy moment are bundled as well.
+const BUSY_FOR_REQUESTS: u64 = 128;
 
 /// The replies of one connection's requests.
 pub(crate) struct Inbox {
@@ -31,6 +33,8 @@ pub(crate) struct Inbox {
     prefix: String,
     asked: AtomicU64,
     answered: AtomicU64,
+    /// As `asked` counts.
+    busy_until: AtomicU64,
     waiting: Arc<WaitingRequests>,
     bundler: Bundler,
     _reader: AbortOnDropHandle<()>,
@@ -84,8 +88,17 @@ impl Inbox {
                 }
             }
         });
-        let (asked, answered) = Default::default();
-        Ok(Self { client, prefix, asked, answered, waiting, bundler, _reader: AbortOnDropHandle::new(reader) })
+        let (asked, answered, busy_until) = Default::default();
+        Ok(Self {
+            client,
+            prefix,
+            asked,
+            answered,
+            busy_until,
+            waiting,
+            bundler,
+            _reader: AbortOnDropHandle::new(reader),
+        })
     }
 
     pub(crate) fn bundler(&self) -> &Bundler {
@@ -112,8 +125,7 @@ impl Inbox {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Message, InboxError> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
-        let is_busy = self.pending() >= BUNDLED_FROM;
+        let is_busy = self.is_busy_at(self.asked.fetch_add(1, Ordering::Relaxed));
         let reply_to = match if is_busy { self.bundler.request(subject, &payload) } else { Carriage::Single } {
             Carriage::Bundled(request) => return request.answer(Instant::now() + timeout).await,
             Carriage::WithOffer => ReplyTo::Offer,
@@ -122,6 +134,13 @@ impl Inbox {
         let send = |reply| self.publish(subject.into(), reply, None, payload);
         // Boxed: it is several times as large as all that a bundled request needs.
         Box::pin(self.exchange(Answerer::Listener, reply_to, timeout, send)).await
+    }
+
+    fn is_busy_at(&self, request: u64) -> bool {
+        if self.pending() >= BUNDLED_FROM {
+            self.busy_until.store(request + BUSY_FOR_REQUESTS, Ordering::Relaxed);
+        }
+        request < self.busy_until.load(Ordering::Relaxed)
     }
 
     /// What was asked was answered, by JetStream and not by one server for itself.

@@ -4,39 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt};
 
 use super::entrance::Entrance;
 use crate::rpc::envelope::{CallHead, EnvelopeError, ReplyHead, open, seal};
-use crate::rpc::server::{Answer, Job, ReadGroup, Refusal, plain_message};
-use crate::rpc::{Message, OF_COPY, ReadCopies, Subscription, TOGETHER};
+use crate::rpc::server::{Answer, Job, Refusal, plain_message};
+use crate::rpc::{Message, OF_COPY, ReadCopies, TOGETHER};
 use crate::service::{Form, Request};
 use crate::types::Epoch;
 
-/// With fewer threads, the connection and this reader keep all busy.
-const SPREAD_FROM_THREADS: usize = 3;
-/// No read waits for its group longer than so many messages take.
-const BACKLOG_AT_ONCE: usize = 256;
-
 impl Entrance {
-    /// Reads this node's own subject until it ends.
-    pub(super) async fn read_own(self: Arc<Self>, messages: Subscription) {
-        let spreads = tokio::runtime::Handle::current().metrics().num_workers() >= SPREAD_FROM_THREADS;
-        let mut messages = messages.fuse();
-        while let Some(message) = messages.next().await {
-            self.own(message, None).await;
-            if spreads {
-                let mut group = ReadGroup::new(&self.server);
-                for _ in 0..BACKLOG_AT_ONCE {
-                    let Some(Some(message)) = messages.next().now_or_never() else { break };
-                    self.own(message, Some(&mut group)).await;
-                }
-            }
-        }
-    }
-
     /// A routed request; `again`: it may have been executed before.
-    pub(super) async fn call(&self, message: Message, again: bool, group: Option<&mut ReadGroup>) {
+    pub(super) async fn call(&self, message: Message, again: bool) {
         let (head, payload) = match open::<CallHead>(&message.payload) {
             Ok(opened) => opened,
             Err(error) => return self.not_understood(message.reply, &error).await,
@@ -57,10 +35,7 @@ impl Entrance {
             (None, _) => Answer::Nobody,
         };
         let job = Job::arrived(head, payload, (self.clock.now(), again), answer);
-        match group {
-            Some(group) => group.dispatch(job).await,
-            None => self.server.dispatch(job).await,
-        }
+        self.server.dispatch(job).await;
     }
 
     /// Several routed requests in one. Some may wait for copies: the subject is read on meanwhile.

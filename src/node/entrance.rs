@@ -25,7 +25,7 @@ use crate::ring::{Input, Offer, OpId};
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::envelope::{ChunkHead, FarewellHead, OfferHead, open};
 use crate::rpc::micro::MicroService;
-use crate::rpc::server::{Answer, Job, ReadGroup, Refusal, Server, plain_message};
+use crate::rpc::server::{Answer, Job, Refusal, Server, plain_message};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::trace::{Span, carrying};
 use crate::rpc::{
@@ -131,10 +131,10 @@ impl Entrance {
     }
 
     /// A message on this node's own subject.
-    pub(super) async fn own(&self, message: Message, group: Option<&mut ReadGroup>) {
+    pub(super) async fn own(&self, message: Message) {
         match Intent::parse(subject::last_token(&message.subject)) {
-            Some(Intent::Call) => self.call(message, false, group).await,
-            Some(Intent::Again) => self.call(message, true, None).await,
+            Some(Intent::Call) => self.call(message, false).await,
+            Some(Intent::Again) => self.call(message, true).await,
             Some(Intent::Chunk) => self.chunk(message).await,
             Some(Intent::Offer) => self.offer(message).await,
             Some(Intent::Copy) => self.copy(message).await,

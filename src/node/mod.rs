@@ -5,6 +5,7 @@
 //! says, `created` what a ring begins with, `lost` what nobody can serve, `supervise` what keeps tasks running, `copies` the copies of partitions that are kept in sync, `ring` the handle;
 //! `report` its status, `monitor` its health, `journal` what it writes down.
 
+mod backlog;
 mod builder;
 mod caller;
 mod calls;

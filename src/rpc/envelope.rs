@@ -40,6 +40,7 @@ pub struct CallHead {
     /// What to do.
     pub operation: String,
     /// The key, raw.
+    #[serde(with = "in_one_piece")]
     pub key: Vec<u8>,
     /// W3C `traceparent`, if the caller gave one.
     pub trace: Option<String>,
@@ -77,11 +78,31 @@ fn or_missing<'de, D: Deserializer<'de>>(from: D) -> Result<Option<OnceHead>, D:
     Ok(Option::deserialize(from).unwrap_or_default())
 }
 
+/// postcard writes the same as for a sequence, which serde would pass byte by byte.
+mod in_one_piece {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        bytes::Bytes::deserialize(from).map(Vec::from)
+    }
+}
+
 impl CallHead {
     /// The form of payload and answer.
     pub fn form(&self) -> Form {
         if self.plain { Form::Plain } else { Form::Native }
     }
+}
+
+/// What a sealed request asks for, by the first fields of its [`CallHead`]; nothing is allocated.
+pub(crate) fn operation_of(message: &[u8]) -> Option<&str> {
+    let [FORMAT, _, _, head @ ..] = message else { return None };
+    let ((.., operation), _) = postcard::take_from_bytes::<(PartitionId, Epoch, u8, bool, u32, &str)>(head).ok()?;
+    Some(operation)
 }
 
 /// Head of an answer to a native request.
@@ -220,6 +241,7 @@ mod tests {
         let message = seal(&head(), b"payload").unwrap();
         let (opened, payload) = open::<CallHead>(&message).unwrap();
         assert_eq!((opened, &payload[..]), (head(), &b"payload"[..]));
+        assert_eq!(operation_of(&message), Some("get"));
     }
 
     #[test]

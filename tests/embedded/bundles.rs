@@ -67,7 +67,7 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn of_thirty_requests_at_once_four_go_by_themselves_and_the_rest_in_one_message_each_way() {
+async fn thirty_requests_at_once_go_in_one_message_each_way() {
     let mut pair = Pair::agreed().await;
     let observer = NatsBus::new(pair.server.connect().await);
     observer.flush().await.unwrap();
@@ -77,7 +77,7 @@ async fn of_thirty_requests_at_once_four_go_by_themselves_and_the_rest_in_one_me
     pair.exchange(&numbered(30)).await;
     pair.node.publish(Message { subject: "end".into(), ..Message::default() }).await.unwrap();
     let messages = seen.take_while(|message| std::future::ready(message.subject != "end")).count();
-    assert_eq!(timeout(LIMIT, messages).await.unwrap(), 2 * (4 + 1));
+    assert_eq!(timeout(LIMIT, messages).await.unwrap(), 2);
 }
 
 #[tokio::test]

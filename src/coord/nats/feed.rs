@@ -4,6 +4,8 @@
 //! each message once it is behind: a hundred of them keep a server from ever catching up. The client's ordered consumer notices
 //! a vanished consumer only after ten seconds. These ask for heartbeats as often as needed; mending is left to the watch above.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_nats::header::{HeaderMap, HeaderName, NATS_LAST_CONSUMER, NATS_LAST_STREAM};
@@ -42,6 +44,8 @@ pub(super) struct Source {
     pub(super) filters: Vec<String>,
     pub(super) idle_heartbeat: Duration,
     pub(super) threats: Threats,
+    /// Whether the ring has many members, as the watch that follows them saw last.
+    pub(super) is_large: Arc<AtomicBool>,
 }
 
 /// Why a feed could not be opened.
@@ -56,6 +60,7 @@ pub(super) enum OpenError {
 /// A feed at the end of its initial state.
 pub(super) struct Opened {
     pub(super) feed: Feed,
+    pub(super) idle_heartbeat: Duration,
     /// When the stream was created.
     pub(super) created: String,
     /// The stream's last revision just before the feed began.
@@ -148,7 +153,7 @@ impl Source {
         let mut state = Listing::new(self.filters.iter().cloned().zip(expected), head);
         let mut feed = self.feed(made, silence_max);
         feed.list(&mut state).await.map_err(OpenError::Passing)?;
-        Ok(Opened { feed, created, head, state })
+        Ok(Opened { feed, idle_heartbeat: self.idle_heartbeat, created, head, state })
     }
 
     /// The stream's own count. That of a new consumer lacks keys that are rewritten in that moment, about once in a thousand times.

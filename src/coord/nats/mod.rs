@@ -18,6 +18,8 @@ mod streams;
 mod threats;
 mod watch;
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_nats::HeaderMap;
@@ -66,6 +68,7 @@ pub struct NatsStore {
     for_node: bool,
     tuning: WatchTuning,
     threats: threats::Threats,
+    is_large: Arc<AtomicBool>,
 }
 
 impl NatsStore {
@@ -78,7 +81,7 @@ impl NatsStore {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
         let (connection, tuning, threats) = (connection.clone(), WatchTuning::default(), threats::Threats::default());
-        Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, threats })
+        Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, threats, is_large: Arc::default() })
     }
 
     /// The ring's bucket where there is one; never creates it.
@@ -96,6 +99,7 @@ impl NatsStore {
             for_node: false,
             tuning: WatchTuning::default(),
             threats: threats::Threats::default(),
+            is_large: Arc::default(),
         };
         Ok(bucket.map(store))
     }
@@ -117,6 +121,7 @@ impl NatsStore {
             filters,
             idle_heartbeat: self.tuning.idle_heartbeat,
             threats: self.threats.clone(),
+            is_large: Arc::clone(&self.is_large),
         }
     }
 

@@ -6,6 +6,7 @@
 //! server stays behind what was written is replaced.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -13,7 +14,7 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::super::{Entry, Position, Revision, StoreError, WatchItem, WatchStream};
+use super::super::{Entry, Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
 use super::feed::{Delivery, Event, Feed, OpenError, Opened, Source};
 use super::load::Patience;
 
@@ -32,6 +33,10 @@ const HEARTBEATS_BEHIND_MAX: u32 = 3;
 const META: &str = "meta";
 /// So many keys are listed anew each time it is due.
 const LISTED_KEYS: usize = 256;
+/// From so many members on, a ring at rest lists anew, and has the server say that no claim has changed, so many times less often:
+/// that is most of what it costs the server. Feeds of leases, and any feed after a loss, keep their quick heartbeat.
+const LARGE_FROM_MEMBERS: usize = 64;
+const RARER_WHERE_LARGE: u32 = 3;
 /// Pause before looking again at a store that seems to have gone back.
 const SUSPICION_PAUSE: Duration = Duration::from_millis(400);
 
@@ -63,6 +68,8 @@ struct Watch {
     /// Highest revision seen, here or elsewhere, and what it was when the opening under way began.
     position: Position,
     opening_from: Revision,
+    /// Of the feed that is followed.
+    idle_heartbeat: Duration,
     pace: Pace,
     patience: Patience,
     suspicions: u32,
@@ -85,6 +92,7 @@ pub(super) async fn start(source: Source, tuning: WatchTuning, position: Positio
         seen: HashMap::new(),
         position,
         opening_from,
+        idle_heartbeat: opened.idle_heartbeat,
         pace: Pace::default(),
         patience,
         suspicions: 0,
@@ -145,16 +153,25 @@ impl Watch {
                     }
                 }
                 () = tokio::time::sleep_until(relist_at), if opening.is_none() => {
-                    opening = Some(self.open(Duration::ZERO));
+                    let rarer = if self.source.scope == WatchScope::Ring { self.rarer() } else { 1 };
+                    opening = Some(self.open_with(Duration::ZERO, rarer));
                 }
             }
         }
     }
 
+    fn rarer(&self) -> u32 {
+        if self.source.scope == WatchScope::Ring {
+            let members = self.seen.keys().filter(|key| key.starts_with("member.")).count();
+            self.source.is_large.store(members >= LARGE_FROM_MEMBERS, Ordering::Relaxed);
+        }
+        if self.source.is_large.load(Ordering::Relaxed) { RARER_WHERE_LARGE } else { 1 }
+    }
+
     fn next_relist(&self) -> Instant {
         // All nodes together must not list more than a server and they themselves can bear: what was missed is noticed by
         // other signs, this is for what nobody thought of.
-        let times = self.seen.len().div_ceil(LISTED_KEYS).max(1);
+        let times = self.seen.len().div_ceil(LISTED_KEYS).max(1) * self.rarer() as usize;
         // Jittered, so that the nodes of a ring do not list in step.
         let jitter = rand::random_range(1.0..=1.25);
         Instant::now() + self.tuning.relist_every.mul_f64(jitter * f64::from(u32::try_from(times).unwrap_or(u32::MAX)))
@@ -165,7 +182,7 @@ impl Watch {
         match event {
             Ok(Event::Delivery(delivery)) => self.forward(delivery).await.map(|()| None),
             Ok(Event::Heartbeat(at)) => {
-                let (now, patience) = (Instant::now(), self.tuning.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
+                let (now, patience) = (Instant::now(), self.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
                 let due = self.pace.due((now, self.position.get()), patience).filter(|due| at < *due);
                 let behind = |due: Revision| {
                     format!("the server of this watch is at revision {}, {} was written long ago", at.0, due.0)
@@ -177,8 +194,13 @@ impl Watch {
     }
 
     fn open(&mut self, pause: Duration) -> Opening {
+        self.open_with(pause, 1)
+    }
+
+    fn open_with(&mut self, pause: Duration, rarer: u32) -> Opening {
         self.opening_from = self.position.get();
-        let (source, silence_max) = (self.source.clone(), self.patience.silence_max());
+        let source = Source { idle_heartbeat: self.source.idle_heartbeat * rarer, ..self.source.clone() };
+        let silence_max = self.patience.silence_max() * rarer;
         async move {
             tokio::time::sleep(pause).await;
             open(&source, silence_max).await
@@ -251,6 +273,7 @@ impl Watch {
     /// Yields the feed's state as one unit, with what was seen beyond it.
     async fn adopt(&mut self, opened: Opened) -> Result<Feed, Ended> {
         (self.pace, self.created) = (Pace::default(), opened.created);
+        self.idle_heartbeat = opened.idle_heartbeat;
         self.position.saw(opened.head);
         let found = &opened.state;
         // What was seen and the new feed does not have was removed; or written later, or by a server that is ahead.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::absent::Absent;
@@ -80,6 +80,8 @@ impl Tools {
 pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
     let (partition, epoch) = (led.partition(), led.epoch());
     let mut under_way = FuturesUnordered::new();
+    let mut ended = std::pin::pin!(led.ended.cancelled());
+    let gathers = |writes| tools.write_rate.is_busy_with(writes, tools.clock.now()) && led.may_gather();
     while let Some(DriveStep { due, reports, wake, difference_bytes, writes }) = led.turn(tools.clock.now()) {
         tools.difference_bytes.fetch_add(difference_bytes, Ordering::Relaxed);
         tools.absent.weigh(&led, tools.service.as_ref());
@@ -96,7 +98,7 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
             }
         }
         under_way.extend(due.into_iter().map(|due| carry_out(Arc::clone(&led), Arc::clone(&tools), due)));
-        if writes > 0 && tools.write_rate.is_busy_with(writes, tools.clock.now()) && led.may_gather() {
+        if writes > 0 && gathers(writes) {
             gather(&led, &tools, &mut under_way).await;
             continue;
         }
@@ -104,9 +106,19 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
         let sleep = wake.map_or(longest, |at| at.since(tools.clock.now())).min(longest);
         tokio::select! {
             biased;
-            () = led.ended.cancelled() => break,
-            Some(outcome) = under_way.next() => led.came(tools.clock.now(), outcome),
-            () = led.woken.notified() => {}
+            () = &mut ended => break,
+            Some(outcome) = under_way.next() => {
+                led.came(tools.clock.now(), outcome);
+                // Copies mostly answer together: one turn does for all.
+                while let Some(Some(outcome)) = under_way.next().now_or_never() {
+                    led.came(tools.clock.now(), outcome);
+                }
+            }
+            () = led.woken.notified() => {
+                if gathers(0) {
+                    gather(&led, &tools, &mut under_way).await;
+                }
+            }
             // Where nothing is due, nothing depends on time.
             () = tokio::time::sleep(sleep), if wake.is_some() => {}
         }
@@ -119,7 +131,7 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
 
 /// Sends what is due and takes its answers, while further writes wait for the next turn.
 async fn gather(led: &Led, tools: &Tools, under_way: &mut FuturesUnordered<impl Future<Output = Outcome>>) {
-    let mut gathering = std::pin::pin!(led.urgency.gather());
+    let mut gathering = std::pin::pin!(led.urgency.gather(tools.clock.now()));
     loop {
         tokio::select! {
             biased;

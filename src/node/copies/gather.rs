@@ -60,12 +60,17 @@ impl Urgency {
         Urging(self)
     }
 
-    /// Until the time is over, or somebody waits.
-    pub(super) async fn gather(&self) {
+    pub(super) fn is_urged(&self) -> bool {
+        self.waiting.load(Ordering::SeqCst) > 0
+    }
+
+    /// Until the time is over, or somebody waits. It is over for all partitions at once, so their messages share bundles.
+    pub(super) async fn gather(&self, now: Time) {
+        let left = GATHER_FOR - Duration::from_nanos(now.as_nanos() % GATHER_FOR.as_nanos() as u64);
         // Made before it is looked at: who comes right after that is not missed.
         let urged = self.begins.notified();
-        if self.waiting.load(Ordering::SeqCst) == 0 {
-            let _ = tokio::time::timeout(GATHER_FOR, urged).await;
+        if !self.is_urged() {
+            let _ = tokio::time::timeout(left, urged).await;
         }
     }
 }

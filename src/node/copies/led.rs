@@ -298,12 +298,14 @@ impl Led {
         self.copied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the next message can wait: all who follow are in the set, and lack little.
+    /// Whether the next message can wait: nobody waits for it, all who follow are in the set, and lack little.
     pub(super) fn may_gather(&self) -> bool {
-        self.inside()
-            .leader
-            .as_ref()
-            .is_some_and(|leader| leader.has_only_in_sync() && leader.lacking_bytes() < ENOUGH_BYTES)
+        !self.urgency.is_urged()
+            && self
+                .inside()
+                .leader
+                .as_ref()
+                .is_some_and(|leader| leader.has_only_in_sync() && leader.lacking_bytes() < ENOUGH_BYTES)
     }
 
     /// What its log takes.

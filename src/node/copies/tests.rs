@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use uuid::Uuid;
 
-use super::led::{Came, Outcome, Turn};
+use super::led::{Came, DriveStep, Outcome};
 use super::wire::seal_ask;
 use super::*;
 use crate::cache::{CacheConfig, CacheService};
@@ -177,7 +177,7 @@ async fn what_was_handed_over_is_committed_at_once_and_an_empty_copy_is_not_up_t
         let node = node(Arc::<Fragile>::default());
         let led = node.lead(&grant(3), heritage).unwrap();
         led.set_survivors(std::iter::once(id("other")).collect());
-        let Some(Turn { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
+        let Some(DriveStep { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
         let [Due { number, send: Send::Append(ask), .. }] = &due[..] else { panic!("{due:?}") };
         let epoch = Epoch::new(3);
         let mut kept = Follower::kept(Epoch::new(1), Version::default(), node.bounds);
@@ -320,7 +320,7 @@ async fn what_a_follower_missed_comes_in_messages_that_the_server_takes() {
         }
         let mut told = v(1, 100);
         while told != v(1, 1000) {
-            let Some(Turn { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
+            let Some(DriveStep { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
             let [Due { number, send: Send::Append(ask), .. }] = &due[..] else { panic!("{due:?}") };
             let message = seal_ask(PARTITION, ask, Time::ZERO).unwrap();
             assert!(message.len() < MAX_PAYLOAD_BYTES - 1024, "{} bytes with bodies of {body_bytes}", message.len());
@@ -347,13 +347,13 @@ async fn who_caught_up_did_so_as_a_learner_of_the_set_it_was_told_of_in() {
     };
     let (first, second, third) = (OpId(1), OpId(2), OpId(3));
     led.set(first, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(Turn { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
+    let Some(DriveStep { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
     let came = Came::Answer(Ok(Told::At(v(1, 0))));
     led.came(Time::ZERO, Outcome { to: other.clone(), number: due[0].number, came });
     // It leaves and comes back before anybody was told: of its second stay that says nothing.
     led.set(second, &set(&[]), &id("me"));
     led.set(third, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(Turn { reports, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
+    let Some(DriveStep { reports, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
     assert_eq!(reports, [(Report::CaughtUp(other), Some(first))]);
     led.end();
 }

@@ -80,14 +80,14 @@ impl Parcel {
 }
 
 /// When the last of a way is due, and how many are under way.
-type Turn = (Instant, u64);
+type DeliveryOrder = (Instant, u64);
 
 /// All ways on which anything is.
 #[derive(Debug, Default)]
 struct Ways {
-    out: HashMap<u64, HashMap<String, Turn>>,
-    into: HashMap<u64, Turn>,
-    answers: HashMap<u64, Turn>,
+    out: HashMap<u64, HashMap<String, DeliveryOrder>>,
+    into: HashMap<u64, DeliveryOrder>,
+    answers: HashMap<u64, DeliveryOrder>,
 }
 
 impl Ways {
@@ -102,7 +102,7 @@ impl Ways {
 
     /// One more, that would be due then; answers when it is.
     fn set_out(&mut self, way: Way<'_>, due: Instant) -> Instant {
-        let later = |turn: &mut Turn| {
+        let later = |turn: &mut DeliveryOrder| {
             *turn = (due.max(turn.0), turn.1 + 1);
             turn.0
         };
@@ -136,7 +136,7 @@ impl Ways {
     }
 }
 
-fn one_less<K, Q>(turns: &mut HashMap<K, Turn>, way: &Q)
+fn one_less<K, Q>(turns: &mut HashMap<K, DeliveryOrder>, way: &Q)
 where
     K: std::borrow::Borrow<Q> + std::hash::Hash + Eq,
     Q: std::hash::Hash + Eq + ?Sized,

@@ -8,7 +8,6 @@ mod answer;
 mod confirm;
 mod execute;
 mod slot;
-mod spread;
 mod together;
 mod waiting;
 
@@ -32,7 +31,6 @@ use crate::types::{Clock, Epoch, NodeId, PartitionCount, PartitionId, Process, T
 
 pub use answer::{Answer, Refusal, error_body, plain_message};
 use slot::{Mode, Slot};
-pub(crate) use spread::ReadGroup;
 
 /// Listens to what becomes of requests, for figures.
 pub trait RequestObserver: Send + Sync + 'static {
@@ -200,11 +198,7 @@ impl Server {
 
     /// What is left to be sent, where it is not executed here. No future has the job: it would be moved with each that awaits it.
     fn take(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
-        self.carry_out(self.decide(job))
-    }
-
-    fn carry_out(self: &Arc<Self>, decision: Decision) -> Option<BoxFuture<'_, ()>> {
-        match decision {
+        match self.decide(job) {
             Decision::Run(grant, job) => self.run(grant, job),
             Decision::PassOn(job, route) => return Some(Box::pin(async move { self.pass_on(job, &route).await })),
             Decision::Refuse(job, refusal) => return Some(Box::pin(self.refuse(job, refusal))),
@@ -367,11 +361,16 @@ impl Server {
             return;
         }
         let server = Arc::clone(self);
-        self.parts.process.spawn_on(&self.tasks, async move {
+        self.spawn(async move {
             for job in parked {
                 server.dispatch(job).await;
             }
         });
+    }
+
+    /// A task that [`Server::close`] waits for.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.parts.process.spawn_on(&self.tasks, task);
     }
 
     /// Takes a request of this process; the answer comes through the channel.

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use futures::TryStreamExt;
-use nats_ring::coord::nats::bucket_name;
+use nats_ring::coord::nats::{WatchTuning, bucket_name};
 use nats_ring::coord::{Revision, Store, WatchScope};
 
 use super::fixture::*;
@@ -69,4 +70,25 @@ async fn a_listing_has_every_key_while_they_are_rewritten() {
     for writer in writers {
         writer.await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_large_ring_at_rest_asks_for_fewer_heartbeats_but_not_for_its_leases() {
+    let real = Real::open().await;
+    let store = real
+        .store
+        .clone()
+        .with_watch_tuning(WatchTuning { relist_every: Duration::from_secs(1), ..WatchTuning::default() });
+    for number in 0..64 {
+        create(&store, &format!("member.node-{number}")).await;
+    }
+    let _watches = (store.watch(WatchScope::Ring).await.unwrap(), store.watch(WatchScope::AllLeases).await.unwrap());
+    let stream = real.jetstream().await.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();
+    crate::eventually::eventually(SOON, "three consumers beat less often", || async {
+        let beats = stream.consumers().map_ok(|info| info.config.idle_heartbeat.as_millis());
+        let mut beats_ms: Vec<_> = beats.try_collect().await.unwrap();
+        beats_ms.sort_unstable();
+        if beats_ms == [500, 1500, 1500, 1500] { Ok(()) } else { Err(beats_ms) }
+    })
+    .await;
 }

@@ -1,0 +1,76 @@
+//! Reads a node's own subject, and has other threads take the reads that have piled up there.
+//!
+//! Everything else is done by the one reader, in the order in which it came.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::stream::Fuse;
+use futures::{FutureExt, StreamExt};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::entrance::Entrance;
+use crate::rpc::envelope::operation_of;
+use crate::rpc::subject::{self, Intent};
+use crate::rpc::{Message, Subscription};
+
+/// With fewer threads, the connection and this reader keep all busy.
+const SPREAD_FROM_THREADS: usize = 3;
+/// So many reads are worth a task.
+const GROUP_READS: usize = 16;
+/// Beyond, the reader executes them itself: what is too much stays in the subscription, which is bounded.
+const GROUPS_PER_THREAD: usize = 4;
+/// No read waits for its group longer than so many messages take.
+const BACKLOG_AT_ONCE: usize = 256;
+
+impl Entrance {
+    /// Until the subscription ends.
+    #[inline(never)] // With the box it keeps its name in a profile, by which benches/table/cores.py finds it.
+    pub(super) fn read_own(self: Arc<Self>, messages: Subscription) -> BoxFuture<'static, ()> {
+        let threads = Handle::current().metrics().num_workers();
+        let (mut messages, groups) = (messages.fuse(), Arc::new(Semaphore::new(threads * GROUPS_PER_THREAD)));
+        Box::pin(async move {
+            while let Some(message) = messages.next().await {
+                self.own(message).await;
+                if threads >= SPREAD_FROM_THREADS {
+                    self.spread_backlog(&mut messages, &groups).await;
+                }
+            }
+        })
+    }
+
+    async fn spread_backlog(self: &Arc<Self>, messages: &mut Fuse<Subscription>, groups: &Arc<Semaphore>) {
+        let mut reads = Vec::new();
+        for _ in 0..BACKLOG_AT_ONCE {
+            let Some(Some(message)) = messages.next().now_or_never() else { break };
+            if self.is_read(&message) {
+                reads.push(message)
+            } else {
+                self.own(message).await
+            }
+            if reads.len() >= GROUP_READS
+                && let Ok(place) = Arc::clone(groups).try_acquire_owned()
+            {
+                let (entrance, group) =
+                    (Arc::clone(self), std::mem::replace(&mut reads, Vec::with_capacity(GROUP_READS)));
+                self.server.spawn(async move {
+                    entrance.call_each(group).await;
+                    drop(place);
+                });
+            }
+        }
+        self.call_each(reads).await;
+    }
+
+    fn is_read(&self, message: &Message) -> bool {
+        subject::last_token(&message.subject) == Intent::Call.token()
+            && operation_of(&message.payload).is_some_and(|operation| self.service.only_reads(operation))
+    }
+
+    async fn call_each(&self, reads: Vec<Message>) {
+        for read in reads {
+            self.call(read, false).await;
+        }
+    }
+}

@@ -167,6 +167,11 @@ async fn alone() {
     judge("at rest", &[&node], 0);
     fill("alone", &[&node], 0).await;
     fill("alone, full", &[&node], 1).await;
+    let batch = (0..10_000).map(|key| serde_json::json!({"command": "exists", "key": key.to_string()})).collect();
+    let (http, url) = (common::http::Http::with_limit(LIMIT), node.url("/v1/batch").await);
+    let answers = futures::future::join_all((0..4).map(|_| http.post(&url, &batch))).await;
+    assert!(answers.into_iter().all(|answer| answer.unwrap().status == 200));
+    judge("the largest batches, at once", &[&node], 0);
 }
 
 async fn three() {

@@ -79,14 +79,14 @@ class Ground(contextlib.ExitStack):
     def redis(self) -> tuple[int, int]:
         return self.listening("redis-server", "--bind", "127.0.0.1", "--save", "", "--dir", self.folder, "--port")
 
-    def olric(self) -> int:
-        """The port of one of three nodes, with three asynchronous copies."""
+    def olric(self, copies: int) -> int:
+        """The port of one of three nodes, whose copies are asynchronous."""
         ports, gossip = [free_port() for _ in range(3)], [free_port() for _ in range(3)]
         for number, port in enumerate(ports):
             quorums = dict.fromkeys(["writeQuorum", "readQuorum", "memberCountQuorum"], 1)
             peers = [f"127.0.0.1:{other}" for other in gossip[:number]]
             settings = {
-                "server": {"bindAddr": "127.0.0.1", "bindPort": port, "replicaCount": 3, "replicationMode": 1, **quorums},
+                "server": {"bindAddr": "127.0.0.1", "bindPort": port, "replicaCount": copies, "replicationMode": 1, **quorums},
                 "memberlist": {"environment": "local", "bindAddr": "127.0.0.1", "bindPort": gossip[number], "peers": peers, "maxJoinAttempts": 1},
                 "logging": {"level": "ERROR", "output": "stderr"},
             }
@@ -113,7 +113,10 @@ class Ring:
 
     def bench(self, in_flight: int, *flags: object, writes: bool = False, keys: int = 2000) -> dict[str, float]:
         load = ["--duration", f"{SECONDS}s", "--in-flight", in_flight, "--writes", 100 * writes, "--keys", keys]
-        return json.loads(output(PROGRAM, "bench", "--json", *self.flags, *load, *flags))["writes" if writes else "reads"]
+        measured = json.loads(output(PROGRAM, "bench", "--json", *self.flags, *load, *flags))
+        if measured["errors"] or measured["not_found"]:
+            raise OSError(measured)
+        return measured["writes" if writes else "reads"]
 
     def ask(self, method: str, path: str, body: bytes | None = None) -> bytes:
         self.connection.request(method, path, body, {"Content-Type": "application/json"} if body else {})

@@ -117,13 +117,14 @@ def peers(ground: Ground) -> Iterator[str]:
 
 
 def olric(ground: Ground) -> Iterator[str]:
-    ring, port = Ring(ground, 3), ground.olric()
-    ring.fill(KEYS)
-    output("redis-cli", "-h", "127.0.0.1", "-p", port, given="".join(f"dm.put map key-{number:012} {VALUE}\n" for number in range(len(KEYS))))
-    for method, command, value, aim in [("GET", "dm.get", [], "≥ 3"), ("PUT", "dm.put", [f"{VALUE}vv"], "≥ 2")]:
-        load = ["-n", 20_000, command, "map", "key-__rand_int__", *value]
-        ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, *load))
-        yield row(f"HTTP {method} at any node", ours, f"`{command}` at any of three Olric nodes", theirs, aim)
+    for copies, called in [(3, "three copies"), (1, "one copy")]:
+        ring, port = Ring(ground, 3, "--replicas", copies), ground.olric(copies)
+        ring.fill(KEYS)
+        output("redis-cli", "-h", "127.0.0.1", "-p", port, given="".join(f"dm.put map key-{number:012} {VALUE}vv\n" for number in range(len(KEYS))))
+        for method, command, value, aim in [("GET", "dm.get", [], "≥ 3"), ("PUT", "dm.put", [f"{VALUE}vv"], "≥ 2")]:
+            load = ["-n", 60_000 // copies, command, "map", "key-__rand_int__", *value]
+            ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, *load))
+            yield row(f"HTTP {method} at any node, {called}", ours, f"Olric's `{command}`, the same", theirs, aim if copies == 3 else "")
 
 
 def batches(ground: Ground) -> Iterator[str]:

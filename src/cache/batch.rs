@@ -1,9 +1,13 @@
 //! Several commands at once: one message to each owner, answers in the order they were asked, each with an outcome of its own.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::client::{CacheClient, answer_of, got, is_unknown, unexpected};
 use super::command::{Answer, Command};
@@ -12,6 +16,7 @@ use super::json::{self, Fields, Place, json_string};
 use super::keyed::CONSISTENCY_HEADER;
 use super::levels;
 use super::limits::{bad_request, check_key, too_large};
+use super::meant::refuse_beside;
 use super::replies::{DeleteReply, GetReply, NewEntry, SetReply};
 use super::table::find;
 use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
@@ -20,6 +25,11 @@ use crate::types::{ErrorCode, RequestId};
 
 /// Most commands of a batch in JSON.
 pub const MAX_BATCH: usize = 10_000;
+/// A command takes over a kilobyte while it is executed, thirty times its JSON. Memory is the process's, so this bound is, too.
+static COMMANDS_AT_ONCE: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);
+/// No larger one is waited for by a batch of so many.
+const SMALL_BATCH: usize = 100;
+const TURN_WITHIN: Duration = Duration::from_secs(5);
 
 impl CacheClient {
     /// Reads entries; their outcomes in the order of the keys.
@@ -120,6 +130,8 @@ type Item<'a> = Result<(Command<'a>, Cow<'a, CacheClient>, Bytes), ServiceError>
 /// What the headers of a message say of all its commands.
 pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> Result<CacheClient, ServiceError> {
     let header = |name: &str| headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, text)| text);
+    let others = headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(CONSISTENCY_HEADER));
+    refuse_beside(find("set")?, b"", others.map(|(name, _)| ("header", name.as_str())))?;
     let client = match header(CONSISTENCY_HEADER) {
         Some(text) => client.with_consistency(levels::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?),
         None => client,
@@ -136,7 +148,9 @@ pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> 
 /// # Errors
 /// `bad_request` where it is no such list; then nothing was executed.
 pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usize) -> Result<Bytes, ServiceError> {
-    let fields: Vec<_> = commands(body)?.into_iter().map(|item| Fields::read("batch", item.get().as_bytes())).collect();
+    let commands = commands(body)?;
+    let _turn = turn(commands.len()).await?;
+    let fields: Vec<_> = commands.into_iter().map(|item| Fields::read("batch", item.get().as_bytes())).collect();
     let items = fields.iter().enumerate().map(|(place, fields)| read(client.for_place(place)?, fields));
     let items: Vec<Item<'_>> = items.collect();
     let mut calls = Vec::with_capacity(items.len());
@@ -165,6 +179,16 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
     Ok(answers.into())
 }
 
+async fn turn(commands: usize) -> Result<Option<SemaphorePermit<'static>>, ServiceError> {
+    if commands <= SMALL_BATCH {
+        return Ok(None);
+    }
+    let turn = tokio::time::timeout(TURN_WITHIN, COMMANDS_AT_ONCE.acquire_many(commands as u32)).await;
+    let message =
+        "batch: other large ones keep this node busy; nothing was executed: try again, or send fewer at a time";
+    turn.map(Result::ok).map_err(|_| ServiceError::new(ErrorCode::Overloaded, message))
+}
+
 fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
     #[derive(serde::Deserialize)]
     struct Batch<'a> {
@@ -182,6 +206,8 @@ fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
         let why = json::encoding_of(body).map_or_else(|| error.to_string(), str::to_owned);
         bad_request(format!("batch: expected {{\"commands\":[{{\"command\":\"get\",\"key\":…}},…]}}: {why}"))
     })?;
+    let around: BTreeMap<String, IgnoredAny> = serde_json::from_slice(body).unwrap_or_default();
+    refuse_beside(find("set")?, b"", around.keys().map(|name| ("batch: field", name.as_str())))?;
     match commands.len() {
         0..=MAX_BATCH => Ok(commands),
         many => Err(too_large(format!("batch: {many} commands are over the limit of {MAX_BATCH}"))),

@@ -1,7 +1,12 @@
 //! What a field, parameter or header that nobody here knows seems to be meant for. One that matters is refused, never dropped: the entry would
 //! stay for ever, be written over, escape its invalidation, or be lost by a crash.
 
+use std::collections::BTreeMap;
+
+use serde::de::IgnoredAny;
+
 use super::table::{Spec, Takes, TakesTtl};
+use crate::service::ServiceError;
 
 /// What matters to what is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +77,32 @@ impl Meant {
             Self::Consistency => true,
         }
     }
+}
+
+/// Refuses a parameter, a header or the like that stands beside JSON, and says what only a field of a command can. One that repeats a
+/// field of `json` does no harm.
+pub(crate) fn refuse_beside<'n>(
+    spec: &Spec,
+    json: &[u8],
+    given: impl IntoIterator<Item = (&'n str, &'n str)>,
+) -> Result<(), ServiceError> {
+    for (place, name) in given {
+        let fields: &[&str] = match Meant::by(name).filter(|meant| meant.matters_to(spec)) {
+            Some(Meant::Ttl) => &["ttl"],
+            Some(Meant::Condition) => &["if_absent", "if_version"],
+            Some(Meant::Tags) => &["tags"],
+            Some(Meant::Consistency) => &["consistency"],
+            None => continue,
+        };
+        let has: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).unwrap_or_default();
+        if !fields.iter().any(|field| has.contains_key(*field)) {
+            let (name, fields) = (name.escape_debug(), fields.join("\" or \""));
+            return Err(ServiceError::bad_request(format!(
+                "{place} \"{name}\" is not known here: it is the field \"{fields}\" of a command"
+            )));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

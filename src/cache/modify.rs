@@ -279,7 +279,7 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
     });
     known.ok_or_else(|| {
         let text = std::str::from_utf8(item.value).ok().filter(|text| text.len() <= 40);
-        let shown = text.map_or(String::new(), |text| format!(" ({})", text.escape_debug()));
+        let shown = text.map_or(String::new(), |text| format!(" ({})", text.escape_debug()).replace("\\\"", "\""));
         let (what, len) = (if integers_only { "integer" } else { "number" }, item.value.len());
         bad_request(format!(
             "incr: the entry is no {what} from {} to {} but {len} bytes of {}{shown}; nothing was executed",
@@ -290,10 +290,26 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
     })
 }
 
+/// Plain text, as `curl` stores it, and a JSON string, as the command line does: the entry stays what it is.
+fn texts_joined(item: &Item<'_>, new: &NewValue<'_>) -> Option<Vec<u8>> {
+    let is_plain = |content_type| content_type::is_alike(content_type, b"text/plain");
+    let string = |content_type, value| {
+        serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))
+    };
+    if is_plain(item.content_type) {
+        return Some([item.value, string(new.content_type, new.bytes)?.as_bytes()].concat());
+    }
+    let more = std::str::from_utf8(new.bytes).ok().filter(|_| is_plain(new.content_type))?;
+    serde_json::to_vec(&(string(item.content_type, item.value)? + more)).ok()
+}
+
 fn appended(item: &Item<'_>, new: &NewValue<'_>) -> Result<Vec<u8>, ServiceError> {
     let is_json = [(item.content_type, item.value), (new.content_type, new.bytes)]
         .map(|(content_type, value)| content_type::is_json_text(content_type, value));
     if is_json != [true; 2] && !content_type::is_alike(item.content_type, new.content_type) {
+        if let Some(text) = texts_joined(item, new) {
+            return Ok(text);
+        }
         let (before, brought) = (content_type::as_str(item.content_type), content_type::as_str(new.content_type));
         return Err(bad_request(format!(
             "append: the entry is {before}, what was sent is {brought}; nothing was executed"

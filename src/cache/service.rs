@@ -17,6 +17,7 @@ use super::keyed;
 use super::levels;
 use super::limits::{Limits, UNAVAILABLE, bad_request, check_key};
 use super::load;
+use super::meant::refuse_beside;
 use super::native;
 use super::near::NearCache;
 use super::once::Named;
@@ -349,6 +350,10 @@ impl Service for CacheService {
 
     fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
         Fields::read(operation, payload)?.key(operation)
+    }
+
+    fn check_headers(&self, operation: &str, payload: &[u8], headers: &[(String, String)]) -> Result<(), ServiceError> {
+        refuse_beside(table::find(operation)?, payload, headers.iter().map(|(name, _)| ("header", name.as_str())))
     }
 
     fn keyed_payload(

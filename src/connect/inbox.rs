@@ -9,23 +9,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use async_nats::{Client, HeaderMap, Message, PublishError, StatusCode, Subject};
+use async_nats::{Client, HeaderMap, Message, StatusCode, Subject};
 use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::acknowledgement::acknowledging_stream;
-use super::bundle::{ACCEPTANCE, Bundler, Carriage, FRAMES_MAX, ReplyTo, frames};
+use super::bundle::{ACCEPTANCE, Bundler, Carriage, FRAMES_MAX, Outbound, ReplyTo, frames};
 use super::link::is_connected;
 use super::told::Told;
-use super::waiting::{Answerer, InboxError, WaitingRequests};
+use super::waiting::{Answerer, InboxError, WaitingRequest, WaitingRequests};
 use crate::types::within;
 
 /// While fewer requests wait for answers, the next goes at once: there is hardly another to go with it.
 const BUNDLED_FROM: usize = 4;
 /// Requests come in waves: so many after a busy moment are bundled as well.
 const BUSY_FOR_REQUESTS: u64 = 128;
+/// Soon enough for the request to be sent again, by itself, within its time.
+const OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
 /// The replies of one connection's requests.
 pub(crate) struct Inbox {
@@ -115,7 +117,9 @@ impl Inbox {
         timeout: Duration,
     ) -> Result<Message, InboxError> {
         self.asked.fetch_add(1, Ordering::Relaxed);
-        self.exchange(answerer, ReplyTo::Single, timeout, |reply| self.publish(subject, reply, headers, payload)).await
+        let send =
+            |reply| self.bundler.send_single(Outbound { subject, reply: Some(reply), headers, payload }, Some(timeout));
+        self.exchange(answerer, ReplyTo::Single, timeout, send).await
     }
 
     /// The same to a node, in a bundle where that is worth it.
@@ -127,13 +131,28 @@ impl Inbox {
     ) -> Result<Message, InboxError> {
         let is_busy = self.is_busy_at(self.asked.fetch_add(1, Ordering::Relaxed));
         let reply_to = match if is_busy { self.bundler.request(subject, &payload) } else { Carriage::Single } {
-            Carriage::Bundled(request) => return request.answer(Instant::now() + timeout).await,
+            Carriage::Bundled(request) => return self.bundled_answer(request, subject, timeout).await,
             Carriage::WithOffer => ReplyTo::Offer,
             Carriage::Single => ReplyTo::Single,
         };
-        let send = |reply| self.publish(subject.into(), reply, None, payload);
+        let message = |reply| Outbound { subject: subject.into(), reply: Some(reply), headers: None, payload };
+        let send = |reply| self.bundler.send_single(message(reply), Some(timeout));
         // Boxed: it is several times as large as all that a bundled request needs.
         Box::pin(self.exchange(Answerer::Listener, reply_to, timeout, send)).await
+    }
+
+    async fn bundled_answer(
+        &self,
+        mut request: WaitingRequest<'_>,
+        subject: &str,
+        timeout: Duration,
+    ) -> Result<Message, InboxError> {
+        let sent = Instant::now();
+        match request.answer(sent + timeout.min(OVERDUE_AFTER)).await {
+            Err(InboxError::Timeout) => self.bundler.doubt(subject),
+            answer => return answer,
+        }
+        request.answer(sent + timeout).await
     }
 
     fn is_busy_at(&self, request: u64) -> bool {
@@ -155,27 +174,17 @@ impl Inbox {
 
     /// Whether what another connection sends arrives here in time.
     pub(super) async fn hears(&self, other: &Client, timeout: Duration) -> bool {
-        self.exchange(Answerer::Server, ReplyTo::Single, timeout, |own| other.publish(own, Bytes::new())).await.is_ok()
+        let send = |own| async {
+            InboxError::of_sending(within(timeout, pin!(other.publish::<String>(own, Bytes::new()))).await)
+        };
+        self.exchange(Answerer::Server, ReplyTo::Single, timeout, send).await.is_ok()
     }
 
     /// A message from this connection to itself: what was sent before it has reached the server when it is back.
     pub(crate) async fn round_trip(&self, timeout: Duration) -> Result<(), InboxError> {
-        self.exchange(Answerer::Server, ReplyTo::Single, timeout, |own| self.client.publish(own, Bytes::new()))
-            .await
-            .map(|_| ())
-    }
-
-    async fn publish(
-        &self,
-        subject: Subject,
-        reply: String,
-        headers: Option<HeaderMap>,
-        payload: Bytes,
-    ) -> Result<(), PublishError> {
-        match headers {
-            Some(headers) => self.client.publish_with_reply_and_headers(subject, reply, headers, payload).await,
-            None => self.client.publish_with_reply(subject, reply, payload).await,
-        }
+        let message = |own: String| Outbound { subject: own.into(), reply: None, headers: None, payload: Bytes::new() };
+        let send = |own| self.bundler.send_single(message(own), Some(timeout));
+        self.exchange(Answerer::Server, ReplyTo::Single, timeout, send).await.map(|_| ())
     }
 
     /// Sends what `send` makes of a reply subject, and waits for the first message on that.
@@ -187,19 +196,15 @@ impl Inbox {
         send: impl FnOnce(String) -> F,
     ) -> Result<Message, InboxError>
     where
-        F: Future<Output = Result<(), PublishError>>,
+        F: Future<Output = Result<(), InboxError>>,
     {
         if !is_connected(&self.client) {
             return Err(InboxError::Disconnected);
         }
         let deadline = Instant::now() + timeout;
         let token = self.waiting.reserve(1);
-        let request = self.waiting.add(token, answerer);
-        let sending = async {
-            self.bundler.flushed().await;
-            send(reply_to(token).at(&self.prefix)).await
-        };
-        InboxError::of_sending(within(timeout, pin!(sending)).await)?;
+        let mut request = self.waiting.add(token, answerer);
+        send(reply_to(token).at(&self.prefix)).await?;
         request.answer(deadline).await
     }
 

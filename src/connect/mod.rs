@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
-pub(crate) use bundle::{Bundler, SEND_TIMEOUT};
+pub(crate) use bundle::{Bundler, Outbound, SEND_TIMEOUT};
 pub use error::{ConnectError, SERVER_VERSION_MIN};
 pub(crate) use inbox::Inbox;
 pub(crate) use listener::{Arrived, Heard, Listener};

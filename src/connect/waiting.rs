@@ -93,7 +93,7 @@ pub(super) struct WaitingRequest<'a> {
 }
 
 impl WaitingRequest<'_> {
-    pub(super) async fn answer(mut self, deadline: Instant) -> Result<Message, InboxError> {
+    pub(super) async fn answer(&mut self, deadline: Instant) -> Result<Message, InboxError> {
         let answer = tokio::time::timeout_at(deadline, &mut self.answer).await;
         answer.ok().and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }

@@ -75,10 +75,13 @@ pub(super) fn truth(query: &str, name: &str) -> Result<bool, ApiError> {
     }
 }
 
+pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
+    query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name))
+}
+
 /// A selection that is mistyped would select more.
 pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
-    let names = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name));
-    if let Some(name) = names.into_iter().find(|name| !name.is_empty() && !known.contains(name)) {
+    if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
         let (name, known) = (name.escape_debug(), known.join(", "));
         return Err(ApiError::bad_request(format!("parameter \"{name}\" is not known; known: {known}")));
     }
@@ -88,8 +91,7 @@ pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError
 /// Refuses what matters to a command and is given under a name that nobody here knows: it must not be dropped.
 pub(super) fn refuse_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
     let known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
-    let parameters =
-        uri.query().unwrap_or("").split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name));
+    let parameters = parameter_names(uri.query().unwrap_or(""));
     let parameters = parameters.filter(|name| !known(name)).map(|name| ("parameter", name));
     let heeded = [IF_MATCH, IF_NONE_MATCH, headers::CACHE_TAG, headers::CONSISTENCY];
     let names = headers.keys().filter(|name| !heeded.contains(name)).map(|name| ("header", name.as_str()));

@@ -14,10 +14,11 @@ use serde_json::Value;
 
 use super::action::refuse_preconditions;
 use super::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY};
-use super::key::{Key, parameter, refuse_unknown, truth};
+use super::key::{Key, parameter, parameter_names, refuse_unknown, truth};
 use super::{ApiError, AppState};
 use crate::cache::command::{Answer, Command};
 use crate::cache::json::{self, Fields, Place, parse_version};
+use crate::cache::meant::refuse_beside;
 use crate::cache::plain;
 use crate::cache::selection::Wanted;
 use crate::cache::table::find;
@@ -31,14 +32,15 @@ const BATCH_ANSWER_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 pub(super) async fn set(
     State(state): State<Arc<AppState>>,
+    uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.bodies.read(&headers, body).await?;
     let fields = Fields::read("set", &body.bytes)?;
     let (key, asked) = (fields.key("set")?, fields.asked(find("set")?, &state.cache.limits())?);
-    refuse_headers("set", &headers)?;
-    let cache = state.writer(&headers, asked.consistency.or(headers::consistency(&headers)?))?;
+    refuse_misplaced("set", (&uri, &headers), &body.bytes)?;
+    let cache = state.writer(&headers, asked.consistency.or(consistency(&uri)?).or(headers::consistency(&headers)?))?;
     // As over NATS, a header comes before the field.
     let cache = match asked.name.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
         Some(name) => cache.with_request_id(name),
@@ -48,11 +50,15 @@ pub(super) async fn set(
 }
 
 /// Refuses what is said in the body here.
-fn refuse_headers(what: &str, headers: &HeaderMap) -> Result<(), ApiError> {
+fn refuse_misplaced(what: &str, (uri, headers): (&Uri, &HeaderMap), json: &[u8]) -> Result<(), ApiError> {
     if headers.contains_key(CACHE_TAG) {
         return Err(ApiError::bad_request(format!("{what}: header cache-tag: tags are the field \"tags\" here")));
     }
-    refuse_preconditions(what, headers)
+    refuse_preconditions(what, headers)?;
+    let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
+    let max_age = headers::max_age(headers).ok().flatten().map(|_| ("cache-control", "max-age"));
+    let given = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
+    Ok(refuse_beside(find("set")?, json, given.filter(|(_, name)| *name != "consistency"))?)
 }
 
 pub(super) async fn get(
@@ -93,12 +99,13 @@ pub(super) async fn delete(
 /// Several commands at once, as JSON.
 pub(super) async fn batch(
     State(state): State<Arc<AppState>>,
+    uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.bodies.read(&headers, body).await?;
-    refuse_headers("batch", &headers)?;
-    let cache = state.writer(&headers, headers::consistency(&headers)?)?;
+    refuse_misplaced("batch", (&uri, &headers), b"")?;
+    let cache = state.writer(&headers, consistency(&uri)?.or(headers::consistency(&headers)?))?;
     let answers = cache::batch::run(&cache, &body.bytes, BATCH_ANSWER_MAX_BYTES).await?;
     Ok((StatusCode::OK, [(CONTENT_TYPE, "application/json")], answers).into_response())
 }

@@ -17,7 +17,7 @@ const REFUSALS: [(&str, &str); 2] = [
     ),
     (
         "431 Request Header Fields Too Large\r\n",
-        "the request's head is over the limit of 100 headers or 400 KiB: a value goes into the body",
+        "the request's head is too large: send at most 100 headers, names below 64 KiB, 400 KiB in all, and a true content-length",
     ),
 ];
 const VERSION_BYTES: usize = "HTTP/1.1 ".len();

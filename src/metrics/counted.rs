@@ -169,6 +169,8 @@ mod tests {
         assert!(has(&text, r#"nats_ring_requests_total{operation="set",outcome="failed"} 1"#));
         assert!(has(&text, r#"nats_ring_request_duration_seconds_bucket{le="0.0005",operation="get"} 1"#));
         assert!(has(&text, r#"nats_ring_request_duration_seconds_count{operation="get"} 2"#));
+        assert!(has(&text, r#"nats_ring_request_duration_seconds_bucket{le="+Inf",operation="get"} 2"#));
+        assert!(has(&text, r#"nats_ring_request_duration_seconds_sum{operation="get"} 2.0003"#));
     }
 
     #[test]

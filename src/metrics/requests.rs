@@ -15,9 +15,10 @@ use crate::types::Striped;
 
 /// Label of operations that nobody registered.
 const OTHER: &str = "other";
-/// The last is written as `+Inf`.
+/// Times are summed in tenths of a microsecond: nanoseconds would overflow within a busy year.
+const TICKS_PER_SECOND: f64 = 1e7;
 const BUCKETS_SECONDS: [f64; 16] =
-    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, f64::MAX];
+    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, f64::INFINITY];
 const REQUESTS_HELP: &str = "Requests by operation and outcome; the outcome is ok or the error code.";
 const LATENCY_HELP: &str = "Time from a request's arrival to its answer, by operation.";
 
@@ -25,7 +26,7 @@ const LATENCY_HELP: &str = "Time from a request's arrival to its answer, by oper
 struct RequestCounts {
     outcomes: [AtomicU64; Outcome::ALL.len()],
     buckets: [AtomicU64; BUCKETS_SECONDS.len()],
-    nanos: AtomicU64,
+    ticks: AtomicU64,
 }
 
 /// By operation.
@@ -44,7 +45,7 @@ impl RequestMetrics {
         let (counts, seconds) = (counts.local(), elapsed.as_secs_f64());
         counts.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
         counts.buckets[BUCKETS_SECONDS.partition_point(|most| *most < seconds)].fetch_add(1, Ordering::Relaxed);
-        counts.nanos.fetch_add(elapsed.as_nanos() as u64, Ordering::Relaxed);
+        counts.ticks.fetch_add((seconds * TICKS_PER_SECOND + 0.5) as u64, Ordering::Relaxed);
     }
 }
 
@@ -67,7 +68,7 @@ impl Collector for RequestMetrics {
         for (operation, counts) in self.0.iter() {
             let buckets: [_; BUCKETS_SECONDS.len()] =
                 std::array::from_fn(|at| (BUCKETS_SECONDS[at], sum(counts, |counts| &counts.buckets[at])));
-            let seconds = Duration::from_nanos(sum(counts, |counts| &counts.nanos)).as_secs_f64();
+            let seconds = sum(counts, |counts| &counts.ticks) as f64 / TICKS_PER_SECOND;
             let (labels, count) = ([("operation", *operation)], buckets.iter().map(|(_, count)| count).sum());
             latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
         }

@@ -227,7 +227,10 @@ impl Entrance {
                 let message = format!("{operation}: there is no key behind '{}'", message.subject);
                 Err(ServiceError::new(ErrorCode::BadRequest, message))
             }
-            None => Ok((self.service.plain_key(operation, &payload)?, payload)),
+            None => {
+                self.service.check_headers(operation, &payload, &message.headers)?;
+                Ok((self.service.plain_key(operation, &payload)?, payload))
+            }
         }
     }
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use futures::{FutureExt, StreamExt, stream};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 
 use super::attempt::{Try, read_reply, refused, silent};
 use super::bus::{Message, RequestError};
@@ -65,16 +66,19 @@ impl Router {
                     count(&answered_bytes, &result);
                     Some(result)
                 }
-                // Boxed: by the thousand, they would be moved about as they are, and take megabytes in one piece.
                 tried => {
-                    let end = self.end(call, tried, &answered_bytes);
-                    left.push(async move { (place, end.await) }.boxed());
+                    left.push((place, call, tried));
                     None
                 }
             });
         }
-        let mut ended = stream::iter(left).buffer_unordered(ALONE_AT_ONCE);
-        while let Some((place, result)) = ended.next().await {
+        // A call's future takes kilobytes: it is made only once it is its turn.
+        let (mut left, mut running) = (left.into_iter(), FuturesUnordered::new());
+        loop {
+            for (place, call, tried) in left.by_ref().take(ALONE_AT_ONCE - running.len()) {
+                running.push(self.end(call, tried, &answered_bytes).map(move |result| (place, result)));
+            }
+            let Some((place, result)) = running.next().await else { break };
             outcomes[place] = Some(result);
         }
         let missing = || CallError::Service(ServiceError::new(ErrorCode::Internal, "a call of several has no outcome"));

@@ -167,6 +167,15 @@ pub trait Service: Send + Sync + 'static {
         Ok(Bytes::from(keyed.key))
     }
 
+    /// Looks at the headers of a plain client's request whose key is in its payload. They go no further; by default any are fine.
+    ///
+    /// # Errors
+    /// [`ServiceError`] where one must not be overlooked: refused before it is routed.
+    fn check_headers(&self, operation: &str, payload: &[u8], headers: &[(String, String)]) -> Result<(), ServiceError> {
+        let _ = (operation, payload, headers);
+        Ok(())
+    }
+
     /// The payload of a plain client's request whose key stands in the subject, `<ring>.key.<operation>.<key>`: what
     /// [`Service::handle`] is to get, in the form it gets from `<ring>.<operation>`. `headers` are the message's. By
     /// default what came, as it is: the key is in [`Request::key`] in either case.

@@ -104,14 +104,16 @@ async fn no_answer_waits_for_another_of_its_bundle_and_any_client_may_give_it() 
 }
 
 #[tokio::test]
-async fn what_goes_by_itself_arrives_behind_what_was_bundled_before() {
+async fn what_goes_by_itself_keeps_its_place_among_bundles() {
     let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
-    let payloads = numbered(20);
-    let mut asking = std::pin::pin!(ask(&caller, &payloads));
+    let mut payloads = numbered(21);
+    payloads[10] = vec![0; 5000].into();
+    // Polled once, and never again: none of them can see to its own place.
+    let mut asking = std::pin::pin!(ask(&caller, &payloads[..20]));
     assert!(futures::poll!(&mut asking).is_pending());
     caller.publish(Message { subject: CALL.into(), payload: "20".into(), ..Message::default() }).await.unwrap();
     let arrived: Vec<_> = take(&mut requests, 21).await.into_iter().map(|request| request.payload).collect();
-    assert_eq!(arrived, numbered(21));
+    assert_eq!(arrived, payloads);
 }
 
 #[tokio::test]
@@ -137,5 +139,15 @@ async fn a_reader_that_knows_no_bundles_gets_none() {
     });
     for _ in 0..3 {
         assert_eq!(ask(&caller, &payloads).await, echoed(&payloads));
+    }
+}
+
+#[tokio::test]
+async fn after_an_answer_that_is_overdue_a_node_has_to_accept_bundles_anew() {
+    let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
+    for word in [".bundled-", ".offer-"] {
+        caller.request(CALL, Vec::new(), Bytes::new(), Duration::from_millis(50)).await.unwrap_err();
+        let reply = take(&mut requests, 1).await.remove(0).reply.unwrap();
+        assert!(reply.contains(word), "{reply}");
     }
 }

@@ -29,6 +29,7 @@ mod recorded;
 #[allow(dead_code, unreachable_pub)]
 mod schedule;
 
+mod appending;
 mod backing;
 mod backing_writes;
 mod campaign_judge;

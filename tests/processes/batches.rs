@@ -77,3 +77,30 @@ async fn answers_that_do_not_fit_a_message_are_named_over_nats_and_whole_over_ht
         whole.len()
     );
 }
+
+#[tokio::test]
+async fn what_belongs_into_a_command_is_never_dropped_where_it_stands_beside_its_json() {
+    let server = NatsServer::start();
+    let node = NodeProcess::spawn("node-1", &server.url(), &[]);
+    node.wait_ready(READY).await;
+    let (http, set) = (Http::new(), json!({"command": "set", "key": "k", "value": 1}));
+    for (path, body, says) in [
+        ("/set?ttl=60", set.clone(), "of a command"),
+        ("/set?nx=true", set.clone(), "if_absent"),
+        ("/set?consistency=strong", set.clone(), "not_enough_replicas"),
+        ("/v1/batch?ex=60", json!([set]), "ttl"),
+        ("/v1/batch", json!({"consistency": "strong", "commands": [set]}), "of a command"),
+    ] {
+        let answer = http.post(&node.url(path).await, &body).await.unwrap().text();
+        assert!(answer.contains("error") && answer.contains(says), "{path}: {answer}");
+    }
+    let (nats, mut headers) = (async_nats::connect(server.url()).await.unwrap(), async_nats::HeaderMap::new());
+    headers.insert("Nats-Ring-Ttl", "60");
+    let twice = json!({"key": "other", "value": 1, "ttl": 60});
+    for (to, body, is_refused) in [("batch", json!([set]), true), ("set", set, true), ("set", twice, false)] {
+        let answer =
+            nats.request_with_headers(format!("cache-platform.{to}"), headers.clone(), body.to_string().into());
+        assert_eq!(answer.await.unwrap().payload.starts_with(b"{\"error"), is_refused, "{body}");
+    }
+    assert_eq!(http.get(&node.url("/v1/keys/k").await).await.unwrap().status, 404);
+}

@@ -225,7 +225,9 @@ fn write_status(summary: &Summary<'_>, output: &mut Output) -> Done {
     }
     if !summary.told.silent.is_empty() {
         let silent = told::names(&summary.told.silent);
-        let text = format!("not asked for copies and waits: {silent} (no answer within a second)");
+        let text = format!(
+            "no answer within a second from {silent}: a node that has died counts as active until its lease ends"
+        );
         output.line(&output.paint(AnsiColor::Yellow.on_default(), &text))?;
     }
     for warning in summary.warnings {

@@ -12,19 +12,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use async_nats::{Client, Statistics};
+use async_nats::{Client, HeaderMap, Statistics, Subject};
 use bytes::Bytes;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use super::link::is_connected;
 use super::waiting::{Answerer, InboxError, WaitingRequest, WaitingRequests};
 use crate::types::within;
 pub(super) use queue::FRAMES_MAX;
-use queue::{Bundle, BundleQueue, Peers, Support};
+use queue::{Bundle, Peers, Queued, SendQueue, Support};
 pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
 
 /// How long a message may wait for room in the client's send queue, which only a stuck server keeps full.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A message as the client takes it.
+pub(crate) struct Outbound {
+    pub(crate) subject: Subject,
+    pub(crate) reply: Option<String>,
+    pub(crate) headers: Option<HeaderMap>,
+    pub(crate) payload: Bytes,
+}
+
+type SingleMessage = (Outbound, oneshot::Sender<Result<(), InboxError>>);
 
 /// How a request goes.
 pub(super) enum Carriage<'a> {
@@ -47,10 +58,9 @@ struct Outgoing {
     inbox: String,
     waiting: Arc<WaitingRequests>,
     peers: Mutex<Peers>,
-    queue: Mutex<BundleQueue>,
+    queue: Mutex<SendQueue<SingleMessage>>,
     /// Some are queued, or being handed to the client. Changed under the queue's lock.
     has_unsent: AtomicBool,
-    all_sent: Notify,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -59,8 +69,9 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Bundler {
     pub(super) fn start(client: Client, inbox: String, waiting: Arc<WaitingRequests>) -> Self {
-        let (statistics, (peers, queue, has_unsent, all_sent)) = (client.statistics(), Default::default());
-        let outgoing = Arc::new(Outgoing { client, statistics, inbox, waiting, peers, queue, has_unsent, all_sent });
+        let (statistics, queue, (peers, has_unsent)) =
+            (client.statistics(), Mutex::new(SendQueue(Vec::new())), Default::default());
+        let outgoing = Arc::new(Outgoing { client, statistics, inbox, waiting, peers, queue, has_unsent });
         let (wake, woken) = mpsc::channel(1);
         tokio::spawn(Arc::clone(&outgoing).keep_sending(woken));
         Self { outgoing, wake }
@@ -86,6 +97,11 @@ impl Bundler {
         locked(&self.outgoing.peers).accepted(&String::from_utf8_lossy(subject));
     }
 
+    /// An answer is overdue. Perhaps the node may not answer in bundles any more: it has to accept anew.
+    pub(super) fn doubt(&self, subject: &str) {
+        locked(&self.outgoing.peers).forget(subject);
+    }
+
     /// The requests in a message to a node, with their reply subjects; `None` where it is no bundle. An offer is accepted.
     pub(crate) fn unbundle(&self, message: &async_nats::Message) -> Option<impl Iterator<Item = (String, Bytes)>> {
         let (inbox, reply_to) = ReplyTo::of(message.reply.as_ref()?)?;
@@ -106,26 +122,30 @@ impl Bundler {
     fn queue<T>(&self, to: &str, payload_bytes: usize, add: impl FnOnce(&mut Bundle) -> T) -> Option<T> {
         let mut queue = locked(&self.outgoing.queue);
         let added = add(queue.bundle_for(to, payload_bytes, self.outgoing.client.max_payload())?);
-        if !self.outgoing.has_unsent.swap(true, Ordering::AcqRel) {
-            let _ = self.wake.try_send(());
-        }
+        self.wake_sender();
         Some(added)
     }
 
-    /// Until the client has all that was bundled so far. Awaited before a message goes by itself: a farewell's answer, or a round
-    /// trip, says that all before it has arrived.
-    pub(crate) async fn flushed(&self) {
-        let Outgoing { queue, has_unsent, all_sent, .. } = &*self.outgoing;
-        if !has_unsent.load(Ordering::Acquire) {
-            return;
+    /// Hands a message to the client behind all that was given here before: a farewell's answer, or a round trip, says that
+    /// all before it has arrived. Without `patience` it is known at the end whether it was sent, after twice [`SEND_TIMEOUT`] at most.
+    pub(crate) async fn send_single(&self, message: Outbound, patience: Option<Duration>) -> Result<(), InboxError> {
+        if !self.outgoing.has_unsent.load(Ordering::Acquire) {
+            return self.outgoing.send(message, patience.unwrap_or(SEND_TIMEOUT)).await;
         }
-        let sent = {
-            let mut queue = locked(queue);
-            queue.is_closed = has_unsent.load(Ordering::Acquire);
-            queue.is_closed.then(|| all_sent.notified())
-        };
-        if let Some(sent) = sent {
-            sent.await;
+        let (tell, sent) = oneshot::channel();
+        {
+            let mut queue = locked(&self.outgoing.queue);
+            queue.0.push(Queued::Single((message, tell)));
+            self.wake_sender();
+        }
+        let sent = within(patience.unwrap_or(Duration::MAX), sent).await;
+        sent.and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
+    }
+
+    /// Under the queue's lock.
+    fn wake_sender(&self) {
+        if !self.outgoing.has_unsent.swap(true, Ordering::AcqRel) {
+            let _ = self.wake.try_send(());
         }
     }
 }
@@ -135,40 +155,51 @@ impl Outgoing {
         while woken.recv().await.is_some() {
             // A task that is woken runs next, before the others that have something to add.
             tokio::task::yield_now().await;
-            while let Some(bundles) = self.take() {
-                for bundle in bundles {
-                    let tokens = bundle.tokens();
-                    if let Err(error) = self.send(bundle).await {
-                        tracing::debug!(?error, "bundle not sent");
-                        self.waiting.fail(tokens.unwrap_or_default(), &error);
+            while let Some(all) = self.take() {
+                let began = Instant::now();
+                for queued in all {
+                    let left = SEND_TIMEOUT.saturating_sub(began.elapsed());
+                    match queued {
+                        Queued::Bundle(bundle) => self.send_bundle(bundle, left).await,
+                        Queued::Single((message, tell)) => _ = tell.send(self.send(message, left).await),
                     }
                 }
             }
         }
     }
 
-    fn take(&self) -> Option<Vec<Bundle>> {
+    fn take(&self) -> Option<Vec<Queued<SingleMessage>>> {
         let mut queue = locked(&self.queue);
-        if !queue.bundles.is_empty() {
-            return Some(std::mem::take(&mut queue.bundles));
-        }
-        self.has_unsent.store(false, Ordering::Release);
-        if std::mem::take(&mut queue.is_closed) {
-            self.all_sent.notify_waiters();
-        }
-        None
+        self.has_unsent.store(!queue.0.is_empty(), Ordering::Release);
+        Some(std::mem::take(&mut queue.0)).filter(|all| !all.is_empty())
     }
 
-    async fn send(&self, bundle: Bundle) -> Result<(), InboxError> {
-        if !is_connected(&self.client) {
+    async fn send_bundle(&self, bundle: Bundle, limit: Duration) {
+        let tokens = bundle.tokens();
+        let (subject, reply) = match &tokens {
+            Some(tokens) => (bundle.to, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
+            None => (ReplyTo::Answers.at(&bundle.to), None),
+        };
+        let message = Outbound { subject: subject.into(), reply, headers: None, payload: bundle.bytes.into() };
+        if let Err(error) = self.send(message, limit).await {
+            tracing::debug!(?error, "bundle not sent");
+            self.waiting.fail(tokens.unwrap_or_default(), &error);
+        }
+    }
+
+    async fn send(&self, message: Outbound, limit: Duration) -> Result<(), InboxError> {
+        let (client, Outbound { subject, reply, headers, payload }) = (&self.client, message);
+        if !is_connected(client) {
             return Err(InboxError::Disconnected);
         }
         let publish = async {
-            match bundle.tokens().map(|tokens| ReplyTo::Bundle(tokens.start).at(&self.inbox)) {
-                Some(reply) => self.client.publish_with_reply(bundle.to, reply, bundle.bytes.into()).await,
-                None => self.client.publish(ReplyTo::Answers.at(&bundle.to), bundle.bytes.into()).await,
+            match (reply, headers) {
+                (None, None) => client.publish(subject, payload).await,
+                (None, Some(headers)) => client.publish_with_headers(subject, headers, payload).await,
+                (Some(reply), None) => client.publish_with_reply(subject, reply, payload).await,
+                (Some(reply), Some(map)) => client.publish_with_reply_and_headers(subject, reply, map, payload).await,
             }
         };
-        InboxError::of_sending(within(SEND_TIMEOUT, pin!(publish)).await)
+        InboxError::of_sending(within(limit, pin!(publish)).await)
     }
 }

@@ -45,30 +45,36 @@ impl Bundle {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct BundleQueue {
-    /// In the order in which they were begun.
-    pub(super) bundles: Vec<Bundle>,
-    /// Something that goes by itself waits for these: what comes later is not to pass it.
-    pub(super) is_closed: bool,
+#[derive(Debug)]
+pub(super) enum Queued<S> {
+    Bundle(Bundle),
+    /// Goes by itself. Its sender waits meanwhile, which bounds their number.
+    Single(S),
 }
 
-impl BundleQueue {
-    /// One with room for that payload, within the server's `max_payload`.
+/// What is to be sent, in order.
+#[derive(Debug)]
+pub(super) struct SendQueue<S>(pub(super) Vec<Queued<S>>);
+
+impl<S> SendQueue<S> {
+    /// One with room for that payload, within the server's `max_payload`, and behind all single messages.
     pub(super) fn bundle_for(&mut self, to: &str, payload_bytes: usize, max_bytes: usize) -> Option<&mut Bundle> {
         let room = max_bytes.min(BUNDLE_MAX_BYTES).checked_sub(FRAME_HEAD_BYTES + payload_bytes)?;
-        if self.is_closed || payload_bytes > PAYLOAD_MAX_BYTES {
+        if payload_bytes > PAYLOAD_MAX_BYTES {
             return None;
         }
-        match self.bundles.iter().enumerate().rfind(|(_, bundle)| bundle.to == to) {
-            Some((at, last)) if last.frames < FRAMES_MAX && last.bytes.len() <= room => self.bundles.get_mut(at),
-            _ if self.bundles.len() == BUNDLES_MAX => None,
+        let last =
+            self.0.iter().enumerate().rfind(|(_, queued)| !matches!(queued, Queued::Bundle(other) if other.to != to));
+        let at = match last {
+            Some((at, Queued::Bundle(last))) if last.frames < FRAMES_MAX && last.bytes.len() <= room => at,
+            _ if self.0.len() >= BUNDLES_MAX => return None,
             _ => {
                 let bytes = Vec::with_capacity(BUNDLE_USUAL_BYTES);
-                self.bundles.push(Bundle { to: to.to_owned(), first_token: None, frames: 0, bytes });
-                self.bundles.last_mut()
+                self.0.push(Queued::Bundle(Bundle { to: to.to_owned(), first_token: None, frames: 0, bytes }));
+                self.0.len() - 1
             }
-        }
+        };
+        if let Queued::Bundle(bundle) = &mut self.0[at] { Some(bundle) } else { None }
     }
 }
 
@@ -102,6 +108,10 @@ impl Peers {
         *support
     }
 
+    pub(super) fn forget(&mut self, subject: &str) {
+        self.subjects.remove(subject);
+    }
+
     pub(super) fn accepted(&mut self, subject: &str) {
         if let Some(support) = self.subjects.get_mut(subject) {
             *support = Support::Accepted;
@@ -115,12 +125,13 @@ mod tests {
 
     #[test]
     fn bundles_stay_within_what_the_server_takes_and_the_queue_within_its_bound() {
-        let mut queue = BundleQueue::default();
+        let mut queue = SendQueue::<()>(Vec::new());
         assert!(queue.bundle_for("a", 989, 1000).is_none());
         while let Some(bundle) = queue.bundle_for("a", 488, 1000) {
             bundle.add(0, &[0; 488]);
         }
-        assert_eq!(queue.bundles.iter().map(|bundle| bundle.bytes.len()).collect::<Vec<_>>(), [1000; BUNDLES_MAX]);
+        assert_eq!(queue.0.len(), BUNDLES_MAX);
+        assert!(queue.0.iter().all(|queued| matches!(queued, Queued::Bundle(bundle) if bundle.bytes.len() == 1000)));
     }
 
     #[test]

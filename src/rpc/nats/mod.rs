@@ -5,7 +5,6 @@
 
 mod subscription;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,8 +15,7 @@ use bytes::Bytes;
 
 use super::heard::Listening;
 use super::{Bus, BusError, Headers, Message, RequestError, Subscription, subject, way_back};
-use crate::connect::{Answerer, Bundler, Connection, Connections, InboxError, Listener, SEND_TIMEOUT};
-use crate::types::within;
+use crate::connect::{Answerer, Bundler, Connection, Connections, InboxError, Listener, Outbound, SEND_TIMEOUT};
 
 /// How long a round trip is waited for before it is known to be a long one.
 const IN_FORCE_PATIENCE: Duration = Duration::from_millis(500);
@@ -63,20 +61,8 @@ impl NatsBus {
 
     async fn publish_single(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, reply, headers, payload } = message;
-        let client = self.connection.client();
-        let send = async {
-            self.bundler().flushed().await;
-            match (reply, header_map(&headers)?) {
-                (None, None) => client.publish(subject, payload).await,
-                (None, Some(headers)) => client.publish_with_headers(subject, headers, payload).await,
-                (Some(reply), None) => client.publish_with_reply(subject, reply, payload).await,
-                (Some(reply), Some(map)) => client.publish_with_reply_and_headers(subject, reply, map, payload).await,
-            }
-            .map_err(|error| BusError::Client(error.to_string()))
-        };
-        within(SEND_TIMEOUT, pin!(send))
-            .await
-            .unwrap_or_else(|| Err(BusError::Client(format!("the send queue stayed full for {SEND_TIMEOUT:?}"))))
+        let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
+        self.bundler().send_single(message, None).await.map_err(|error| self.refused(error))
     }
 
     fn refused(&self, error: InboxError) -> BusError {

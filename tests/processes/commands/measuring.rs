@@ -36,6 +36,9 @@ async fn a_ring_is_measured_the_way_its_clients_ask_and_at_a_rate_of_ones_own() 
     let entry = ring.json(&["inspect", key.as_str().unwrap()]).await;
     assert!(entry["ttl"].as_f64().is_some_and(|seconds| seconds < 310.0), "{entry}");
 
+    ring.run(&["bench", "--duration", "300ms", "--keys", "10", "--rate", "9000000"]).await.assert_says(&["of 9000000"]);
+    ring.run(&["bench", "--duration", "0s"]).await.assert_failed(2, &["some time"]);
+    ring.run(&["bench", "--http-at", ":1"]).await.assert_failed(2, &["--by http"]);
     ring.run(&["bench", "--zipf", "much"]).await.assert_failed(2, &["0 to 10"]);
     ring.run(&["bench", "--platform", "nobody"]).await.assert_failed(12, &["no ring 'nobody'"]);
 }

@@ -15,6 +15,7 @@ use super::super::exit::{Code, Failure};
 use super::super::signals::Signals;
 use super::client::ClientArgs;
 use super::output::{Cell, Done, Table};
+use crate::cache::MAX_VALUE_BYTES;
 use crate::types::Consistency;
 use figures::{Latencies, Results};
 use front::{BenchClient, FrontKind};
@@ -39,7 +40,7 @@ pub(in crate::cli) struct BenchArgs {
     #[arg(long, value_name = "WAY", value_enum, default_value = "library")]
     by: FrontKind,
     /// How long it is measured, such as 10s or 1m
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     duration: Duration,
     /// Requests under way at once
     #[arg(long, value_name = "COUNT", default_value = "64", value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -52,19 +53,19 @@ pub(in crate::cli) struct BenchArgs {
     #[arg(long, value_name = "PERCENT", default_value = "10", value_parser = clap::value_parser!(u32).range(0..=100))]
     writes: u32,
     /// Bytes of each value
-    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = clap::value_parser!(u32).range(2..=900_000))]
+    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = clap::value_parser!(u32).range(2..=MAX_VALUE_BYTES as i64))]
     value_size: u32,
     /// Different keys
     #[arg(long, value_name = "COUNT", default_value = "10000", value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     keys: u64,
     /// How unevenly they are asked for: 0 is evenly, around 1 is what caches often see
-    #[arg(long, value_name = "EXPONENT", default_value = "0", value_parser = load::exponent)]
+    #[arg(long, value_name = "EXPONENT", default_value = "0", value_parser = load::exponent, allow_negative_numbers = true)]
     zipf: f64,
     /// eventual, quorum or strong [default: the ring's]
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<Consistency>,
     /// Where nodes are reached, with --by http: host:port, several with commas between [default: where they say that they listen]
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = address)]
     http_at: Vec<String>,
     /// What they want to be shown
     #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
@@ -73,7 +74,24 @@ pub(in crate::cli) struct BenchArgs {
     client: ClientArgs,
 }
 
+fn duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if duration.is_zero() { Err("give some time, such as 10s".to_owned()) } else { Ok(duration) }
+}
+
+/// As `dev` prints one, or as `--http` takes it.
+fn address(text: &str) -> Result<String, &'static str> {
+    match text.trim_start_matches("http://").trim_end_matches('/') {
+        other if other.contains('/') => Err("give host:port; HTTPS cannot be measured"),
+        port if port.starts_with(':') => Ok(format!("127.0.0.1{port}")),
+        address => Ok(address.to_owned()),
+    }
+}
+
 pub(super) async fn bench(args: BenchArgs) -> Done {
+    if !args.http_at.is_empty() && args.by != FrontKind::Http {
+        return Err(Failure::new(Code::Usage, "--http-at is for --by http: add that").into());
+    }
     let mut output = args.client.output();
     let mut signals = Signals::listen()?;
     let load = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
@@ -99,6 +117,12 @@ pub(super) async fn bench(args: BenchArgs) -> Done {
         return output.document(&results);
     }
     output.table(&table(&results))?;
+    let reached = figures.answered() as f64 / results.seconds;
+    if let Some(rate) = args.rate.filter(|rate| reached < 0.95 * f64::from(*rate)) {
+        output.line(&format!(
+            "{reached:.0} of {rate} requests a second were answered: the times include how long they were overdue"
+        ))?;
+    }
     tell_the_rest(&mut output, &results)
 }
 

@@ -1,0 +1,23 @@
+//! `append` between what different clients store as text.
+
+use bytes::Bytes;
+use nats_ring::cache::{CacheClient, Condition, ContentType, Limits, NewEntry};
+
+use crate::one_node::OneNode;
+
+#[tokio::test]
+async fn plain_text_and_a_json_string_are_appended_to_each_other_and_the_entry_stays_what_it_is() {
+    let (cache, key) = (CacheClient::new(OneNode::new().await, Limits::default()), Bytes::from("k"));
+    let entry = |(content_type, value): (&str, &'static str)| NewEntry {
+        value: value.into(),
+        content_type: ContentType::new(content_type).unwrap(),
+        ttl: None,
+    };
+    let (curl, json) = (("application/x-www-form-urlencoded", "a\n"), ("application/json", r#""b\t""#));
+    for (first, second, both) in [(curl, json, "a\nb\t"), (json, curl, r#""b\ta\n""#)] {
+        cache.put(key.clone(), entry(first), Condition::NONE).await.unwrap();
+        cache.append(key.clone(), entry(second), Condition::NONE).await.unwrap();
+        let found = cache.get(key.clone()).await.unwrap().found.unwrap();
+        assert_eq!((found.content_type.as_str(), &found.value[..]), (first.0, both.as_bytes()));
+    }
+}

@@ -30,6 +30,9 @@ PROGRAMS := allocations campaign sim
 BENCHES_CHECKED := instructions routed_get simulation
 BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%,$(wildcard benches/*.rs)))
 ALONE := $(filter-out $(COMPUTING) $(COMPUTING_LONG) $(WAITING) $(PROGRAMS),$(TESTS))
+BUILD_TESTS := $(CARGO) test $(CHECKS) --no-run --lib --bins $(patsubst %,--test %,$(filter-out $(COMPUTING_LONG) sim,$(TESTS)))
+# A test program that `make build` made, to be run without cargo, which would wait for whatever is compiled beside it.
+built = "$$(grep -o '[^(]*/deps/$(1)-[0-9a-f]*' '$(TARGET)/checks/test-programs')"
 
 .DEFAULT_GOAL := help
 .PHONY: help run test verify fix bench bench-check table guards-table large memory rules openapi monitoring explore install clients previous faults busy sim sim-guards
@@ -143,7 +146,8 @@ deny:
 # What the tests on real servers run, the short benches, and the released program with the same dependencies. What is optimised is
 # built beside those tests, which wait most of the time.
 build:
-	$(CARGO) test $(CHECKS) --no-run --lib --bins $(patsubst %,--test %,$(filter-out $(COMPUTING_LONG) sim,$(TESTS)))
+	$(BUILD_TESTS)
+	@$(BUILD_TESTS) 2>'$(TARGET)/checks/test-programs'
 	$(CARGO) build $(CHECKS) --examples
 	$(CARGO) bench $(CHECKS) --no-run $(BENCHES:%=--bench %)
 	@NATS_RING_PROFILE=checks scripts/previous.sh
@@ -156,8 +160,8 @@ test-computing:
 	$(OPTIMISED_CARGO) test $(OPTIMISED) $(COMPUTING_LONG:%=--test %)
 	$(CARGO) test $(CHECKS) --doc
 
-test-waiting: install clients
-	RUST_TEST_THREADS=$(WAITING_AT_ONCE) $(CARGO) test $(CHECKS) $(WAITING:%=--test %)
+test-waiting: install clients build
+	$(foreach test,$(WAITING),$(call built,$(test)) --test-threads $(WAITING_AT_ONCE) &&) true
 
 test-alone: install
 	$(CARGO) test $(CHECKS) $(ALONE:%=--test %)
@@ -172,8 +176,8 @@ bench-short: install
 	NATS_RING_BENCH_SHORT=1 $(CARGO) bench $(CHECKS) $(BENCHES:%=--bench %)
 
 # Real faults for two minutes, one on each topology. `make faults` goes on for as long as it is told.
-faults-short: install
-	MINUTES=2 SEED='$(or $(SEED),1)' $(CARGO) test $(CHECKS) --test campaign -- faults
+faults-short: install build
+	MINUTES=2 SEED='$(or $(SEED),1)' $(call built,campaign) faults
 
 # Full load for one.
 busy-short: install

@@ -54,6 +54,7 @@ beside() {
 }
 
 steps format-check deny build &&
-    beside "test-waiting" "build-optimised clippy docs light sim-short test-computing" &&
-    steps test-alone bench-short faults-short busy-short || exit 1
+    make="$make --old-file=build" &&
+    beside "test-waiting faults-short" "build-optimised clippy docs light sim-short test-computing" &&
+    steps test-alone bench-short bench-check busy-short || exit 1
 echo "make verify: all passed in $SECONDS s"

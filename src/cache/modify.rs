@@ -292,14 +292,13 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
 
 /// Plain text, as `curl` stores it, and a JSON string, as the command line does: the entry stays what it is.
 fn texts_joined(item: &Item<'_>, new: &NewValue<'_>) -> Option<Vec<u8>> {
-    let is_plain = |content_type| content_type::is_alike(content_type, b"text/plain");
     let string = |content_type, value| {
         serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))
     };
-    if is_plain(item.content_type) {
+    if content_type::is_text(item.content_type) {
         return Some([item.value, string(new.content_type, new.bytes)?.as_bytes()].concat());
     }
-    let more = std::str::from_utf8(new.bytes).ok().filter(|_| is_plain(new.content_type))?;
+    let more = std::str::from_utf8(new.bytes).ok().filter(|_| content_type::is_text(new.content_type))?;
     serde_json::to_vec(&(string(item.content_type, item.value)? + more)).ok()
 }
 

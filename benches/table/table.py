@@ -219,7 +219,7 @@ def write_page(measured: dict[str, list[str]]) -> None:
     versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in [PROGRAM, "nats-server", "redis-server"])
     machine = f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}. {ROUNDS} rounds of {SECONDS} s."
     tables = {name: measured.pop(name) for name in ["cores", "hits"]}
-    tables["table"] = [machine, "", "| what | | beside | | ratio | aim |", "|---|---|---|---|---|---|", *chain(*measured.values())]
+    tables["table"] = [machine, "", "| what | ours | beside | theirs | ratio | aim |", "|---|---|---|---|---|---|", *chain(*measured.values())]
     page = ROOT / "docs/performance.md"
     place = r"(?s)(<!-- make (\w+) -->).*?(<!-- end -->)"
     page.write_text(re.sub(place, lambda found: "\n".join([found[1], *tables[found[2]], "", found[3]]), page.read_text()))

@@ -38,6 +38,9 @@ impl ContentType {
     /// # Errors
     /// `bad_request` where it has not the form `type/subtype`, `too_large` over [`MAX_CONTENT_TYPE_BYTES`].
     pub fn new(text: &str) -> Result<Self, ServiceError> {
+        if text == JSON {
+            return Ok(Self::JSON);
+        }
         Self::from_stored(Bytes::copy_from_slice(checked(text)?.as_bytes()))
     }
 

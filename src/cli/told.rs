@@ -37,7 +37,9 @@ fn far(copied: u64, total: Option<u64>, per_second: Option<u64>, remaining_secon
 pub(super) fn copies_together(copies: &CopiesUnderWay) -> Option<String> {
     let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *copies;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
-    let far = || format!(": {}", far(copied_bytes, Some(total_bytes), rate, remaining_seconds));
+    // How large the others are is not known yet.
+    let of = if copies.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " for those begun" } else { "" };
+    let far = || format!(": {}{of}", far(copied_bytes, Some(total_bytes), rate, remaining_seconds));
     (learners > 0).then(|| format!("{learners} under way{}", if total_bytes > 0 { far() } else { String::new() }))
 }
 
@@ -144,7 +146,10 @@ mod tests {
     fn copies_are_a_total_and_a_line_each_up_to_so_many() {
         let copies =
             CopiesUnderWay::of([copy(17, 1_200_000, Some(4_500_000)), copy(18, 0, None), copy(19, 0, None)], 64);
-        assert_eq!(copies_together(&copies).unwrap(), "3 under way: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left");
+        assert_eq!(
+            copies_together(&copies).unwrap(),
+            "3 under way: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left for those begun"
+        );
         let first = "17: node-1 -> node-3  1.2 MB of 4.5 MB, 900.0 kB/s, 3.6 s left";
         assert_eq!(copy_lines(&copies, 2), [first, "18: node-1 -> node-3  not begun yet", "and 1 more"]);
         assert_eq!((copies_together(&CopiesUnderWay::default()), copy_lines(&copies, 0)), (None, Vec::new()));

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
-use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 use percent_encoding::percent_decode;
@@ -48,7 +48,7 @@ pub(super) fn key_in_path(rest: &str) -> Result<String, ApiError> {
 ///
 /// Unlike common form decoders this refuses bytes that are not UTF-8: replacing them would let two keys meet in one.
 pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
-    let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let mut values = pairs.filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
     let (value, second) = (values.next(), values.next());
     if second.is_some() {
@@ -76,7 +76,7 @@ pub(super) fn truth(query: &str, name: &str) -> Result<bool, ApiError> {
 }
 
 pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
-    query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name))
+    query.split_terminator('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name))
 }
 
 /// A selection that is mistyped would select more.
@@ -93,7 +93,8 @@ pub(super) fn refuse_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Re
     let known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
     let parameters = parameter_names(uri.query().unwrap_or(""));
     let parameters = parameters.filter(|name| !known(name)).map(|name| ("parameter", name));
-    let heeded = [IF_MATCH, IF_NONE_MATCH, headers::CACHE_TAG, headers::CONSISTENCY];
+    let heeded =
+        [HOST, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, headers::CACHE_TAG, headers::CONSISTENCY];
     let names = headers.keys().filter(|name| !heeded.contains(name)).map(|name| ("header", name.as_str()));
     let matters = |name: &str| Meant::by(name).filter(|meant| meant.matters_to(spec));
     let misnamed = parameters.chain(names).find_map(|(place, name)| Some((place, name, matters(name)?)));

@@ -162,7 +162,9 @@ fn not_modified() -> Response {
 
 /// Without a body.
 pub(super) fn done(status: StatusCode, version: Version) -> Response {
-    (status, [(ETAG, etag(version))]).into_response()
+    let mut response = status.into_response();
+    response.headers_mut().insert(ETAG, etag(version));
+    response
 }
 
 pub(super) fn missing() -> ApiError {

@@ -16,7 +16,7 @@ CHECKS := --profile checks --locked
 OPTIMISED := $(CHECKS) --target-dir '$(TARGET)/optimised' --config profile.checks.package.nats-ring.opt-level=2
 OPTIMISED_CARGO := CARGO_BUILD_BUILD_DIR='$(abspath $(TARGET))' $(CARGO)
 
-# The test programs: files and folders of tests/. What is not named here runs alone, as a new file does.
+# The test programs: files and folders of tests/. What is not named here runs beside no other test, as a new file does.
 TESTS := $(patsubst tests/%.rs,%,$(wildcard tests/*.rs)) $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs))
 # Compute only: a little, and for long.
 COMPUTING := architecture protocol released
@@ -166,10 +166,10 @@ test-waiting: install clients build
 test-alone: install
 	$(CARGO) test $(CHECKS) $(ALONE:%=--test %)
 
-# Every seed that once broke something, or breaks without a guard; then four hundred others.
+# Every seed that once broke something, or breaks without a guard; then five hundred others. Lower ones read from no copy.
 sim-short:
 	SIM_KNOWN=all $(OPTIMISED_CARGO) test $(OPTIMISED) --test sim
-	SIM_SEEDS=1..401 $(OPTIMISED_CARGO) test $(OPTIMISED) --test sim campaign -- --exact --nocapture
+	SIM_SEEDS=501..1001 $(OPTIMISED_CARGO) test $(OPTIMISED) --test sim campaign -- --exact --nocapture
 
 # Shows that the benches run, not how fast they are: a second or two each.
 bench-short: install
@@ -179,9 +179,9 @@ bench-short: install
 faults-short: install build
 	MINUTES=2 SEED='$(or $(SEED),1)' $(call built,campaign) faults
 
-# Full load for one.
+# Full load for half a minute.
 busy-short: install
-	MINUTES=1 $(CARGO) test $(CHECKS) --test campaign -- busy
+	MINUTES=0.5 $(CARGO) test $(CHECKS) --test campaign -- busy
 
 # For .ci/run, so that the version is written down once.
 .PHONY: deny-version

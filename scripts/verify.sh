@@ -2,7 +2,7 @@
 # The steps of `make verify`, each a target of the Makefile, and how long each took.
 #
 # Tests on real servers wait most of the time. What only computes runs beside them, and gives way to them: so both cores are
-# busy, and no lease ends for want of one. What measures, or loads the machine, runs alone.
+# busy, and no lease ends for want of one. What measures runs alone.
 set -uo pipefail
 set -m # each row in a process group of its own, with Ctrl-C as usual
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -55,6 +55,7 @@ beside() {
 
 steps format-check deny build &&
     make="$make --old-file=build" &&
-    beside "test-waiting faults-short" "build-optimised clippy docs light sim-short test-computing" &&
-    steps test-alone bench-short bench-check busy-short || exit 1
+    beside "test-waiting faults-short" "build-optimised clippy" &&
+    beside "test-alone" "sim-short test-computing docs light" &&
+    steps bench-short bench-check busy-short || exit 1
 echo "make verify: all passed in $SECONDS s"

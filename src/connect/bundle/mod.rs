@@ -48,11 +48,11 @@ pub(super) enum Carriage<'a> {
 /// The bundles of one connection. What is queued when the last clone is dropped is still sent.
 #[derive(Clone)]
 pub(crate) struct Bundler {
-    outgoing: Arc<Outgoing>,
+    outgoing: Arc<BundleSender>,
     wake: mpsc::Sender<()>,
 }
 
-struct Outgoing {
+struct BundleSender {
     client: Client,
     statistics: Arc<Statistics>,
     inbox: String,
@@ -71,14 +71,14 @@ impl Bundler {
     pub(super) fn start(client: Client, inbox: String, waiting: Arc<WaitingRequests>) -> Self {
         let (statistics, queue, (peers, has_unsent)) =
             (client.statistics(), Mutex::new(SendQueue(Vec::new())), Default::default());
-        let outgoing = Arc::new(Outgoing { client, statistics, inbox, waiting, peers, queue, has_unsent });
+        let outgoing = Arc::new(BundleSender { client, statistics, inbox, waiting, peers, queue, has_unsent });
         let (wake, woken) = mpsc::channel(1);
         tokio::spawn(Arc::clone(&outgoing).keep_sending(woken));
         Self { outgoing, wake }
     }
 
     pub(super) fn request(&self, subject: &str, payload: &[u8]) -> Carriage<'_> {
-        let Outgoing { statistics, waiting, peers, .. } = &*self.outgoing;
+        let BundleSender { statistics, waiting, peers, .. } = &*self.outgoing;
         let support = locked(peers).support(subject, statistics.connects.load(Ordering::Relaxed));
         let add = |bundle: &mut Bundle| {
             let token = bundle.next_token(|| waiting.reserve(FRAMES_MAX));
@@ -150,7 +150,7 @@ impl Bundler {
     }
 }
 
-impl Outgoing {
+impl BundleSender {
     async fn keep_sending(self: Arc<Self>, mut woken: mpsc::Receiver<()>) {
         while woken.recv().await.is_some() {
             // A task that is woken runs next, before the others that have something to add.

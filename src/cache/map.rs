@@ -79,9 +79,18 @@ pub(super) struct Gone {
     pub(super) expired: u64,
 }
 
+/// What an entry was as it was taken out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Liveness {
+    Live,
+    Expired,
+    Invalidated,
+}
+
 impl Gone {
-    fn count(&mut self, expired: bool) {
-        if expired { self.expired += 1 } else { self.evicted += 1 }
+    fn count(&mut self, was: Liveness) {
+        self.evicted += u64::from(was == Liveness::Live);
+        self.expired += u64::from(was == Liveness::Expired);
     }
 }
 
@@ -257,10 +266,10 @@ impl BoundedMap {
                 self.log.release(place);
                 continue;
             }
-            let expired = self.forget(old, now);
+            let was = self.forget(old, now);
             // The entry it replaces was not evicted.
-            if old_digest != digest || expired {
-                gone.count(expired);
+            if old_digest != digest || was != Liveness::Live {
+                gone.count(was);
             } else {
                 replaced = true;
             }
@@ -268,17 +277,17 @@ impl BoundedMap {
         (admitted, replaced)
     }
 
-    /// Takes an entry out; `Some(true)` where a live one was there, `Some(false)` an expired one.
-    pub(super) fn remove(&mut self, key: &[u8], now: Time) -> Option<bool> {
+    /// Takes an entry out, if one is held.
+    pub(super) fn remove(&mut self, key: &[u8], now: Time) -> Option<Liveness> {
         let digest = self.digest(key);
         let place = *self.entries.peek(&digest)?;
         if self.log.read(place).key != key {
             return None;
         }
         self.entries.remove(&digest);
-        let expired = self.forget(place, now);
+        let was = self.forget(place, now);
         self.tidy();
-        Some(!expired)
+        Some(was)
     }
 
     /// Takes out the entry whose key has this hash, where it has this version: for who knows the key no better. Looks at all entries.
@@ -367,14 +376,18 @@ impl BoundedMap {
         gone
     }
 
-    /// Takes what is no longer in the tables out of index and log; says whether it had expired.
-    fn forget(&mut self, place: Place, now: Time) -> bool {
-        let expired = self.is_over(&self.log.read(place), now);
+    /// Takes what is no longer in the tables out of index and log.
+    fn forget(&mut self, place: Place, now: Time) -> Liveness {
+        let was = match self.log.read(place) {
+            item if item.is_expired(now) => Liveness::Expired,
+            item if self.bans.cover(&item) => Liveness::Invalidated,
+            _ => Liveness::Live,
+        };
         if place.has_deadline() {
             self.deadlines.forget_one();
         }
         self.log.release(place);
-        expired
+        was
     }
 
     /// Clears away deadlines that count no longer, and moves live records out of sparse segments, so that these go back

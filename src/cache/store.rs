@@ -14,7 +14,7 @@ use super::hot::HotKeys;
 use super::item::{Item, NEVER, WrittenAt, heaviest};
 use super::limits::{UNAVAILABLE, too_large};
 use super::listing::Listings;
-use super::map::BoundedMap;
+use super::map::{BoundedMap, Liveness};
 use super::once::Outcome;
 use super::outbox::OnItsWay;
 use super::partition::{Held, Partition, Tenure};
@@ -220,13 +220,13 @@ impl Store {
         }
         let version = held.next_version(grant.epoch());
         let removed = held.map.remove(key, now);
-        let existed = removed == Some(true);
+        let existed = removed == Some(Liveness::Live);
         write.done(&mut held, version, now, Outcome::Deleted { existed }, &Effect::Delete { key });
         held.permits.end(key);
         if existed {
             self.feed.tell("delete", write, version, b"");
         }
-        add(&self.counters.expired, u64::from(removed == Some(false)));
+        add(&self.counters.expired, u64::from(removed == Some(Liveness::Expired)));
         Ok((existed, version))
     }
 

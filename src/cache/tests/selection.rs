@@ -58,6 +58,7 @@ async fn what_was_invalidated_is_gone_at_once_and_what_comes_later_is_not() {
     assert_eq!((node.count(&grant, Selector::All).await, node.cache.stats().entries), (seen, seen));
     node.invalidate(&grant, Selector::All).await;
     assert_eq!(node.get(&grant, b"key:23").await, None);
+    assert_eq!((node.cache.stats().expired, node.cache.stats().evicted), (0, 0), "invalidated is neither");
 }
 
 #[tokio::test]

@@ -162,6 +162,15 @@ pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError>
     Ok(ttl.or(shared))
 }
 
+/// Whether `Cache-Control` is meant to give a ttl, readable or not. Browsers send `max-age=0` by themselves.
+pub(super) fn means_max_age(headers: &HeaderMap) -> bool {
+    let directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|b| *b == b','));
+    directives.map(|directive| directive.trim_ascii().to_ascii_lowercase()).any(|directive| {
+        let rest = directive.strip_prefix(b"max-age").or_else(|| directive.strip_prefix(b"s-maxage"));
+        rest.is_some_and(|rest| rest != b"=0")
+    })
+}
+
 /// For how long beyond its `max-age` an entry may be answered while it is loaded anew, or cannot be (RFC 5861).
 pub(super) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     let [revalidating, failing] = spans(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;

@@ -56,7 +56,7 @@ fn refuse_misplaced(what: &str, (uri, headers): (&Uri, &HeaderMap), json: &[u8])
     }
     refuse_preconditions(what, headers)?;
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
-    let max_age = headers::max_age(headers).ok().flatten().map(|_| ("cache-control", "max-age"));
+    let max_age = headers::means_max_age(headers).then_some(("cache-control", "max-age"));
     let given = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
     Ok(refuse_beside(find("set")?, json, given.filter(|(_, name)| *name != "consistency"))?)
 }

@@ -94,6 +94,14 @@ async fn what_belongs_into_a_command_is_never_dropped_where_it_stands_beside_its
         let answer = http.post(&node.url(path).await, &body).await.unwrap().text();
         assert!(answer.contains("error") && answer.contains(says), "{path}: {answer}");
     }
+    let (url, other) = (node.url("/set").await, r#"{"key":"other","value":1}"#);
+    for (control, status) in
+        [("max-age=60", 400), ("Max-Age=1m", 400), ("no-store, s-maxage=5", 400), ("max-age=0", 200), ("no-store", 200)]
+    {
+        let headers = [("cache-control", control)];
+        let answer = http.request_with(hyper::Method::POST, &url, &headers, Some(other.into())).await.unwrap();
+        assert_eq!(answer.status, status, "{control}: {}", answer.text());
+    }
     let (nats, mut headers) = (async_nats::connect(server.url()).await.unwrap(), async_nats::HeaderMap::new());
     headers.insert("Nats-Ring-Ttl", "60");
     let twice = json!({"key": "other", "value": 1, "ttl": 60});

@@ -17,7 +17,7 @@ use super::service::CacheService;
 use super::tags::tags_of;
 use super::write::Write;
 use crate::rpc::{Bus, BusError, Message, Subscription};
-use crate::types::{RingName, Time, Version};
+use crate::types::{RingName, Time, Version, panics};
 
 /// Where watchers say that they are there.
 pub(super) fn interest(ring: &RingName) -> String {
@@ -122,7 +122,12 @@ impl CacheService {
         let mut teller = ChangeTeller { service: self, bus, subject, life, number: 0, watched_until: Time::ZERO };
         loop {
             match teller.bus.subscribe(&interest(&ring), None, CAPACITY).await {
-                Ok(asked) => teller.run(asked).await,
+                Ok(asked) => {
+                    if panics("teller of changes", teller.run(asked)).await {
+                        // By the gap watchers know that they have missed some.
+                        teller.number += 1;
+                    }
+                }
                 Err(error) => tracing::debug!(%error, "watchers cannot be heard for now"),
             }
             tokio::time::sleep(AGAIN_AFTER).await;

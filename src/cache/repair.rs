@@ -24,7 +24,7 @@ use super::stats::{add, read};
 use super::store::live_version;
 use crate::rpc::{CallError, OneCall, Reply};
 use crate::service::ServiceError;
-use crate::types::{Consistency, ErrorCode, PartitionId, Version};
+use crate::types::{Consistency, ErrorCode, PartitionId, Version, panics};
 
 /// All copies are compared in this time, one after the other.
 const ROUND: Duration = Duration::from_secs(40);
@@ -82,7 +82,7 @@ impl CacheService {
                 let (service, cache) = (&self, &cache);
                 async move {
                     tokio::time::sleep(between * number).await;
-                    service.compare_copy(cache, partition).await;
+                    panics("comparison of copies", service.compare_copy(cache, partition)).await;
                 }
             });
             join_all(each).await;

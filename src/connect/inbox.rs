@@ -20,7 +20,7 @@ use super::bundle::{ACCEPTANCE, Bundler, Carriage, FRAMES_MAX, Outbound, ReplyTo
 use super::link::is_connected;
 use super::told::Told;
 use super::waiting::{Answerer, InboxError, WaitingRequest, WaitingRequests};
-use crate::types::within;
+use crate::types::{panics, within};
 
 /// While fewer requests wait for answers, the next goes at once: there is hardly another to go with it.
 const BUNDLED_FROM: usize = 4;
@@ -85,9 +85,11 @@ impl Inbox {
         let reader = tokio::spawn({
             let (waiting, bundler) = (Arc::clone(&waiting), bundler.clone());
             async move {
-                while let Some(message) = replies.next().await {
+                let each = |message| {
                     deliver(message, &waiting, &bundler, &told);
-                }
+                    std::future::ready(())
+                };
+                while panics("reader of answers", replies.by_ref().for_each(each)).await {}
             }
         });
         let (asked, answered, busy_until) = Default::default();

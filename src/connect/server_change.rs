@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Connection, Inner};
+use crate::types::panics;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// So many servers are tried at the usual pace: an election may take so long, and whoever finds the new leader a lease after the others
@@ -40,7 +41,7 @@ pub(super) fn watch_over(heartbeat: &Connection, data: &Connection, patience: Du
         let (silence, heard_at) = (Silence::default(), Instant::now());
         let mut watch = Watch { silence, patience, tries: 0, heard_at, unheard: 0 };
         while let Some((heartbeat, data)) = both(&heartbeat, &data) {
-            watch.look(&heartbeat, &data).await;
+            panics("choice of server", watch.look(&heartbeat, &data)).await;
             drop((heartbeat, data));
             tokio::time::sleep(LOOK_EVERY).await;
         }

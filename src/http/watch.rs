@@ -21,7 +21,7 @@ use super::key::parameter;
 use super::{ApiError, AppState};
 use crate::cache::{EntryEvent, EntryWatch, NearListener, Watched};
 use crate::rpc::Bus;
-use crate::types::{BootClock, Chance, Clock, RingName};
+use crate::types::{BootClock, Chance, Clock, RingName, panics};
 
 /// Events that are kept for who comes back, and may wait for a slow client.
 const KEPT: usize = 16_384;
@@ -115,7 +115,13 @@ impl WatchHub {
         Ok((shared.life, before, sender.subscribe()))
     }
 
-    async fn run(self: Arc<Self>, mut watch: EntryWatch) {
+    async fn run(self: Arc<Self>, watch: EntryWatch) {
+        panics("watch for HTTP", self.pass_on(watch)).await;
+        // Whoever still listens is told by the end of its stream, and comes again.
+        *self.shared() = HubState::default();
+    }
+
+    async fn pass_on(&self, mut watch: EntryWatch) {
         let mut alone_since = None;
         loop {
             match tokio::time::timeout(LOOK_EVERY, watch.next()).await {
@@ -129,8 +135,6 @@ impl WatchHub {
                 break;
             }
         }
-        // Whoever still listens is told by the end of its stream, and comes again.
-        *self.shared() = HubState::default();
     }
 
     fn is_alone(&self) -> bool {

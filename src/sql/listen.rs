@@ -11,6 +11,7 @@ use futures::StreamExt;
 use super::Database;
 use crate::cache::{CacheClient, Selection};
 use crate::service::BoxError;
+use crate::types::panics;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LAST_PAUSE: Duration = Duration::from_secs(10);
@@ -18,20 +19,27 @@ const LAST_PAUSE: Duration = Duration::from_secs(10);
 impl Database {
     /// Takes out of the cache whatever key this channel names, each with its prefix; never ends. Only PostgreSQL has such.
     pub async fn keep_evicting(self, channel: String, prefix: String, cache: CacheClient) {
-        let (mut pause, mut is_first) = (FIRST_PAUSE, true);
+        let mut is_first = true;
+        while panics("listener for changed rows", self.evict_for_ever((&channel, &prefix), &cache, is_first)).await {
+            is_first = false;
+        }
+    }
+
+    async fn evict_for_ever(&self, (channel, prefix): (&str, &str), cache: &CacheClient, mut is_first: bool) {
+        let mut pause = FIRST_PAUSE;
         loop {
-            let heard = self.listen(&channel).await;
+            let heard = self.listen(channel).await;
             // After a first attempt that failed, too: rows may have been loaded and changed since.
             let may_have_missed = !std::mem::take(&mut is_first);
             match heard {
                 Ok(mut heard) => {
                     pause = FIRST_PAUSE;
                     if may_have_missed {
-                        forget_all(&cache, &prefix).await;
+                        forget_all(cache, prefix).await;
                     }
                     while let Some(key) = heard.next().await {
-                        if key.starts_with(&prefix) && cache.owns(key.as_bytes()) {
-                            evict(&cache, key).await;
+                        if key.starts_with(prefix) && cache.owns(key.as_bytes()) {
+                            evict(cache, key).await;
                         }
                     }
                     tracing::warn!(database = %self, channel, "nothing is heard of changes for now");

@@ -14,6 +14,7 @@ mod ids;
 mod process;
 mod read_from;
 mod request_id;
+mod restart;
 mod striped;
 mod throttle;
 mod time;
@@ -33,6 +34,7 @@ pub use ids::{
 pub use process::Process;
 pub use read_from::{ReadFrom, UnknownReadFrom};
 pub use request_id::{InvalidRequestName, Once, REQUEST_NAME_MAX_BYTES, RequestId};
+pub(crate) use restart::panics;
 pub(crate) use striped::Striped;
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};

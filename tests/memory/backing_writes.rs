@@ -37,6 +37,7 @@ struct Database {
 struct Table {
     database: Arc<Mutex<Database>>,
     is_away: Arc<AtomicBool>,
+    panics_once_written: Arc<AtomicBool>,
     takes_ms: Arc<AtomicU64>,
 }
 
@@ -96,6 +97,8 @@ impl Writer for Table {
         }
         let upto = writes.last().unwrap().version;
         database.turns.insert(turn.partition, (turn.ring, turn.epoch.get(), upto));
+        drop(database);
+        assert!(!self.panics_once_written.swap(false, Ordering::SeqCst), "planted");
         Ok(())
     }
 
@@ -363,4 +366,19 @@ async fn while_the_database_is_away_writes_wait_up_to_their_bound_and_an_alert_s
     assert_eq!(world.table.database.lock().unwrap().rows.len(), taken);
     world.ring.advance(SECOND * 10).await;
     assert!(!node.ring.health().alerts[0].is_active());
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_writer_has_panicked_its_node_writes_and_loads_as_before_and_nothing_twice() {
+    let world = World::new(1, &["a"], Some(SECOND)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    world.table.panics_once_written.store(true, Ordering::SeqCst);
+    for text in ["1", "2"] {
+        cache.set(value("row:1"), value(text), None).await.unwrap();
+        world.written().await;
+        assert_eq!(world.table.row("row:1"), Some(value(text)));
+    }
+    assert_eq!(world.table.database.lock().unwrap().history.len(), 2);
+    world.table.database.lock().unwrap().rows.insert(value("row:2"), value("9"));
+    assert_eq!(cache.get(value("row:2")).await.unwrap().found.unwrap().value, "9");
 }

@@ -33,7 +33,7 @@ use crate::cache::write::{NOT_LOADED, Write};
 use crate::rpc::CallError;
 use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, Request, ServiceError};
-use crate::types::{Chance, Consistency, ErrorCode, PartitionId, Time, Version};
+use crate::types::{Chance, Consistency, ErrorCode, PartitionId, Time, Version, panics};
 
 /// Keys that are being loaded at a node; requests for others are refused until there are less.
 const UNDER_WAY_MAX: usize = 8192;
@@ -188,7 +188,8 @@ impl CacheService {
 
     /// Loads and writes, through a client of the ring that this service is part of, until it is dropped. Requests that need it wait for it.
     pub async fn keep_loading(self: Arc<Self>, client: CacheClient) {
-        tokio::join!(self.load_for_ever(client.clone()), self.write_for_ever(&client));
+        let loading = async { while panics("loader", self.load_for_ever(client.clone())).await {} };
+        tokio::join!(loading, self.write_for_ever(&client));
     }
 
     async fn load_for_ever(&self, client: CacheClient) {

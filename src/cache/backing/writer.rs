@@ -72,7 +72,7 @@ pub enum WriteError {
     Failed(BoxError),
 }
 
-/// Writes entries to where a [`Loader`](super::Loader) finds them.
+/// Writes entries to where a [`Loader`](super::Loader) finds them. A call that panics counts as [`WriteError::Failed`].
 #[async_trait]
 pub trait Writer: Send + Sync + 'static {
     /// An owner's turn begins. From now on no owner before it may write; answers up to which version everything was written for this partition,

@@ -5,14 +5,15 @@
 //! written twice.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 
 use super::source::Source;
 use super::writer::{Turn, WriteError, Writer, Written};
@@ -189,9 +190,12 @@ impl CacheService {
         // Long enough for a whole batch; and a row that waits for another one has waited long enough by now.
         let (limit, is_last_try) = (source.store.timeout * WRITES_TAKE_LONGER, pause == Some(LAST_PAUSE));
         let writing = self.write_batch(client, &place, (&*writer, begun, is_last_try));
-        let written = tokio::time::timeout(limit, writing).await;
-        let (tried, epoch) =
-            written.unwrap_or_else(|_| (Tried::Failed(format!("the database did not answer within {limit:?}")), None));
+        // A writer is somebody's program: it may hang or panic. Either way the next try asks the database how far it came.
+        let (tried, epoch) = match tokio::time::timeout(limit, AssertUnwindSafe(writing).catch_unwind()).await {
+            Ok(Ok(written)) => written,
+            Ok(Err(_)) => (Tried::Failed("the writer panicked".to_owned()), None),
+            Err(_) => (Tried::Failed(format!("the database did not answer within {limit:?}")), None),
+        };
         drop(slot);
         let has_failed = matches!(tried, Tried::Failed(_));
         source.fails_writes.store(has_failed, Ordering::Relaxed);

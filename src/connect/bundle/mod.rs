@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::link::is_connected;
 use super::waiting::{Answerer, InboxError, WaitingRequest, WaitingRequests};
-use crate::types::within;
+use crate::types::{panics, within};
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, Peers, Queued, SendQueue, Support};
 pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
@@ -155,14 +155,18 @@ impl BundleSender {
         while woken.recv().await.is_some() {
             // A task that is woken runs next, before the others that have something to add.
             tokio::task::yield_now().await;
-            while let Some(all) = self.take() {
-                let began = Instant::now();
-                for queued in all {
-                    let left = SEND_TIMEOUT.saturating_sub(began.elapsed());
-                    match queued {
-                        Queued::Bundle(bundle) => self.send_bundle(bundle, left).await,
-                        Queued::Single((message, tell)) => _ = tell.send(self.send(message, left).await),
-                    }
+            while panics("sender of bundles", self.send_queued()).await {}
+        }
+    }
+
+    async fn send_queued(&self) {
+        while let Some(all) = self.take() {
+            let began = Instant::now();
+            for queued in all {
+                let left = SEND_TIMEOUT.saturating_sub(began.elapsed());
+                match queued {
+                    Queued::Bundle(bundle) => self.send_bundle(bundle, left).await,
+                    Queued::Single((message, tell)) => _ = tell.send(self.send(message, left).await),
                 }
             }
         }

@@ -174,6 +174,24 @@ async fn alone() {
     judge("the largest batches, at once", &[&node], 0);
 }
 
+/// As the pool of a client does: each has brought one large value, and stays open.
+async fn idle_connections() {
+    let server = NatsServer::start();
+    let node = spawn("node-1", &server, &[]);
+    node.wait_ready(LIMIT).await;
+    let address = node.address().await;
+    let request = format!("PUT /v1/keys/k HTTP/1.1\r\ncontent-length: 700000\r\n\r\n{}", "v".repeat(700_000));
+    let put = |_| {
+        let (mut stream, mut status) = (TcpStream::connect(address).unwrap(), [0; 11]);
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status)).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 20");
+        stream
+    };
+    let _open: Vec<_> = (0..500).map(put).collect();
+    judge("500 idle connections", &[&node], 0);
+}
+
 async fn three() {
     let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
     let keep = ["--keep", folder.path().to_str().unwrap()];
@@ -196,5 +214,6 @@ async fn three() {
 #[tokio::test(flavor = "multi_thread")]
 async fn resident_memory_stays_within_what_was_given_alone_and_with_copies_while_a_node_is_away() {
     alone().await;
+    idle_connections().await;
     three().await;
 }

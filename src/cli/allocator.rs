@@ -21,10 +21,13 @@ const FILLING_BYTES: u64 = 256 * 1024;
 const PURGE_EVERY_LOOKS: u64 = 50;
 
 /// Has jemalloc give freed pages back to the system at once, not after ten seconds: the bound on memory rests on it. To be called
-/// first in `main`. Where another allocator is in use it changes nothing.
+/// first in `main`. On Linux it also turns transparent huge pages off for the process, whatever its allocator.
 pub fn give_freed_memory_back_at_once() {
     // Refused only by a jemalloc that has no such setting: it then keeps freed pages longer, which nobody need fail for.
     let _ = set_decays(0);
+    // Where the system gives them to all, each page in use holds 2 MiB: a third more than the bound, with many threads.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Has freed pages used again while the process is far below this bound and its entries do not grow; never ends.
@@ -55,6 +58,13 @@ fn set_decays(dirty_ms: isize) -> Result<()> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_process_gets_no_huge_pages() {
+        give_freed_memory_back_at_once();
+        assert!(rustix::thread::transparent_huge_pages_are_disabled().unwrap());
+    }
 
     #[test]
     fn the_settings_are_known_and_taken() {

@@ -255,7 +255,7 @@ impl ServeArgs {
             ..self.nats.settings()
         };
         let mut settings = given.or(file);
-        settings.memory = settings.memory.or_else(memory::fitting);
+        settings.memory = settings.memory.or_else(|| memory::fitting(added.near_cache_bytes()));
         let config = Config::new(settings)?;
         let added = added.check(&config)?;
         Ok((config, added))

@@ -8,13 +8,14 @@ const MIB: u64 = 1024 * 1024;
 const DEFAULT_MIB: u64 = 1024;
 const LEAST_MIB: u64 = 16;
 
-/// The setting of a node for which there is none: what fits the container, where that is less than the default.
-pub(super) fn fitting() -> Option<String> {
-    fitting_within(memory_limit()?)
+/// The setting of a node for which there is none: what fits the container, where that is less than the default; a near
+/// cache comes beside it.
+pub(super) fn fitting(near_bytes: u64) -> Option<String> {
+    fitting_within(memory_limit()?, near_bytes)
 }
 
-fn fitting_within(limit_bytes: u64) -> Option<String> {
-    let fits_mib = (memory_within(limit_bytes) / MIB).max(LEAST_MIB);
+fn fitting_within(limit_bytes: u64, near_bytes: u64) -> Option<String> {
+    let fits_mib = (memory_within(limit_bytes).saturating_sub(near_bytes) / MIB).max(LEAST_MIB);
     (fits_mib < DEFAULT_MIB).then(|| format!("{fits_mib}MiB"))
 }
 
@@ -54,7 +55,8 @@ mod tests {
                     853MiB, or give the container 1229 MiB";
         assert_eq!(misfit(1024 * MIB, 1024 * MIB).as_deref(), Some(told));
         assert!(misfit(16 * MIB, 70 * MIB).is_some_and(|told| told.ends_with(": give the container 80 MiB")));
-        let fitting = |limit_mib: u64| fitting_within(limit_mib * MIB);
+        let fitting = |limit_mib: u64| fitting_within(limit_mib * MIB, 0);
+        assert_eq!(fitting_within(256 * MIB, 64 * MIB).as_deref(), Some("128MiB"));
         assert_eq!((fitting(1229), fitting(4096)), (None, None), "the default fits");
         assert_eq!((fitting(512).as_deref(), fitting(256).as_deref()), (Some("426MiB"), Some("192MiB")));
         assert_eq!(fitting(50).as_deref(), Some("16MiB"));

@@ -28,6 +28,7 @@ use crate::http::front::{Answers, Front, count_events};
 use crate::http::{self, Access, App, AppState, Apps, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub};
 use crate::node::Ring;
 use crate::ring::Event;
+use crate::service::Service;
 
 /// How long requests under way may take to end once the node has left.
 const HTTP_STOP_LIMIT: Duration = Duration::from_secs(5);
@@ -124,6 +125,16 @@ fn tell_of_reach(address: SocketAddr, added: &Added) {
         ),
         (_, None) => tracing::warn!(%address, "logins and entries go unencrypted: give --http-cert and --http-key"),
         _ => {}
+    }
+}
+
+/// Bodies lie beside `--memory`, and are copied on their way: a small node takes fewer at once.
+fn request_limits(node: &Started) -> RequestLimits {
+    let (usual, bound_bytes) =
+        (RequestLimits::default(), node.cache.memory().map_or(u64::MAX, |memory| memory.bound_bytes));
+    RequestLimits {
+        all_bodies_bytes: (bound_bytes / 32).clamp(8 << 20, usual.all_bodies_bytes as u64) as usize,
+        ..usual
     }
 }
 
@@ -277,7 +288,7 @@ fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> App {
     node.ring.answer_queries(Arc::new(Answers { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
     let front = Front { ring: node.ring.clone(), cache, metrics };
     let hub = WatchHub::new(node.ring.bus(), node.ring.status().ring);
-    let state = AppState::new(client, Arc::new(front), RequestLimits::default()).watched_by(hub);
+    let state = AppState::new(client, Arc::new(front), request_limits(node)).watched_by(hub);
     tokio::spawn(until_draining(node.ring.events(), leaving.clone()));
     let access = match login.clone() {
         HttpLogin::None => None,

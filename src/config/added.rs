@@ -103,6 +103,11 @@ impl fmt::Debug for HttpLogin {
 }
 
 impl AddedSettings {
+    /// 0 for what cannot be read, which the check refuses.
+    pub(crate) fn near_cache_bytes(&self) -> u64 {
+        parse::optional("near-cache", self.near_cache.clone(), parse::near_cache).ok().flatten().unwrap_or(0)
+    }
+
     /// A way to log in over HTTP replaces the other one of a layer below.
     fn forget_other_logins(&mut self, upper: &Self) {
         if upper.http_token.is_some() {

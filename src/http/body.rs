@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_LENGTH, EXPECT};
 use bytes::{Bytes, BytesMut};
@@ -76,7 +76,7 @@ impl BodyBudget {
     }
 
     async fn read_within(&self, share: OwnedSemaphorePermit, mut body: Body) -> Result<HeldBody, ApiError> {
-        let mut read = BytesMut::new();
+        let mut read = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|e| ApiError::bad_request(format!("the body could not be read: {e}")))?;
             // Trailers say nothing here.

@@ -1,4 +1,5 @@
 //! Gives a body to the two refusals that hyper writes by itself, of a path and of headers that are too long. It has no hook for them.
+//! And keeps its buffer small after a large body.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -20,6 +21,9 @@ const REFUSALS: [(&str, &str); 2] = [
         "the request's head is too large: send at most 100 headers, names below 64 KiB, 400 KiB in all, and a true content-length",
     ),
 ];
+/// hyper doubles its buffer whenever one read fills it, up to 400 KiB, and keeps that while the connection is idle. Its own bound on
+/// the buffer would bound the head as well.
+const READ_MAX_BYTES: usize = 16 * 1024 - 1;
 const VERSION_BYTES: usize = "HTTP/1.1 ".len();
 
 /// A connection. Only the first write after a flush is looked at: hyper writes a whole value together with its head, so no value is
@@ -54,7 +58,14 @@ fn explained(head: &[u8]) -> Option<Bytes> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Explaining<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, into)
+        if into.remaining() <= READ_MAX_BYTES {
+            return Pin::new(&mut self.stream).poll_read(cx, into);
+        }
+        let mut part = ReadBuf::new(into.initialize_unfilled_to(READ_MAX_BYTES));
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
+        let read = part.filled().len();
+        into.advance(read);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_nats::jetstream::context::{
     Context, CreateStreamError, CreateStreamErrorKind, GetStreamErrorKind, KeyValueErrorKind,
 };
-use async_nats::jetstream::stream::{Config, DiscardPolicy, Info, StorageType};
+use async_nats::jetstream::stream::{Config, DiscardPolicy, Info, RetentionPolicy, StorageType};
 use async_nats::jetstream::{ErrorCode, kv};
 use tokio::time::Instant;
 
@@ -178,6 +178,13 @@ fn config(bucket: &str, replicas: usize) -> Config {
 /// that the server removed from one that never was. Whoever came next would own beside that owner.
 fn refuse_forgetting(bucket: &str, info: &Info) -> Result<(), Failure> {
     let config = &info.config;
+    if config.retention != RetentionPolicy::Limits {
+        return Err(Failure::Final(format!(
+            "bucket '{bucket}' has retention {:?}: the server would remove records once they are read; run: nats kv del {bucket}, \
+             and a node makes it anew",
+            config.retention
+        )));
+    }
     let limited = config.max_bytes > 0 || config.max_messages > 0;
     let setting = match config.discard {
         _ if !config.max_age.is_zero() => format!("max_age = {}s", config.max_age.as_secs_f64()),

@@ -67,9 +67,15 @@ fn is_full(code: ErrorCode) -> bool {
 
 fn full(stream: &str) -> String {
     format!(
-        "the ring's bucket takes no more writes, so that no node can renew its lease: give the stream more room (nats stream edit \
-         {stream} --max-bytes=64MiB --max-msgs=-1), or the account, or the server's disk"
+        "the ring's bucket takes no more writes, so that no node can renew its lease: give the stream more room ({}), \
+         or the account, or the server's disk",
+        more_bytes(stream)
     )
+}
+
+/// `nats stream edit` takes a bucket's stream only at a terminal.
+fn more_bytes(stream: &str) -> String {
+    format!("nats kv edit {} --max-bucket-size=64MiB", stream.trim_start_matches("KV_"))
 }
 
 fn shortage(stream: &str, limits: (i64, i64), holds: (u64, u64)) -> Option<String> {
@@ -77,14 +83,13 @@ fn shortage(stream: &str, limits: (i64, i64), holds: (u64, u64)) -> Option<Strin
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;
         (holds.saturating_mul(100) >= limit.saturating_mul(PERCENT_MAX)).then_some(limit)
     };
-    let (what, holds, limit) = match (near(limits.0, holds.0), near(limits.1, holds.1)) {
-        (Some(limit), _) => ("bytes", holds.0, limit),
-        (None, Some(limit)) => ("records", holds.1, limit),
+    let (what, holds, limit, command) = match (near(limits.0, holds.0), near(limits.1, holds.1)) {
+        (Some(limit), _) => ("bytes", holds.0, limit, more_bytes(stream)),
+        (None, Some(limit)) => ("records", holds.1, limit, format!("nats stream edit {stream} --max-msgs=-1")),
         (None, None) => return None,
     };
     Some(format!(
-        "the ring's bucket has {holds} {what}, and may have {limit}: once it is full no node can renew its lease; run: nats \
-         stream edit {stream} --max-bytes=64MiB --max-msgs=-1"
+        "the ring's bucket has {holds} {what}, and may have {limit}: once it is full no node can renew its lease; run: {command}"
     ))
 }
 

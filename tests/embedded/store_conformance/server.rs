@@ -207,6 +207,20 @@ async fn an_existing_bucket_with_other_settings_is_used_as_it_is() {
 }
 
 #[tokio::test]
+async fn a_bucket_that_forgets_what_was_read_is_refused() {
+    let (server, bucket) = (NatsServer::start(), bucket_name(&ring()));
+    let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
+    let (name, subjects) = (format!("KV_{bucket}"), vec![format!("$KV.{bucket}.>")]);
+    let retention = async_nats::jetstream::stream::RetentionPolicy::Interest;
+    jetstream
+        .create_stream(Config { name, subjects, retention, max_messages_per_subject: 1, ..Config::default() })
+        .await
+        .unwrap();
+    let error = NatsStore::open(&server.connect().await, &ring(), Some(1)).await.err().unwrap().to_string();
+    assert!(error.contains("retention Interest"), "{error}");
+}
+
+#[tokio::test]
 async fn a_bucket_that_forgets_by_itself_is_refused_with_what_to_do() {
     let server = NatsServer::start();
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());

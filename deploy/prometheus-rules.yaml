@@ -106,6 +106,14 @@ groups:
         annotations:
           summary: "a database behind the cache fails, or does not keep up"
           description: "nats-ring alerts has what it says"
+      - alert: NatsRingKeepFailing
+        expr: "nats_ring_alert_active{alert=\"keep-failing\"} == 1"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "the node cannot write its copies to the disk"
+          description: "nats-ring alerts has folder and reason"
       - alert: NatsRingNodeDegraded
         expr: "nats_ring_alert_active{alert=\"node-degraded\"} == 1"
         for: 5m

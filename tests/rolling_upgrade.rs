@@ -327,7 +327,7 @@ async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_an
     assert!(plain > 1000 && over_http > 1000, "too little traffic to show anything: {plain}, {over_http}");
 }
 
-/// All nodes of the earlier program are stopped as planned, and today's started in their places.
+/// All nodes of the earlier program are stopped as planned, one before the others, and today's started in their places.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_earlier_program_left_in_files_is_there_once_todays_starts() {
     const KEPT: usize = 200;
@@ -355,8 +355,14 @@ async fn what_the_earlier_program_left_in_files_is_there_once_todays_starts() {
         })
         .await;
     }
-    old.iter().for_each(NodeProcess::sigterm);
-    for node in &old {
+    old[0].sigterm();
+    old[0].wait_exit(LEFT).await;
+    for key in (0..KEPT).step_by(2) {
+        let url = old[1].url(&format!("/delete?key=key-{key}")).await;
+        assert_eq!(http.delete(&url).await.unwrap().status, 200);
+    }
+    old[1..].iter().for_each(NodeProcess::sigterm);
+    for node in &old[1..] {
         node.wait_exit(LEFT).await;
     }
     let new = start(Path::new(env!("CARGO_BIN_EXE_nats-ring")));
@@ -365,9 +371,10 @@ async fn what_the_earlier_program_left_in_files_is_there_once_todays_starts() {
     }
     for key in 0..KEPT {
         let url = new[key % 3].url(&format!("/get?key=key-{key}")).await;
-        eventually(SETTLED, &format!("key-{key} is there"), || async {
+        eventually(SETTLED, &format!("key-{key} is as it was left"), || async {
             let got = http.get(&url).await?;
-            if got.status == 200 && got.json()["value"] == json!(key) { Ok(()) } else { Err(got.text()) }
+            let expected = if key % 2 == 0 { (404, Value::Null) } else { (200, json!(key)) };
+            if (got.status, got.json()["value"].clone()) == expected { Ok(()) } else { Err(got.text()) }
         })
         .await;
     }

@@ -13,7 +13,6 @@ use super::command::{Answer, Command};
 use super::execute::{Encode, found, seen};
 use super::item::{Item, WrittenAt};
 use super::limits::UNAVAILABLE;
-use super::map::Liveness;
 use super::once::{REMEMBERED_FOR, Remembered};
 use super::outbox::Outbox;
 use super::partition::{Partition, Tenure};
@@ -179,7 +178,7 @@ impl Store {
     pub(super) fn damage(&self, id: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
         let (Some(partition), now) = (self.partition(id), self.clock().now()) else { return false };
         let mut held = partition.write();
-        let Some(value) = value else { return held.map.remove(key, now) == Some(Liveness::Live) };
+        let Some(value) = value else { return held.map.remove(key, now) == Some(super::map::Liveness::Live) };
         let Some(Item { version, deadline, written, .. }) = held.map.look(key, now) else { return false };
         held.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now).1
     }

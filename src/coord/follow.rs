@@ -13,7 +13,7 @@ use futures::stream::Peekable;
 use futures::{FutureExt, StreamExt};
 
 use super::{
-    Entry, Key, LeaseState, Meta, Position, Record, RecordError, Revision, Store, StoreIdentity, WatchItem, WatchScope,
+    Entry, Key, Lease, Meta, Position, Record, RecordError, Revision, Store, StoreIdentity, WatchItem, WatchScope,
     WatchStream,
 };
 use crate::types::Chance;
@@ -189,20 +189,24 @@ pub enum ReadMetaError {
     Store(String),
 }
 
-/// How many nodes hold a lease, as the store has it now.
+/// The records of a scope, as the store has them now.
 ///
 /// # Errors
 /// [`ReadMetaError::Store`] where it does not answer.
-pub(crate) async fn live_leases(store: &dyn Store) -> Result<usize, ReadMetaError> {
+pub(crate) async fn read_records(store: &dyn Store, scope: WatchScope) -> Result<Vec<Update>, ReadMetaError> {
     let fail = |reason: String| ReadMetaError::Store(reason);
-    let mut items = store.watch(WatchScope::AllLeases).await.map_err(|error| fail(error.to_string()))?;
+    let mut items = store.watch(scope).await.map_err(|error| fail(error.to_string()))?;
     let first = tokio::time::timeout(META_TIMEOUT, items.next());
-    let leases = match first.await.map_err(|_| fail(format!("no answer within {META_TIMEOUT:?}")))? {
-        Some(WatchItem::Snapshot(entries)) => entries.into_iter().filter_map(read_entry),
-        other => return Err(fail(format!("the watch began with {other:?}"))),
-    };
-    let is_live = |update: &Update| matches!(&update.record, Record::Lease(lease) if lease.state == LeaseState::Live);
-    Ok(leases.filter(is_live).count())
+    match first.await.map_err(|_| fail(format!("no answer within {META_TIMEOUT:?}")))? {
+        Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().filter_map(read_entry).collect()),
+        other => Err(fail(format!("the watch began with {other:?}"))),
+    }
+}
+
+/// The same, of a scope of leases.
+pub(crate) async fn read_leases(store: &dyn Store, scope: WatchScope) -> Result<Vec<Lease>, ReadMetaError> {
+    let lease = |update: Update| if let Record::Lease(lease) = update.record { Some(lease) } else { None };
+    Ok(read_records(store, scope).await?.into_iter().filter_map(lease).collect())
 }
 
 /// `meta` as it is now, if there is one.

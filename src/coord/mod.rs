@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub use ended::end_lease;
 pub use follow::{Followed, Follower, ReadMetaError, Update, read_meta};
-pub(crate) use follow::{live_leases, read_entry};
+pub(crate) use follow::{read_entry, read_leases, read_records};
 pub use records::{
     Claim, ClaimState, FORMAT, KeptPlaces, Key, Knew, Lease, LeaseState, Member, MemberState, Meta, PlanMember,
     PlanRecord, Record, RecordError, Resumed,

@@ -36,6 +36,8 @@ pub enum AlertKind {
     DatabaseBehind,
     /// A node is overloaded, or meets error after error.
     NodeDegraded,
+    /// A node cannot write to the folder in which it keeps its copies.
+    KeepFailing,
 }
 
 impl AlertKind {
@@ -50,6 +52,7 @@ impl AlertKind {
         Self::HotKey,
         Self::DatabaseBehind,
         Self::NodeDegraded,
+        Self::KeepFailing,
     ];
 
     /// As JSON, the log and metrics have it.
@@ -64,6 +67,7 @@ impl AlertKind {
             Self::HotKey => "hot-key",
             Self::DatabaseBehind => "database-behind",
             Self::NodeDegraded => "node-degraded",
+            Self::KeepFailing => "keep-failing",
         }
     }
 
@@ -79,6 +83,7 @@ impl AlertKind {
             Self::ClusterUnhealthy | Self::MemoryShort | Self::HotKey | Self::DatabaseBehind => 10,
             // Their conditions are about a span of time themselves.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
+            Self::KeepFailing => 1,
         })
     }
 
@@ -95,6 +100,7 @@ impl AlertKind {
             Self::HotKey => "--near-cache or 'nats-ring read-from any' spread its reads",
             Self::DatabaseBehind => "look at the database: writes wait in memory, missing keys fail",
             Self::NodeDegraded => "it gets no new partitions meanwhile: give it more room, add nodes, or read its log",
+            Self::KeepFailing => "give the folder of --keep room and rights; restart a node that began without them",
         }
     }
 }

@@ -54,6 +54,8 @@ pub(crate) struct RingSigns {
     /// `None` before the node has a lease, and after it has left.
     pub(crate) lease_margin: Option<Duration>,
     pub(crate) lease: Duration,
+    /// Why its folder takes no copies.
+    pub(crate) keep_trouble: Option<String>,
 }
 
 /// What is remembered of a second.
@@ -100,6 +102,7 @@ impl AlertRules {
             AlertKind::HotKey => self.hot_key(vitals),
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),
+            AlertKind::KeepFailing => ring.keep_trouble.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }

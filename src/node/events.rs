@@ -140,6 +140,7 @@ fn log(node: &NodeName, event: &Event) {
         }
         Event::FormerSets { missing, after } => {
             let missing = missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+            let missing = if missing.is_empty() { "not known: no node here has the last plan" } else { &missing };
             tracing::warn!(%node, missing, ?after, "the store went back: nothing is planned before all are here, or so long");
         }
         Event::HookFailed { hook, partitions, reason } => {

@@ -22,9 +22,9 @@ const DOMAIN: &str = "Nats-Ring-Domain";
 const WARN_EVERY: Duration = Duration::from_secs(600);
 const ANOTHER: &str = "another ring of this name can be reached from here, as over a leaf connection or a gateway: clients of one are answered by \
                        the other; name one of them otherwise (--platform), or keep its subjects from crossing";
-/// How long the first of the ring's nodes may take to answer, and how often they are asked.
+/// How long the first of the ring's nodes may take to answer, and how often they are asked at least.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-const TRIES: u32 = 2;
+const TRIES: u128 = 2;
 /// Questions that may wait unread.
 const CAPACITY: usize = 64;
 /// Pause before a subscription that ended is made anew.
@@ -80,10 +80,11 @@ impl RingIdentity {
                             self.announce(&*bus, &ring).await;
                         }
                     }
-                    // Its ring has a bucket of its own.
-                    let Some(subject) = question.reply.filter(|_| !elsewhere) else { continue };
+                    let Some(subject) = question.reply else { continue };
+                    // Its ring has a bucket of its own; but silence would be waited for.
+                    let payload = if elsewhere { Bytes::new() } else { self.text() };
                     // Who asks does so again.
-                    let _ = bus.publish(Message { subject, payload: self.text(), ..Message::default() }).await;
+                    let _ = bus.publish(Message { subject, payload, ..Message::default() }).await;
                 }
             }
             tokio::time::sleep(RETRY).await;
@@ -102,19 +103,35 @@ fn is_elsewhere(bus: &dyn Bus, message: &Message) -> bool {
     from.zip(bus.domain().as_ref()).is_some_and(|(from, own)| from != own)
 }
 
-/// What the first node of the ring answers; `None` where there is none.
-pub(super) async fn ask(bus: &dyn Bus, ring: &RingName) -> Option<RingShape> {
-    for _ in 0..TRIES {
-        match bus.request(&subject::identity(ring), from_domain(bus), Bytes::new(), ANSWER_TIMEOUT).await {
+/// What the first node of the ring answers; `None` where there is none. Nodes that listen and are silent are waited for with this
+/// `patience`: they may stand still, and serve again as they wake up.
+pub(super) async fn ask(bus: &dyn Bus, ring: &RingName, patience: Duration) -> Option<RingShape> {
+    let subject = subject::identity(ring);
+    for tried in 1..=TRIES.max(patience.as_millis().div_ceil(ANSWER_TIMEOUT.as_millis())) {
+        let answer = bus.request(&subject, from_domain(bus), Bytes::new(), ANSWER_TIMEOUT).await;
+        match &answer {
             Ok(answer) => match Record::decode(&Key::Meta, &answer.payload) {
                 Ok(Record::Meta(Meta { nonce, generation, partitions, key_hash })) => {
                     return Some(RingShape { nonce, generation, partitions, key_hash });
                 }
+                _ if answer.payload.is_empty() => {}
                 _ => tracing::warn!("a node of this ring answers what this release cannot read"),
             },
             Err(RequestError::NoResponders(_)) => return None,
             Err(error) => tracing::debug!(%error, "no node of this ring answers"),
         }
+        if tried == TRIES {
+            if answer.is_ok() || !do_only_nodes_listen(bus, &subject).await {
+                return None;
+            }
+            tracing::warn!(at_most = ?patience, "the store has no record of this ring, and its nodes do not answer: they are waited for");
+        }
     }
     None
+}
+
+/// Who listens by a wildcard, as `nats sub '>'` does, also hears the subject beside this one, where no node listens.
+async fn do_only_nodes_listen(bus: &dyn Bus, subject: &str) -> bool {
+    let beside = bus.request(&format!("{subject}-probe"), Headers::new(), Bytes::new(), ANSWER_TIMEOUT).await;
+    matches!(beside, Err(RequestError::NoResponders(_)))
 }

@@ -34,6 +34,7 @@ impl Losses {
         self.next = now + LOOK_EVERY;
         let (waiting, outdated, default_ttl, usual) = {
             let machine = machine.machine();
+            copies.inspect(|copies| copies.outdate_files(&machine));
             table.set_reads_from(machine.read_from());
             (machine.all_waits(), machine.outdated(THIS_RELEASE), machine.default_ttl(), machine.consistency())
         };

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::parts::{NodeParts, RingShape};
-use super::{copies, created, identity};
+use super::{copies, created, displaced, identity};
 use crate::coord::{
-    CasError, Key, Meta, Position, ReadMetaError, Record, Revision, RingConfig, StoreIdentity, live_leases, read_meta,
+    CasError, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Record, Revision, RingConfig, StoreIdentity,
+    WatchScope, read_leases, read_meta, read_records,
 };
 use crate::types::guard::{self, Guard};
 use crate::types::{Generation, Time};
@@ -65,11 +66,29 @@ pub(super) struct KnownRing {
     pub(super) config: Option<RingConfig>,
     /// How many nodes it had.
     pub(super) members: usize,
-    /// When this node's lease was last acknowledged.
-    pub(super) heard_at: Time,
+    /// When this node's lease was last acknowledged; `None` where all this is from a former process's files.
+    pub(super) heard_at: Option<Time>,
 }
 
-/// Reads `meta`, or creates it; agrees with it, or says what differs. With `known`, what this node knew before the store was
+/// Agrees as a process starts, whose folder may have this.
+pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFile>) -> Result<Agreed, MetaError> {
+    let Some(file) = file else { return agree(parts, None).await };
+    let config = file.remembered.config.clone();
+    let known = KnownRing { shape: check(parts, &file.meta)?, config, members: 0, heard_at: None };
+    let agreed = agree(parts, Some(&known)).await?;
+    if agreed.shape != known.shape {
+        return Ok(agreed);
+    }
+    // The store may have gone back while no node ran. Watches find that by its revisions, unless newcomers have written as much since.
+    if file.remembered.is_beyond(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
+        tracing::warn!("the store lacks what this node's folder has of the ring: it goes on under its next generation");
+        return agree(parts, Some(&KnownRing { heard_at: Some(parts.clock.now()), ..known })).await;
+    }
+    agreed.position.saw(file.reached);
+    Ok(agreed)
+}
+
+/// Reads `meta`, or creates it; agrees with it, or says what differs. With `known`, what this process knew before the store was
 /// found rolled back or another one, the answered generation is a later one.
 pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<Agreed, MetaError> {
     loop {
@@ -98,16 +117,19 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
                     }
                 }
                 match known {
-                    Some(known) => next_of(&known.shape),
-                    None => first(parts).await?,
+                    Some(known) if known.heard_at.is_some() => next_of(&known.shape),
+                    from_files => first(parts, from_files.map(|known| known.shape.clone())).await?,
                 }
             }
         };
+        let is_foreign = found.as_ref().is_some_and(|(_, meta)| meta.nonce != wanted.nonce);
+        let foreign = if is_foreign { displaced::records(store).await? } else { Vec::new() };
         let expected = found.map_or(Revision::NONE, |(revision, _)| revision);
         let written = store.cas(&Key::Meta.text(), expected, Record::Meta(wanted).encode(), TIMEOUT).await;
         match written {
             // Read back in any case: somebody else may have been first.
-            Ok(_) | Err(CasError::Conflict) => {}
+            Ok(_) => displaced::void(store, foreign).await,
+            Err(CasError::Conflict) => {}
             Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
             Err(error) => {
                 tracing::warn!(%error, "meta not written yet");
@@ -124,11 +146,25 @@ async fn goes_on_over(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Resu
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
         return Ok(false);
     }
-    let away = parts.clock.now().since(known.heard_at);
+    let Some(heard_at) = known.heard_at else { return files_go_on_over(parts, &known.shape, meta).await };
+    let away = parts.clock.now().since(heard_at);
     if meta.nonce == known.shape.nonce || away < parts.timing.set_ends_after() {
         return Ok(true);
     }
-    Ok(live_leases(&*parts.store).await? < known.members)
+    let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;
+    Ok(leases.iter().filter(|lease| lease.state == LeaseState::Live).count() < known.members)
+}
+
+/// The same for a ring that only files know. They may be of any age, so another ring gives way only if it has just begun.
+async fn files_go_on_over(parts: &NodeParts, known: &RingShape, meta: &Meta) -> Result<bool, MetaError> {
+    if meta.nonce == known.nonce {
+        return Ok(meta.generation < known.generation);
+    }
+    check(parts, meta)?;
+    let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;
+    let is_young = |lease: &Lease| lease.held_since(0) < parts.timing.set_ends_after();
+    let is_founder = |lease: &Lease| lease.incarnation.start == 1 && lease.state == LeaseState::Live;
+    Ok(leases.is_empty() || (leases.iter().all(is_young) && leases.iter().any(is_founder)))
 }
 
 /// The same ring in its next generation.
@@ -138,14 +174,14 @@ fn next_of(shape: &RingShape) -> Meta {
 }
 
 /// Of a ring that nobody knows, a first generation; else the next one of the ring whose nodes answer, or that this node wrote down.
-async fn first(parts: &NodeParts) -> Result<Meta, MetaError> {
-    if let Some(shape) = identity::ask(&*parts.bus, &parts.ring).await {
+async fn first(parts: &NodeParts, in_files: Option<RingShape>) -> Result<Meta, MetaError> {
+    if let Some(shape) = identity::ask(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
         tracing::warn!(
             "the store has no record of this ring, but its nodes live: it goes on under its next generation"
         );
         return Ok(next_of(&shape));
     }
-    if let Some(shape) = copies::last_ring(parts) {
+    if let Some(shape) = in_files.or_else(|| copies::last_ring(parts)) {
         tracing::warn!(
             "the store has no record of this ring, but this node's folder has: it goes on under its next generation"
         );

@@ -179,6 +179,7 @@ fn signs(ring: &Ring) -> RingSigns {
         copied_bytes: shown.copies.as_ref().map_or(0, |copies| copies.copied_bytes()),
         lease_margin: (!matches!(phase(&report, margin), Phase::Joining | Phase::Left)).then_some(margin),
         lease: ring.inner.parts.timing.lease,
+        keep_trouble: ring.inner.keep_trouble.get(),
     }
 }
 

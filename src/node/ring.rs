@@ -9,12 +9,13 @@ use futures::FutureExt;
 use tokio::sync::{broadcast, watch};
 
 use super::caller;
-use super::copies::KeptCell;
+use super::copies::{KeepTrouble, KeptCell, RingFile};
 use super::created;
 use super::entrance::QueryBoard;
 use super::events::EventSender;
 use super::identity::RingIdentity;
 use super::journal::NodeJournal;
+use super::keeping::Keeping;
 use super::leave::Leave;
 use super::meta;
 use super::parts::{CreatedWith, NodeParts, Queries, RingShape};
@@ -59,6 +60,7 @@ pub(super) struct Inner {
     ended: watch::Receiver<Ended>,
     pub(super) started: Time,
     pub(super) journal: OnceLock<NodeJournal>,
+    pub(super) keep_trouble: KeepTrouble,
     queries: QueryBoard,
 }
 
@@ -74,7 +76,8 @@ impl Ring {
     /// The same, with copies written down every so often.
     pub(crate) async fn start_keeping(parts: NodeParts, keep_every: Option<Duration>) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
-        let agreed = meta::agree(&parts, None).await?;
+        let (file, keep_trouble) = (RingFile::read(&parts), KeepTrouble::default());
+        let agreed = meta::agree_first(&parts, file.as_ref()).await?;
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
         let clock = Arc::clone(&parts.clock);
@@ -106,10 +109,10 @@ impl Ring {
             queries: queries.clone(),
             leave: Leave::default(),
             kept: KeptCell::default(),
-            keep_every,
+            keeping: Keeping::new(Arc::clone(&parts), keep_every, keep_trouble.clone()),
         };
         let started = clock.now();
-        let loop_ended = parts.process.spawn_main(life.run(agreed));
+        let loop_ended = parts.process.spawn_main(life.run(agreed, file));
         parts.process.spawn(async move {
             let loop_ended = loop_ended.await;
             answers.abort();
@@ -134,6 +137,7 @@ impl Ring {
             ended,
             started,
             journal: OnceLock::new(),
+            keep_trouble,
             queries,
         };
         let ring = Self { inner: Arc::new(inner) };

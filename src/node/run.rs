@@ -6,11 +6,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::copies::{DiskLog, Kept, KeptCell, files};
+use super::copies::{Kept, KeptCell, RingFile};
 use super::entrance::QueryBoard;
 use super::events::EventSender;
 use super::hooks::Hooks;
 use super::identity::RingIdentity;
+use super::keeping::Keeping;
 use super::leave::Leave;
 use super::meta::{self, Agreed, KnownRing, MetaError};
 use super::parts::{NodeParts, RingShape};
@@ -65,8 +66,7 @@ pub(super) struct Life {
     pub(super) identity: RingIdentity,
     /// What of the node's copies outlives its incarnations.
     pub(super) kept: KeptCell,
-    /// How often copies are written down whole, and all that changes at once; `None`: only as the node drains.
-    pub(super) keep_every: Option<Duration>,
+    pub(super) keeping: Keeping,
 }
 
 /// What an incarnation goes on from.
@@ -82,41 +82,38 @@ struct Before {
 
 impl Life {
     /// Runs incarnations until the node is meant to end.
-    pub(super) async fn run(self, mut agreed: Agreed) -> Result<(), NodeError> {
-        let (loaded, disk_log) = files::load(&self.parts, &agreed.shape, self.keep_every.is_some()).await;
-        let disk_log = disk_log.map(Arc::new);
-        let mut before = Before { id: loaded.life(), ..Before::default() };
+    pub(super) async fn run(mut self, mut agreed: Agreed, file: Option<RingFile>) -> Result<(), NodeError> {
+        let file = file.filter(|file| file.meta.nonce == agreed.shape.nonce);
+        let (former, remembered) = file.map(|file| (file.former, file.remembered)).unwrap_or_default();
+        let loaded = self.keeping.load(&agreed.shape, former.as_ref()).await;
+        let mut before = Before { id: loaded.life(), former, remembered, heard_at: Time::ZERO };
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         // Their number is fixed: another generation has as many partitions.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         loop {
-            let outcome = self.incarnation(&agreed, &before, (&hooks, &disk_log)).run().await;
+            let life = Box::pin(self.incarnation(&agreed, &before, &hooks).run());
+            let outcome = self.keeping.beside(life, &agreed, self.shown.subscribe()).await;
             before = self.before_the_next(&agreed.shape, &before);
             match outcome {
-                Outcome::Left => {
-                    let (kept, life) = (Kept::take_all(&self.kept), before.id.unwrap_or_default());
-                    match disk_log {
-                        Some(disk_log) => disk_log.sync(),
-                        // Beside logs that another process writes, or that could not be read, files would contradict them.
-                        None if self.keep_every.is_some() => {}
-                        None => files::save(&self.parts, &agreed.shape, kept, life).await,
-                    }
-                    return Ok(());
-                }
+                Outcome::Left => break,
                 Outcome::DrainIncomplete => return Err(NodeError::DrainIncomplete),
                 Outcome::NameLive { holder } => return Err(NodeError::NameLive { holder }),
                 Outcome::HookHung => return Err(NodeError::HookHung),
                 Outcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
+                Outcome::Evicted if self.is_to_leave() => break,
                 Outcome::Evicted => {}
+                // Who is to leave says so in the next generation, which would wait for it else.
                 Outcome::StoreReset(reason) => {
                     tracing::warn!(reason, "the store is not what it was: the ring resumes under a new generation");
                     // The others act by what the store has forgotten until they hear of it: that does not wait for the
                     // service, which may take its time to let go of what it holds.
                     let freed = Kept::free_rest(&self.kept, &*self.parts.service);
                     let (said, ()) = tokio::join!(self.agree_again(&agreed.shape, &before), freed);
-                    said?;
+                    if said?.is_none() {
+                        break;
+                    }
                     // By then it may be yet another store, which nobody watched meanwhile.
-                    let Some(again) = self.agree_again(&agreed.shape, &before).await? else { return Ok(()) };
+                    let Some(again) = self.agree_again(&agreed.shape, &before).await? else { break };
                     if again.shape.nonce != agreed.shape.nonce {
                         tracing::warn!("another ring has taken this one's place: what this node holds is not its own");
                         Kept::drop_all(&self.kept, &*self.parts.service).await;
@@ -126,10 +123,10 @@ impl Life {
                     agreed = again;
                 }
             }
-            if self.is_to_leave() {
-                return Ok(());
-            }
         }
+        let held = Some((before.id, Kept::take_all(&self.kept))).filter(|_| !self.leave.is_for_good());
+        self.keeping.save(&agreed, held.unwrap_or_default(), (before.former, before.remembered)).await;
+        Ok(())
     }
 
     fn is_to_leave(&self) -> bool {
@@ -143,10 +140,10 @@ impl Life {
             shape: shape.clone(),
             config: before.remembered.config.clone(),
             members: before.former.as_ref().map_or(0, |former| former.members.len()),
-            heard_at: before.heard_at,
+            heard_at: Some(before.heard_at),
         };
         let mut pause = FIRST_PAUSE;
-        while !self.is_to_leave() {
+        loop {
             let agreed = match self.parts.store.ensure().await {
                 Ok(()) => meta::agree(&self.parts, Some(&known)).await,
                 Err(error) => Err(MetaError::Store(error.to_string())),
@@ -157,10 +154,12 @@ impl Life {
                 }
                 agreed => return agreed.map(Some),
             }
+            if self.is_to_leave() {
+                return Ok(None);
+            }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LAST_PAUSE);
         }
-        Ok(None)
     }
 
     /// With how long the others are to reckon with this node.
@@ -189,12 +188,7 @@ impl Life {
         }
     }
 
-    fn incarnation(
-        &self,
-        agreed: &Agreed,
-        before: &Before,
-        (hooks, disk_log): (&Arc<Hooks>, &Option<Arc<DiskLog>>),
-    ) -> Session {
+    fn incarnation(&self, agreed: &Agreed, before: &Before, hooks: &Arc<Hooks>) -> Session {
         let Agreed { shape, identity, position } = agreed;
         let parts = &self.parts;
         let drawn = parts.chance.uuid();
@@ -227,7 +221,7 @@ impl Life {
             leave: self.leave.clone(),
             hooks: Arc::clone(hooks),
             kept: Arc::clone(&self.kept),
-            disk_log: disk_log.clone().zip(self.keep_every),
+            disk_log: self.keeping.disk_log(),
         }
     }
 }

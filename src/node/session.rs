@@ -353,6 +353,7 @@ impl Drive {
         }
         let with = (kept, disk_log);
         let copies = Copies::new(parts, me.clone(), session.shape.partitions, self.supervisor.clone(), told, with);
+        copies.outdate_files(&self.machine.machine());
         if let Some((disk_log, every)) = session.disk_log.clone() {
             let (copies, parts, shape) = (Arc::clone(&copies), Arc::clone(parts), session.shape.clone());
             let synced = (Arc::clone(&disk_log), Arc::clone(&parts));

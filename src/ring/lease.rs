@@ -175,3 +175,10 @@ impl Observer {
         self.received.get(node).map_or(Duration::ZERO, |(_, at)| now.since(*at))
     }
 }
+
+impl Lease {
+    /// About how long it was held after this renewal: there are six in its length.
+    pub(crate) fn held_since(&self, beat: u64) -> Duration {
+        Duration::from_millis(self.beat.saturating_sub(beat).saturating_mul(self.lease_ms) / 6)
+    }
+}

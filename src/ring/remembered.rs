@@ -5,12 +5,14 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::view::View;
-use crate::coord::{Claim, ClaimState, PlanRecord, RingConfig};
+use crate::coord::{Claim, ClaimState, PlanRecord, RingConfig, Update};
 use crate::types::{Epoch, Generation, Incarnation, NodeName, PartitionId};
 
-/// The newest that was seen, over all lives of a process.
-#[derive(Debug, Clone, Default)]
+/// The newest that was seen, over all lives of a process, and of those whose files it has. Its fields are a stored format.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Remembered {
     pub(super) claims: BTreeMap<PartitionId, KnownClaim>,
     pub(super) plan: Option<PlanRecord>,
@@ -18,10 +20,12 @@ pub(crate) struct Remembered {
 }
 
 /// A claim as it was seen last.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KnownClaim {
     pub(super) claim: Claim,
-    /// Its owner was a member that lived: it will put back by itself what it knows better than anybody.
+    /// Its owner was a member that lived: it will put back by itself what it knows better than anybody. Not kept in files:
+    /// the owner's own may be a moment older, or be lost.
+    #[serde(skip)]
     pub(super) owner_lived: bool,
 }
 
@@ -55,6 +59,17 @@ impl Remembered {
             self.config = Some(config.record.clone());
         }
         self
+    }
+
+    /// Whether a store with these records has forgotten an owner of this generation.
+    pub(crate) fn is_beyond(&self, records: Vec<Update>, generation: Generation) -> bool {
+        let mut view = View::default();
+        records.into_iter().for_each(|Update { key, revision, record }| _ = view.apply(key, revision, record));
+        self.claims.iter().any(|(partition, KnownClaim { claim, .. })| {
+            let follows =
+                |there: &Claim| there.epoch > claim.epoch || (there.epoch, &there.owner) == (claim.epoch, &claim.owner);
+            claim.generation == generation && !view.claims.get(partition).is_some_and(|seen| follows(&seen.record))
+        })
     }
 
     /// As the next life of `node` puts it back: what it owned itself is given back, with the set that has all of it.

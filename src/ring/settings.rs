@@ -32,7 +32,7 @@ pub struct Identity {
 }
 
 /// What a life remembers of those before it: who was in the ring.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Former {
     /// Of the newest plan it knew.
     pub generation: Generation,

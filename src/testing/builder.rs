@@ -24,6 +24,7 @@ pub struct TestRingBuilder {
     pub(super) timing: Timing,
     pub(super) copying: Copying,
     pub(super) returning: Returning,
+    pub(super) keep_every: Option<Duration>,
     pub(super) seed: u64,
     pub(super) store_delay: Duration,
     pub(super) observer: Option<Arc<dyn Observer>>,
@@ -38,6 +39,7 @@ impl Default for TestRingBuilder {
             timing: Timing::for_lease(DEFAULT_LEASE),
             copying: Copying::default(),
             returning: Returning::default(),
+            keep_every: None,
             seed: 1,
             store_delay: DEFAULT_STORE_DELAY,
             observer: None,
@@ -98,6 +100,13 @@ impl TestRingBuilder {
     #[must_use]
     pub fn returning(mut self, returning: Returning) -> Self {
         self.returning = returning;
+        self
+    }
+
+    /// Nodes write their copies down as they run, and anew so often, in the real folder of [`Returning::keep`].
+    #[must_use]
+    pub fn keep_every(mut self, every: Option<Duration>) -> Self {
+        self.keep_every = every;
         self
     }
 

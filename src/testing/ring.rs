@@ -121,7 +121,7 @@ impl TestRing {
         let (parts, mut ends) = twins(&self.settings, around, (node, number), service, self.chance.fork());
         ends.set_away(self.away());
         ends.tell(ProcessChange::Started);
-        let ring = Ring::start(parts).await?;
+        let ring = Ring::start_keeping(parts, self.settings.keep_every).await?;
         // NATS may have gone away, or come back, while it started: it was not among the members that are told.
         ends.set_away(self.away());
         self.members().insert(name, Member::new(ring.clone(), ends));

@@ -158,8 +158,7 @@ async fn all_entries_are_there_after_all_nodes_were_killed_and_the_disk_of_nats_
     server.restore_files(tempfile::tempdir().unwrap());
     server.start_again();
     let again = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &flags));
-    // Nobody is there to say that no set of before goes on by itself.
-    all_read(&refs(&again), &all(), "before", Duration::from_secs(40)).await;
+    goes_on(&refs(&again), 2, "before").await;
     assert_eq!(Bucket::open(&server.url()).await.meta().await.nonce, ring);
 }
 
@@ -186,4 +185,15 @@ async fn a_log_that_was_cut_or_is_gone_costs_nothing_that_other_nodes_have() {
         nodes = names.map(|name| NodeProcess::spawn(name, &server.url(), &flags)).into();
         all_read(&refs(&nodes), &all(), "before", Duration::from_secs(40)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_ring_whose_nodes_have_all_died_unseen_is_not_called_healthy() {
+    let server = NatsServer::start();
+    let nodes = start(&server.url(), &["node-1"], &["--watched", "false"]).await;
+    nodes[0].kill9();
+    let mut status = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let status = status.args(["status", "--check", "--nats", &server.url()]).kill_on_drop(true).output();
+    let status = tokio::time::timeout(DRAIN_LIMIT, status).await.unwrap().unwrap();
+    assert_eq!(status.status.code(), Some(11), "{status:?}");
 }

@@ -52,3 +52,4 @@ mod sliding;
 mod testing_faults;
 mod testing_kit;
 mod tidying;
+mod warm_start;

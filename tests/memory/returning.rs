@@ -355,7 +355,8 @@ async fn a_node_that_drained_and_is_back_goes_on_from_its_files_and_a_damaged_on
     assert!(owned_by("node-3") > 0, "what it owned itself is kept too");
     let before = bed.sent(&NODES[..2]);
     bed.ring.leave("node-3").await.unwrap();
-    let files: Vec<_> = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path()).collect();
+    let files = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
+    let files: Vec<_> = files.filter(|file| file.extension().unwrap() == "copy").collect();
     assert_eq!(files.len(), 4, "{files:?}");
     let mut bytes = std::fs::read(&files[0]).unwrap();
     let middle = bytes.len() / 2;
@@ -385,10 +386,14 @@ async fn files_of_another_ring_are_refused_and_removed() {
     first.settled().await;
     first.advance(SECOND).await;
     first.leave("node-2").await.unwrap();
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2);
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 3, "two copies, and what it knew of the ring");
     let second = TestRing::builder().partitions(2).seed(2).returning(returning()).build();
+    second.add_node("node-9", cache_of(&second, "node-9")).await;
+    // One that has only just begun would give way.
+    second.advance(SECOND * 40).await;
+    let meta = second.store().value("meta");
     second.add_node("node-2", cache_of(&second, "node-2")).await;
     second.settled().await;
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
-    assert_eq!(second.owners().await.len(), 2);
+    assert_eq!((second.owners().await.len(), second.store().value("meta")), (2, meta));
 }

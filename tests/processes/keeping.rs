@@ -128,7 +128,7 @@ async fn a_node_that_is_restarted_goes_on_from_what_it_kept_in_files() {
     let before = bed.sent().await;
     bed.nodes[1].sigterm();
     assert_eq!(bed.nodes[1].wait_exit(LIMIT).await, Some(0));
-    assert_eq!(kept(folder.path()), 1, "one partition: {}", bed.nodes[1].log());
+    assert_eq!(kept(folder.path()), 2, "one partition, and the ring: {}", bed.nodes[1].log());
     bed.write(AGAIN, 1, Consistency::Eventual).await;
     bed.nodes[1] = spawn(&bed.server, "node-2", &keep);
     bed.two_copies().await;

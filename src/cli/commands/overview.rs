@@ -161,6 +161,9 @@ impl OverviewArgs {
     }
 }
 
+/// Long enough to tell for leases of up to twice as much.
+const SILENT_OBSERVED_FOR: Duration = Duration::from_secs(5);
+
 pub(super) async fn status(args: StatusArgs) -> Done {
     let OverviewArgs { client, observe } = &args.overview;
     let mut output = client.output();
@@ -173,6 +176,11 @@ pub(super) async fn status(args: StatusArgs) -> Done {
             admin.answering_stream(&operations),
             alerts::health_if_told(client)
         );
+        // Where all have died, nobody ends their leases.
+        let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || told.silent.contains(&node.node));
+        if observe.is_zero() && !told.silent.is_empty() && all_silent {
+            overview = admin.overview(SILENT_OBSERVED_FOR).await?;
+        }
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
         overview.warnings.extend(stream.iter().map(ToString::to_string));
         Ok((overview, told, stream))

@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -20,8 +19,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::disk_log::{DiskLog, Mark, replay, unfinished};
-use super::{Kept, bounds, discard};
+use super::Kept;
+use super::disk_log::{Mark, unfinished};
+use super::folder::FolderContent;
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
 use crate::types::{BootClock, Clock, Epoch, Generation, PartitionId, Time, Version};
@@ -85,7 +85,7 @@ pub(super) enum FileError {
     Format(u8),
     #[error("it is of another ring, or of another life of its store")]
     Foreign,
-    #[error("the service refuses it: {0}")]
+    #[error("it is damaged, or not of this service, which says: {0}")]
     Refused(crate::service::BoxError),
     #[error("it is beyond what is kept: {KEPT_BYTES_MAX} bytes, {KEEPING_LIMIT:?}")]
     Beyond,
@@ -145,7 +145,7 @@ pub(super) struct Place<'a> {
 }
 
 impl Place<'_> {
-    fn file(&self, partition: PartitionId) -> PathBuf {
+    pub(super) fn file(&self, partition: PartitionId) -> PathBuf {
         self.folder.join(format!("{}.{}.{partition}.copy", self.parts.ring, self.parts.node))
     }
 
@@ -197,7 +197,7 @@ impl Place<'_> {
         Ok(bytes)
     }
 
-    fn write_all(&self, kept: &Kept) {
+    pub(super) fn write_all(&self, kept: &Kept) {
         let begun = self.parts.clock.now();
         let (until, mut bytes, mut copies) = (begun + KEEPING_LIMIT, 0, 0_usize);
         for (partition, follower) in &kept.followers {
@@ -250,36 +250,7 @@ impl Place<'_> {
         Ok(Read { follower, life: source.map(|source| source.life), since })
     }
 
-    /// What was written down while the last process ran has it all; else what it left as it drained.
-    fn take_over(&self, goes_on: bool) -> (Found, Option<DiskLog>) {
-        let (parts, partitions) = (&self.parts, self.shape.partitions);
-        let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions);
-        // Without its lock another process may be writing there.
-        let wanted = goes_on || DiskLog::is_there(parts, self.folder);
-        let usable = || std::fs::create_dir_all(self.folder).and_then(|()| tempfile::tempfile_in(self.folder));
-        if let Some(error) = (!wanted).then(usable).and_then(Result::err) {
-            tracing::error!(%error, folder = %self.folder.display(), "no copy can be left for the next start");
-        }
-        let Some(disk_log) = wanted.then(|| DiskLog::open(parts, self.folder)).flatten() else {
-            return (self.read_all(bounds), None);
-        };
-        let found = match replay(self, bounds) {
-            Some(found) => {
-                partitions.ids().for_each(|partition| _ = std::fs::remove_file(self.file(partition)));
-                disk_log.goes_on_with(found.kept.keys().copied().collect(), found.ended);
-                found
-            }
-            None => self.read_all(bounds),
-        };
-        if goes_on {
-            return (found, Some(disk_log));
-        }
-        // By the next start they would be out of date.
-        disk_log.remove();
-        (found, None)
-    }
-
-    fn read_all(&self, bounds: Bounds) -> Found {
+    pub(super) fn read_all(&self, bounds: Bounds) -> FolderContent {
         let (mut kept, mut refused, mut life) = (BTreeMap::new(), Vec::new(), None);
         for partition in self.shape.partitions.ids() {
             let path = self.file(partition);
@@ -299,22 +270,8 @@ impl Place<'_> {
                 tracing::warn!(%error, file = %path.display(), "a kept copy cannot be removed");
             }
         }
-        if !kept.is_empty() {
-            tracing::info!(copies = kept.len(), folder = %self.folder.display(), "copies of the last start are here");
-        }
-        Found { ended: None, kept, refused, life }
+        FolderContent { kept, refused, life, ..FolderContent::default() }
     }
-}
-
-/// What was read.
-pub(super) struct Found {
-    /// Where the last log ended, as far as it could be read.
-    pub(super) ended: Option<Mark>,
-    pub(super) kept: BTreeMap<PartitionId, Follower>,
-    /// Partitions of which something may have been read that is worth nothing.
-    pub(super) refused: Vec<PartitionId>,
-    /// Who left it.
-    pub(super) life: Option<Uuid>,
 }
 
 /// How long ago the file was written. A wall clock may have been put right meanwhile, by any amount.
@@ -340,39 +297,4 @@ pub(super) fn since_boot_ms() -> u64 {
 pub(super) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Leaves these copies for the next process, where that is asked for.
-pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kept: Kept, life: Uuid) {
-    let Some(folder) = parts.returning.keep.clone() else { return };
-    let (parts, shape) = (Arc::clone(parts), shape.clone());
-    let process = parts.process.clone();
-    let work = move || match std::fs::create_dir_all(&folder) {
-        Ok(()) => Place { life, folder: &folder, parts: &parts, shape: &shape }.write_all(&kept),
-        Err(error) => tracing::warn!(%error, folder = %folder.display(), "no copy is left for the next start"),
-    };
-    if let Err(error) = process.run_blocking(work).await {
-        tracing::error!(%error, "leaving copies for the next start did not end");
-    }
-}
-
-/// The copies that the last process of this name left, and where they are written down from now on, if they are to be.
-pub(in crate::node) async fn load(parts: &Arc<NodeParts>, shape: &RingShape, goes_on: bool) -> (Kept, Option<DiskLog>) {
-    let Some(folder) = parts.returning.keep.clone().filter(|_| parts.service.replicates()) else {
-        return (Kept::default(), None);
-    };
-    let (own_parts, own_shape) = (Arc::clone(parts), shape.clone());
-    let work =
-        move || Place { life: Uuid::nil(), folder: &folder, parts: &own_parts, shape: &own_shape }.take_over(goes_on);
-    match parts.process.run_blocking(work).await {
-        Ok((Found { kept, refused, life, .. }, disk_log)) => {
-            discard(&*parts.service, refused).await;
-            (Kept::new(shape, kept).left_by(life), disk_log)
-        }
-        Err(error) => {
-            tracing::error!(%error, "reading kept copies did not end: they are made anew");
-            discard(&*parts.service, shape.partitions.ids().collect()).await;
-            (Kept::default(), None)
-        }
-    }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::StreamExt;
 use uuid::Uuid;
@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::{Copies, Slot};
 use crate::node::parts::RingShape;
 use crate::replica::Follower;
+use crate::ring::Machine;
 use crate::service::Service;
 use crate::types::{Epoch, PartitionId};
 
@@ -92,6 +93,21 @@ impl Kept {
 }
 
 impl Copies {
+    pub(super) fn left(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
+        self.left.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether what a former process left of it is all that this node knows of, and a whole copy.
+    pub(super) fn is_left(&self, partition: PartitionId, slot: &Slot) -> bool {
+        self.left().contains(&partition) && matches!(slot, Slot::Follows(follower) if follower.is_sharp())
+    }
+
+    /// Files of a partition that went on without this node would bring back what was deleted: an owner can bring them up to date, but
+    /// nobody begins with them.
+    pub(in crate::node) fn outdate_files(&self, machine: &Machine) {
+        self.left().retain(|partition| !machine.went_on_without_me(*partition));
+    }
+
     /// This node leaves, and its copies are for the next process of its name: none is let go any more.
     pub(in crate::node) fn hold_on(&self) {
         self.holds_on.store(true, Ordering::SeqCst);

@@ -251,11 +251,11 @@ impl Led {
         self.inside().leader.as_ref()?.outpaced(to, stream)
     }
 
-    /// A copy begins anew, of about so many bytes.
-    pub(super) fn copying_begins(&self, to: &NodeId, now: Time, of_bytes: Option<u64>) {
+    /// A copy begins anew.
+    pub(super) fn copying_begins(&self, to: &NodeId, copied: Copied) {
         let mut copies = self.made();
         copies.retain(|id, _| id.node != to.node);
-        copies.insert(to.clone(), Copied::begins(now, of_bytes));
+        copies.insert(to.clone(), copied);
     }
 
     /// So much more of it has been acknowledged.

@@ -183,7 +183,7 @@ pub(super) async fn copy(led: &Led, tools: &Tools, to: &NodeId, stream: u64) -> 
     let since = led.copy_begins(to, stream).ok_or(Failure::Timeout)?;
     let (now, partition) = (tools.clock.now(), led.partition());
     let of_bytes = caught_now(|| tools.service.held_bytes(partition)).unwrap_or_default();
-    led.copying_begins(to, now, of_bytes);
+    led.copying_begins(to, Copied::begins(now, of_bytes, tools.pace.bytes_per_second));
     tools.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes });
     let making = Making { led, tools, to, stream, since, heard: Mutex::new(now), told: Throttle::new(TOLD_EVERY) };
     // Of a service that panics over its snapshot it has failed, and begins anew like any other.

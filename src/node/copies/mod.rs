@@ -9,7 +9,9 @@ mod apply;
 mod disk_log;
 mod drive;
 mod facts;
-pub(super) mod files;
+mod files;
+pub(super) mod folder;
+mod freshness;
 mod gather;
 mod growing;
 mod kept;
@@ -20,6 +22,7 @@ mod pace;
 mod progress;
 mod reads;
 mod recover;
+mod ring_file;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
@@ -34,11 +37,14 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
 pub(super) use disk_log::{DiskLog, last_ring, sync, write_bases};
+pub(super) use folder::KeepTrouble;
+pub(super) use freshness::LastLife;
 pub(super) use kept::{Kept, KeptCell, discard};
 pub(super) use leaving::Unwanted;
 pub(super) use led::{Led, LedLog};
 pub(super) use progress::{Copied, Shortage};
 pub(super) use reads::CopyReads;
+pub(super) use ring_file::RingFile;
 pub(super) use wire::{Heard, SwitchHead, open_ask, seal_told};
 
 use super::events::EventSender;
@@ -106,7 +112,7 @@ pub(super) struct Copies {
     over: AtomicBool,
     /// Told before the partition was led.
     sets: Mutex<HashMap<PartitionId, (OpId, Epoch, CopySet)>>,
-    /// What a former process left in files, and no owner has fed since: better than nothing where nothing else is left.
+    /// What a former process left in files, and no owner has fed or gone on without since: better than nothing where nothing else is left.
     left: Mutex<BTreeSet<PartitionId>>,
     /// Where all of it is written down, if it is to be.
     disk_log: Option<Arc<DiskLog>>,
@@ -214,6 +220,7 @@ impl Copies {
         } else {
             heritage
         };
+        self.left().remove(&partition);
         let former = std::mem::replace(&mut *slot, Slot::follows(Follower::new(epoch, self.bounds)));
         let leader = match (heritage, former) {
             (Heritage::None | Heritage::Handed, former) => {
@@ -263,12 +270,6 @@ impl Copies {
             }
         });
         Ok(led)
-    }
-
-    /// Whether what a former process left of it is all that this node knows of, and a whole copy.
-    fn is_left(&self, partition: PartitionId, slot: &Slot) -> bool {
-        let left = self.left.lock().unwrap_or_else(PoisonError::into_inner).contains(&partition);
-        left && matches!(slot, Slot::Follows(follower) if follower.is_sharp())
     }
 
     /// The service forgets it all. One that panics over that has forgotten it: what is still there is asked for by nobody, and
@@ -437,7 +438,7 @@ impl Copies {
             *slot = Slot::follows(self.step_down(led));
         }
         if matches!(ask, Ask::Append { .. } | Ask::CopyBegin { .. }) {
-            self.left.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
+            self.left().remove(&partition);
         }
         let Slot::Follows(follower) = &mut *slot else { return Told::Elsewhere { at: None } };
         let (apply, told) = follower.ask(self.clock.now(), ask);

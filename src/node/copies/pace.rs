@@ -7,7 +7,7 @@ use crate::types::{Clock, Time};
 
 /// See the [module](self).
 pub(super) struct Pace {
-    bytes_per_second: u64,
+    pub(super) bytes_per_second: u64,
     clock: Arc<dyn Clock>,
     free_at: Mutex<Time>,
 }

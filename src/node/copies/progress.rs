@@ -22,14 +22,16 @@ pub(in crate::node) struct Copied {
     pub(in crate::node) bytes: u64,
     /// What the service holds, which is about what there is to send; `None` where it does not say.
     estimate: Option<u64>,
+    /// The first chunk does not wait for its turn, and seems to go faster than this.
+    max_bytes_per_second: u64,
     done: bool,
     /// Entries had to make room for it.
     pub(in crate::node) short: Option<Shortage>,
 }
 
 impl Copied {
-    pub(super) fn begins(now: Time, estimate: Option<u64>) -> Self {
-        Self { begun: now, last: now, bytes: 0, estimate, done: false, short: None }
+    pub(super) fn begins(now: Time, estimate: Option<u64>, max_bytes_per_second: u64) -> Self {
+        Self { begun: now, last: now, bytes: 0, estimate, max_bytes_per_second, done: false, short: None }
     }
 
     pub(super) fn acknowledged(&mut self, now: Time, bytes: usize) {
@@ -58,7 +60,7 @@ impl Copied {
     /// Over the time it took, or has taken so far; `None` before that can be told.
     pub(in crate::node) fn bytes_per_second(self) -> Option<u64> {
         let seconds = self.took().as_secs_f64();
-        (seconds >= 0.001).then(|| (self.bytes as f64 / seconds) as u64)
+        (seconds >= 0.001).then(|| ((self.bytes as f64 / seconds) as u64).min(self.max_bytes_per_second))
     }
 
     /// What is left, at the rate so far; `None` where that cannot be told.
@@ -76,7 +78,10 @@ mod tests {
     #[test]
     fn what_is_left_follows_from_the_rate_so_far_and_all_that_was_sent_is_all_there_was() {
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let mut copied = Copied::begins(at(10), Some(1000));
+        let mut paced = Copied::begins(at(0), None, 100);
+        paced.acknowledged(at(1), 500);
+        assert_eq!(paced.bytes_per_second(), Some(100));
+        let mut copied = Copied::begins(at(10), Some(1000), 500);
         assert_eq!((copied.bytes_per_second(), copied.remaining()), (None, None));
         copied.acknowledged(at(12), 250);
         assert_eq!((copied.bytes_per_second(), copied.total_bytes()), (Some(125), Some(1000)));

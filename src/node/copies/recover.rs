@@ -21,7 +21,7 @@ impl Copies {
     /// node included.
     ///
     /// # Errors
-    /// Where this node holds no whole copy.
+    /// Where this node holds no whole copy, or one from files that cannot be brought as far as another.
     pub(in crate::node) async fn recover(&self, grant: &Grant, survivors: Vec<NodeId>) -> Result<Vec<NodeId>, String> {
         let (partition, epoch) = (grant.partition, grant.epoch());
         // First of all: what this node reads of its own copy below can grow by nobody else's writes any more.
@@ -36,6 +36,10 @@ impl Copies {
                 break;
             }
             own = self.fetch(partition, epoch, node, own).await?;
+        }
+        // Files may be behind by more than anybody's log reaches back.
+        if let Some((_, node)) = places.first().filter(|(at, _)| *at > own && self.left().contains(&partition)) {
+            return Err(format!("{node} has more of partition {partition} than this node's files"));
         }
         let led = self.lead(grant, Heritage::Copy)?;
         let in_sync: BTreeSet<NodeId> = places.into_iter().map(|(_, node)| node.clone()).collect();

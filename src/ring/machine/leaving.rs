@@ -4,7 +4,7 @@ use super::life::Stage;
 use super::{Action, Event, Machine, Outcome};
 use crate::coord::{CasError, LeaseState, Member, MemberState, Revision};
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, NodeId};
+use crate::types::{Incarnation, NodeId, Time};
 
 impl Machine {
     pub(super) fn drain_asked(&mut self) {
@@ -13,7 +13,20 @@ impl Machine {
         }
         self.drain_asked_at = Some(self.now);
         self.emit(Event::Draining);
-        if self.lease.is_none() {
+        self.leave_without_lease();
+    }
+
+    /// Until when a node that is to leave tries to get a lease all the same: a new generation waits twelve leases for a member of the one
+    /// before, unless a lease says that it has heard of it.
+    pub(super) fn leaves_without_lease_at(&self) -> Option<Time> {
+        let asked = self.drain_asked_at.filter(|_| self.lease.is_none() && self.stage != Stage::Over)?;
+        let was_member = self.who.former.as_ref().is_some_and(|former| former.generation < self.who.generation);
+        let is_awaited = was_member && self.who.replicates && !self.plan_is_current();
+        Some(if is_awaited { asked + (self.timing.lease * 2).min(self.timing.drain_timeout) } else { asked })
+    }
+
+    pub(super) fn leave_without_lease(&mut self) {
+        if self.leaves_without_lease_at().is_some_and(|at| self.now >= at) {
             self.finish(Outcome::Left);
         }
     }

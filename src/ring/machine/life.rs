@@ -461,6 +461,7 @@ impl Machine {
             wakes.extend([lease.act_until(&self.timing)]);
         }
         wakes.extend(self.drain_asked_at.map(|at| at + self.timing.drain_timeout));
+        wakes.extend(self.leaves_without_lease_at());
         if self.member_op.is_none() {
             wakes.extend([self.member_retry_at]);
         }

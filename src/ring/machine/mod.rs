@@ -265,6 +265,7 @@ impl Machine {
         if !matches!(self.stage, Stage::Losing { .. } | Stage::GivingUp { .. }) {
             self.restore();
         }
+        self.leave_without_lease();
         self.advance_life();
         if self.lease.is_none() || (guard::holds(Guard::SnapshotAsUnit) && !self.ring_seen) {
             return;
@@ -335,6 +336,11 @@ impl Machine {
     /// When this node's lease was last acknowledged, if it had one.
     pub(crate) fn heard_at(&self) -> Option<Time> {
         self.lease.as_ref().map(OwnLease::acked_at)
+    }
+
+    /// The `id` of this life, and how often it has renewed its lease.
+    pub(crate) fn renewals(&self) -> Option<(uuid::Uuid, u64)> {
+        self.lease.as_ref().map(|lease| (lease.incarnation.id, lease.beat))
     }
 
     fn is_me(&self, id: &NodeId) -> bool {

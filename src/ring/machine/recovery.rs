@@ -10,7 +10,7 @@ use super::copies::ClaimChange;
 use super::partition::{Bid, Phase};
 use super::report::{Wait, WaitReport};
 use super::{Action, Event, Machine};
-use crate::coord::{CasError, Claim, ClaimState, Key, MemberState, OnLoss, PlanMember, Record, Revision};
+use crate::coord::{CasError, Claim, ClaimState, Key, Member, MemberState, OnLoss, PlanMember, Record, Revision};
 use crate::ring::event::Origin;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, PartitionId};
@@ -35,7 +35,7 @@ impl Machine {
         }
         let seen = self.view.claims.get(&partition).filter(|_| self.who.replicates);
         // Nobody was left to take it as its last owner left: there were copies, and all of them are gone.
-        let given_up = seen.filter(|seen| seen.record.replicas.is_empty()).map(|seen| seen.revision);
+        let given_up = seen.filter(|seen| self.is_given_up(&seen.record)).map(|seen| seen.revision);
         if let Some(revision) = given_up.filter(|_| planned && self.waits_for_operators()) {
             self.tell_loss(partition, revision);
             return None;
@@ -100,7 +100,7 @@ impl Machine {
             let comes = member.state != MemberState::Left && member.incarnation.continues(&id.incarnation);
             (is_it || comes).then_some(self.began + delay.max(self.timing.returns_after_leaving))
         };
-        let until = seen.record.replicas.iter().filter_map(returns).max();
+        let until = self.keepers(&seen.record).iter().filter_map(returns).max();
         let Some(until) = until.filter(|until| self.now < *until) else { return false };
         if self.slot(partition).copies.empty_at != Some(until) {
             self.slots[partition.index()].copies.empty_at = Some(until);
@@ -145,7 +145,7 @@ impl Machine {
         let seen = self.view.claims.get(&partition)?;
         let claim = &seen.record;
         let gone = |id: &NodeId| self.view.plan_says_gone(id);
-        let given_up = claim.replicas.is_empty() && claim.state == ClaimState::Released;
+        let given_up = self.is_given_up(claim) && claim.state == ClaimState::Released;
         let is_lost = claim.replicas.iter().all(gone) && self.survivors(claim).is_empty();
         if !given_up && (claim.replicas.is_empty() || !is_lost) {
             return None;
@@ -178,6 +178,25 @@ impl Machine {
         false
     }
 
+    /// Who had all of it. The first release records no set as the last owner leaves, though that one takes its copy along.
+    fn keepers<'a>(&self, claim: &'a Claim) -> &'a [NodeId] {
+        let owner = &claim.owner;
+        let has_kept = |member: &Member| match member.incarnation == owner.incarnation {
+            true => member.state == MemberState::Left && member.return_ms > 0,
+            false => member.incarnation.continues(&owner.incarnation),
+        };
+        let without_set = claim.replicas.is_empty() && claim.state == ClaimState::Released;
+        if without_set && self.view.members.get(&owner.node).is_some_and(|seen| has_kept(&seen.record)) {
+            return std::slice::from_ref(owner);
+        }
+        &claim.replicas
+    }
+
+    /// Whether it records no set, and its last owner is not back with a copy.
+    fn is_given_up(&self, claim: &Claim) -> bool {
+        claim.replicas.is_empty() && self.survivors(claim).is_empty()
+    }
+
     /// The recorded members that live by the plan, as they are now: in that incarnation, or in one that goes on with its copies.
     fn survivors(&self, claim: &Claim) -> Vec<NodeId> {
         if !guard::holds(Guard::MemberByIncarnation) {
@@ -188,11 +207,14 @@ impl Machine {
             Some(now) if !self.view.plan_says_gone(now) => Some(now.clone()),
             _ => self.is_me(id).then(|| id.clone()),
         };
-        let survivors: Vec<NodeId> = claim.replicas.iter().filter_map(now).collect();
+        let survivors: Vec<NodeId> = self.keepers(claim).iter().filter_map(now).collect();
         let others = claim.replicas.iter().filter(|id| **id != claim.owner).count();
         let living = survivors.iter().filter(|id| id.node != claim.owner.node).count();
         // Of what only others tell, somebody may have been taken out of the set since: who is left of it is among all of them.
-        if self.is_hearsay(claim) && living < others { Vec::new() } else { survivors }
+        let is_doubted = self.is_hearsay(claim) && living < others;
+        // An owner's last word may be old, too: only the others know whether they took it over since.
+        let is_unwitnessed = claim.generation < self.who.generation && others >= 2 && living == 0;
+        if is_doubted || (is_unwitnessed && self.waits_for_operators()) { Vec::new() } else { survivors }
     }
 
     /// Who of the survivors takes over: the first of them in the plan's row, else one that could start it and stays.

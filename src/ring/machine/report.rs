@@ -196,6 +196,8 @@ impl Machine {
             (_, None) => Standing::Unowned,
             // A move is given up, or the partition given back: until the store has said so, requests are held back.
             (phase, Some(id)) if self.is_me(id) && !matches!(phase, Phase::Serving { .. }) => Standing::Starting,
+            // A process before this one.
+            (_, Some(id)) if id.node == self.who.node && !self.is_me(id) => Standing::Orphaned,
             // By its lease, before there is a plan that says so, or by the plan.
             (_, Some(id)) if !self.is_me(id) && (self.view.is_gone(id) || !self.is_planned(id)) => Standing::Orphaned,
             // Whoever takes it over from a lost owner serves once it has what the other copies have.

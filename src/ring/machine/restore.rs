@@ -1,4 +1,4 @@
-//! Putting back what the coordination store has forgotten of the generation before: its claims and its last plan.
+//! Putting back what the coordination store has forgotten of the generation before: its claims, its last plan, and what operators wanted.
 //!
 //! In: what this node remembers, and what the store has now. Out: one compare-and-set for each claim, and for the plan, that is
 //! missing there, or older there. With that, taking over goes as after any loss of an owner: by a member of the recorded set, from its copy.
@@ -13,7 +13,7 @@ use super::{Action, Machine, OpId, Wakes};
 use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
 use crate::ring::remembered::{Remembered, age, made};
 use crate::types::guard::{self, Guard};
-use crate::types::{Incarnation, Time};
+use crate::types::{Incarnation, PartitionId, Time};
 
 /// Writes on their way at once.
 const AT_ONCE: usize = 256;
@@ -29,6 +29,8 @@ pub(super) struct Restoring {
     left: BTreeSet<Key>,
     writes: BTreeMap<OpId, Key>,
     retry_at: Time,
+    /// The `config` that goes with the plan which this node replaces: none that operators have written since.
+    outdated_config: Option<Revision>,
 }
 
 impl Restoring {
@@ -36,6 +38,7 @@ impl Restoring {
         match key {
             Key::Own(partition) => self.known.claims.get(partition).map(|known| Record::Own(known.claim.clone())),
             Key::Plan => self.known.plan.clone().map(Record::Plan),
+            Key::Config => self.known.config.clone().map(|config| Record::Config(Ok(config))),
             _ => None,
         }
     }
@@ -67,6 +70,18 @@ impl Machine {
         self.restoring.known.clone().and_seen(&self.view)
     }
 
+    /// Changes whenever what is remembered does.
+    pub(crate) fn remembered_version(&self) -> (u64, Option<Revision>) {
+        let (plan, config) = (self.view.plan.as_ref(), self.view.config.as_ref());
+        (self.view.claims_version, plan.map(|seen| seen.revision).max(config.map(|seen| seen.revision)))
+    }
+
+    /// Whether its claim names no life of this node.
+    pub(crate) fn went_on_without_me(&self, partition: PartitionId) -> bool {
+        let claim = self.view.claims.get(&partition).map(|seen| &seen.record);
+        claim.is_some_and(|claim| claim.replicas.iter().chain([&claim.owner]).all(|id| id.node != self.who.node))
+    }
+
     /// Whether all is back that nobody else puts back, or that has been waited for long enough.
     pub(super) fn has_restored(&self) -> bool {
         let restoring = &self.restoring;
@@ -95,6 +110,10 @@ impl Machine {
                 let seen = self.view.plan.as_ref()?;
                 (seen.revision, made(&seen.record) < made(plan))
             }
+            (Record::Config(Ok(config)), _) => {
+                let seen = self.view.config.as_ref()?;
+                (seen.revision, self.restoring.outdated_config == Some(seen.revision) && seen.record != *config)
+            }
             _ => return None,
         };
         older.then_some(revision)
@@ -103,8 +122,19 @@ impl Machine {
     fn is_in_the_store(&self, key: &Key) -> bool {
         match key {
             Key::Own(partition) => self.view.claims.contains_key(partition),
+            Key::Config => self.view.config.is_some() || self.view.config_refused().is_some(),
             _ => self.view.plan.is_some(),
         }
+    }
+
+    /// Of the `config` in the store, unless that was changed after the plan there was made.
+    fn config_of_plan(&self) -> Option<Revision> {
+        let config = self.view.config.as_ref()?;
+        self.view
+            .plan
+            .as_ref()
+            .is_none_or(|plan| plan.record.config == config.record.known())
+            .then_some(config.revision)
     }
 
     /// Writes what is due and not there.
@@ -125,6 +155,9 @@ impl Machine {
                 continue;
             }
             self.restoring.left.remove(&key);
+            if key == Key::Plan {
+                self.restoring.outdated_config = self.config_of_plan();
+            }
             let op = self.op();
             self.restoring.writes.insert(op, key.clone());
             let timeout = self.timing.lease / 2;
@@ -137,8 +170,11 @@ impl Machine {
         let Some(key) = self.restoring.writes.remove(&op) else { return false };
         match (result, self.restoring.record(&key)) {
             (Ok(revision), Some(record)) => {
-                if let Key::Own(partition) = &key {
-                    self.slots.touch(*partition);
+                match &key {
+                    Key::Own(partition) => self.slots.touch(*partition),
+                    // Who knows the later plan knows the later wishes.
+                    Key::Plan if self.restoring.known.config.is_some() => _ = self.restoring.left.insert(Key::Config),
+                    _ => {}
                 }
                 self.view.apply(key, *revision, record);
             }

@@ -1,5 +1,6 @@
 //! Writes bases in the background: of what is not written down whole yet, soon; of everything, each time it is due. Nobody waits for it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +35,8 @@ pub(in crate::node) async fn write_bases(
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let now = parts.clock.now();
-        let all = now >= due;
+        // After the machine's next start the age of entries is told by the wall clock.
+        let all = now >= due || disk_log.is_clock_set();
         let (disk_log, copies, of, shape) =
             (Arc::clone(&disk_log), Arc::clone(&copies), Arc::clone(&parts), shape.clone());
         let work = move || {
@@ -67,6 +69,7 @@ impl Round<'_> {
 
     /// Everything, after which older logs are of no use.
     fn of_all(&self, begun: Time) {
+        self.disk_log.trouble.clear();
         // Most of it is on the disk then as the next log begins, for which writes wait.
         self.disk_log.sync();
         let mut log = self.disk_log.log();
@@ -76,13 +79,25 @@ impl Round<'_> {
         // After a disk that failed nothing is written down yet of what is here.
         let held = self.shape.partitions.ids().filter(|partition| self.copies.standing(*partition).is_some());
         held.filter(|partition| !whole.contains(partition)).for_each(|partition| self.disk_log.arrives(partition));
-        let bytes: u64 = self.shape.partitions.ids().filter_map(|partition| self.base(partition)).sum();
+        let based: BTreeMap<_, u64> = self.shape.partitions.ids().filter_map(|id| Some((id, self.base(id)?))).collect();
+        // The disk is full, or the incarnation has ended meanwhile: an old base is of no use without the logs since.
+        if self.disk_log.log().whole.intersection(&whole).any(|partition| !based.contains_key(partition)) {
+            return;
+        }
+        self.remove_before(first);
+        let bytes: u64 = based.values().sum();
+        tracing::debug!(bytes, took = ?self.parts.clock.now().since(begun), "copies written down anew");
+    }
+
+    /// Removes the logs before this one, and the bases of what is not held.
+    fn remove_before(&self, first: u64) {
         let (folder, name) = (&self.disk_log.folder, &self.disk_log.name);
         let whole = self.disk_log.log().whole.clone();
         let is_whole =
             |number: u64| u16::try_from(number).is_ok_and(|number| whole.contains(&PartitionId::new(number)));
         // Their place is taken: what takes it is there, and it is written down, before they go.
         self.disk_log.needs_nothing_before();
+        self.disk_log.sync();
         let _ = std::fs::File::open(folder).and_then(|folder| folder.sync_all());
         let bases = named(folder, name, "base").into_iter().filter(|(partition, _)| !is_whole(*partition));
         let logs = named(folder, name, "log").into_iter().filter(|(number, _)| *number < first);
@@ -90,7 +105,6 @@ impl Round<'_> {
             // Read again at the next start, it would say nothing that counts.
             let _ = std::fs::remove_file(path);
         }
-        tracing::debug!(bytes, took = ?self.parts.clock.now().since(begun), "copies written down anew");
     }
 
     /// Writes what is held of a partition; how many bytes. `None` where no whole copy is.
@@ -111,8 +125,9 @@ impl Round<'_> {
                 log.whole.insert(partition);
                 Some(bytes)
             }
-            Ok(_) => None,
+            Ok(bytes) => unspoiled.then_some(bytes),
             Err(error) => {
+                self.disk_log.trouble.set(&self.disk_log.folder, &error);
                 // A full disk refuses them all, each second.
                 if let Some(held_back) = self.disk_log.refusals.pass(self.parts.clock.now()) {
                     tracing::warn!(%partition, %error, held_back, "a copy is not written down");

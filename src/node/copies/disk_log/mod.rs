@@ -10,6 +10,7 @@
 
 mod bases;
 mod replay;
+mod stamp;
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::KeepTrouble;
 use super::files::{boot_id, since_boot_ms, wall_clock_ms};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::Change;
@@ -29,12 +31,15 @@ use crate::types::{Epoch, Generation, KeyHash, PartitionCount, PartitionId, Thro
 pub(in crate::node) use bases::{sync, write_bases};
 pub(in crate::node) use replay::last_ring;
 pub(super) use replay::replay;
+use stamp::Stamp;
 
 const MAGIC: [u8; 5] = *b"NRJL\x01";
 /// Length and checksum.
 const RECORD_HEAD_BYTES: usize = 12;
 /// How often it is said that a copy cannot be written down.
 const REFUSAL_EVERY: std::time::Duration = std::time::Duration::from_secs(10);
+/// A wall clock that has moved by more against the other one was set.
+const CLOCK_STEP_MS: u64 = 1000;
 const LOCK_TRIES: u32 = 50;
 const LOCK_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
@@ -69,11 +74,23 @@ struct Begins {
     after: Option<Mark>,
 }
 
+impl Begins {
+    /// Whether the two clocks stand otherwise to each other by now.
+    fn is_clock_set(&self, since_boot_ms: u64, wall_ms: u64) -> bool {
+        (self.wall_ms + since_boot_ms).abs_diff(wall_ms + self.since_boot_ms) > CLOCK_STEP_MS
+    }
+}
+
 /// A place in the logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Mark {
     log: u64,
     bytes: u64,
+}
+
+impl Mark {
+    /// Beyond the end of any log.
+    const NEVER: Self = Self { log: u64::MAX, bytes: u64::MAX };
 }
 
 /// See the [module](self).
@@ -85,7 +102,10 @@ pub(in crate::node) struct DiskLog {
     log: Mutex<Log>,
     refusals: Throttle,
     /// Held for as long as this process writes there.
-    _lock: File,
+    lock: File,
+    /// What stands in it.
+    stamp: Mutex<Stamp>,
+    trouble: KeepTrouble,
 }
 
 #[derive(Debug)]
@@ -109,13 +129,21 @@ impl DiskLog {
     }
 
     /// Goes on after the logs that are there. `None` where another process writes there, or nothing can be written.
-    pub(super) fn open(parts: &NodeParts, folder: &Path) -> Option<Self> {
+    pub(super) fn open(parts: &NodeParts, folder: &Path, trouble: &KeepTrouble) -> Option<Self> {
         let name = format!("{}.{}", parts.ring, parts.node);
-        let opened = std::fs::create_dir_all(folder).and_then(|()| File::create(folder.join(format!("{name}.lock"))));
+        let opened = std::fs::create_dir_all(folder).and_then(|()| {
+            File::options()
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(folder.join(format!("{name}.lock")))
+        });
         let lock = opened.and_then(|file| lock_soon(&file).map(|()| file));
         let lock = match lock {
             Ok(lock) => lock,
             Err(error) => {
+                trouble.set(folder, &error);
                 let folder = folder.display();
                 tracing::error!(%error, %folder, "copies are not written down: the folder cannot be used, or another node of this name uses it");
                 return None;
@@ -130,7 +158,9 @@ impl DiskLog {
             name,
             log: Mutex::new(log),
             refusals: Throttle::new(REFUSAL_EVERY),
-            _lock: lock,
+            stamp: Mutex::new(Stamp::read(&lock).unwrap_or_default()),
+            lock,
+            trouble: trouble.clone(),
         })
     }
 
@@ -138,7 +168,33 @@ impl DiskLog {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Nothing is written down any more, and nothing stays.
+    /// As the last process left it, until a life begins.
+    pub(super) fn stamp(&self) -> Stamp {
+        *self.stamp.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn restamp(&self, change: impl FnOnce(&mut Stamp)) {
+        let mut stamp = self.stamp.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut stamp);
+        // One that stays behind tells the next process of the failure.
+        let _ = stamp.write(&self.lock);
+    }
+
+    /// This life has renewed its lease so often.
+    pub(in crate::node) fn renewed(&self, life: Uuid, beat: u64) {
+        self.restamp(|stamp| {
+            if stamp.life == life {
+                stamp.beat = beat
+            }
+        });
+    }
+
+    /// Whether the times in the files are of a wall clock that has been set since.
+    fn is_clock_set(&self) -> bool {
+        self.log().begins.as_ref().is_some_and(|begins| begins.is_clock_set(since_boot_ms(), wall_clock_ms()))
+    }
+
+    /// Nothing stays of what was written down.
     pub(super) fn remove(&self) {
         remove_all(&self.folder, &self.name);
     }
@@ -156,6 +212,7 @@ impl DiskLog {
         let mut log = self.log();
         log.begins =
             Some(Begins { ring, generation, partitions, key_hash, life, boot, since_boot_ms, wall_ms, after: None });
+        self.restamp(|stamp| *stamp = Stamp { life, ..Stamp::default() });
         self.next_log(&mut log);
         let gone: Vec<PartitionId> = log.whole.difference(held).copied().collect();
         let not_yet: Vec<PartitionId> = held.difference(&log.whole).copied().collect();
@@ -215,12 +272,16 @@ impl DiskLog {
         tracing::error!(%error, folder = %self.folder.display(), "copies are not written down any more, until that is tried anew");
         log.file = None;
         log.whole.clear();
+        self.trouble.set(&self.folder, error);
+        // The disk may refuse to remove them, too.
+        self.restamp(|stamp| stamp.synced = Some(Mark::NEVER));
         remove_all(&self.folder, &self.name);
     }
 
     fn next_log(&self, log: &mut Log) {
-        let Some(mut begins) = log.begins.clone() else { return };
-        begins.after = log.ended.take();
+        let Some(begins) = &mut log.begins else { return };
+        (begins.since_boot_ms, begins.wall_ms) = (since_boot_ms(), wall_clock_ms());
+        let mut begins = Begins { after: log.ended.take(), ..begins.clone() };
         if let Some(file) = log.file.take() {
             begins.after = Some(log.at);
             if let Err(error) = file.sync_data() {
@@ -229,13 +290,15 @@ impl DiskLog {
         }
         log.at = Mark { log: log.at.log + 1, bytes: 0 };
         let path = self.folder.join(format!("{}.{}.log", self.name, log.at.log));
-        let opened = private(&path).and_then(|mut file| file.write_all(&MAGIC).map(|()| file));
+        let opened = std::fs::create_dir_all(&self.folder).and_then(|()| private(&path));
+        let opened = opened.and_then(|mut file| file.write_all(&MAGIC).map(|()| file));
         // Its name is to outlast a loss of power, too.
         let opened = opened.and_then(|file| File::open(&self.folder)?.sync_all().map(|()| file));
         match opened {
             Ok(file) => {
                 log.file = Some(file);
                 log.at.bytes = MAGIC.len() as u64;
+                self.restamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == Mark::NEVER));
                 self.put(log, &Record::Begins(begins));
             }
             Err(error) => self.give_up(log, &error),
@@ -252,10 +315,15 @@ impl DiskLog {
 
     /// What was written reaches the disk. Held in between, nobody could write.
     pub(in crate::node) fn sync(&self) {
-        let file = self.log().file.as_ref().and_then(|file| file.try_clone().ok());
-        if let Some(Err(error)) = file.map(|file| file.sync_data()) {
-            self.give_up(&mut self.log(), &error);
+        let log = self.log();
+        let (file, at) = (log.file.as_ref().and_then(|file| file.try_clone().ok()), log.at);
+        drop(log);
+        match file.map(|file| file.sync_data()) {
+            Some(Ok(())) => self.restamp(|stamp| stamp.synced = stamp.synced.max(Some(at))),
+            Some(Err(error)) => self.give_up(&mut self.log(), &error),
+            None => {}
         }
+        let _ = self.lock.sync_data();
     }
 }
 
@@ -275,7 +343,7 @@ fn lock_soon(file: &File) -> std::io::Result<()> {
 }
 
 /// What a process was writing as it was killed.
-fn remove_unfinished(folder: &Path, name: &str) {
+pub(super) fn remove_unfinished(folder: &Path, name: &str) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let begins = unfinished(name);
     let left = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&begins));
@@ -318,5 +386,27 @@ fn remove_all(folder: &Path, name: &str) {
         if let Err(error) = std::fs::remove_file(&path) {
             tracing::error!(%error, file = %path.display(), "what is out of date cannot be removed: remove it before the next start");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wall_clock_was_set_where_it_went_on_by_more_or_less_than_the_other() {
+        let begins = Begins {
+            ring: Uuid::nil(),
+            generation: Generation::new(1),
+            partitions: PartitionCount::DEFAULT,
+            key_hash: KeyHash::Xxh3,
+            life: Uuid::nil(),
+            boot: String::new(),
+            since_boot_ms: 5_000,
+            wall_ms: 900_000,
+            after: None,
+        };
+        let a_minute_later = [840_000, 959_500, 960_500, 1_080_000].map(|wall_ms| begins.is_clock_set(65_000, wall_ms));
+        assert_eq!(a_minute_later, [true, false, false, true]);
     }
 }

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::files::{Found, Place, boot_id, wall_clock_ms};
-use super::{Begins, MAGIC, Mark, RECORD_HEAD_BYTES, Record, named};
+use super::super::files::{Place, boot_id, wall_clock_ms};
+use super::super::folder::FolderContent;
+use super::super::freshness::Freshness;
+use super::{Begins, MAGIC, Mark, RECORD_HEAD_BYTES, Record, Stamp, named};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::{Apply, Bounds, Change, Follower};
 use crate::types::{BootClock, Clock, PartitionId, Time};
@@ -25,6 +27,8 @@ struct Replay<'a> {
     refused: Vec<PartitionId>,
     /// Something is missing that was written: others may count on more than this node has.
     lacks: bool,
+    /// Writes are missing, of whichever partitions.
+    has_gap: bool,
     /// The first log that is there.
     first: u64,
     /// There were logs before it, and nothing said so far that bases took their place.
@@ -39,44 +43,39 @@ struct Replay<'a> {
 }
 
 /// Everything that the logs and bases in this folder say; `None` where there are no logs.
-pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds) -> Option<Found> {
+pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds, stamp: Stamp) -> Option<FolderContent> {
     let name = format!("{}.{}", place.parts.ring, place.parts.node);
     let logs = named(place.folder, &name, "log");
     let (first, _) = *logs.first()?;
     let (held, refused, arriving) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
     let (lacks, ended, begins, boot) = (false, None, None, boot_id());
-    let mut replay =
-        Replay { place, bounds, held, refused, lacks, first, misses_begin: false, ended, arriving, begins, boot };
+    let mut replay = Replay {
+        place,
+        bounds,
+        held,
+        refused,
+        lacks,
+        has_gap: false,
+        first,
+        misses_begin: false,
+        ended,
+        arriving,
+        begins,
+        boot,
+    };
     for (number, path) in named(place.folder, &name, "base") {
         replay.base(number, &path);
     }
-    replay.lacks |= replay.held.values().any(|(_, since)| since.log < first);
     for (number, path) in &logs {
         if let Err(what) = replay.log(*number, path) {
             tracing::warn!(what, file = %path.display(), "a log of copies is damaged: the rest of it is not read");
             // Where the machine lost its power, the last one ends with what had reached the disk.
             let lost_power = replay.begins.as_ref().is_some_and(|begins| begins.boot != replay.boot);
-            replay.lacks |= !lost_power || logs.last().is_none_or(|(last, _)| last != number);
-            break;
+            // Of any other, the next one says where it ended.
+            replay.has_gap |= !lost_power && logs.last().is_some_and(|(last, _)| last == number);
         }
     }
-    let Replay { held, refused, arriving, begins, misses_begin, mut lacks, ended, .. } = replay;
-    lacks |= misses_begin;
-    // Others may count on what had only begun to arrive, too.
-    lacks |= arriving.iter().any(|(partition, at)| held.get(partition).is_none_or(|(_, since)| since < at));
-    let life = begins.filter(|_| !lacks).map(|begins| begins.life);
-    let (copies, folder) = (held.len(), place.folder.display());
-    if lacks {
-        tracing::warn!(copies, %folder, "copies of the last start are here, but not all of them, or not all that was written: others go first");
-    } else {
-        tracing::info!(copies, %folder, "copies of the last start are here");
-    }
-    Some(Found {
-        ended,
-        kept: held.into_iter().map(|(partition, (copy, _))| (partition, copy)).collect(),
-        refused,
-        life,
-    })
+    Some(replay.end(stamp))
 }
 
 /// Which ring this node was in, as the last log begins: where the store has forgotten it, and no node lives that could say so.
@@ -96,6 +95,23 @@ pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
 }
 
 impl Replay<'_> {
+    fn end(self, stamp: Stamp) -> FolderContent {
+        let Self { held, refused, arriving, ended, .. } = self;
+        let life = self.begins.map(|begins| begins.life);
+        let stamp = Some(stamp).filter(|stamp| Some(stamp.life) == life);
+        // Others may count on what had only begun to arrive, too.
+        let was_arriving = arriving.iter().any(|(id, at)| held.get(id).is_none_or(|(_, since)| since < at));
+        let freshness = if self.has_gap || stamp.is_some_and(|stamp| ended < stamp.synced) {
+            Freshness::Outdated
+        } else if self.lacks || self.misses_begin || was_arriving {
+            Freshness::Incomplete
+        } else {
+            Freshness::Complete
+        };
+        let kept = held.into_iter().map(|(partition, (copy, _))| (partition, copy)).collect();
+        FolderContent { ended, kept, refused, life, beat: stamp.map(|stamp| stamp.beat), freshness }
+    }
+
     fn base(&mut self, number: u64, path: &Path) {
         let Ok(partition) = u16::try_from(number).map(PartitionId::new) else { return };
         if !self.place.shape.partitions.contains(partition) {
@@ -103,6 +119,11 @@ impl Replay<'_> {
         }
         let read = File::open(path).map_err(Into::into).and_then(|file| self.place.read(file, partition, self.bounds));
         match read.map(|read| (read.follower, read.since)) {
+            Ok((_, Some(since))) if since.log < self.first => {
+                tracing::warn!(%partition, file = %path.display(), "a base is not used: the log that follows it is gone");
+                self.lacks = true;
+                self.refused.push(partition);
+            }
             Ok((follower, Some(since))) => _ = self.held.insert(partition, (follower, since)),
             Ok((_, None)) => self.refused.push(partition),
             Err(error) => {
@@ -147,7 +168,7 @@ impl Replay<'_> {
                 let follows = begins.after.is_none() || begins.after == self.ended;
                 self.misses_begin =
                     if at.log == self.first { !follows } else { self.misses_begin && begins.after.is_some() };
-                self.lacks |= at.log > self.first && !follows;
+                self.has_gap |= at.log > self.first && !follows;
                 self.begins = Some(begins);
             }
             _ if !self.is_of_this_ring() => {}

@@ -1,0 +1,58 @@
+//! Notes beside the logs how far they and the node's lease had come: a log that was cut, or brought back from a backup, looks whole
+//! by itself.
+//!
+//! It is the content of `<ring>.<node>.lock`: XXH3-64 of the next [`BODY_BYTES`], little-endian; postcard of a [`Stamp`], then zeros.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Mark;
+
+const BODY_BYTES: usize = 56;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node::copies) struct Stamp {
+    pub(super) life: Uuid,
+    /// How often it had renewed its lease.
+    pub(super) beat: u64,
+    /// Logs that end before this lack writes.
+    pub(super) synced: Option<Mark>,
+}
+
+impl Stamp {
+    pub(super) fn read(file: &File) -> Option<Self> {
+        let mut bytes = [0; 8 + BODY_BYTES];
+        file.read_exact_at(&mut bytes, 0).ok()?;
+        let (checksum, body) = bytes.split_at(8);
+        (xxh3_64(body).to_le_bytes() == checksum).then(|| postcard::from_bytes(body).ok())?
+    }
+
+    /// In place, so that a full disk or a folder that takes no new files takes it.
+    pub(super) fn write(&self, file: &File) -> io::Result<()> {
+        let mut body = [0; BODY_BYTES];
+        postcard::to_slice(self, &mut body).map_err(io::Error::other)?;
+        file.write_all_at(&[&xxh3_64(&body).to_le_bytes()[..], &body].concat(), 0)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_stamp_is_read_back_and_an_empty_or_damaged_one_says_nothing() {
+        let file = tempfile::tempfile().unwrap();
+        assert_eq!(Stamp::read(&file), None);
+        let stamp = Stamp { life: Uuid::max(), beat: u64::MAX, synced: Some(Mark::NEVER) };
+        stamp.write(&file).unwrap();
+        assert_eq!(Stamp::read(&file), Some(stamp));
+        file.write_all_at(&[1], 12).unwrap();
+        assert_eq!(Stamp::read(&file), None);
+    }
+}

@@ -1,0 +1,159 @@
+//! Takes over the folder of `--keep` as a process starts, and leaves copies there as it ends.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use uuid::Uuid;
+
+use super::disk_log::{DiskLog, Mark, remove_unfinished, replay};
+use super::files::Place;
+use super::freshness::{Freshness, LastLife};
+use super::{Kept, bounds, discard};
+use crate::node::parts::{NodeParts, RingShape};
+use crate::replica::Follower;
+use crate::types::PartitionId;
+
+/// Why the folder takes no copies, for an alert. Clones are the same.
+#[derive(Debug, Clone, Default)]
+pub(in crate::node) struct KeepTrouble(Arc<Mutex<Option<String>>>);
+
+impl KeepTrouble {
+    pub(in crate::node) fn get(&self) -> Option<String> {
+        self.reason().clone()
+    }
+
+    pub(in crate::node) fn set(&self, path: &Path, error: &dyn std::fmt::Display) {
+        *self.reason() = Some(format!("{} cannot be written: {error}", path.display()));
+    }
+
+    pub(super) fn clear(&self) {
+        *self.reason() = None;
+    }
+
+    fn reason(&self) -> MutexGuard<'_, Option<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// How the folder is taken over.
+pub(in crate::node) struct Opening {
+    /// Changes are written down from now on.
+    pub(in crate::node) logs: bool,
+    pub(in crate::node) last: LastLife,
+    pub(in crate::node) trouble: KeepTrouble,
+}
+
+/// What was read.
+#[derive(Default)]
+pub(super) struct FolderContent {
+    /// Where the last log ended, as far as it could be read.
+    pub(super) ended: Option<Mark>,
+    pub(super) kept: BTreeMap<PartitionId, Follower>,
+    /// Partitions of which something may have been read that is worth nothing.
+    pub(super) refused: Vec<PartitionId>,
+    /// Who left it.
+    pub(super) life: Option<Uuid>,
+    /// How often that life had renewed its lease by then.
+    pub(super) beat: Option<u64>,
+    pub(super) freshness: Freshness,
+}
+
+impl FolderContent {
+    /// What counts of it.
+    fn judged(mut self, last: &LastLife, folder: &Path) -> Self {
+        let (copies, folder) = (self.kept.len(), folder.display());
+        let life = self.life.or_else(|| last.drained().filter(|_| copies > 0));
+        self.freshness = self.freshness.max(life.map(|life| last.freshness(life, self.beat)).unwrap_or_default());
+        self.life = life.filter(|_| self.freshness == Freshness::Complete);
+        match self.freshness {
+            Freshness::Complete if copies == 0 => {}
+            Freshness::Complete => tracing::info!(copies, %folder, "copies of the last start are here"),
+            Freshness::Incomplete => {
+                tracing::warn!(copies, %folder, "copies of the last start are here, but not all of them, or not all that was written: others go first");
+            }
+            Freshness::Outdated => {
+                tracing::warn!(copies, %folder, "kept copies are not used, for they lack writes: a log is cut or damaged, or this node ran on after they were written");
+                self.refused.extend(std::mem::take(&mut self.kept).into_keys());
+                self.ended = None;
+            }
+        }
+        self
+    }
+}
+
+/// What was written down while the last process ran has it all; else what it left as it drained.
+fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (FolderContent, Option<DiskLog>) {
+    let Place { parts, folder, shape, .. } = *place;
+    let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
+    let has_log = *logs || DiskLog::is_there(parts, folder);
+    if !has_log {
+        prepare(place, trouble);
+    }
+    // Without its lock another process may be writing there.
+    let Some(disk_log) = has_log.then(|| DiskLog::open(parts, folder, trouble)).flatten() else {
+        return (place.read_all(bounds).judged(last, folder), None);
+    };
+    let found = match replay(place, bounds, disk_log.stamp()).map(|found| found.judged(last, folder)) {
+        Some(found) => {
+            shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(place.file(partition)));
+            disk_log.goes_on_with(found.kept.keys().copied().collect(), found.ended);
+            found
+        }
+        None => place.read_all(bounds).judged(last, folder),
+    };
+    // They are out of date, or would be by the next start.
+    if !logs || found.freshness == Freshness::Outdated {
+        disk_log.remove();
+    }
+    (found, logs.then_some(disk_log))
+}
+
+/// Finds out now what would else be found as the node drains.
+fn prepare(Place { parts, folder, .. }: &Place<'_>, trouble: &KeepTrouble) {
+    remove_unfinished(folder, &format!("{}.{}", parts.ring, parts.node));
+    if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)) {
+        tracing::error!(%error, folder = %folder.display(), "no copy can be left for the next start");
+        trouble.set(folder, &error);
+    }
+}
+
+/// Leaves these copies for the next process, where that is asked for.
+pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kept: Kept, life: Uuid) {
+    let Some(folder) = parts.returning.keep.clone() else { return };
+    let (parts, shape) = (Arc::clone(parts), shape.clone());
+    let process = parts.process.clone();
+    let work = move || match std::fs::create_dir_all(&folder) {
+        Ok(()) => Place { life, folder: &folder, parts: &parts, shape: &shape }.write_all(&kept),
+        Err(error) => tracing::warn!(%error, folder = %folder.display(), "no copy is left for the next start"),
+    };
+    if let Err(error) = process.run_blocking(work).await {
+        tracing::error!(%error, "leaving copies for the next start did not end");
+    }
+}
+
+/// The copies that the last process of this name left, and where they are written down from now on, if they are to be.
+pub(in crate::node) async fn load(
+    parts: &Arc<NodeParts>,
+    shape: &RingShape,
+    opening: Opening,
+) -> (Kept, Option<DiskLog>) {
+    let Some(folder) = parts.returning.keep.clone().filter(|_| parts.service.replicates()) else {
+        return (Kept::default(), None);
+    };
+    let (own_parts, own_shape) = (Arc::clone(parts), shape.clone());
+    let work = move || {
+        take_over(&Place { life: Uuid::nil(), folder: &folder, parts: &own_parts, shape: &own_shape }, &opening)
+    };
+    match parts.process.run_blocking(work).await {
+        Ok((FolderContent { kept, refused, life, .. }, disk_log)) => {
+            discard(&*parts.service, refused).await;
+            (Kept::new(shape, kept).left_by(life), disk_log)
+        }
+        Err(error) => {
+            tracing::error!(%error, "reading kept copies did not end: they are made anew");
+            discard(&*parts.service, shape.partitions.ids().collect()).await;
+            (Kept::default(), None)
+        }
+    }
+}

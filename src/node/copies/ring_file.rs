@@ -1,0 +1,84 @@
+//! Reads and writes what a node remembers of its ring, beside its copies: so a store that forgot while no node ran is given it back.
+//!
+//! # Format 1
+//! `<ring>.<node>.ring`: `NRRG`, `1`; XXH3-64 of the rest, little-endian; JSON of a [`RingFile`].
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::disk_log::unfinished;
+use crate::coord::{Meta, Revision};
+use crate::node::parts::NodeParts;
+use crate::ring::{Former, Remembered};
+
+const MAGIC: [u8; 5] = *b"NRRG\x01";
+
+/// What one life of a process leaves to the next, for the next process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(in crate::node) struct RingFile {
+    pub(in crate::node) meta: Meta,
+    /// A store of this generation that ends before it went back.
+    pub(in crate::node) reached: Revision,
+    pub(in crate::node) former: Option<Former>,
+    pub(in crate::node) remembered: Remembered,
+}
+
+impl RingFile {
+    /// `None` for a node that keeps no copies in files.
+    pub(in crate::node) fn path(parts: &NodeParts) -> Option<PathBuf> {
+        let folder = parts.returning.keep.as_ref().filter(|_| parts.service.replicates())?;
+        Some(folder.join(format!("{}.{}.ring", parts.ring, parts.node)))
+    }
+
+    /// What the last process of this name left, if that was in a ring of the same partitions.
+    pub(in crate::node) fn read(parts: &NodeParts) -> Option<Self> {
+        let path = Self::path(parts)?;
+        let file = Self::decode(&std::fs::read(&path).ok()?);
+        if file.is_none() {
+            tracing::warn!(file = %path.display(), "what this node knew of its ring is not used: it is damaged, or of a later format");
+        }
+        file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash))
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (checksum, json) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
+        (xxh3_64(json).to_le_bytes() == *checksum).then(|| serde_json::from_slice(json).ok())?
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let json = serde_json::to_vec(self)?;
+        Ok([&MAGIC[..], &xxh3_64(&json).to_le_bytes(), &json].concat())
+    }
+
+    /// Replaces the one that is there, whole or not at all.
+    pub(in crate::node) fn write(&self, path: &Path) -> io::Result<()> {
+        let (folder, name) = path.parent().zip(path.file_stem()).ok_or(io::ErrorKind::InvalidInput)?;
+        let mut file = tempfile::Builder::new().prefix(&unfinished(&name.to_string_lossy())).tempfile_in(folder)?;
+        file.write_all(&self.encode()?)?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        std::fs::File::open(folder)?.sync_all()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Written by a node of a ring of two partitions.
+    const FORMAT_1: &[u8] = include_bytes!("../../../tests/vectors/format-1.ring");
+
+    #[test]
+    fn a_file_of_format_1_is_read_whole_and_none_that_is_cut_or_changed_anywhere() {
+        assert_eq!(RingFile::decode(FORMAT_1).unwrap().encode().unwrap(), FORMAT_1);
+        for at in 0..FORMAT_1.len() {
+            let mut changed = FORMAT_1.to_vec();
+            changed[at] ^= 1;
+            assert!(RingFile::decode(&changed).or(RingFile::decode(&FORMAT_1[..at])).is_none(), "{at}");
+        }
+    }
+}

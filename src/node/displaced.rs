@@ -1,0 +1,36 @@
+//! Voids the plan and the claims of a ring that gives way to the one that was there before it.
+//!
+//! Records do not name their ring. Left as they are, they would pass for later ones than those which the nodes put back.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+
+use crate::coord::{Claim, ClaimState, PlanRecord, ReadMetaError, Record, Store, Update, WatchScope, read_records};
+use crate::types::{Epoch, Generation};
+
+const AT_ONCE: usize = 256;
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// To be read before `meta` is replaced: so nothing is among them that was put back.
+pub(super) async fn records(store: &dyn Store) -> Result<Vec<Update>, ReadMetaError> {
+    read_records(store, WatchScope::Ring).await
+}
+
+/// Makes each older than any that a node remembers, unless it was written since.
+pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
+    let (generation, state) = (Generation::new(1), ClaimState::Released);
+    let void_one = |Update { key, revision, record }| async move {
+        let void = match record {
+            Record::Own(claim) => {
+                Record::Own(Claim { generation, epoch: Epoch::ZERO, replicas: Vec::new(), state, ..claim })
+            }
+            Record::Plan(plan) => Record::Plan(PlanRecord { generation, version: 0, ..plan }),
+            _ => return,
+        };
+        if let Err(error) = store.cas(&key.text(), revision, void.encode(), TIMEOUT).await {
+            tracing::debug!(%error, ?key, "a record of the ring that gave way stays as it is");
+        }
+    };
+    futures::stream::iter(records).for_each_concurrent(AT_ONCE, void_one).await;
+}

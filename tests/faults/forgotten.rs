@@ -171,8 +171,9 @@ async fn a_log_that_was_cut_or_is_gone_costs_nothing_that_other_nodes_have() {
     let mut nodes = start(&server.url(), &names, &flags).await;
     set(&nodes[0], &all(), "before").await.unwrap();
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    let log = folder.path().join("cache-platform.node-1.1.log");
-    for damage in ["none", "cut", "gone"] {
+    for damage in ["none", "cut", "none", "gone"] {
+        let mut logs = (1..9).map(|number| folder.path().join(format!("cache-platform.node-1.{number}.log")));
+        let log = logs.find(|log| log.exists()).unwrap();
         nodes.iter().for_each(NodeProcess::kill9);
         match damage {
             "cut" => {

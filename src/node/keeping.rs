@@ -47,7 +47,8 @@ impl Keeping {
         let opening = Opening { logs: self.every.is_some(), last, trouble: self.trouble.clone() };
         let (kept, disk_log) = folder::load(parts, shape, opening).await;
         self.disk_log = disk_log.map(Arc::new);
-        if self.every.is_none() {
+        // Logs that are still there are of a process that runs.
+        if self.every.is_none() && !self.has_logs() {
             // As the copies beside it: from now on the ring knows better.
             let _ = parts.process.run_blocking(move || std::fs::remove_file(path)).await;
         }
@@ -92,6 +93,18 @@ impl Keeping {
         }
     }
 
+    fn has_logs(&self) -> bool {
+        self.parts.returning.keep.as_ref().is_some_and(|folder| DiskLog::is_there(&self.parts, folder))
+    }
+
+    /// The node has left for good: no later process is to go on from anything.
+    pub(super) fn forget(&self) {
+        if let Some((disk_log, path)) = self.disk_log.as_ref().zip(RingFile::path(&self.parts)) {
+            disk_log.remove();
+            let _ = std::fs::remove_file(path);
+        }
+    }
+
     /// Whether it is written.
     async fn write_ring(&self, agreed: &Agreed, (former, remembered): (Option<Former>, Remembered)) -> bool {
         let (Some(path), trouble) = (RingFile::path(&self.parts), self.trouble.clone()) else { return false };
@@ -102,7 +115,7 @@ impl Keeping {
         self.parts.process.run_blocking(write).await.unwrap_or(false)
     }
 
-    /// Leaves for the next process what this `life` held and knew in the end; there is none where it has left for good.
+    /// Leaves for the next process what this `life` held and knew in the end.
     pub(super) async fn save(
         &self,
         agreed: &Agreed,
@@ -110,10 +123,13 @@ impl Keeping {
         knew: (Option<Former>, Remembered),
     ) {
         match &self.disk_log {
-            Some(disk_log) => disk_log.sync(),
+            Some(disk_log) if self.has_logs() => {
+                let (disk_log, parts, shape) = (Arc::clone(disk_log), Arc::clone(&self.parts), agreed.shape.clone());
+                let _ = self.parts.process.run_blocking(move || disk_log.finish(&parts, &shape, &kept)).await;
+            }
             // Beside logs that another process writes, or that could not be read, files would contradict them.
             None if self.every.is_some() => return,
-            None => folder::save(&self.parts, &agreed.shape, kept, life.unwrap_or_default()).await,
+            _ => folder::save(&self.parts, &agreed.shape, kept, life.unwrap_or_default()).await,
         }
         if life.is_some() || self.disk_log.is_some() {
             self.write_ring(agreed, knew).await;

@@ -90,17 +90,17 @@ impl Life {
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         // Their number is fixed: another generation has as many partitions.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
-        loop {
+        let ended = loop {
             let life = Box::pin(self.incarnation(&agreed, &before, &hooks).run());
             let outcome = self.keeping.beside(life, &agreed, self.shown.subscribe()).await;
             before = self.before_the_next(&agreed.shape, &before);
             match outcome {
-                Outcome::Left => break,
-                Outcome::DrainIncomplete => return Err(NodeError::DrainIncomplete),
+                Outcome::Left => break Ok(()),
+                Outcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
                 Outcome::NameLive { holder } => return Err(NodeError::NameLive { holder }),
                 Outcome::HookHung => return Err(NodeError::HookHung),
                 Outcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
-                Outcome::Evicted if self.is_to_leave() => break,
+                Outcome::Evicted if self.is_to_leave() => break Ok(()),
                 Outcome::Evicted => {}
                 // Who is to leave says so in the next generation, which would wait for it else.
                 Outcome::StoreReset(reason) => {
@@ -110,10 +110,10 @@ impl Life {
                     let freed = Kept::free_rest(&self.kept, &*self.parts.service);
                     let (said, ()) = tokio::join!(self.agree_again(&agreed.shape, &before), freed);
                     if said?.is_none() {
-                        break;
+                        break Ok(());
                     }
                     // By then it may be yet another store, which nobody watched meanwhile.
-                    let Some(again) = self.agree_again(&agreed.shape, &before).await? else { break };
+                    let Some(again) = self.agree_again(&agreed.shape, &before).await? else { break Ok(()) };
                     if again.shape.nonce != agreed.shape.nonce {
                         tracing::warn!("another ring has taken this one's place: what this node holds is not its own");
                         Kept::drop_all(&self.kept, &*self.parts.service).await;
@@ -123,10 +123,15 @@ impl Life {
                     agreed = again;
                 }
             }
+        };
+        if self.leave.is_for_good() {
+            self.keeping.forget();
+        } else {
+            self.keeping
+                .save(&agreed, (before.id, Kept::take_all(&self.kept)), (before.former, before.remembered))
+                .await;
         }
-        let held = Some((before.id, Kept::take_all(&self.kept))).filter(|_| !self.leave.is_for_good());
-        self.keeping.save(&agreed, held.unwrap_or_default(), (before.former, before.remembered)).await;
-        Ok(())
+        ended
     }
 
     fn is_to_leave(&self) -> bool {

@@ -161,7 +161,7 @@ impl Session {
         let returning = &self.parts.returning;
         let wanted = match outcome {
             Outcome::Evicted => !returning.delay.is_zero(),
-            Outcome::Left => returning.keep.is_some() && !self.leave.is_for_good(),
+            Outcome::Left | Outcome::DrainIncomplete => returning.keep.is_some() && !self.leave.is_for_good(),
             // What the store forgot goes on from what the nodes hold.
             Outcome::StoreReset(_) => true,
             _ => false,

@@ -198,3 +198,18 @@ async fn a_ring_whose_nodes_have_all_died_unseen_is_not_called_healthy() {
     let status = tokio::time::timeout(DRAIN_LIMIT, status).await.unwrap().unwrap();
     assert_eq!(status.status.code(), Some(11), "{status:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_begins_to_write_logs_and_is_stopped_at_once_keeps_what_it_had() {
+    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
+    let flags = ["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"];
+    let mut nodes = start(&server.url(), &["node-1"], &flags[..2]).await;
+    set(&nodes[0], &all(), "before").await.unwrap();
+    for _ in 0..2 {
+        nodes[0].sigterm();
+        assert_eq!(nodes[0].wait_exit(DRAIN_LIMIT).await, Some(0));
+        nodes[0] = NodeProcess::spawn("node-1", &server.url(), &flags);
+        nodes[0].wait_log("lease acquired", SETTLE_LIMIT).await;
+    }
+    all_read(&refs(&nodes), &all(), "before", SETTLE_LIMIT).await;
+}

@@ -292,3 +292,28 @@ async fn who_listens_to_everything_is_not_taken_for_a_node_that_stands_still() {
     site.start(&["new"]).await;
     assert!(site.ring.elapsed() - began < SECOND * 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_start_that_is_broken_off_after_the_store_was_lost_costs_nothing() {
+    let site = Site::new(1, Ending::Drained, &THREE).await;
+    for name in THREE {
+        site.end(&[name]).await;
+    }
+    site.ring.recreate_store();
+    site.start(&["c"]).await;
+    site.ring.advance(SECOND).await;
+    site.end(&["c"]).await;
+    site.start(&["a", "b"]).await;
+    site.ring.advance(SECOND * 9).await;
+    site.start(&["c"]).await;
+    site.assert_holds_all().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_stopped_while_nats_is_away_leaves_its_copies() {
+    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    site.ring.cut("a");
+    site.ring.leave("a").await.unwrap_err();
+    site.start(&["a"]).await;
+    site.assert_holds_all().await;
+}

@@ -95,6 +95,13 @@ fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (F
         return (place.read_all(bounds).judged(last, folder), None);
     };
     let found = match replay(place, bounds, disk_log.stamp()).map(|found| found.judged(last, folder)) {
+        // A release that knows no logs may have run since, and left copies.
+        Some(outdated) if outdated.freshness == Freshness::Outdated => {
+            disk_log.remove();
+            let mut found = place.read_all(bounds).judged(last, folder);
+            found.refused.extend(outdated.refused.into_iter().filter(|partition| !found.kept.contains_key(partition)));
+            found
+        }
         Some(found) => {
             shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(place.file(partition)));
             disk_log.goes_on_with(found.kept.keys().copied().collect(), found.ended);
@@ -102,8 +109,8 @@ fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (F
         }
         None => place.read_all(bounds).judged(last, folder),
     };
-    // They are out of date, or would be by the next start.
-    if !logs || found.freshness == Freshness::Outdated {
+    // By the next start they would be out of date.
+    if !logs {
         disk_log.remove();
     }
     (found, logs.then_some(disk_log))

@@ -95,7 +95,9 @@ impl Machine {
         let returns = |id: &NodeId| {
             let member = &self.view.members.get(&id.node)?.record;
             let delay = Duration::from_millis(member.return_ms);
-            let is_it = member.incarnation == id.incarnation && member.state == MemberState::Left;
+            // A later life may have left again before anything was planned.
+            let has_left_again = member.return_ms > 0 && member.incarnation.continues(&id.incarnation);
+            let is_it = (member.incarnation == id.incarnation || has_left_again) && member.state == MemberState::Left;
             // It is here again, and about to be planned.
             let comes = member.state != MemberState::Left && member.incarnation.continues(&id.incarnation);
             (is_it || comes).then_some(self.began + delay.max(self.timing.returns_after_leaving))

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::Copies;
 use super::super::files::{Copy, Place};
+use super::super::{Copies, Kept};
 use super::{DiskLog, named};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::types::{PartitionId, Time};
@@ -48,6 +48,24 @@ pub(in crate::node) async fn write_bases(
         if all {
             due = parts.clock.now() + every;
         }
+    }
+}
+
+impl DiskLog {
+    /// The node has ended with these copies: those that came a moment ago get their bases, and all reaches the disk.
+    pub(in crate::node) fn finish(&self, parts: &NodeParts, shape: &RingShape, kept: &Kept) {
+        let place = Place { life: uuid::Uuid::nil(), folder: &self.folder, parts, shape };
+        for (partition, follower) in &kept.followers {
+            let mut log = self.log();
+            let Some(at) = follower.at().filter(|_| log.file.is_some() && !log.whole.contains(partition)) else {
+                continue;
+            };
+            match place.write_base(*partition, Copy { promised: follower.promised(), at, since: Some(log.at) }) {
+                Ok(_) => _ = log.whole.insert(*partition),
+                Err(error) => tracing::warn!(%partition, %error, "the copy is not left for the next start"),
+            }
+        }
+        self.sync();
     }
 }
 

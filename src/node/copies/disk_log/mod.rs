@@ -124,7 +124,7 @@ struct Log {
 
 impl DiskLog {
     /// Whether a process of this name has written there.
-    pub(super) fn is_there(parts: &NodeParts, folder: &Path) -> bool {
+    pub(in crate::node) fn is_there(parts: &NodeParts, folder: &Path) -> bool {
         !log_numbers(folder, &format!("{}.{}", parts.ring, parts.node)).is_empty()
     }
 
@@ -195,7 +195,7 @@ impl DiskLog {
     }
 
     /// Nothing stays of what was written down.
-    pub(super) fn remove(&self) {
+    pub(in crate::node) fn remove(&self) {
         remove_all(&self.folder, &self.name);
     }
 

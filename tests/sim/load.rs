@@ -109,6 +109,9 @@ impl Figures {
     }
 }
 
+/// The client that is to show that owners answer, perhaps while the load still goes on.
+pub(crate) const PROBE: usize = usize::MAX;
+
 /// One request through a node, or without one as a plain client; judged. Answers how it ended.
 pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: Option<usize>) -> Answered {
     let Wanted { key, asked, level } = wanted;
@@ -126,7 +129,7 @@ pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: O
             tokio::time::sleep(Duration::from_millis(100)).await;
             ((Answered::Refused, "no node is there".to_owned()), None)
         }
-        Some(Some(through)) => native(world, wanted, through).await,
+        Some(Some(through)) => native(world, client, wanted, through).await,
     };
     witness.judge(|judge, now| match age {
         None => judge.register.ended(key, asked, began, (answered, now)),
@@ -179,7 +182,7 @@ fn invalidates(world: &World) -> bool {
 type Ended = ((Answered, String), Option<Duration>);
 
 /// Through a node: its end, or its standing still, is its caller's.
-async fn native(world: &World, wanted: Wanted, through: Through) -> Ended {
+async fn native(world: &World, client: usize, wanted: Wanted, through: Through) -> Ended {
     let Wanted { key, asked, level } = wanted;
     let caller: Arc<dyn Caller> = match world.scenario.load.nameless {
         true => Arc::new(Nameless(through.ring.clone())),
@@ -194,7 +197,7 @@ async fn native(world: &World, wanted: Wanted, through: Through) -> Ended {
     let tag = String::from_utf8_lossy(&key).into_owned();
     let cache = if invalidates(world) { cache.with_tags([&tag[..]]).expect("a key of digits") } else { cache };
     let near = through.near.map(|near| level.map_or(near.clone(), |level| near.with_consistency(level)));
-    let others_answer = near.is_some() || world.copies_answer();
+    let others_answer = client != PROBE && (near.is_some() || world.copies_answer());
     let from = ReadFrom::ALL[world.figures.requests() as usize % ReadFrom::ALL.len()];
     let mut age = None;
     let call = async {

@@ -210,4 +210,6 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         81730,
         "operators wanted three copies instead of one, who plans had not heard of it yet, and two nodes were asked for all of them",
     ),
+    // It was this simulation that was wrong.
+    (2174, "the read that is to show that an owner serves let a copy answer, which did not have the write yet"),
 ];

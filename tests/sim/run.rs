@@ -326,7 +326,7 @@ async fn every_partition_serves(world: &Arc<World>) -> Result<(), Broken> {
     for key in first..world.keys.len() {
         let asked = world.figures.next_write(None);
         for asked in [asked, crate::history::Asked::Get] {
-            let answered = load::request(world, usize::MAX, Wanted { key, asked, level }, Some(key)).await;
+            let answered = load::request(world, load::PROBE, Wanted { key, asked, level }, Some(key)).await;
             let unserved = [Answered::Unknown, Answered::Refused, Answered::TooFew, Answered::Missing];
             let served = !unserved.contains(&answered);
             ensure(served, "every partition serves after the faults", || {

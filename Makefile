@@ -69,10 +69,10 @@ rules: ## the rules of ring and copies against worlds drawn from seeds: all of t
 openapi: install clients ## requests drawn from /openapi.json for some minutes, answers judged by it; the checks make a few
 	NATS_RING_REQUIRE_CLIENTS=1 OPENAPI_EXAMPLES='$(or $(OPENAPI_EXAMPLES),100)' $(CARGO) test --locked --test processes openapi
 
-monitoring: ## writes the Prometheus rules and the Grafana board of deploy/ from docs/metrics.md
+monitoring: ## writes the Prometheus rules and the Grafana board of deploy/ from docs/reference/metrics.md
 	NATS_RING_WRITE_MONITORING=1 $(CARGO) test --locked --test processes rules_and_board
 
-guards-table: ## writes the table of docs/guards.md from src/types/guard.rs
+guards-table: ## writes the table of docs/internals/guards.md from src/types/guard.rs
 	NATS_RING_WRITE_GUARDS=1 $(CARGO) test --locked --test architecture table_of_guards
 
 explore: ## every interleaving of a small ring; EXPLORE=<scenario>, EXPLORE_LIMIT=<situations>, 20 million unless told
@@ -86,7 +86,7 @@ bench-check: install ## fails where requests have become dearer: allocations, me
 	$(OPTIMISED_CARGO) test $(OPTIMISED) --test memory costs::
 	NATS_RING_BENCH_SHORT=1 $(OPTIMISED_CARGO) bench $(OPTIMISED) $(BENCHES_CHECKED:%=--bench %)
 
-table: install ## the program beside baselines and peers, into docs/performance.md; ONLY='http writes' ROUNDS=5 SECONDS_EACH=2
+table: install ## the program beside baselines and peers, into docs/reference/performance.md; ONLY='http writes' ROUNDS=5 SECONDS_EACH=2
 	$(CARGO) build $(RELEASE) --features baselines --bins
 	@scripts/olric.sh
 	python3 -B benches/table/table.py $(ONLY)
@@ -115,7 +115,7 @@ sim-guards: ## searches, for each guard of the protocol, the seed that breaks wi
 install: ## nats-server, and the nats command line where it can be had, into nats/.bin
 	@$(INSTALL)
 
-clients: ## the clients that the programs of docs/clients.md use, into target/clients; and the databases of the tests
+clients: ## the clients that the programs of docs/guides/clients.md use, into target/clients; and the databases of the tests
 	@scripts/client_deps.sh
 	@scripts/databases.sh
 	@scripts/promtool.sh

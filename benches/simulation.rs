@@ -2,7 +2,7 @@
 //! time. Others on the machine do not count.
 //!
 //! `cargo bench --bench simulation`, with a part of a name to run only some. The figures are in
-//! `docs/decisions/0005-simulated-time.md`. `NATS_RING_BENCH_SHORT=1`: small rings for a tenth of the time, and the limits.
+//! `docs/internals/decisions/0005-simulated-time.md`. `NATS_RING_BENCH_SHORT=1`: small rings for a tenth of the time, and the limits.
 //!
 //! Rings of many partitions have limits, far above what they take: what costs a step as much as there are partitions is
 //! above them.

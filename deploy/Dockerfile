@@ -2,7 +2,7 @@
 #
 #   docker build -f deploy/Dockerfile -t nats-ring .
 #
-# docs/containers.md says how it is run.
+# docs/guides/containers.md says how it is run.
 
 FROM rust:1.90-alpine AS build
 RUN apk add --no-cache build-base

@@ -1,4 +1,4 @@
-# Made from docs/metrics.md by `make monitoring`.
+# Made from docs/reference/metrics.md by `make monitoring`.
 groups:
   - name: nats-ring
     rules:

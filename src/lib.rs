@@ -121,5 +121,5 @@ pub use types::{Epoch, ErrorCode, FencingToken, NodeId, NodeName, PartitionCount
 
 /// The code of that page, compiled as it stands.
 #[cfg(doctest)]
-#[doc = include_str!("../docs/embedding.md")]
+#[doc = include_str!("../docs/guides/own-service.md")]
 struct Embedding;

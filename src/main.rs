@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// Resident memory stays near what the node holds: see docs/decisions/0002-memory.md for what was measured.
+/// Resident memory stays near what the node holds: see docs/internals/decisions/0002-memory.md for what was measured.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

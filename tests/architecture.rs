@@ -100,33 +100,33 @@ const DOCUMENTS: &[&str] = &[
     "LICENSE",
     "LICENSE-MIT",
     "LICENSE-APACHE",
-    "docs/entries.md",
-    "docs/http.md",
-    "docs/cli.md",
-    "docs/configuration.md",
-    "docs/databases.md",
-    "docs/embedding.md",
-    "docs/deployment.md",
-    "docs/guarantees.md",
-    "docs/architecture.md",
-    "docs/protocol.md",
-    "docs/copies.md",
-    "docs/failures.md",
-    "docs/reference.md",
-    "docs/guards.md",
-    "docs/clients.md",
-    "docs/security.md",
-    "docs/operations.md",
-    "docs/containers.md",
-    "docs/health.md",
-    "docs/journal.md",
-    "docs/metrics.md",
-    "docs/traces.md",
-    "docs/topologies.md",
-    "docs/performance.md",
-    "docs/faults.md",
-    "docs/exploration.md",
-    "docs/decisions/README.md",
+    "docs/reference/commands.md",
+    "docs/reference/http.md",
+    "docs/reference/cli.md",
+    "docs/reference/settings.md",
+    "docs/guides/databases.md",
+    "docs/guides/own-service.md",
+    "docs/guides/deploying.md",
+    "docs/reference/guarantees.md",
+    "docs/internals/architecture.md",
+    "docs/internals/protocol.md",
+    "docs/internals/replication.md",
+    "docs/internals/failures.md",
+    "docs/internals/formats.md",
+    "docs/internals/guards.md",
+    "docs/guides/clients.md",
+    "docs/guides/security.md",
+    "docs/guides/operating.md",
+    "docs/guides/containers.md",
+    "docs/reference/alerts.md",
+    "docs/guides/journal.md",
+    "docs/reference/metrics.md",
+    "docs/guides/tracing.md",
+    "docs/guides/topologies.md",
+    "docs/reference/performance.md",
+    "docs/internals/fault-campaign.md",
+    "docs/internals/exploration.md",
+    "docs/internals/decisions/README.md",
 ];
 
 fn root() -> &'static Path {
@@ -283,7 +283,7 @@ fn no_test_is_ignored() {
 
 #[test]
 fn the_files_that_the_page_on_architecture_names_are_there() {
-    let page = fs::read_to_string(root().join("docs/architecture.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/internals/architecture.md")).unwrap();
     let named = page.split('`').filter(|text| text.starts_with("src/"));
     let missing: Vec<_> = named.clone().filter(|file| !root().join(file).exists()).collect();
     assert!(missing.is_empty() && named.count() > 30, "{missing:?}");
@@ -292,7 +292,7 @@ fn the_files_that_the_page_on_architecture_names_are_there() {
 /// `make guards-table` writes the first three columns; seeds and tests are checked by `tests/sim`.
 #[test]
 fn the_table_of_guards_is_written_from_their_comments() {
-    let file = root().join("docs/guards.md");
+    let file = root().join("docs/internals/guards.md");
     let page = fs::read_to_string(&file).unwrap();
     let rows = page.lines().skip_while(|line| !line.starts_with("| guard |")).skip(2);
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
@@ -306,7 +306,7 @@ fn the_table_of_guards_is_written_from_their_comments() {
     if std::env::var_os("NATS_RING_WRITE_GUARDS").is_some() {
         return fs::write(file, written).unwrap();
     }
-    assert!(written == page, "docs/guards.md is out of date: make guards-table");
+    assert!(written == page, "docs/internals/guards.md is out of date: make guards-table");
 }
 
 #[test]

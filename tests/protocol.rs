@@ -1,4 +1,4 @@
-//! The documents hold: every row of docs/failures.md's tables names a test that there is, and every link between
+//! The documents hold: every row of docs/internals/failures.md's tables names a test that there is, and every link between
 //! the documents leads somewhere.
 #![allow(clippy::unwrap_used)]
 
@@ -77,7 +77,7 @@ fn missing(file: &str, beginning: &str) -> Option<String> {
 
 #[test]
 fn every_row_of_the_failure_tables_names_a_test_that_is_there() {
-    let page = text("docs/failures.md");
+    let page = text("docs/internals/failures.md");
     let wrong: Vec<String> =
         page.lines().flat_map(named_tests).filter_map(|(file, beginning)| missing(file, beginning)).collect();
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
@@ -91,10 +91,10 @@ fn every_row_of_the_failure_tables_names_a_test_that_is_there() {
 /// Two pages of print are some 1,300 words.
 #[test]
 fn the_protocol_stays_two_pages_long() {
-    let words = text("docs/protocol.md").split_whitespace().count();
+    let words = text("docs/internals/protocol.md").split_whitespace().count();
     assert!(
         words <= 1_350,
-        "docs/protocol.md has {words} words: what is detail belongs to docs/copies.md or docs/reference.md"
+        "docs/internals/protocol.md has {words} words: what is detail belongs to docs/internals/replication.md or docs/internals/formats.md"
     );
 }
 
@@ -121,7 +121,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
 
 fn documents() -> Vec<String> {
     let mut found = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned(), "CHANGELOG.md".to_owned()];
-    for folder in ["docs", "docs/decisions"] {
+    for folder in ["docs", "docs/internals/decisions"] {
         let names = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
         let pages =
             names.map(|name| format!("{folder}/{}", name.to_string_lossy())).filter(|name| name.ends_with(".md"));

@@ -1,4 +1,4 @@
-"""`make table`: measures the program beside its baselines and peers, in turns, and writes the figures of docs/performance.md.
+"""`make table`: measures the program beside its baselines and peers, in turns, and writes the figures of docs/reference/performance.md.
 
 With names of groups as arguments it measures those, and writes nothing.
 """
@@ -199,12 +199,12 @@ def plots() -> None:
             ring = Ring(ground, nodes)
             for name, line in scaled.items():
                 line.append((nodes, ring.bench(64, writes=name == "writes")["per_second"]))
-    (ROOT / "docs/performance-nodes.svg").write_text(plot("nodes, all on one machine", "requests a second, 64 in flight", scaled))
+    (ROOT / "docs/reference/performance-nodes.svg").write_text(plot("nodes, all on one machine", "requests a second, 64 in flight", scaled))
     with Ground() as ground:
         ring, rates = Ring(ground, 3), [int(scaled["reads"][2][1] * tenths / 10) for tenths in range(1, 9)]
         runs = [(rate, ring.bench(256, "--rate", rate)) for rate in rates]
     lines = {name: [(rate, run[f"{name}_ms"]) for rate, run in runs] for name in ["p50", "p99"]}
-    (ROOT / "docs/performance-latency.svg").write_text(plot("reads a second that are offered", "milliseconds from when a read was due", lines))
+    (ROOT / "docs/reference/performance-latency.svg").write_text(plot("reads a second that are offered", "milliseconds from when a read was due", lines))
 
 
 def cores(ground: Ground) -> Iterator[str]:
@@ -220,7 +220,7 @@ def write_page(measured: dict[str, list[str]]) -> None:
     machine = f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}. {ROUNDS} rounds of {SECONDS} s."
     tables = {name: measured.pop(name) for name in ["cores", "hits"]}
     tables["table"] = [machine, "", "| what | ours | beside | theirs | ratio | aim |", "|---|---|---|---|---|---|", *chain(*measured.values())]
-    page = ROOT / "docs/performance.md"
+    page = ROOT / "docs/reference/performance.md"
     place = r"(?s)(<!-- make (\w+) -->).*?(<!-- end -->)"
     page.write_text(re.sub(place, lambda found: "\n".join([found[1], *tables[found[2]], "", found[3]]), page.read_text()))
 

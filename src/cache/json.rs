@@ -361,7 +361,7 @@ pub(crate) struct Place<'a> {
     pub(crate) copies: Copies,
 }
 
-/// The answer to a command, as docs/reference.md has it.
+/// The answer to a command, as docs/internals/formats.md has it.
 pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'_>) -> Bytes {
     let node = place.node;
     let text = match (command, answer) {

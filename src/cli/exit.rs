@@ -8,7 +8,7 @@ use crate::connect::ConnectError;
 use crate::coord::StoreError;
 use crate::node::{MetaError, NodeError, StartError};
 
-/// The program's exit codes; docs/cli.md lists them with what to do.
+/// The program's exit codes; docs/reference/cli.md lists them with what to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Code {

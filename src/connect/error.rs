@@ -52,7 +52,7 @@ pub enum ConnectError {
     },
     /// The server knows the user, who may not do what is needed. Not retried.
     #[error(
-        "NATS at {servers} does not permit what is needed: {reason}; give the user the permissions of docs/security.md"
+        "NATS at {servers} does not permit what is needed: {reason}; give the user the permissions of docs/guides/security.md"
     )]
     Forbidden {
         /// Who refused.

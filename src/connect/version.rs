@@ -28,7 +28,7 @@ pub(crate) fn loses_keys(version: &str) -> Option<String> {
     numbers(version).filter(|found| (first..=last).contains(found)).map(|_| {
         format!(
             "NATS server {version} loses keys of the ring's bucket when it restarts, and then partitions cannot be written any more: \
-             upgrade it to 2.12.10 or later, and see docs/operations.md for what to remove first"
+             upgrade it to 2.12.10 or later, and see docs/guides/operating.md for what to remove first"
         )
     })
 }

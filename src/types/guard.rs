@@ -2,7 +2,7 @@
 //!
 //! [`holds`] stands as one condition where a rule is kept. In a normal build it is `true` and leaves no trace. With the
 //! feature `guard-switches`, which only the crate's own tests turn on, a thread can switch rules off for itself
-//! (`without`): the simulation must then find what their absence does. `docs/guards.md` says what it found.
+//! (`without`): the simulation must then find what their absence does. `docs/internals/guards.md` says what it found.
 
 macro_rules! guards {
     ($($(#[doc = $doc:literal])+ $name:ident = $text:literal,)+) => {
@@ -16,7 +16,7 @@ macro_rules! guards {
             /// All of them.
             pub const ALL: &[Self] = &[$(Self::$name,)+];
 
-            /// Its comment, on one line: `docs/guards.md` is written from it.
+            /// Its comment, on one line: `docs/internals/guards.md` is written from it.
             #[cfg(feature = "guard-switches")]
             pub const fn comment(self) -> &'static str {
                 match self {

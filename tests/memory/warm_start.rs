@@ -122,7 +122,7 @@ async fn restart_as_drawn(seed: u64) {
     let ending = if seed.is_multiple_of(2) { Ending::Drained } else { Ending::Killed };
     let mut names = ["a", "b", "c", "d", "e"][..3 + seed as usize % 3].to_vec();
     let mut site = Site::new(seed, ending, &names).await;
-    // A store from before the first claims lets newcomers begin all partitions anew: a limit, see docs/copies.md.
+    // A store from before the first claims lets newcomers begin all partitions anew: a limit, see docs/internals/replication.md.
     site.ring.advance(SECOND * 30).await;
     let chance = site.ring.chance();
     let draw = |below: usize| chance.number() as usize % below;

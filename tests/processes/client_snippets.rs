@@ -1,4 +1,4 @@
-//! The programs of `docs/clients.md`, taken from the page as they stand and run against a real server and two nodes, with the
+//! The programs of `docs/guides/clients.md`, taken from the page as they stand and run against a real server and two nodes, with the
 //! mapping of `nats/mapping.conf` and without it: each prints what the page says.
 //!
 //! `scripts/client_deps.sh` brings their NATS clients. A language that is not there is skipped, and said so loudly; where
@@ -37,7 +37,7 @@ const LANGUAGES: [Language; 3] = [
 ];
 
 fn page() -> String {
-    std::fs::read_to_string(cli::root().join("docs/clients.md")).unwrap()
+    std::fs::read_to_string(cli::root().join("docs/guides/clients.md")).unwrap()
 }
 
 /// The blocks that begin with `fence`, below `heading`.

@@ -300,7 +300,7 @@ fn help_lists_every_flag_with_its_variable_and_every_exit_code() {
     let output = Command::new(env!("CARGO_BIN_EXE_nats-ring")).arg("--help").output().unwrap();
     assert_eq!(output.status.code(), Some(0));
     let help = String::from_utf8(output.stdout).unwrap();
-    let (settings, commands) = (include_str!("../../docs/configuration.md"), include_str!("../../docs/cli.md"));
+    let (settings, commands) = (include_str!("../../docs/reference/settings.md"), include_str!("../../docs/reference/cli.md"));
     let documented: Vec<&str> = settings.lines().filter_map(|line| line.strip_prefix("| `--")).collect();
     assert!(documented.len() >= 12);
     for line in documented {

@@ -18,7 +18,7 @@ fn every_variable_of_the_image_the_compose_file_and_the_statefulset_is_a_setting
         include_str!("../../deploy/Dockerfile"),
         include_str!("../../deploy/compose.yaml"),
         include_str!("../../deploy/kubernetes.yaml"),
-        include_str!("../../docs/containers.md"),
+        include_str!("../../docs/guides/containers.md"),
     ];
     for file in files {
         let named = variables(file);

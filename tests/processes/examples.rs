@@ -155,14 +155,14 @@ fn every_example_says_its_command_and_is_listed_on_its_page() {
     // That one takes part in tests/faults only.
     let expected: BTreeSet<String> = here.iter().chain(&["fenced_writer"]).map(|name| (*name).to_owned()).collect();
     assert_eq!(names, expected, "an example that no test here runs");
-    let page = std::fs::read_to_string(root.join("docs/embedding.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("docs/guides/own-service.md")).unwrap();
     for name in names {
         let text = std::fs::read_to_string(root.join(format!("examples/{name}.rs"))).unwrap();
         let head = text.lines().take_while(|line| line.starts_with("//!")).collect::<Vec<_>>().join("\n");
         assert!(head.contains(&format!("cargo run --example {name}")), "{name} does not say its command");
         assert!(
             name == "fenced_writer" || page.contains(&format!("examples/{name}.rs")),
-            "{name} is not in docs/embedding.md"
+            "{name} is not in docs/guides/own-service.md"
         );
     }
 }

@@ -2,7 +2,7 @@
 //! ignored, and what would be misread is refused, naming both formats.
 //!
 //! In: the golden lines of `tests/vectors/formats`. The cache's own formats are tested in `src/cache/tests/formats.rs`.
-//! docs/reference.md, "Formats and versions", has the rules.
+//! docs/internals/formats.md, "Formats and versions", has the rules.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -170,7 +170,7 @@ fn todays_records_are_written_and_read_as_the_golden_lines_have_them() {
         .map(|(key, record)| format!("{} {}", key.text(), String::from_utf8(record.encode().to_vec()).unwrap()))
         .collect();
     let golden: Vec<_> = lines(RECORDS, "today").iter().map(|(key, json)| format!("{key} {json}")).collect();
-    assert_eq!(written, golden, "what is written changed: see the rules in docs/reference.md\n{}", written.join("\n"));
+    assert_eq!(written, golden, "what is written changed: see the rules in docs/internals/formats.md\n{}", written.join("\n"));
     for ((key, record), (_, json)) in records().into_iter().zip(lines(RECORDS, "today")) {
         assert_eq!(Record::decode(&key, json.as_bytes()).unwrap(), record);
     }
@@ -253,7 +253,7 @@ fn a_record_that_would_be_misread_is_refused_by_key_and_by_both_formats() {
 fn todays_messages_are_written_and_read_as_the_golden_lines_have_them() {
     let written: Vec<_> = heads().iter().map(|head| format!("{} {}", head.name, hex(&head.sealed))).collect();
     let golden: Vec<_> = lines(MESSAGES, "today").iter().map(|(name, bytes)| format!("{name} {bytes}")).collect();
-    assert_eq!(written, golden, "what is written changed: see the rules in docs/reference.md\n{}", written.join("\n"));
+    assert_eq!(written, golden, "what is written changed: see the rules in docs/internals/formats.md\n{}", written.join("\n"));
     for (head, (_, bytes)) in heads().iter().zip(lines(MESSAGES, "today")) {
         assert_eq!((head.read)(&unhex(bytes)).unwrap(), head.shown);
     }

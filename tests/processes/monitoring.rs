@@ -1,4 +1,4 @@
-//! The tables of `docs/metrics.md` are the source of the Prometheus rules and the Grafana board, and say just what a node has.
+//! The tables of `docs/reference/metrics.md` are the source of the Prometheus rules and the Grafana board, and say just what a node has.
 //!
 //! `make monitoring` writes the two files anew.
 
@@ -21,7 +21,7 @@ const RULES: &str = "deploy/prometheus-rules.yaml";
 
 /// The rows of the tables whose first column has this title, each with the heading above it.
 fn rows<const N: usize>(title: &str) -> Vec<(String, [String; N])> {
-    let page = std::fs::read_to_string(cli::root().join("docs/metrics.md")).unwrap();
+    let page = std::fs::read_to_string(cli::root().join("docs/reference/metrics.md")).unwrap();
     let (mut heading, mut rows) = ("", Vec::new());
     for block in page.split("\n\n") {
         heading = block.strip_prefix("## ").unwrap_or(heading);
@@ -115,7 +115,7 @@ fn board() -> Value {
 
 fn rules() -> String {
     let mut text =
-        "# Made from docs/metrics.md by `make monitoring`.\ngroups:\n  - name: nats-ring\n    rules:\n".to_owned();
+        "# Made from docs/reference/metrics.md by `make monitoring`.\ngroups:\n  - name: nats-ring\n    rules:\n".to_owned();
     for (_, [name, expr, lasting, severity, because, advice]) in rows("rule") {
         let [expr, because, advice] = [expr, because, advice].map(Value::from);
         text += &format!("      - alert: NatsRing{name}\n        expr: {expr}\n        for: {lasting}\n");

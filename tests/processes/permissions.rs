@@ -1,4 +1,4 @@
-//! The permissions of `docs/security.md`, taken from there as they stand: with no more than those a ring works, and a
+//! The permissions of `docs/guides/security.md`, taken from there as they stand: with no more than those a ring works, and a
 //! client cannot touch its bucket.
 #![allow(clippy::unwrap_used)]
 
@@ -27,7 +27,7 @@ const NODE: [&str; 6] =
 
 /// The page's configuration.
 fn documented() -> String {
-    let page = include_str!("../../docs/security.md");
+    let page = include_str!("../../docs/guides/security.md");
     let (_, after) = page.split_once("```conf\n").unwrap();
     after.split_once("```").unwrap().0.to_owned()
 }

@@ -229,7 +229,7 @@ async fn wait_until_served(sandbox: &mut Sandbox, nodes: &[(String, u16)]) {
     sandbox.assert_all_running();
 }
 
-const RING: (&str, &str) = ("docs/cli.md", "A ring by hand");
+const RING: (&str, &str) = ("docs/reference/cli.md", "A ring by hand");
 
 #[tokio::test]
 async fn the_commands_of_the_readme_do_what_it_says() {
@@ -238,17 +238,17 @@ async fn the_commands_of_the_readme_do_what_it_says() {
 
 #[tokio::test]
 async fn the_commands_over_http_do_what_their_page_says() {
-    run_sections(&[RING, ("docs/http.md", ""), ("docs/health.md", "")]).await;
+    run_sections(&[RING, ("docs/reference/http.md", ""), ("docs/reference/alerts.md", "")]).await;
 }
 
 #[tokio::test]
 async fn the_commands_about_entries_do_what_their_page_says() {
-    run_sections(&[RING, ("docs/entries.md", "Loaded once"), ("docs/entries.md", "Hot keys")]).await;
+    run_sections(&[RING, ("docs/reference/commands.md", "Loaded once"), ("docs/reference/commands.md", "Hot keys")]).await;
 }
 
 #[tokio::test]
 async fn the_commands_about_the_journal_show_what_happened() {
-    run_sections(&[("docs/journal.md", "")]).await;
+    run_sections(&[("docs/guides/journal.md", "")]).await;
 }
 
 #[tokio::test]
@@ -259,27 +259,27 @@ async fn the_commands_about_databases_read_and_write_a_table() {
         eprintln!("**** SKIPPED: there is no sqlite3 ****");
         return;
     }
-    run_sections(&[("docs/databases.md", "Try it")]).await;
+    run_sections(&[("docs/guides/databases.md", "Try it")]).await;
 }
 
 #[tokio::test]
 async fn the_commands_over_nats_do_what_their_page_says() {
-    run_sections(&[RING, ("docs/clients.md", "")]).await;
+    run_sections(&[RING, ("docs/guides/clients.md", "")]).await;
 }
 
 #[tokio::test]
 async fn the_commands_of_the_program_do_what_their_page_says() {
-    run_sections(&[RING, ("docs/cli.md", "")]).await;
+    run_sections(&[RING, ("docs/reference/cli.md", "")]).await;
 }
 
 #[tokio::test]
 async fn the_commands_of_a_deployment_form_a_ring_on_three_servers() {
-    run_sections(&[("docs/deployment.md", "Three servers, three zones")]).await;
+    run_sections(&[("docs/guides/deploying.md", "Three servers, three zones")]).await;
 }
 
 #[tokio::test]
 async fn the_example_of_embedding_counts_every_increment() {
-    run_sections(&[("docs/embedding.md", "A service that owns its keys")]).await;
+    run_sections(&[("docs/guides/own-service.md", "A service that owns its keys")]).await;
 }
 
 #[tokio::test]
@@ -342,18 +342,18 @@ fn make_test_fetches_the_servers_and_runs_all_tests() {
 fn no_command_of_these_pages_is_left_out() {
     for (name, run) in [
         ("README.md", &["", "Try it"][..]),
-        ("docs/http.md", &[""]),
-        ("docs/clients.md", &[""]),
-        ("docs/cli.md", &["", "A ring by hand"]),
-        ("docs/deployment.md", &["Three servers, three zones"]),
-        ("docs/embedding.md", &["A service that owns its keys"]),
-        ("docs/entries.md", &["Loaded once", "Hot keys"]),
-        ("docs/configuration.md", &[]),
-        ("docs/guarantees.md", &[]),
-        ("docs/health.md", &[""]),
-        ("docs/journal.md", &[""]),
-        ("docs/metrics.md", &[]),
-        ("docs/traces.md", &[]),
+        ("docs/reference/http.md", &[""]),
+        ("docs/guides/clients.md", &[""]),
+        ("docs/reference/cli.md", &["", "A ring by hand"]),
+        ("docs/guides/deploying.md", &["Three servers, three zones"]),
+        ("docs/guides/own-service.md", &["A service that owns its keys"]),
+        ("docs/reference/commands.md", &["Loaded once", "Hot keys"]),
+        ("docs/reference/settings.md", &[]),
+        ("docs/reference/guarantees.md", &[]),
+        ("docs/reference/alerts.md", &[""]),
+        ("docs/guides/journal.md", &[""]),
+        ("docs/reference/metrics.md", &[]),
+        ("docs/guides/tracing.md", &[]),
     ] {
         let page = page(name);
         let headings = std::iter::once("").chain(page.lines().filter_map(|line| line.strip_prefix("## ")));

@@ -47,7 +47,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         235,
         "who had failed to own and given back was taken for an owner, once a ring without that one's number began in its place",
     ),
-    // The same; what the store cannot refuse is said in docs/decisions/0009.
+    // The same; what the store cannot refuse is said in docs/internals/decisions/0009.
     (
         316,
         "a write that was sent before the store was replaced, and taken after it, was judged as if somebody had chosen it",
@@ -95,7 +95,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (5417, "the same"),
     // The same.
     (5547, "what an owner had written as it gave a move up was taken for what all members have"),
-    // The same; docs/protocol.md says that it is not promised.
+    // The same; docs/internals/protocol.md says that it is not promised.
     (3456, "a write that had waited with a frozen process lived longer there"),
     // `invariants::claims::tests::what_a_store_that_went_back_...`; it was this simulation that was wrong.
     (
@@ -154,7 +154,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         "a claim sent before the bucket was made anew landed after it, and its partition waited for ever for an owner without a lease",
     ),
     // `an_owner_of_the_ring_before_...` of `invariants::claims::tests` and `what_an_owner_of_the_ring_before_...` of
-    // `invariants::register::tests`; it was this simulation that was wrong: see docs/decisions/0009.
+    // `invariants::register::tests`; it was this simulation that was wrong: see docs/internals/decisions/0009.
     (
         33662,
         "a node began a ring in a bucket made anew, and an owner cut off since before was judged by the claims and versions of that one",
@@ -200,7 +200,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         "an owner deleted a key after the claim that took its partition over, before its members promised: its entry was missed",
     ),
     // `invariants::leases::tests::a_heartbeat_by_who_has_not_heard_...`; it was this simulation that was wrong: see
-    // docs/decisions/0009.
+    // docs/internals/decisions/0009.
     (
         57154,
         "a node that had not heard of a bucket made anew sent a heartbeat, which met its own next lease at a revision that came again",

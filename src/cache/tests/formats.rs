@@ -1,5 +1,5 @@
 //! Formats of the cache: today's bytes stay as they are and readable, what would be misread is refused. The golden lines
-//! are `tests/vectors/formats/cache.txt`; docs/reference.md, "Formats and versions", has the rules.
+//! are `tests/vectors/formats/cache.txt`; docs/internals/formats.md, "Formats and versions", has the rules.
 
 use futures::TryStreamExt;
 
@@ -117,7 +117,7 @@ async fn todays_messages_and_snapshots_are_written_as_the_golden_lines_have_them
         written.push(format!("snapshot {}", hex(&chunk)));
     }
     let golden: Vec<_> = lines("today").iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect();
-    assert_eq!(written, golden, "what is written changed: see the rules in docs/reference.md\n{}", written.join("\n"));
+    assert_eq!(written, golden, "what is written changed: see the rules in docs/internals/formats.md\n{}", written.join("\n"));
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! Nothing waits for a timer, or for another's answer: a bundle leaves once the tasks that can run have run. A subject gets
 //! bundles only after its reader has accepted an offer, by the very way that bundled answers will take. So releases that do not know
-//! them get none, nor does a node that may not answer so. See `docs/decisions/0023-bundles.md`.
+//! them get none, nor does a node that may not answer so. See `docs/internals/decisions/0023-bundles.md`.
 
 mod queue;
 mod wire;

@@ -165,7 +165,7 @@ impl Machine {
     }
 
     /// Whether a later revision of the claim names somebody else: not this node's to serve any more, whatever it
-    /// believed. Its lease has ended then, and it cannot act: it only has not heard of that yet (`docs/guards.md`).
+    /// believed. Its lease has ended then, and it cannot act: it only has not heard of that yet (`docs/internals/guards.md`).
     fn superseded(&self, partition: PartitionId, revision: Revision) -> bool {
         let later = self.view.claims.get(&partition).filter(|seen| seen.revision > revision);
         later.is_some_and(|seen| !seen.record.holder().is_some_and(|id| self.is_me(id)))

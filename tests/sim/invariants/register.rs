@@ -351,7 +351,7 @@ impl Register {
         })
     }
 
-    /// One version, one value; and one write, one version. But a write and its name are lost together (docs/decisions/0012): where
+    /// One version, one value; and one write, one version. But a write and its name are lost together (docs/internals/decisions/0012): where
     /// the owner's copy was, and the one it goes on from did not have it yet, or none is left, a write that was not answered is
     /// executed when it is sent again, though others may have read it meanwhile.
     fn is_of(&mut self, key: usize, version: Version, value: u64) -> Held {
@@ -379,7 +379,7 @@ impl Register {
     }
 
     /// No entry outlives its time, whatever became of it: handed over, its time runs on. Who takes in what came while its process
-    /// was frozen cannot tell how long it waited (docs/protocol.md, what is not promised): it lives longer by that.
+    /// was frozen cannot tell how long it waited (docs/internals/protocol.md, what is not promised): it lives longer by that.
     fn is_in_time(&self, key: usize, value: u64, began: Began) -> Held {
         let Some(life) = self.keys[key].lives.get(&value).copied() else { return Ok(()) };
         let Life { ttl, done: Some((_, done)), frozen, .. } = life else { return Ok(()) };

@@ -3,7 +3,7 @@
 //! Two nodes that own one partition each, a third that joins, and a budget of mishaps: a crash, a pause, a time-out of
 //! the store. The machines are the real ones; `moves` says what may happen next, `search` follows every possibility, and
 //! `canon` says when two situations are the same. In every one the invariants of `invariants` hold, and from every one
-//! the ring comes to rest with every partition at a live owner if nothing further goes wrong. `docs/exploration.md` says
+//! the ring comes to rest with every partition at a live owner if nothing further goes wrong. `docs/internals/exploration.md` says
 //! what is explored and what is not.
 //!
 //! `make explore` runs all scenarios as far as is sensible, `EXPLORE=<name>` one of them; without it the beginnings of two.

@@ -21,10 +21,10 @@ pub enum AdminError {
         what: &'static str,
     },
     /// NATS or JetStream did not do its part.
-    #[error("the ring's bucket cannot be used: {0}")]
+    #[error("cannot use the ring's bucket: {0}")]
     Store(String),
     /// No answer in time.
-    #[error("{what} took longer than {limit:?}: try again, or check JetStream with 'nats stream ls -a'")]
+    #[error("{what} timed out after {limit:?}: retry, or check JetStream with 'nats stream ls -a'")]
     Timeout {
         /// What was done.
         what: String,
@@ -32,7 +32,7 @@ pub enum AdminError {
         limit: Duration,
     },
     /// A record that the command depends on cannot be read.
-    #[error("key '{key}' of the ring's bucket cannot be read: {reason}")]
+    #[error("cannot read key '{key}' in the ring's bucket: {reason}")]
     Unreadable {
         /// Which.
         key: String,
@@ -40,7 +40,10 @@ pub enum AdminError {
         reason: String,
     },
     /// Others kept changing the same key.
-    #[error("key '{key}' was changed by others {tries} times in a row: try again")]
+    #[error(
+        "could not confirm the update of key '{key}' in {tries} attempts (concurrent changes or timeouts): retry \
+         the command"
+    )]
     Contended {
         /// Which.
         key: String,
@@ -48,7 +51,7 @@ pub enum AdminError {
         tries: u32,
     },
     /// A node nobody has heard of.
-    #[error("there is no node '{node}' in this ring; it knows {}", names(known))]
+    #[error("there is no node '{node}' in this ring; known nodes: {}", names(known))]
     UnknownNode {
         /// As given.
         node: NodeName,
@@ -56,7 +59,7 @@ pub enum AdminError {
         known: Vec<NodeName>,
     },
     /// A name that is in use.
-    #[error("node '{node}' is a member of the ring already")]
+    #[error("node '{node}' is already a member of the ring")]
     AlreadyMember {
         /// Which.
         node: NodeName,
@@ -70,7 +73,7 @@ pub enum AdminError {
         partitions: PartitionCount,
     },
     /// The node does not run.
-    #[error("node '{node}' is not live ({state}): only a running node can be drained, or taken away in a plan")]
+    #[error("node '{node}' is not live ({state}): only a running node can be drained or used with 'plan --without'")]
     NotLive {
         /// Which.
         node: NodeName,
@@ -79,8 +82,9 @@ pub enum AdminError {
     },
     /// Nobody could take what the node owns.
     #[error(
-        "{} of the {owned} partitions of node '{node}' could be taken by nobody: what the node holds for them would be \
-         lost; start another node first, or force it (drain --force)", stranded.len()
+        "drain not started: no other node can take {} of the {owned} partitions of node '{node}', so their data \
+         could be lost; start another node first, or use 'drain --force'",
+        stranded.len()
     )]
     NobodyElse {
         /// Which node.
@@ -91,7 +95,10 @@ pub enum AdminError {
         stranded: Vec<PartitionId>,
     },
     /// The node did not acknowledge.
-    #[error("node '{node}' did not acknowledge ({reason}): it may have restarted, be frozen, or of an older release")]
+    #[error(
+        "node '{node}' did not acknowledge the request ({reason}): it may be frozen, have restarted or run an older \
+         version; check with 'nats-ring nodes'"
+    )]
     NoAnswer {
         /// Which.
         node: NodeName,
@@ -99,7 +106,9 @@ pub enum AdminError {
         reason: String,
     },
     /// The node ended in another way than by leaving.
-    #[error("node '{node}' did not leave, it was {how}: what it had not handed over yet is taken over by others")]
+    #[error(
+        "the drain of node '{node}' failed because the node was {how}; other nodes take over its remaining partitions"
+    )]
     DrainBroken {
         /// Which.
         node: NodeName,
@@ -107,7 +116,7 @@ pub enum AdminError {
         how: &'static str,
     },
     /// The drain goes on, but the time to watch it is over.
-    #[error("node '{node}' still has {left} partitions after {limit:?}; its drain goes on")]
+    #[error("node '{node}' still owns {left} partitions after {limit:?}; the drain continues")]
     DrainSlow {
         /// Which.
         node: NodeName,
@@ -117,7 +126,7 @@ pub enum AdminError {
         limit: Duration,
     },
     /// The ring did not come to rest in time.
-    #[error("the ring is not at rest after {limit:?}: {reason}")]
+    #[error("the ring has not finished rebalancing after {limit:?}: {reason}")]
     Restless {
         /// How long it was watched.
         limit: Duration,
@@ -125,7 +134,7 @@ pub enum AdminError {
         reason: String,
     },
     /// The planner refused its input.
-    #[error("no plan can be made: {0}")]
+    #[error("cannot compute a plan: {0}")]
     Plan(String),
     /// There is no connection.
     #[error(transparent)]

@@ -228,7 +228,7 @@ impl Admin {
     /// The ring's own number, by which databases that it writes to know it.
     pub(crate) async fn ring_number(&self) -> Result<uuid::Uuid, AdminError> {
         let meta = self.read().await?.meta;
-        meta.map(|meta| meta.nonce).ok_or_else(|| AdminError::Store("the ring's bucket has no 'meta'".to_owned()))
+        meta.map(|meta| meta.nonce).ok_or_else(|| AdminError::Store("its 'meta' key is missing".to_owned()))
     }
 
     /// Waits until the plan was made with the present configuration, nobody joins or drains, and every claim is as

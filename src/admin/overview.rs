@@ -163,7 +163,7 @@ fn node(
 }
 
 fn warnings(state: &State, config: &RingConfig) -> Vec<String> {
-    let unreadable = state.unreadable.iter().map(|(key, reason)| format!("key '{key}' cannot be read: {reason}"));
+    let unreadable = state.unreadable.iter().map(|(key, reason)| format!("cannot read metadata key '{key}': {reason}"));
     let pins = config.pins.iter().filter_map(|(partition, node)| idle_pin(state, *partition, node));
     unreadable.chain(pins).collect()
 }
@@ -174,10 +174,10 @@ pub(super) fn idle_pin(state: &State, partition: PartitionId, node: &NodeName) -
     let member = members.iter().find(|member| member.id.node == *node);
     let reason = match member {
         _ if !state.partitions().contains(partition) => "the ring has no such partition",
-        None => "that node is away",
-        Some(member) if member.draining => "that node is draining",
-        Some(member) if member.excluded.contains(&partition) => "that node could not start it a moment ago",
+        None => "the node is offline",
+        Some(member) if member.draining => "the node is draining",
+        Some(member) if member.excluded.contains(&partition) => "the node recently failed to start the partition",
         Some(_) => return None,
     };
-    Some(format!("the pin of partition {partition} to node '{node}' is not in force: {reason}"))
+    Some(format!("the pin of partition {partition} to node '{node}' has no effect: {reason}"))
 }

@@ -121,8 +121,8 @@ impl Admin {
             let stranded = stranded_by(&state, &id)?;
             let alone = others(&state, node).iter().all(|member| member.draining);
             if !stranded.is_empty() || alone {
-                let what = if alone { "no other node".to_owned() } else { format!("nobody for {}", list(&stranded)) };
-                let message = format!("there is {what} to take what '{node}' owns: its entries would be lost");
+                let what = if alone { "the partitions".to_owned() } else { list(&stranded) };
+                let message = format!("no other node can take over {what} from '{node}', so data would be lost");
                 reasons.push(Reason { code: "nobody_else", message });
             }
             reasons.extend(only_copies(&state, &id));
@@ -142,13 +142,13 @@ fn only_copies(state: &State, id: &NodeId) -> Option<Reason> {
     if only.is_empty() || copies_wanted(state, &config) == 1 {
         return None;
     }
-    let message = format!("'{}' has the only copy in sync of {}", id.node, list(&only));
+    let message = format!("'{}' has the only in-sync replica of {}", id.node, list(&only));
     Some(Reason { code: "only_copy", message })
 }
 
 /// What keeps copies from being where the plan wants them.
 pub(super) fn copying(seen: &Overview) -> Option<Reason> {
-    let message = || format!("copies are being made or dropped of {}", list(&seen.copying));
+    let message = || format!("replicas of {} are being synced or dropped", list(&seen.copying));
     (!seen.copying.is_empty()).then(|| Reason { code: "copying", message: message() })
 }
 
@@ -157,27 +157,27 @@ pub(super) fn restlessness(seen: &Overview, but: Option<&NodeName>) -> Vec<Reaso
     let mut reasons = Vec::new();
     let mut because = |code, message: String| reasons.push(Reason { code, message });
     if seen.plan_version == 0 {
-        because("no_plan", "no plan was made yet".to_owned());
+        because("no_plan", "the ring has no plan yet".to_owned());
     } else if !seen.plan_current {
-        because("replanning", "the plan was not yet made with the present configuration".to_owned());
+        because("replanning", "the plan does not reflect the latest configuration yet".to_owned());
     }
     if !seen.unowned.is_empty() {
-        because("unowned", format!("nobody owns {}", list(&seen.unowned)));
+        because("unowned", format!("there is no owner for {}", list(&seen.unowned)));
     }
     if !seen.orphaned.is_empty() {
-        because("orphaned", format!("the owner is gone of {}", list(&seen.orphaned)));
+        because("orphaned", format!("the owner of {} is down", list(&seen.orphaned)));
     }
     let owned = |p: &&PartitionMove| !seen.unowned.contains(&p.partition) && !seen.orphaned.contains(&p.partition);
     let moving: Vec<PartitionId> = seen.moves.iter().filter(owned).map(|m| m.partition).collect();
     if !moving.is_empty() {
-        because("moving", format!("another owner is planned for {}", list(&moving)));
+        because("moving", format!("a handoff is pending for {}", list(&moving)));
     }
     for node in &seen.nodes {
         let (name, other) = (&node.node, but != Some(&node.node));
         match node.state {
             NodeState::Joining => because("joining", format!("node '{name}' is joining")),
             NodeState::Draining if other => because("draining", format!("node '{name}' is draining")),
-            NodeState::Suspect => because("suspect", format!("node '{name}' does not renew its lease")),
+            NodeState::Suspect => because("suspect", format!("node '{name}' is not renewing its lease")),
             _ => {}
         }
     }
@@ -236,7 +236,7 @@ mod tests {
     fn whoever_has_the_only_copy_in_sync_is_not_safe_to_stop() {
         let reason = |state: &State, node: &str| only_copies(state, &id(node)).map(|reason| reason.message);
         let one = state(&["a"], true);
-        assert_eq!(reason(&one, "a").unwrap(), "'a' has the only copy in sync of partition 0");
+        assert_eq!(reason(&one, "a").unwrap(), "'a' has the only in-sync replica of partition 0");
         assert_eq!(reason(&one, "b"), None, "it has none");
         let mut both = state(&["b", "a"], true);
         assert_eq!((reason(&both, "a"), reason(&both, "b")), (None, None));

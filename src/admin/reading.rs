@@ -37,7 +37,7 @@ impl Admin {
 
     /// The ring as it is now, and what changes from then on.
     pub(super) async fn follow(&self) -> Result<(State, Items), AdminError> {
-        self.within("reading the ring", async {
+        self.within("reading the ring's metadata", async {
             let mut state = State::default();
             let ring = self.begin(WatchScope::Ring, &mut state).await?;
             let leases = self.begin(WatchScope::AllLeases, &mut state).await?;
@@ -68,7 +68,7 @@ impl Admin {
                 Some(WatchItem::Change(entry)) => _ = state.apply(&entry),
                 Some(WatchItem::Gap(_)) => {}
                 Some(WatchItem::Reset(reason)) => return Err(failed(reason)),
-                None => return Err(failed("its watch ended".to_owned())),
+                None => return Err(failed("the watch on the bucket was closed".to_owned())),
             }
         }
     }
@@ -152,5 +152,5 @@ pub(super) fn entries(item: WatchItem) -> Result<Vec<Entry>, AdminError> {
 
 /// A watch that ended by itself.
 pub(super) fn ended() -> AdminError {
-    AdminError::Store("its watch ended".to_owned())
+    AdminError::Store("the watch on the bucket was closed".to_owned())
 }

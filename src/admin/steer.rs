@@ -79,7 +79,7 @@ impl Wish<'_> {
             notes.extend(idle_pin(state, partition, node));
         }
         if config.paused && matches!(self, Self::Uncordon(_) | Self::Unpin(_)) {
-            notes.push("rebalancing is paused: nothing moves for this before it is resumed".to_owned());
+            notes.push("rebalancing is paused: this change moves no partitions until you resume".to_owned());
         }
         if matches!(self, Self::Replicas(_) | Self::Consistency(_)) {
             notes.extend(want_of_nodes(state, config));
@@ -87,7 +87,9 @@ impl Wish<'_> {
         let members = state.live_members();
         let mut taking = members.iter().filter(|member| !member.draining);
         if matches!(self, Self::Cordon(_)) && taking.all(|member| config.cordoned.contains(&member.id.node)) {
-            notes.push("every live node is cordoned: what nobody owns goes to them all the same".to_owned());
+            notes.push(
+                "every live node is cordoned: partitions without an owner are still assigned to these nodes".to_owned(),
+            );
         }
         notes
     }
@@ -131,19 +133,19 @@ fn want_of_nodes(state: &State, config: &RingConfig) -> Vec<String> {
     let members = state.live_members();
     let older = members.iter().find(|member| !member.replicates).map(|member| &member.id.node);
     if let Some(older) = older {
-        return vec![format!("no copies are kept while '{older}' runs a release or a service that keeps none")];
+        return vec![format!("replication is off while '{older}' runs a version or service that does not support it")];
     }
     let (nodes, factor) = (members.iter().filter(|member| !member.draining).count(), config.factor().get());
     let mut notes = Vec::new();
     if nodes < factor {
-        notes.push(format!("never more copies than nodes: {nodes} of {factor} are kept until more nodes join"));
+        notes.push(format!("too few nodes: partitions have {nodes} of {factor} replicas until more nodes join"));
     }
     let needed = config.consistency.copies_needed(factor);
     if nodes < needed {
         let level = config.consistency;
         notes.push(format!(
-            "{level} needs {needed} copies, there are {nodes} nodes: requests that name no other consistency are refused until more \
-             join"
+            "{level} needs {needed} replicas but only {nodes} can be assigned: requests at this level are rejected \
+             until more nodes join"
         ));
     }
     notes
@@ -155,7 +157,9 @@ fn editable(state: &State) -> Result<RingConfig, AdminError> {
         Some(Ok(config)) => Ok(config.clone()),
         Some(Err(reason)) => Err(AdminError::Unreadable {
             key: Key::Config.text(),
-            reason: format!("{reason}; mend it, or delete the key: then what the plan was made with holds"),
+            reason: format!(
+                "{reason}; fix the value, or delete the key to restore the configuration of the current plan"
+            ),
         }),
         None => Ok(state.config_in_force()),
     }

@@ -75,7 +75,7 @@ impl Admin {
     pub async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
         let found = self.store.answering_stream(&subject::all(&self.ring, operations)).await;
         found.unwrap_or_else(|error| {
-            tracing::debug!(%error, "streams are not told");
+            tracing::debug!(%error, "cannot check for streams that capture the ring's subjects");
             None
         })
     }
@@ -95,7 +95,7 @@ impl Admin {
         let answer = answer.map_err(|error| failed(error.to_string()));
         let read = answer.and_then(|answer| StatusAnswer::decode(&answer.payload).map_err(failed));
         if let Err(error) = &read {
-            tracing::debug!(%error, "a node did not say how it is");
+            tracing::debug!(%error, "node did not report its status");
         }
         (node.node, read.ok())
     }

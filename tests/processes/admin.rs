@@ -200,7 +200,7 @@ async fn a_pinned_partition_moves_and_stays_over_pause_resume_and_a_join() {
     world.nodes.remove("two").unwrap().shutdown().await.unwrap();
     let away = world.at_rest().await;
     assert_ne!(away.partitions[pinned.index()].owner, Some(name("two")));
-    assert!(away.warnings.iter().any(|warning| warning.contains("not in force")), "{:?}", away.warnings);
+    assert!(away.warnings.iter().any(|warning| warning.contains("has no effect")), "{:?}", away.warnings);
     assert!(world.admin.unpin(pinned).await.unwrap().changed);
     assert!(world.overview().await.warnings.is_empty());
     world.close().await;

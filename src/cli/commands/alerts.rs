@@ -14,7 +14,7 @@ use crate::types::NodeName;
 pub(super) const EXAMPLES: &str = "\
 Examples:
   nats-ring alerts
-  nats-ring alerts --check || page                # exit code 11 where one is active
+  nats-ring alerts --check || page                # exit code 11 if an alert is active
   nats-ring alerts --json | jq '.alerts[].name'";
 
 /// For commands that have more to say without it.
@@ -22,7 +22,7 @@ const ASIDE_LIMIT: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub(in crate::cli) struct AlertsArgs {
-    /// Ends with exit code 11 where an alert is active
+    /// Exit with code 11 if an alert is active
     #[arg(long)]
     check: bool,
     #[command(flatten)]
@@ -31,7 +31,7 @@ pub(in crate::cli) struct AlertsArgs {
 
 async fn health(client: &ClientArgs) -> Result<Health, Failure> {
     let answer = client.ask("alerts", String::new()).await?;
-    serde_json::from_str(answer.get()).map_err(|error| Failure::internal("the answer cannot be read", error))
+    serde_json::from_str(answer.get()).map_err(|error| Failure::internal("cannot parse the response", error))
 }
 
 /// Nothing where no node says it soon: they may be gone, of an earlier release, or run another service.
@@ -43,7 +43,7 @@ pub(super) async fn alerts(args: AlertsArgs) -> Done {
     let (health, mut output) = (health(&args.client).await?, args.client.output());
     match &health.alerts[..] {
         _ if output.json => output.document(&health),
-        [] => output.line("no alerts within the last hour"),
+        [] => output.line("no alerts in the last hour"),
         alerts => alerts.iter().try_for_each(|alert| write(alert, &mut output)),
     }?;
     match health.alerts.iter().find(|alert| args.check && alert.is_active()) {

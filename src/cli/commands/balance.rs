@@ -7,29 +7,31 @@ use super::output::Done;
 use crate::types::{NodeName, PartitionId};
 
 pub(super) const PAUSE_EXAMPLES: &str = "\
-Nothing moves between healthy nodes until `resume`. What loses its owner is still taken over.
+No partitions move between healthy nodes until you run `resume`. Partitions of a node that fails or
+drains are still reassigned.
 
 Examples:
   nats-ring pause";
 pub(super) const RESUME_EXAMPLES: &str = "\
 Examples:
   nats-ring resume
-  nats-ring resume --wait 1m                      # until all is balanced again";
+  nats-ring resume --wait 1m                      # wait until the ring is balanced";
 pub(super) const MOVE_EXAMPLES: &str = "\
-The partition is pinned: it stays there while the node can own it, until `unpin`.
+The partition stays pinned to the node until you run `unpin`. While the node is unavailable, another
+node owns the partition.
 
 Examples:
   nats-ring move 17 node-2
-  nats-ring move 17 node-2 --wait 30s             # until it is there";
+  nats-ring move 17 node-2 --wait 30s             # wait until the partition has moved";
 pub(super) const UNPIN_EXAMPLES: &str = "\
 Examples:
   nats-ring unpin 17";
 
 #[derive(Args)]
 pub(in crate::cli) struct MoveArgs {
-    /// The partition's number
+    /// Partition number
     partition: u16,
-    /// Where to
+    /// Node to move the partition to
     node: NodeName,
     #[command(flatten)]
     change: ChangeArgs,
@@ -37,7 +39,7 @@ pub(in crate::cli) struct MoveArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct UnpinArgs {
-    /// The partition's number
+    /// Partition number
     partition: u16,
     #[command(flatten)]
     change: ChangeArgs,
@@ -46,23 +48,23 @@ pub(in crate::cli) struct UnpinArgs {
 pub(super) async fn pause(args: ChangeArgs) -> Done {
     let admin = args.admin().await?;
     let change = admin.pause().await?;
-    args.report(&admin, &change, "nothing moves between healthy nodes until resume").await
+    args.report(&admin, &change, "rebalancing is paused until 'nats-ring resume'").await
 }
 
 pub(super) async fn resume(args: ChangeArgs) -> Done {
     let admin = args.admin().await?;
     let change = admin.resume().await?;
-    args.report(&admin, &change, "partitions are balanced among the nodes").await
+    args.report(&admin, &change, "rebalancing is enabled").await
 }
 
 pub(super) async fn pin(args: MoveArgs) -> Done {
     let admin = args.change.admin().await?;
     let change = admin.pin(PartitionId::new(args.partition), &args.node).await?;
-    args.change.report(&admin, &change, &format!("partition {} belongs to {}", args.partition, args.node)).await
+    args.change.report(&admin, &change, &format!("partition {} is pinned to {}", args.partition, args.node)).await
 }
 
 pub(super) async fn unpin(args: UnpinArgs) -> Done {
     let admin = args.change.admin().await?;
     let change = admin.unpin(PartitionId::new(args.partition)).await?;
-    args.change.report(&admin, &change, &format!("partition {} is left to the planner", args.partition)).await
+    args.change.report(&admin, &change, &format!("partition {} is not pinned", args.partition)).await
 }

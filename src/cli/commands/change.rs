@@ -11,7 +11,7 @@ use crate::admin::{Admin, Change};
 
 #[derive(Args)]
 pub(in crate::cli) struct ChangeArgs {
-    /// Wait until every partition is where it should be then, at most so long, such as 1m
+    /// Wait up to this long, such as 1m, for partitions and replicas to finish moving
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
     #[command(flatten)]

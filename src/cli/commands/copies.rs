@@ -11,50 +11,56 @@ use super::output::Done;
 use crate::types::{Consistency, Factor, OnLoss, ReadFrom};
 
 pub(super) const REPLICAS_EXAMPLES: &str = "\
-Copies of each partition, the owner's included: 1 to 7, and never more than there are nodes. More are made while requests go on;
-those that are not asked for any more are dropped.
+The count includes the owner. A partition never has more replicas than the ring has nodes. New replicas
+are synced while the ring serves requests; surplus replicas are dropped.
 
 Examples:
   nats-ring replicas 3
-  nats-ring replicas 2 --wait 5m                  # until every partition has them
-  nats-ring replicas 3 --json | jq -r '.notes[]'  # whether there are nodes enough";
+  nats-ring replicas 2 --wait 5m                  # wait until every partition has 2 replicas
+  nats-ring replicas 3 --json | jq -r '.notes[]'  # warns if there are too few nodes";
 pub(super) const CONSISTENCY_EXAMPLES: &str = "\
-For requests that name none. eventual: the owner has it. quorum: every copy in sync has it, and they are a majority of the
-copies asked for. strong: the same, and they are all of them. What cannot be reached is refused, not executed.
+Applies to requests that do not set their own level. A write is acknowledged when:
+  eventual  the owner has applied it
+  quorum    every in-sync replica has it; a majority of the configured replicas must be in sync
+  strong    every in-sync replica has it; all configured replicas must be in sync
+If too few replicas are in sync, the request is rejected and not executed.
 
 Examples:
   nats-ring consistency quorum
   nats-ring consistency eventual --json | jq .changed";
 pub(super) const ON_LOSS_EXAMPLES: &str = "\
-Of a partition whose copies are all gone. accept: it starts empty. wait: it is not served until the loss is accepted, and
-starts empty then: nothing that is gone comes back by waiting, but you know of it.
+Applies to a partition that has lost all its replicas:
+  accept    the partition restarts empty
+  wait      the partition is unavailable until you run `on-loss accept`, then restarts empty
+Waiting does not recover lost data; it makes sure that you notice the loss.
 
 Examples:
   nats-ring on-loss wait
-  nats-ring on-loss accept                        # also what waits now starts empty";
+  nats-ring on-loss accept                        # also restarts partitions that are waiting now";
 
 pub(super) const DEFAULT_TTL_EXAMPLES: &str = "\
-Of entries that are stored without a time to live from then on; those that are there stay as they are. An entry that is to stay for ever
-is stored, and then told to: nats-ring persist KEY.
+Applies to entries that are written without a TTL from now on. Existing entries do not change. To keep
+one entry from expiring, write it and then run `nats-ring persist KEY`.
 
 Examples:
-  nats-ring default-ttl                           # what it is
+  nats-ring default-ttl                           # show the current setting
   nats-ring default-ttl 24h
-  nats-ring default-ttl 30m --sliding             # as sessions end
+  nats-ring default-ttl 30m --sliding             # expire 30 minutes after the last read
   nats-ring default-ttl none";
 
 pub(super) const READ_FROM_EXAMPLES: &str = "\
-Of reads at *eventual* that do not say it themselves, over HTTP and NATS. What a copy answers may lack the owner's last writes, and says so.
+Applies to HTTP and NATS reads at eventual consistency that do not set their own read preference. A
+replica may lack the owner's latest writes; its response is marked as a replica read.
 
 Examples:
-  nats-ring read-from                             # who it is
-  nats-ring read-from nearest                     # the copy of the node that is asked, where it has one
-  nats-ring read-from available                   # the owner, and copies where it does not answer";
+  nats-ring read-from                             # show the current setting
+  nats-ring read-from nearest                     # use the receiving node's replica, if it has one
+  nats-ring read-from available                   # use a replica if the owner does not respond";
 
 #[derive(Args)]
 pub(in crate::cli) struct ReadFromArgs {
-    /// owner, available, nearest or any
-    #[arg(value_name = "WHO")]
+    /// Read preference: owner, available, nearest or any; omit to show the current setting
+    #[arg(value_name = "PREFERENCE")]
     from: Option<ReadFrom>,
     #[command(flatten)]
     change: ChangeArgs,
@@ -62,10 +68,10 @@ pub(in crate::cli) struct ReadFromArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct DefaultTtlArgs {
-    /// Such as 24h, or none
+    /// Default TTL, such as 24h, or none; omit to show the current setting
     #[arg(value_name = "DURATION")]
     ttl: Option<String>,
-    /// Counted from when a value was read last
+    /// Restart the TTL each time the value is read
     #[arg(long, requires = "ttl")]
     sliding: bool,
     #[command(flatten)]
@@ -74,7 +80,7 @@ pub(in crate::cli) struct DefaultTtlArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct ReplicasArgs {
-    /// How many: 1 to 7
+    /// Replicas per partition, including the owner: 1 to 7
     #[arg(value_name = "COUNT", allow_negative_numbers = true)]
     replicas: Factor,
     #[command(flatten)]
@@ -83,7 +89,7 @@ pub(in crate::cli) struct ReplicasArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct ConsistencyArgs {
-    /// eventual, quorum or strong
+    /// Consistency level: eventual, quorum or strong
     #[arg(value_name = "LEVEL")]
     consistency: Consistency,
     #[command(flatten)]
@@ -92,8 +98,8 @@ pub(in crate::cli) struct ConsistencyArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct OnLossArgs {
-    /// accept or wait
-    #[arg(value_name = "CHOICE")]
+    /// Policy: accept or wait
+    #[arg(value_name = "POLICY")]
     on_loss: OnLoss,
     #[command(flatten)]
     change: ChangeArgs,
@@ -101,12 +107,11 @@ pub(in crate::cli) struct OnLossArgs {
 
 pub(super) async fn default_ttl(args: DefaultTtlArgs) -> Done {
     let told = |ttl: Option<Duration>, sliding| match ttl {
-        Some(ttl) if sliding => format!(
-            "values stored without a time to live end {} after they were read last",
-            humantime::format_duration(ttl)
-        ),
-        Some(ttl) => format!("entries stored without a time to live end after {}", humantime::format_duration(ttl)),
-        None => "entries stored without a time to live stay for ever".to_owned(),
+        Some(ttl) if sliding => {
+            format!("entries written without a TTL expire {} after the last read", humantime::format_duration(ttl))
+        }
+        Some(ttl) => format!("entries written without a TTL expire after {}", humantime::format_duration(ttl)),
+        None => "entries written without a TTL never expire".to_owned(),
     };
     let wanted = match args.ttl.as_deref() {
         None => {
@@ -118,7 +123,9 @@ pub(super) async fn default_ttl(args: DefaultTtlArgs) -> Done {
                 .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &told(ttl, sliding));
         }
         Some("none") => None,
-        Some(text) => Some(entry::ttl(text).map_err(|why| Failure::new(Code::Usage, format!("'{text}': {why}")))?),
+        Some(text) => {
+            Some(entry::ttl(text).map_err(|why| Failure::new(Code::Usage, format!("invalid TTL '{text}': {why}")))?)
+        }
     };
     let admin = args.change.admin().await?;
     let change = match wanted {
@@ -129,7 +136,7 @@ pub(super) async fn default_ttl(args: DefaultTtlArgs) -> Done {
 }
 
 pub(super) async fn read_from(args: ReadFromArgs) -> Done {
-    let told = |from: ReadFrom| format!("reads at eventual are answered by: {from}");
+    let told = |from: ReadFrom| format!("default read preference: {from}");
     let admin = args.change.admin().await?;
     let Some(from) = args.from else {
         let from = admin.reads_from().await?;
@@ -143,8 +150,8 @@ pub(super) async fn replicas(args: ReplicasArgs) -> Done {
     let admin = args.change.admin().await?;
     let change = admin.set_replicas(args.replicas).await?;
     let what = match args.replicas.get() {
-        1 => "1 copy of each partition is kept: its owner's".to_owned(),
-        copies => format!("{copies} copies of each partition are kept, the owner's included"),
+        1 => "1 replica per partition: the owner only".to_owned(),
+        copies => format!("{copies} replicas per partition, including the owner"),
     };
     args.change.report(&admin, &change, &what).await
 }
@@ -152,7 +159,7 @@ pub(super) async fn replicas(args: ReplicasArgs) -> Done {
 pub(super) async fn consistency(args: ConsistencyArgs) -> Done {
     let admin = args.change.admin().await?;
     let change = admin.set_consistency(args.consistency).await?;
-    let what = format!("requests that name no consistency are answered at {}", args.consistency);
+    let what = format!("default consistency level: {}", args.consistency);
     args.change.report(&admin, &change, &what).await
 }
 
@@ -160,8 +167,8 @@ pub(super) async fn on_loss(args: OnLossArgs) -> Done {
     let admin = args.change.admin().await?;
     let change = admin.set_on_loss(args.on_loss).await?;
     let what = match args.on_loss {
-        OnLoss::Accept => "a partition whose copies are all gone starts empty",
-        OnLoss::Wait => "a partition whose copies are all gone waits until the loss is accepted",
+        OnLoss::Accept => "a partition that loses all its replicas restarts empty",
+        OnLoss::Wait => "a partition that loses all its replicas is unavailable until you accept the loss",
     };
     args.change.report(&admin, &change, what).await
 }

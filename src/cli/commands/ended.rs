@@ -14,15 +14,16 @@ use crate::coord::nats::NatsStore;
 use crate::types::NodeName;
 
 pub(super) const EXAMPLES: &str = "\
-For what runs once a service has stopped, however that was: the others take over at once. Does nothing where the node has left, or runs:
-then with code 11. The file names one life of the node: it never ends the next one.
+Run this after a node's process has exited, so that the other nodes take over without waiting for its
+lease to expire. It does nothing if the node has already left, and exits with code 11 if the node is
+still running. The file identifies one incarnation, so a restarted node is never affected.
 
 Examples:
-  nats-ring ended --life-file /run/nats-ring/life        # ExecStopPost= of systemd";
+  nats-ring ended --life-file /run/nats-ring/life        # as ExecStopPost= in a systemd unit";
 
 #[derive(Args)]
 pub(in crate::cli) struct EndedArgs {
-    /// What the node was given as --life-file
+    /// The file that the node was started with as --life-file
     #[arg(long, env = "NATS_RING_LIFE_FILE", value_name = "FILE")]
     life_file: PathBuf,
     #[command(flatten)]
@@ -39,12 +40,16 @@ struct EndedAnswer {
 
 pub(super) async fn ended(args: EndedArgs) -> Done {
     let path = args.life_file.display();
-    let unread = |error| Failure::new(Code::Usage, format!("life file '{path}' cannot be read: {error}"));
+    let unread = |error| Failure::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
     let mut told = EndedAnswer { node: None, ended: false };
     // A start that failed leaves no file.
     let life = if args.life_file.exists() {
         let Some(mut file) = LifeFile::left(&args.life_file)? else {
-            return Err(Failure::new(Code::NotSafe, format!("the node of '{path}' runs: nothing was done")).into());
+            return Err(Failure::new(
+                Code::NotSafe,
+                format!("the node that wrote '{path}' is still running; nothing was changed"),
+            )
+            .into());
         };
         file.read().map_err(unread)?
     } else {
@@ -62,8 +67,8 @@ pub(super) async fn ended(args: EndedArgs) -> Done {
         return output.document(&told);
     }
     output.line(&match (&told.node, told.ended) {
-        (Some(node), true) => format!("{node} has died, and the others know"),
-        (Some(node), false) => format!("the others knew of {node} already"),
-        (None, _) => "no node to speak of: it had left, or never was in the ring".to_owned(),
+        (Some(node), true) => format!("revoked the lease of {node}; the other nodes will take over its partitions"),
+        (Some(node), false) => format!("nothing to do: the lease of {node} has already ended"),
+        (None, _) => "nothing to do: the node has already left the ring, or never joined it".to_owned(),
     })
 }

@@ -14,38 +14,38 @@ use crate::service::ServiceError;
 use crate::types::{ErrorCode, KeyHash, PartitionCount};
 
 pub(super) const EXAMPLES: &str = "\
-Nodes write it that are started with --journal 7d, say: then it goes back so far.
+The journal is written only by nodes started with --journal, which sets the retention (such as 7d).
 
 Examples:
   nats-ring journal                                   # the last hour
-  nats-ring journal --since 1d --type node            # nodes that started, joined, failed, left
+  nats-ring journal --since 1d --type node            # nodes that started, joined, failed or left
   nats-ring journal --type node.failed --json | jq -r .detected_by
-  nats-ring journal --key user:1 --since 2h           # what became of the partition of a key
+  nats-ring journal --key user:1 --since 2h           # events for a key and its partition
   nats-ring journal --follow";
 
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub(in crate::cli) struct JournalArgs {
-    /// How far back, such as 30m, 2d or 2026-12-24T18:00:00Z [default: 1h]
+    /// Start of the time range, such as 30m, 2d or 2026-12-24T18:00:00Z [default: 1h]
     #[arg(long, value_name = "WHEN")]
     since: Option<String>,
-    /// Up to when, likewise [default: now]
+    /// End of the time range, in the same formats as --since [default: now]
     #[arg(long, value_name = "WHEN", conflicts_with = "follow")]
     until: Option<String>,
-    /// Only this type, such as node.failed, or those that begin so, such as partition
+    /// Show only this event type, such as node.failed, or group of types, such as partition
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// Only what is about this node
+    /// Show only events for this node
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Only what is about this partition
+    /// Show only events for this partition
     #[arg(long, value_name = "NUMBER")]
     partition: Option<String>,
-    /// Or about this key and its partition
+    /// Show only events for this key and its partition
     #[arg(long, value_name = "KEY", conflicts_with = "partition")]
     key: Option<String>,
-    /// Go on with what happens from now on, until Ctrl-C
+    /// Keep printing new events until Ctrl-C
     #[arg(long)]
     follow: bool,
     #[command(flatten)]
@@ -81,7 +81,8 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
     let reads = async {
         if write_all(&journal, &mut query, &mut output).await? == 0 && !output.json {
             eprintln!(
-                "nats-ring: no entry matches: look further back with --since, or leave out --type, --node, --partition and --key"
+                "nats-ring: no journal entry matches: use an earlier --since, or remove filters (--type, --node, \
+                 --partition, --key)"
             );
         }
         if !args.follow {

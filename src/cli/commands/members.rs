@@ -16,37 +16,39 @@ use crate::admin::{DrainOptions, DrainStep, DrainSteps};
 use crate::types::{BootClock, Clock, NodeName};
 
 pub(super) const CORDON_EXAMPLES: &str = "\
-It keeps what it has and gets nothing new. `uncordon` undoes it.
+The node keeps its partitions but is assigned no new ones. Undo this with `uncordon`.
 
 Examples:
   nats-ring cordon node-2";
 pub(super) const UNCORDON_EXAMPLES: &str = "\
 Examples:
   nats-ring uncordon node-2
-  nats-ring uncordon node-2 --wait 1m             # until it has its share";
+  nats-ring uncordon node-2 --wait 1m             # wait until the ring is balanced";
 pub(super) const DRAIN_EXAMPLES: &str = "\
-Its partitions move to the others, entries included, then its process ends with code 0: what TERM does, from afar. Ends once it
-has left. Code 8 where that takes longer than --for, or the node broke off; Ctrl-C only ends the watching, with code 130.
+Has the same effect as sending SIGTERM to the node: it hands off its partitions and their data to other
+nodes, then exits with code 0. This command waits until the node has left. It exits with code 8 if the
+drain fails or takes longer than --for. Ctrl-C stops waiting (code 130) but does not stop the drain.
 
 Examples:
   nats-ring drain node-2
-  nats-ring drain node-2 --json | jq -c '[.type, .left]'    # one line per change
+  nats-ring drain node-2 --json | jq -c '[.type, .left]'    # one line per progress update
   nats-ring drain node-2 && echo 'node-2 has left'";
 pub(super) const SAFE_EXAMPLES: &str = "\
-Code 0: it can be stopped with TERM and nothing is lost or refused. 11: not now, and the line on stderr says why. Meant for
-rolling restarts, one node after the other.
+Exits with code 0 if the node can be stopped with SIGTERM without losing data or leaving a partition
+unserved. Otherwise exits with code 11 and prints the reasons on stderr. In a rolling restart, check
+and restart one node at a time.
 
 Examples:
   nats-ring safe-to-stop node-2
   nats-ring safe-to-stop node-2 --json | jq -r '.reasons[].code'
-  nats-ring safe-to-stop node-2 && echo 'go on'";
+  nats-ring safe-to-stop node-2 && nats-ring drain node-2";
 
 /// How often the elapsed time is drawn anew.
 const REDRAW_EVERY: Duration = Duration::from_millis(200);
 
 #[derive(Args)]
 pub(in crate::cli) struct NodeArgs {
-    /// The node's name
+    /// Node name
     node: NodeName,
     #[command(flatten)]
     client: ClientArgs,
@@ -54,7 +56,7 @@ pub(in crate::cli) struct NodeArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct CordonArgs {
-    /// The node's name
+    /// Node name
     node: NodeName,
     #[command(flatten)]
     change: ChangeArgs,
@@ -62,15 +64,15 @@ pub(in crate::cli) struct CordonArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct DrainArgs {
-    /// The node's name
+    /// Node name
     node: NodeName,
-    /// Also where nobody can take its partitions: what it holds for them is lost
+    /// Drain even if no other node can take the partitions; their data is lost unless the node has --data-dir
     #[arg(long)]
     force: bool,
-    /// It does not come back: its copies are made elsewhere before it goes, although it has --keep
+    /// Remove the node permanently: rebuild its replicas on other nodes first, even if it has --data-dir
     #[arg(long)]
     for_good: bool,
-    /// How long to watch it; it goes on beyond
+    /// How long to wait for the drain; the drain itself continues after this time
     #[arg(long = "for", value_name = "DURATION", default_value = "90s", value_parser = humantime::parse_duration)]
     limit: Duration,
     #[command(flatten)]
@@ -88,13 +90,15 @@ struct TimedStep<'a> {
 pub(super) async fn cordon(args: CordonArgs) -> Done {
     let admin = args.change.admin().await?;
     let change = admin.cordon(&args.node).await?;
-    args.change.report(&admin, &change, &format!("{} keeps what it has and gets nothing new", args.node)).await
+    args.change
+        .report(&admin, &change, &format!("{} is cordoned: it keeps its partitions but gets no new ones", args.node))
+        .await
 }
 
 pub(super) async fn uncordon(args: CordonArgs) -> Done {
     let admin = args.change.admin().await?;
     let change = admin.uncordon(&args.node).await?;
-    args.change.report(&admin, &change, &format!("{} gets its share of the partitions", args.node)).await
+    args.change.report(&admin, &change, &format!("{} is not cordoned: it can be assigned partitions", args.node)).await
 }
 
 pub(super) async fn safe_to_stop(args: NodeArgs) -> Done {
@@ -120,7 +124,7 @@ pub(super) async fn drain(args: DrainArgs) -> Done {
     tokio::select! {
         done = follow(steps, &args.node, &mut output) => done,
         _ = signals.next() => {
-            let message = format!("not watched any more: {} goes on draining", args.node);
+            let message = format!("stopped waiting; {} continues to drain", args.node);
             Err(Failure::new(Code::Interrupted, message).into())
         }
     }
@@ -142,7 +146,7 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
         };
         let elapsed = BootClock.now().since(began);
         let Some(step) = step.transpose()? else {
-            return Err(Failure::internal("the drain is not told on", "its steps ended").into());
+            return Err(Failure::internal("cannot follow the drain", "progress updates stopped").into());
         };
         if output.json {
             output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?;

@@ -40,7 +40,7 @@ impl From<io::Error> for Stop {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::PipeClosed,
-            _ => Self::Failed(Failure::internal("the output cannot be written", error)),
+            _ => Self::Failed(Failure::internal("cannot write the output", error)),
         }
     }
 }
@@ -129,7 +129,7 @@ impl Output {
     /// One JSON document, on one line.
     pub(super) fn document(&mut self, document: &impl Serialize) -> Done {
         let text = serde_json::to_string(document)
-            .map_err(|error| Failure::internal("the answer cannot be written as JSON", error))?;
+            .map_err(|error| Failure::internal("cannot encode the response as JSON", error))?;
         self.line(&text)
     }
 

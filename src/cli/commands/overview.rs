@@ -21,26 +21,26 @@ use crate::http::front::queries;
 use crate::types::NodeName;
 
 pub(super) const STATUS_EXAMPLES: &str = "\
-Healthy: every partition has an owner that lives. At rest: the one it should have. A node that crashed counts as living until
-its lease runs out; --observe sees it before.
+The ring is healthy when every partition has a live owner, and at rest when no partitions or replicas
+are moving. A crashed node counts as live until its lease expires; --observe detects the crash sooner.
 
 Examples:
   nats-ring status
-  nats-ring status --observe 3s                   # also whether all nodes renew their leases
-  nats-ring status --check || alert               # exit code 11 where it is not healthy
+  nats-ring status --observe 3s                   # also check that all nodes renew their leases
+  nats-ring status --check || alert               # exit code 11 if the ring is not healthy
   nats-ring status --json | jq .healthy
   nats-ring status --platform sessions --nats nats://nats-1:4222";
 pub(super) const NODES_EXAMPLES: &str = "\
 Examples:
   nats-ring nodes
-  nats-ring nodes --all                           # also those that have left
+  nats-ring nodes --all                           # include nodes that have left
   nats-ring nodes --json | jq -r '.nodes[] | select(.state == \"active\") | .node'";
 pub(super) const RING_EXAMPLES: &str = "\
-One letter per partition, that of its owner; a dot where nobody owns it.
+Each partition is shown as its owner's letter, or as a dot if it has no owner.
 
 Examples:
   nats-ring ring
-  nats-ring ring --partitions                     # who owns, who has copies in sync, who is brought up to date
+  nats-ring ring --partitions                     # owner and replicas of each partition
   nats-ring ring --color always | less -R
   nats-ring ring --json | jq '.partitions[17].owner'";
 
@@ -49,7 +49,7 @@ const MOVES_LISTED: usize = 8;
 
 #[derive(Args)]
 pub(in crate::cli) struct OverviewArgs {
-    /// Look this long whether nodes renew their leases: those that do not are suspects
+    /// Watch lease renewals for up to this long, and report nodes that do not renew as suspect
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     observe: Duration,
     #[command(flatten)]
@@ -58,7 +58,7 @@ pub(in crate::cli) struct OverviewArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct StatusArgs {
-    /// Ends with exit code 11 where the ring is not healthy
+    /// Exit with code 11 if the ring is not healthy
     #[arg(long)]
     check: bool,
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub(in crate::cli) struct StatusArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct NodesArgs {
-    /// Also nodes that have left or were evicted (JSON has them always)
+    /// Include nodes that have left or were evicted (--json always includes them)
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -76,7 +76,7 @@ pub(in crate::cli) struct NodesArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct RingArgs {
-    /// One line per partition: owner, epoch, copies in sync, and who is brought up to date (JSON has them always)
+    /// List each partition's owner, epoch, in-sync replicas and learners (replicas that are still syncing)
     #[arg(long)]
     partitions: bool,
     #[command(flatten)]
@@ -202,18 +202,18 @@ pub(super) async fn status(args: StatusArgs) -> Done {
 fn write_status(summary: &Summary<'_>, output: &mut Output) -> Done {
     let (style, word) = match (summary.healthy, summary.at_rest) {
         (true, true) => (AnsiColor::Green.on_default().bold(), "healthy"),
-        (true, false) => (AnsiColor::Yellow.on_default().bold(), "healthy, moving"),
+        (true, false) => (AnsiColor::Yellow.on_default().bold(), "healthy, rebalancing"),
         (false, _) => (picture::alarm(), "not healthy"),
     };
     output.line(&format!("{}: {}", summary.ring, output.paint(style, word)))?;
     let mut table = Table::default();
     table.row(vec!["partitions".into(), partitions(summary).into()]);
-    table.row(vec!["copies".into(), copies(summary).into()]);
+    table.row(vec!["replicas".into(), copies(summary).into()]);
     for kept in summary.places_kept {
-        table.row(vec!["kept".into(), places_kept(kept).into()]);
+        table.row(vec!["reserved".into(), places_kept(kept).into()]);
     }
     if let Some(text) = told::copies_together(&summary.told.copies_under_way) {
-        table.row(vec!["copying".into(), text.into()]);
+        table.row(vec!["syncing".into(), text.into()]);
     }
     table.row(vec!["nodes".into(), counted(summary.nodes).into()]);
     if let Some(text) = told::suspended_nodes(&summary.told.suspended) {
@@ -233,9 +233,8 @@ fn write_status(summary: &Summary<'_>, output: &mut Output) -> Done {
     }
     if !summary.told.silent.is_empty() {
         let silent = told::names(&summary.told.silent);
-        let text = format!(
-            "no answer within a second from {silent}: a node that has died counts as active until its lease ends"
-        );
+        let text =
+            format!("no response from {silent} within 1 s; a crashed node is listed as active until its lease expires");
         output.line(&output.paint(AnsiColor::Yellow.on_default(), &text))?;
     }
     for warning in summary.warnings {
@@ -244,16 +243,16 @@ fn write_status(summary: &Summary<'_>, output: &mut Output) -> Done {
     Ok(())
 }
 
-/// `60 of 64 have an owner that lives, 3 move; 4 without an owner`.
+/// `60 of 64 have a live owner, 4 without an owner, 3 moving`.
 fn partitions(summary: &Summary<'_>) -> String {
     let held = usize::from(summary.partitions).saturating_sub(summary.unowned + summary.orphaned + summary.suspect);
-    let mut text = format!("{held} of {} have an owner that lives", summary.partitions);
+    let mut text = format!("{held} of {} have a live owner", summary.partitions);
     for (count, what) in [
         (summary.unowned, "without an owner"),
-        (summary.orphaned, "with one that is gone"),
-        (summary.suspect, "with one that does not renew its lease"),
-        (summary.not_served, "with one that serves nothing while JetStream is away"),
-        (summary.moving, "on their way to another"),
+        (summary.orphaned, "whose owner is down"),
+        (summary.suspect, "whose owner is not renewing its lease"),
+        (summary.not_served, "not served while JetStream is unavailable"),
+        (summary.moving, "moving"),
     ] {
         if count > 0 {
             text.push_str(&format!(", {count} {what}"));
@@ -262,26 +261,26 @@ fn partitions(summary: &Summary<'_>) -> String {
     text
 }
 
-/// `2 of each (3 with more nodes), 5 partitions under-replicated, 7 being copied; consistency quorum, on loss wait`.
+/// `2 per partition (3 configured, too few nodes), 5 under-replicated, 7 syncing; consistency quorum, on-loss wait`.
 fn copies(summary: &Summary<'_>) -> String {
     let ConfigView { replicas, consistency, on_loss, .. } = summary.config;
-    let mut text = format!("{} of each", summary.copies_wanted);
+    let mut text = format!("{} per partition", summary.copies_wanted);
     if summary.copies_wanted < replicas.get() {
-        text.push_str(&format!(" ({replicas} with more nodes)"));
+        text.push_str(&format!(" ({replicas} configured, too few nodes)"));
     }
-    for (count, what) in [(summary.under_replicated, "under-replicated"), (summary.copying, "being copied")] {
+    for (count, what) in [(summary.under_replicated, "under-replicated"), (summary.copying, "syncing")] {
         if count > 0 {
-            text.push_str(&format!(", {count} partitions {what}"));
+            text.push_str(&format!(", {count} {what}"));
         }
     }
-    format!("{text}; consistency {consistency}, on loss {on_loss}")
+    format!("{text}; consistency {consistency}, on-loss {on_loss}")
 }
 
-/// `the places of node-3 in 48 partitions, for 30s since it left: it may come back`.
+/// `48 replicas stay assigned to node-3 for 30s after it went offline, in case it returns`.
 fn places_kept(kept: &PlacesKeptFor) -> String {
     let PlacesKeptFor { node, places, for_ms } = kept;
     let limit = humantime::format_duration(Duration::from_millis(*for_ms));
-    format!("the places of {node} in {places} partitions, for {limit} since it was gone: it may come back")
+    format!("{places} replicas stay assigned to {node} for {limit} after it went offline, in case it returns")
 }
 
 /// `3 active, 1 draining in zones a, b`.
@@ -314,7 +313,7 @@ fn counted(nodes: &[NodeOverview]) -> String {
 fn asked(config: &ConfigView) -> Vec<(&'static str, String)> {
     let mut asked = Vec::new();
     if config.paused {
-        asked.push(("paused", "nothing moves between healthy nodes until resume".to_owned()));
+        asked.push(("paused", "no rebalancing until 'nats-ring resume'".to_owned()));
     }
     if !config.cordoned.is_empty() {
         let nodes: Vec<&str> = config.cordoned.iter().map(NodeName::as_str).collect();
@@ -393,7 +392,7 @@ pub(super) async fn ring(args: RingArgs) -> Done {
 }
 
 fn partitions_table(partitions: &[PartitionOverview]) -> Table {
-    let mut table = Table::titled(&["partition", "owner", "epoch", "in sync", "learning", ""]);
+    let mut table = Table::titled(&["partition", "owner", "epoch", "in sync", "learners", ""]);
     let names = |names: &[NodeName]| match names {
         [] => "-".to_owned(),
         names => names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(" "),
@@ -452,7 +451,7 @@ fn write_legend(nodes: &[&NodeOverview], output: &mut Output) -> Done {
 }
 
 fn write_moves(moves: &[PartitionMove], output: &mut Output) -> Done {
-    let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "nobody".to_owned(), NodeName::to_string);
+    let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
     if !moves.is_empty() {
         output.line("")?;
     }
@@ -461,7 +460,7 @@ fn write_moves(moves: &[PartitionMove], output: &mut Output) -> Done {
     }
     match moves.len().saturating_sub(MOVES_LISTED) {
         0 => Ok(()),
-        more => output.line(&format!("        and {more} more on their way")),
+        more => output.line(&format!("        and {more} more moves")),
     }
 }
 

@@ -19,7 +19,7 @@ Examples:
 
 #[derive(Args)]
 pub(in crate::cli) struct OwnerArgs {
-    /// The key: 1 to 1024 bytes
+    /// Key to look up (1 to 1024 bytes)
     key: String,
     #[command(flatten)]
     client: ClientArgs,
@@ -36,9 +36,9 @@ pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Done {
     let waits = known::<Waits>(&answer, "waits")?;
     match text("owner")?.as_str() {
         owner if waits.is_some() && owner != "null" => {
-            output.line(&format!("{owner} owned partition {partition} at epoch {epoch}, and is gone"))?;
+            output.line(&format!("{owner} owned partition {partition} at epoch {epoch}, but is down"))?;
         }
-        "null" => output.line(&format!("nobody owns partition {partition} at the moment"))?,
+        "null" => output.line(&format!("partition {partition} currently has no owner"))?,
         owner => {
             let owner = output.paint(Style::new().bold(), owner);
             output.line(&format!("{owner} owns partition {partition} at epoch {epoch}{}", followers(&answer)?))?;
@@ -50,7 +50,7 @@ pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Done {
     match known::<Suspended>(&answer, "suspended")? {
         Some(suspended) => {
             let node = text("node")?;
-            output.line(&format!("{node}, which answers, is suspended: it {}", told::while_suspended(suspended)))
+            output.line(&format!("the responding node {node} is suspended: it {}", told::while_suspended(suspended)))
         }
         None => Ok(()),
     }

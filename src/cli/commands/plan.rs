@@ -11,7 +11,7 @@ use crate::admin::Preview;
 use crate::types::NodeName;
 
 pub(super) const EXAMPLES: &str = "\
-Nothing is changed. What the ring has planned already and not carried out yet is part of the answer.
+This is a dry run: nothing is changed. The result includes moves that are already pending.
 
 Examples:
   nats-ring plan --without node-2
@@ -20,13 +20,13 @@ Examples:
 
 #[derive(Args)]
 pub(in crate::cli) struct PlanArgs {
-    /// If this node went
+    /// Preview removing this node
     #[arg(long, value_name = "NODE", required_unless_present = "with")]
     without: Option<NodeName>,
-    /// If this node came, in this failure zone
+    /// Preview adding a node with this name and, optionally, failure zone
     #[arg(long, value_name = "NAME[:ZONE]", conflicts_with = "without", value_parser = newcomer)]
     with: Option<(NodeName, Option<String>)>,
-    /// Its weight
+    /// Weight of the added node
     #[arg(long, value_name = "NUMBER", default_value_t = 1, conflicts_with = "without",
         value_parser = clap::value_parser!(u32).range(1..=1000))]
     weight: u32,
@@ -38,7 +38,7 @@ pub(in crate::cli) struct PlanArgs {
 fn newcomer(text: &str) -> Result<(NodeName, Option<String>), String> {
     let (name, zone) = text.split_once(':').map_or((text, None), |(name, zone)| (name, Some(zone)));
     if zone == Some("") {
-        return Err("the zone after ':' is empty: give NAME:ZONE, or NAME alone".to_owned());
+        return Err("the zone after ':' is empty: expected NAME or NAME:ZONE".to_owned());
     }
     let name = NodeName::new(name).map_err(|error| error.to_string())?;
     Ok((name, zone.map(str::to_owned)))
@@ -60,14 +60,14 @@ fn write(preview: &Preview, output: &mut Output) -> Done {
     let count = preview.moves.len();
     output.line(&format!("{count} partition{} would move", if count == 1 { "" } else { "s" }))?;
     if preview.paused {
-        output.line("note: rebalancing is paused: only what must move does")?;
+        output.line("note: rebalancing is paused, so only required moves are shown")?;
     }
     if !preview.stranded.is_empty() {
-        let text = format!("{} partitions could be owned by nobody", preview.stranded.len());
+        let text = format!("{} partitions would have no owner", preview.stranded.len());
         output.line(&output.paint(picture::alarm(), &text))?;
     }
     let mut ways: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
-    let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "nobody".to_owned(), NodeName::to_string);
+    let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
     for one in &preview.moves {
         ways.entry((name(&one.from), name(&one.to))).or_default().push(one.partition.to_string());
     }
@@ -84,7 +84,7 @@ fn write(preview: &Preview, output: &mut Output) -> Done {
         output.table(&table)?;
     }
     output.line("")?;
-    let mut shares = Table::titled(&["node", "now", "then"]);
+    let mut shares = Table::titled(&["node", "before", "after"]);
     for share in &preview.nodes {
         shares.row(vec![share.node.as_str().into(), Cell::number(share.before), Cell::number(share.after)]);
     }
@@ -126,11 +126,11 @@ mod tests {
         write(&preview, &mut written.output(false, false, false)).unwrap();
         let expected = "3 partitions would move\n\
                         from    to  count  partitions\n\
-                        a       b       2  1 4\n\
-                        nobody  b       1  2\n\
+                        (none)  b       1  2\n\
+            a       b       2  1 4\n\
                         \n\
-                        node  now  then\n\
-                        a       2     0\n";
+                        node  before  after\n\
+            a          2      0\n";
         assert_eq!(written.text(), expected);
     }
 }

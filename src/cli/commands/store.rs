@@ -21,10 +21,10 @@ use crate::sql::RefusedRow;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  nats-ring store refused --config ring.toml      # what the database would not have
-  nats-ring store retry --config ring.toml        # once that is mended
+  nats-ring store refused --config ring.toml      # list writes that the database rejected
+  nats-ring store retry --config ring.toml        # retry them after fixing the cause
   nats-ring store warm --config ring.toml --prefix user: --query 'select id from users where active'
-  nats-ring store adopt --config ring.toml        # the ring that wrote it is gone";
+  nats-ring store adopt --config ring.toml        # take over a table from a ring that no longer exists";
 
 /// Keys that are asked for in one request as the cache is filled.
 const WARMED_AT_ONCE: usize = 200;
@@ -39,23 +39,25 @@ pub(in crate::cli) struct StoreArgs {
 
 #[derive(Subcommand)]
 enum What {
-    /// The writes that the database refused
+    /// List the writes that the database rejected
     Refused(Of),
-    /// Write them again
+    /// Retry the writes that the database rejected
     Retry(Of),
-    /// Read keys that a query names, so that the cache has them
+    /// Preload the cache with the keys that an SQL query returns
     Warm(WarmArgs),
-    /// Let this ring write where another one did that is gone
+    /// Let this ring write to a table that another ring wrote to
+    ///
+    /// Make sure that the other ring has stopped permanently: its writes are rejected from then on.
     Adopt(Of),
 }
 
 #[derive(Args)]
 struct Of {
-    /// The nodes' settings, which name the databases
+    /// The nodes' configuration file, which defines the stores
     #[arg(long, env = "NATS_RING_CONFIG", value_name = "FILE")]
     config: PathBuf,
-    /// Only the one whose keys begin so
-    #[arg(long, value_name = "TEXT")]
+    /// Use only the store with this key prefix
+    #[arg(long, value_name = "PREFIX")]
     prefix: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
@@ -65,7 +67,7 @@ struct Of {
 struct WarmArgs {
     #[command(flatten)]
     of: Of,
-    /// Its first column is what follows the prefix in each key
+    /// Query whose first column returns the keys to load, without the prefix
     #[arg(long, value_name = "SQL")]
     query: String,
 }
@@ -80,7 +82,7 @@ impl Of {
             let file = self.config.display();
             return Err(Failure::new(
                 Code::Usage,
-                format!("'{file}' has no such store: check [store] there, its mode, and --prefix"),
+                format!("'{file}' defines no matching store: check its [store] section, the store's mode and --prefix"),
             ));
         }
         Ok(chosen)
@@ -92,7 +94,7 @@ impl Of {
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::TryAgain, format!("the database: {error}"))
+    Failure::new(Code::TryAgain, format!("database error: {error}"))
 }
 
 pub(super) async fn store(args: StoreArgs) -> Done {
@@ -106,7 +108,7 @@ pub(super) async fn store(args: StoreArgs) -> Done {
 
 async fn refused(of: Of) -> Done {
     let mut output = of.client.output();
-    let mut table = Table::titled(&["key", "value", "refused", "because"]);
+    let mut table = Table::titled(&["key", "value", "rejected at", "reason"]);
     let mut count = 0;
     for place in of.written()? {
         for row in place.writer()?.refused().await.map_err(failed)? {
@@ -122,7 +124,7 @@ async fn refused(of: Of) -> Done {
     }
     match (output.json, count) {
         (true, _) => Ok(()),
-        (false, 0) => output.line("the database has refused nothing"),
+        (false, 0) => output.line("no rejected writes"),
         (false, _) => output.table(&table),
     }
 }
@@ -137,7 +139,8 @@ async fn retry(of: Of) -> Done {
                 Some(value) => {
                     let value = serde_json::from_str::<Box<RawValue>>(value)
                         .or_else(|_| serde_json::value::to_raw_value(value));
-                    ("set", json!({ "key": key, "value": value.map_err(|error| Failure::internal("a value", error))? }))
+                    let value = value.map_err(|error| Failure::internal("cannot encode a value", error))?;
+                    ("set", json!({ "key": key, "value": value }))
                 }
                 None => ("delete", json!({ "key": key })),
             };
@@ -154,16 +157,21 @@ async fn retry(of: Of) -> Done {
         }
     }
     output.line(&format!(
-        "{done} stored anew, {left} refused again; what is written behind may still be refused: see 'store refused'"
+        "{done} written, {left} failed again; write-behind writes can still be rejected later: check with 'store \
+         refused'"
     ))?;
-    if left == 0 { Ok(()) } else { Err(Failure::new(Code::TryAgain, "not all could be written").into()) }
+    if left == 0 {
+        Ok(())
+    } else {
+        Err(Failure::new(Code::TryAgain, "some writes failed again: fix the errors listed, then retry").into())
+    }
 }
 
 async fn warm(WarmArgs { of, query }: WarmArgs) -> Done {
     let mut output = of.client.output();
     let stores = of.stores(|_| true)?;
     let [place] = &stores[..] else {
-        return Err(Failure::new(Code::Usage, "there are several stores: say which by --prefix").into());
+        return Err(Failure::new(Code::Usage, "several stores are configured: select one with --prefix").into());
     };
     let keys = place.database.first_column(&query).await.map_err(failed)?;
     let (began, mut told, mut done, all) = (Instant::now(), Instant::now(), Warmed::default(), keys.len());
@@ -221,7 +229,9 @@ fn tell_warmed(output: &mut Output, done: &Warmed, took: Duration) -> Done {
         output.line(&format!("{found} of {asked} keys are in the cache, after {:.1} s", took.as_secs_f64()))?;
     }
     match why {
-        Some(why) => Err(Failure::new(Code::TryAgain, format!("{failed} could not be read, the first: {why}")).into()),
+        Some(why) => {
+            Err(Failure::new(Code::TryAgain, format!("{failed} keys could not be loaded; first error: {why}")).into())
+        }
         None => Ok(()),
     }
 }
@@ -232,11 +242,11 @@ async fn adopt(of: Of) -> Done {
     for place in places {
         let taken = place.writer()?.adopt(ring).await.map_err(failed)?;
         let what = if taken == 0 {
-            "was this ring's already, or nobody's"
+            "nothing to adopt: no other ring has written to it"
         } else {
-            "is this ring's from now on; what waits is written within seconds"
+            "adopted by this ring; pending writes resume within seconds"
         };
-        output.line(&format!("{} (keys with '{}'): {what}", place.database, printable(&place.prefix)))?;
+        output.line(&format!("{} (key prefix '{}'): {what}", place.database, printable(&place.prefix)))?;
     }
     Ok(())
 }

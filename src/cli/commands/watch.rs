@@ -18,30 +18,31 @@ use crate::cache::{EntryChange, EntryEvent, EntryWatch, Watched};
 use crate::types::NodeName;
 
 pub(super) const EXAMPLES: &str = "\
-Ends on Ctrl-C, after --count events, or after --for, whichever comes first; the exit code is 0 each time.
+Shows ring events, or changes to entries if you give a key, --prefix or --tag. Stops on Ctrl-C, after
+--count events or after --for, whichever comes first, and exits with code 0.
 
 Examples:
   nats-ring watch
-  nats-ring watch user:1                          # what becomes of one entry
-  nats-ring watch --prefix page: --json           # or of several: --tag, or --prefix '' for all
+  nats-ring watch user:1                          # changes to one key
+  nats-ring watch --prefix page: --json           # changes under a prefix; --prefix '' for all keys
   nats-ring watch --json | jq -c 'select(.type | startswith(\"member\"))'
-  nats-ring watch --count 1 --for 30s             # waits for something to happen, half a minute at the most";
+  nats-ring watch --count 1 --for 30s             # wait up to 30 seconds for one event";
 
 #[derive(Args)]
 pub(in crate::cli) struct WatchArgs {
-    /// Tell what becomes of this entry, not of the ring
+    /// Watch this key instead of the ring
     #[arg(value_name = "KEY")]
     key: Option<String>,
-    /// Or of those whose keys begin so
+    /// Watch keys with this prefix
     #[arg(long, value_name = "PREFIX", conflicts_with = "key")]
     prefix: Option<String>,
-    /// Or of those with this tag
+    /// Watch entries with this tag
     #[arg(long, value_name = "TAG", conflicts_with = "key")]
     tag: Option<String>,
-    /// End after so many events; the first one, that changes are told from now on, does not count
+    /// Stop after this many events, not counting the initial "watching" event
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// End after this time, such as 30s or 5m
+    /// Stop after this time, such as 30s or 5m
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
     at_most: Option<Duration>,
     #[command(flatten)]
@@ -93,7 +94,8 @@ async fn follow_entries(mut watch: EntryWatch, (watched, count): (&Watched, Opti
             EntryEvent::Changed(change) if watched.covers(&change) => (change.event.clone(), Some(change)),
             EntryEvent::Changed(_) => continue,
             EntryEvent::Watching if !watch.is_answered() => {
-                let message = "no node of this ring tells changes: check --platform and --nats, or upgrade its nodes";
+                let message =
+                    "no node of this ring accepted the watch: check --platform and --nats, or upgrade the nodes";
                 return Err(Failure::new(Code::NoRing, message).into());
             }
             EntryEvent::Watching => ("watching".to_owned(), None),
@@ -101,13 +103,13 @@ async fn follow_entries(mut watch: EntryWatch, (watched, count): (&Watched, Opti
         };
         if output.json {
             let change = change.as_ref().map(serde_json::to_value).transpose();
-            let mut seen = change.map_err(|error| Failure::internal("an event cannot be written", error))?;
+            let mut seen = change.map_err(|error| Failure::internal("cannot encode an event", error))?;
             let seen = seen.get_or_insert_with(|| serde_json::json!({ "event": name }));
             seen["at"] = serde_json::json!(at);
             output.document(seen)?;
         } else {
             let text = change.as_ref().map_or_else(String::new, shown);
-            let text = if name == "missed" { " some changes: read again what matters".to_owned() } else { text };
+            let text = if name == "missed" { " some changes: re-read the keys you depend on".to_owned() } else { text };
             output.line(&format!("{at}  {name}{text}"))?;
         }
         told += u64::from(change.is_some());
@@ -115,14 +117,14 @@ async fn follow_entries(mut watch: EntryWatch, (watched, count): (&Watched, Opti
             return Ok(());
         }
     }
-    Err(Failure::new(Code::Nats, "the connection was closed, and nothing more is told: start watch again").into())
+    Err(Failure::new(Code::Nats, "the NATS connection was closed: run watch again").into())
 }
 
 /// ` user:1 version 4.17`.
 fn shown(change: &EntryChange) -> String {
     let what = match change {
         EntryChange { key: Some(key), .. } => printable(key).to_string(),
-        EntryChange { prefix: Some(prefix), .. } => format!("all keys that begin with '{}'", printable(prefix)),
+        EntryChange { prefix: Some(prefix), .. } => format!("all keys with the prefix '{}'", printable(prefix)),
         EntryChange { tag: Some(tag), .. } => format!("all entries with the tag '{}'", printable(tag)),
         _ => "all entries".to_owned(),
     };
@@ -145,7 +147,7 @@ async fn follow(mut events: RingEvents, count: Option<u64>, output: &mut Output)
             return Ok(());
         }
     }
-    let message = "the ring's bucket is not what it was, and nothing more is told: start watch again";
+    let message = "the ring's bucket was reset or the NATS connection was closed: run watch again";
     Err(Failure::new(Code::Nats, message).into())
 }
 
@@ -163,7 +165,7 @@ fn told_as(event: &RingEvent) -> (Style, String) {
         }
         RingEvent::MemberStarted { node, start } => (Style::new(), format!("{node} started (start {start})")),
         RingEvent::MemberJoined { node, .. } => (good, format!("{node} joined")),
-        RingEvent::MemberDraining { node, .. } => (attention, format!("{node} drains")),
+        RingEvent::MemberDraining { node, .. } => (attention, format!("{node} is draining")),
         RingEvent::MemberLeft { node, .. } => (attention, format!("{node} left")),
         RingEvent::MemberEvicted { node, .. } => (picture::alarm(), format!("{node} was evicted")),
         RingEvent::PartitionOwned { partition, from, to, epoch } => {
@@ -171,7 +173,7 @@ fn told_as(event: &RingEvent) -> (Style, String) {
             (Style::new(), format!("partition {partition}: {from}{to} (epoch {epoch})"))
         }
         RingEvent::PartitionReleased { partition, from, epoch } => {
-            (attention, format!("partition {partition}: {from} -> nobody (epoch {epoch})"))
+            (attention, format!("partition {partition}: {from} -> no owner (epoch {epoch})"))
         }
         RingEvent::PlanWritten { version, author, members, moves } => (
             AnsiColor::Cyan.on_default(),
@@ -182,13 +184,16 @@ fn told_as(event: &RingEvent) -> (Style, String) {
             let paused = if config.paused { "paused" } else { "not paused" };
             let ConfigView { replicas, consistency, on_loss, .. } = config;
             let text = format!(
-                "configuration: {paused}, cordoned {}, {} pinned, {replicas} copies, {consistency}, on loss {on_loss}",
+                "configuration: {paused}, cordoned {}, {} pinned, {replicas} replicas, consistency {consistency}, \
+                 on-loss {on_loss}",
                 names(&cordoned),
                 config.pins.len()
             );
             (AnsiColor::Cyan.on_default(), text)
         }
-        RingEvent::Unreadable { key, reason } => (picture::alarm(), format!("key {key} cannot be read: {reason}")),
+        RingEvent::Unreadable { key, reason } => {
+            (picture::alarm(), format!("cannot read metadata key '{key}': {reason}"))
+        }
         RingEvent::StoreReset { reason } => (picture::alarm(), format!("the ring's bucket was reset: {reason}")),
     }
 }
@@ -221,7 +226,7 @@ mod tests {
         follow(events(), Some(1), &mut written.output(false, false, false)).await.unwrap();
         let text = written.text();
         let said: Vec<&str> = text.lines().map(|line| line.split_once("Z  ").unwrap().1).collect();
-        assert_eq!(said, ["watching: plan 3, members a", "a drains"]);
+        assert_eq!(said, ["watching: plan 3, members a", "a is draining"]);
     }
 
     #[tokio::test]

@@ -10,26 +10,40 @@ use crate::types::{Consistency, Factor, OnLoss};
 const NODES_MAX: i64 = 32;
 
 const AFTER_DEV: &str = "\
-Keys in the live view: arrows or 1-9 select a node; a add, s stop, k kill -9, r restart, f freeze or thaw; t what to
-try; q quit. Without a terminal (or with --plain) it prints one line per event, and the commands below do the same.
+Keys in the live view:
+  arrows or 1-9 select a node, a add, s stop, k kill -9, r restart, f freeze or thaw,
+  t show commands to try, q quit
+Without a terminal, or with --plain, dev prints one line per event. Use the subcommands from a second
+terminal to control the nodes.
 
 Examples:
-  nats-ring dev                                       # a private NATS and three nodes in three zones, on :8081 to :8083
-  nats-ring dev --nodes 5 --zones 2 -- --lease 1s     # what follows -- goes to each node
-  nats-ring dev --replicas 2 --consistency quorum     # two copies of each partition, each write acknowledged by both
-  nats-ring dev --nats nats://localhost:4222          # on a NATS that runs already
-  nats-ring dev kill node-2                           # from a second terminal; --nats where it is not on :4222
+  nats-ring dev                                     # NATS and three nodes on :8081 to :8083
+  nats-ring dev --nodes 5 --zones 2 -- --lease 1s   # flags after -- are passed to each node
+  nats-ring dev --replicas 2 --consistency quorum   # two replicas; both acknowledge each write
+  nats-ring dev --nats nats://localhost:4222        # use an existing NATS server
+  nats-ring dev kill node-2                         # add --nats if NATS is not on :4222
   nats-ring dev status --json
 
 Environment:
-  NATS_SERVER   the nats-server to start; else the first of PATH and nats/.bin that is 2.11 or newer
+  NATS_SERVER   Path of the nats-server to start. Default: the first one in PATH, nats/.bin or
+                ~/go/bin that is version 2.11 or newer
 
-Exit codes: 0 ended as asked; 1 something did not start; 3 no usable NATS, or it ended, or no dev answers there; 6 a dev runs for
-this ring already; 10 there is no such node; 14 no answer in time; 2, 4, 5 and 13 as for nats-ring serve";
+Exit codes:
+  0   stopped normally
+  1   a node or helper process failed to start
+  3   NATS is unavailable or has exited, or no dev is running there
+  6   dev is already running for this ring
+  10  no such node
+  14  the command timed out
+  2, 4, 5 and 13 have the same meaning as for other commands";
 
 const AFTER_DEMO: &str = "\
-It needs a nats-server (PATH, nats/.bin, or NATS_SERVER) and nothing else: free ports, a ring of its own, a temporary
-folder that is removed. Exit codes: 0 every step held; 1 one did not, and the last line says which";
+The demo needs only a nats-server (in PATH, nats/.bin or ~/go/bin, or set NATS_SERVER). It runs its own
+ring on free ports, in a temporary directory that it removes afterwards.
+
+Exit codes:
+  0   all steps passed
+  1   a step failed; the last line names the step";
 
 /// `nats-ring dev`.
 #[derive(Args)]
@@ -44,36 +58,36 @@ pub(in crate::cli) struct DevArgs {
 /// What runs, and how it is shown.
 #[derive(Args)]
 pub(super) struct RunArgs {
-    /// How many nodes to start
+    /// Number of nodes to start
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=NODES_MAX))]
     pub(super) nodes: u16,
-    /// Over how many zones they are spread [default: 3, or one a node where there are fewer]
+    /// Number of zones to spread the nodes over [default: 3, or the number of nodes if lower]
     #[arg(long, value_name = "Z", value_parser = clap::value_parser!(u16).range(1..=26))]
     pub(super) zones: Option<u16>,
-    /// HTTP port of the first node, the others follow; 0: free ones
+    /// HTTP port of the first node; the others use the following ports (0: any free ports)
     #[arg(long, default_value_t = 8081, value_name = "PORT")]
     pub(super) http_from: u16,
-    /// Port of the private NATS server; where it is taken, a free one; 0: any free one
+    /// Port of the private NATS server; if it is in use, dev picks another (0: any free port)
     #[arg(long, default_value_t = 4222, value_name = "PORT", conflicts_with = "nats")]
     pub(super) nats_port: u16,
-    /// One line per event, also on a terminal
+    /// Print one line per event instead of the live view
     #[arg(long)]
     pub(super) plain: bool,
-    /// Keep the logs in this folder [default: a temporary one, removed at the end]
-    #[arg(long, value_name = "FOLDER")]
+    /// Write logs to this directory [default: a temporary directory, removed on exit]
+    #[arg(long, value_name = "DIR")]
     pub(super) logs: Option<PathBuf>,
     #[command(flatten)]
     pub(super) at: RingArgs,
-    /// Copies of each partition, 1 to 7, where this is the ring's first node; never more are kept than there are nodes
+    /// Replicas per partition, 1 to 7, limited by the number of nodes (new rings only)
     #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
     replicas: Option<Factor>,
-    /// eventual, quorum or strong, where a request does not say, likewise
+    /// Default consistency level: eventual, quorum or strong (new rings only)
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<Consistency>,
-    /// Where every copy of a partition is lost: accept (it starts empty) or wait, likewise
-    #[arg(long, value_name = "CHOICE")]
+    /// If a partition loses all replicas: accept (restart it empty) or wait (new rings only)
+    #[arg(long, value_name = "POLICY")]
     on_loss: Option<OnLoss>,
-    /// Further flags for each node
+    /// Extra flags to pass to each node
     #[arg(last = true, value_name = "NODE_FLAGS")]
     node_flags: Vec<String>,
 }
@@ -95,10 +109,10 @@ impl RunArgs {
 #[derive(Args)]
 pub(super) struct RingArgs {
     // Not from NATS_RING_NATS: a ring to play with must not land on a NATS that was set for something else.
-    /// Servers of one NATS that runs already, comma-separated; credentials for it are read from NATS_RING_NATS_…
+    /// Comma-separated URLs of an existing NATS deployment; credentials come from NATS_RING_NATS_* variables
     #[arg(long, value_name = "URLS")]
     pub(super) nats: Option<String>,
-    /// The ring's name: first token of its subjects [default: cache-platform]
+    /// Ring name, used as the prefix of its NATS subjects [default: cache-platform]
     #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME")]
     pub(super) platform: Option<String>,
 }
@@ -106,33 +120,33 @@ pub(super) struct RingArgs {
 /// What a second terminal may ask of a running `nats-ring dev`.
 #[derive(Subcommand)]
 pub(super) enum DevCommand {
-    /// Start one more node; answers when it is ready
+    /// Start another node and wait until it is ready
     Add {
-        /// Its name [default: the next free node-N]
+        /// Node name [default: the next free node-N]
         name: Option<String>,
         #[command(flatten)]
         how: AskArgs,
     },
-    /// TERM: the node hands everything over and leaves; answers when it has ended
+    /// Drain a node (SIGTERM) and wait until it exits
     Stop(OneNode),
-    /// kill -9: the others take over, with the copies they have
+    /// Crash a node (SIGKILL); other nodes take over from their replicas
     Kill(OneNode),
-    /// End it if it runs, start it again; answers when it is ready
+    /// Restart a running or stopped node and wait until it is ready
     Restart(OneNode),
-    /// SIGSTOP: the process stands still; past its lease the others take over
+    /// Freeze a node (SIGSTOP); others take over when its lease expires
     Freeze(OneNode),
-    /// SIGCONT: it goes on
+    /// Resume a frozen node (SIGCONT)
     Thaw(OneNode),
-    /// Nodes, partitions held, last events
+    /// Show the nodes, their partition counts and recent events
     Status(AskArgs),
-    /// Ends what a killed dev left behind; dev starts it by itself
+    /// Clean up after dev is killed (internal; started by dev)
     #[command(hide = true)]
     Keeper,
 }
 
 #[derive(Args)]
 pub(super) struct OneNode {
-    /// Which node
+    /// Node name
     pub(super) node: String,
     #[command(flatten)]
     pub(super) how: AskArgs,
@@ -140,7 +154,7 @@ pub(super) struct OneNode {
 
 #[derive(Args)]
 pub(super) struct AskArgs {
-    /// The answer as JSON
+    /// Print the response as JSON
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
@@ -151,7 +165,7 @@ pub(super) struct AskArgs {
 #[derive(Args)]
 #[command(after_help = AFTER_DEMO)]
 pub(in crate::cli) struct DemoArgs {
-    /// Keep the logs in this folder [default: a temporary one, removed at the end]
-    #[arg(long, value_name = "FOLDER")]
+    /// Write logs to this directory [default: a temporary directory, removed on exit]
+    #[arg(long, value_name = "DIR")]
     pub(super) logs: Option<PathBuf>,
 }

@@ -30,8 +30,9 @@ pub(super) struct Base {
 impl Base {
     /// A folder, and a keeper that removes it should nobody else.
     pub(super) fn open(logs: Option<PathBuf>) -> Result<(Self, Keeper), Failure> {
-        let fail = |error: std::io::Error| Failure::internal("the folder for logs and stores cannot be had", error);
-        let program = std::env::current_exe().map_err(|error| Failure::internal("this program is not found", error))?;
+        let fail = |error: std::io::Error| Failure::internal("cannot create the directory for logs and data", error);
+        let program = std::env::current_exe()
+            .map_err(|error| Failure::internal("cannot find the path of this executable", error))?;
         let folder = tempfile::Builder::new().prefix("nats-ring-dev-").tempdir().map_err(fail)?;
         let keeps_logs = logs.is_some();
         let logs = logs.unwrap_or_else(|| folder.path().join("logs"));

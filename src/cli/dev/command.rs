@@ -60,7 +60,8 @@ impl Command {
     pub(super) fn parse(word: &str, payload: &[u8]) -> Result<Self, String> {
         let blank = payload.iter().all(u8::is_ascii_whitespace);
         let body = if blank { Ok(Body::default()) } else { serde_json::from_slice::<Body>(payload) };
-        let node = body.map_err(|error| format!("the payload must be such as {{\"node\":\"node-2\"}}: {error}"))?.node;
+        let node =
+            body.map_err(|error| format!("the payload must be JSON such as {{\"node\":\"node-2\"}}: {error}"))?.node;
         match word {
             "add" => return Ok(Self::Add(node)),
             "status" => return Ok(Self::Status),
@@ -68,9 +69,9 @@ impl Command {
         }
         let Some((verb, _)) = VERBS.iter().find(|(_, known)| *known == word) else {
             let verbs: Vec<&str> = VERBS.iter().map(|(_, word)| *word).collect();
-            return Err(format!("there is no command '{word}': there are add, {}, status", verbs.join(", ")));
+            return Err(format!("unknown command '{word}': expected add, {} or status", verbs.join(", ")));
         };
-        let node = node.ok_or_else(|| format!("'{word}' needs a node: {{\"node\":\"node-2\"}}"))?;
+        let node = node.ok_or_else(|| format!("'{word}' needs a node name, such as {{\"node\":\"node-2\"}}"))?;
         Ok(Self::Do(*verb, node))
     }
 }
@@ -113,7 +114,7 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_named() {
-        assert!(Command::parse("explode", b"{}").unwrap_err().contains("'explode': there are add, stop, kill"));
+        assert!(Command::parse("explode", b"{}").unwrap_err().contains("'explode': expected add, stop, kill"));
         assert!(Command::parse("kill", b"").unwrap_err().contains("'kill' needs a node"));
         assert!(Command::parse("kill", b"node-2").unwrap_err().contains("payload must be"));
         assert_eq!(error_of(&failed("not_found", "there is no node 'x'")), Some(("not_found", "there is no node 'x'")));

@@ -46,11 +46,14 @@ impl Control {
     /// Listens for this ring; refuses where another `dev` does already.
     pub(super) async fn open(connection: Connection, ring: &str) -> Result<Self, Failure> {
         let bus = NatsBus::new(connection);
-        let fail = |error: &dyn std::fmt::Display| Failure::new(Code::Nats, format!("control over NATS: {error}"));
+        let fail = |error: &dyn std::fmt::Display| {
+            Failure::new(Code::Nats, format!("cannot subscribe to dev commands: {error}"))
+        };
         let asked = bus.request(&topic(ring, "status"), Vec::new(), Bytes::new(), WAIT).await;
         if asked.is_ok() {
             let message = format!(
-                "a 'nats-ring dev' runs for ring '{ring}' on this NATS already: use it, or name another ring with --platform"
+                "'nats-ring dev' is already running for ring '{ring}' on this NATS: use that one, or choose another \
+                 ring name with --platform"
             );
             return Err(Failure::new(Code::NameLive, message));
         }
@@ -91,8 +94,8 @@ pub(super) async fn ask(command: &Command, how: &AskArgs, out: &mut impl Write) 
     let servers = options.servers_without_users();
     let absent = |why: &str| {
         let message = format!(
-            "no 'nats-ring dev' answers for ring '{ring}' at {servers} ({why}): start one, or name its NATS with --nats and its \
-             ring with --platform, as it printed them"
+            "cannot reach 'nats-ring dev' for ring '{ring}' at {servers} ({why}): start it, or pass the --nats and \
+             --platform values that it printed"
         );
         Failure::new(Code::Nats, message)
     };
@@ -104,14 +107,15 @@ pub(super) async fn ask(command: &Command, how: &AskArgs, out: &mut impl Write) 
     let bus = NatsBus::new(connection);
     let answer = bus.request(&topic(&ring, command.word()), Vec::new(), command.body().into(), ANSWER_LIMIT).await;
     let answer = answer.map_err(|error| match error {
-        RequestError::NoResponders(_) => absent("nobody listens"),
-        RequestError::Timeout(..) => {
-            Failure::new(Code::Unknown, format!("'dev' did not answer within {ANSWER_LIMIT:?}: look with 'dev status'"))
-        }
+        RequestError::NoResponders(_) => absent("no responders"),
+        RequestError::Timeout(..) => Failure::new(
+            Code::Unknown,
+            format!("'dev' did not respond within {ANSWER_LIMIT:?}; the command may have run: check with 'dev status'"),
+        ),
         RequestError::NotSent(error) => absent(&error.to_string()),
     })?;
     let answer: Value = serde_json::from_slice(&answer.payload)
-        .map_err(|error| Failure::internal("the answer of 'dev' cannot be read", error))?;
+        .map_err(|error| Failure::internal("cannot parse the response from 'dev'", error))?;
     print(&answer, how.json, out)
 }
 
@@ -128,7 +132,7 @@ fn print(answer: &Value, json: bool, out: &mut impl Write) -> Result<(), Failure
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         // Whoever reads may have gone (`| head`), which is no failure.
         Err(error) if error.kind() != BrokenPipe => {
-            return Err(Failure::internal("the answer cannot be printed", error));
+            return Err(Failure::internal("cannot print the response", error));
         }
         _ => {}
     }

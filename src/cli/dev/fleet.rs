@@ -30,17 +30,17 @@ const KILL_LIMIT: Duration = Duration::from_secs(5);
 /// Why a command was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("there is no node '{asked}': there are {known}")]
+    #[error("there is no node '{asked}'; known nodes: {known}")]
     NoSuchNode { asked: String, known: String },
-    #[error("node '{0}' has ended already: start it again with 'restart'")]
+    #[error("node '{0}' is not running: start it with 'restart'")]
     Ended(String),
-    #[error("there is a node '{0}' already: 'restart' starts one that has ended")]
+    #[error("node '{0}' already exists: choose another name, or use 'restart'")]
     Exists(String),
     #[error("{0}")]
     BadName(String),
-    #[error("{MEMBERS_MAX} nodes are the most that run here")]
+    #[error("cannot add a node: dev runs at most {MEMBERS_MAX}")]
     Full,
-    #[error("node '{node}' cannot be started: {reason}")]
+    #[error("cannot start node '{node}': {reason}")]
     NotStarted { node: String, reason: String },
 }
 
@@ -108,7 +108,7 @@ impl Fleet {
         self.signal(at, &[Signal::TERM, Signal::CONT])?;
         let member = &mut self.members[at];
         member.ends(true);
-        Ok(format!("{} asked to end: it hands its partitions over", member.name))
+        Ok(format!("{} stopping (SIGTERM): handing off its partitions", member.name))
     }
 
     /// kill -9.
@@ -116,7 +116,7 @@ impl Fleet {
         self.signal(at, &[Signal::KILL])?;
         let member = &mut self.members[at];
         member.ends(false);
-        Ok(format!("{} killed (kill -9): the others take over when its lease has run out", member.name))
+        Ok(format!("{} killed (kill -9): other nodes take over when its lease expires", member.name))
     }
 
     /// Ended if it runs, and started again.
@@ -145,7 +145,7 @@ impl Fleet {
             // What it is now it says itself.
             member.state = State::Silent;
         }
-        Ok(format!("{} goes on (SIGCONT)", member.name))
+        Ok(format!("{} thawed (SIGCONT)", member.name))
     }
 
     pub(super) fn find(&self, name: &str) -> Result<usize, Refusal> {
@@ -214,7 +214,7 @@ impl Fleet {
         }
         for at in 0..self.members.len() {
             if self.kill(at).is_ok() {
-                say(format!("{} did not drain in time and is killed", self.members[at].name));
+                say(format!("{} did not drain in time and was killed", self.members[at].name));
             }
         }
         let _ = tokio::time::timeout(KILL_LIMIT, self.until_all_ended(&mut say)).await;

@@ -2,20 +2,29 @@
 
 use std::net::SocketAddr;
 
+pub(super) const UNOPTIMISED: &str = "note: this is an unoptimised build, several times slower than a release build; \
+    for the fast one, run 'cargo install --path .' or 'cargo build --release'";
+
+/// The line that `dev` and `bench` print in an unoptimised build, so that nobody judges performance by that build.
+pub(in crate::cli) const BUILD_NOTICE: Option<&str> = if cfg!(debug_assertions) { Some(UNOPTIMISED) } else { None };
+
 /// Where things are.
 pub(super) struct Where<'a> {
     pub(super) ring: &'a str,
     pub(super) nats: &'a str,
     /// As it was called.
     pub(super) program: &'a str,
-    /// The `nats` command line.
-    pub(super) nats_cli: &'a str,
+    /// The command that runs the `nats` CLI; `None` if it is not installed.
+    pub(super) nats_cli: Option<&'a str>,
     /// Nodes' names and addresses.
     pub(super) nodes: &'a [(&'a str, SocketAddr)],
 }
 
 const DEFAULT_PORT: &str = ":4222";
 const DEFAULT_RING: &str = "cache-platform";
+const ENTRY: &str = r#"{"key":"user:1","value":"Alice"}"#;
+/// Commands are padded to this width so that their comments line up.
+const COMMAND_COLUMNS: usize = 38;
 
 /// The lines; none while no node is known.
 pub(super) fn lines(at: &Where<'_>) -> Vec<String> {
@@ -23,23 +32,27 @@ pub(super) fn lines(at: &Where<'_>) -> Vec<String> {
     let port = |n: usize| at.nodes[n.min(at.nodes.len() - 1)].1.port();
     let (ring, ask) = (at.ring, flags(at));
     let server = if is_default(at.nats) { String::new() } else { format!(" -s {}", at.nats) };
-    let nats = format!("{}{server}", at.nats_cli);
-    vec![
-        format!(
-            "curl -X POST localhost:{}/set -H 'content-type: application/json' -d '{{\"key\":\"user:1\",\"value\":\"Alice\"}}'",
-            port(0)
-        ),
-        format!("curl 'localhost:{}/get?key=user:1'       # from any node", port(1)),
-        format!("curl 'localhost:{}/owner?key=user:1'", port(2)),
-        format!("curl localhost:{}/ring                    # who owns what", port(0)),
-        format!("{nats} req {ring}.get '{{\"key\":\"user:1\"}}'"),
-        format!("{nats} micro ls"),
-        format!("{} dev kill {first}{ask}              # it crashes, the others take over", at.program),
-        format!(
-            "{} dev add{ask}                      # one more; also stop, restart, freeze, thaw, status",
-            at.program
-        ),
-    ]
+    let program = quoted(at.program);
+    let explained = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");
+    let mut lines = vec![
+        format!("curl localhost:{}/set -H 'content-type: application/json' -d '{ENTRY}'", port(0)),
+        explained(format!("curl 'localhost:{}/get?key=user:1'", port(1)), "read from any node"),
+        explained(format!("curl 'localhost:{}/owner?key=user:1'", port(2)), "find the key's owner"),
+        explained(format!("{program} status{ask}"), "check the ring's health"),
+    ];
+    if let Some(nats) = at.nats_cli {
+        lines.push(format!("{nats}{server} req {ring}.get '{{\"key\":\"user:1\"}}'"));
+        lines.push(format!("{nats}{server} micro ls"));
+    }
+    lines.push(explained(format!("{program} dev kill {first}{ask}"), "crash a node and watch the failover"));
+    lines.push(explained(format!("{program} dev add{ask}"), "add a node; see 'dev --help' for more"));
+    lines
+}
+
+/// A path as one shell word.
+fn quoted(path: &str) -> String {
+    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-+".contains(c));
+    if is_plain { path.to_owned() } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
 /// What a second terminal must say to find this ring.
@@ -68,7 +81,7 @@ mod tests {
         let nodes = nodes();
         let nats = "nats://127.0.0.1:4222";
         let lines =
-            lines(&Where { ring: "cache-platform", nats, program: "nats-ring", nats_cli: "nats", nodes: &nodes });
+            lines(&Where { ring: "cache-platform", nats, program: "nats-ring", nats_cli: Some("nats"), nodes: &nodes });
         assert!(lines[1].starts_with("curl 'localhost:8082/get?key=user:1' "), "{lines:#?}");
         assert!(lines[4].starts_with("nats req cache-platform.get "), "{lines:#?}");
         assert!(lines[6].starts_with("nats-ring dev kill node-1  "), "{lines:#?}");
@@ -78,9 +91,18 @@ mod tests {
     fn another_server_and_another_ring_are_named() {
         let nodes = nodes();
         let nats = "nats://127.0.0.1:4322";
-        let lines = lines(&Where { ring: "r", nats, program: "x/nats-ring", nats_cli: "nats", nodes: &nodes });
+        let lines = lines(&Where { ring: "r", nats, program: "x/nats-ring", nats_cli: Some("nats"), nodes: &nodes });
         assert!(lines[5].starts_with("nats -s nats://127.0.0.1:4322 micro"), "{lines:#?}");
         assert!(lines[6].starts_with("x/nats-ring dev kill node-1 --nats nats://127.0.0.1:4322 --platform r "));
-        assert!(super::lines(&Where { ring: "r", nats, program: "", nats_cli: "", nodes: &[] }).is_empty());
+        assert!(super::lines(&Where { ring: "r", nats, program: "", nats_cli: None, nodes: &[] }).is_empty());
+    }
+
+    #[test]
+    fn only_commands_that_can_run_are_suggested() {
+        let (nats, program) = ("nats://127.0.0.1:4222", "my build/nats-ring");
+        let lines = lines(&Where { ring: "cache-platform", nats, program, nats_cli: None, nodes: &nodes() });
+        assert_eq!(lines.len(), 6, "{lines:#?}");
+        let can_run = |line: &String| line.starts_with("curl ") || line.starts_with("'my build/nats-ring' ");
+        assert!(lines.iter().all(can_run), "{lines:#?}");
     }
 }

@@ -34,7 +34,7 @@ impl Keeper {
         let mut command = Command::new(program);
         command.args(["dev", "keeper"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.process_group(0).spawn();
-        let process = process.map_err(|error| Failure::internal("the keeper of processes did not start", error))?;
+        let process = process.map_err(|error| Failure::internal("cannot start the cleanup process", error))?;
         Ok(Self { process })
     }
 

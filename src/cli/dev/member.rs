@@ -153,7 +153,7 @@ impl Member {
                 answered && self.failures == SILENT_AFTER && matches!(self.state, State::Ready | State::NotReady(_));
             return turns.then(|| {
                 self.state = State::Silent;
-                format!("{} does not answer", self.name)
+                format!("{} is not responding", self.name)
             });
         };
         self.failures = 0;
@@ -192,7 +192,7 @@ impl Member {
             (_, State::Ready) => Some(format!("{} ready again", self.name)),
             (State::NotReady(_), State::NotReady(_)) => None,
             (_, State::NotReady(reason)) => Some(format!("{} not ready: {reason}", self.name)),
-            (_, State::Draining) => Some(format!("{} drains", self.name)),
+            (_, State::Draining) => Some(format!("{} is draining", self.name)),
             _ => None,
         };
         self.state = next;
@@ -204,7 +204,7 @@ impl Member {
             Some((Some(code), _)) => format!("exit code {code}"),
             Some((None, Some(9))) => "killed".to_owned(),
             Some((None, Some(signal))) => format!("signal {signal}"),
-            _ => "nobody knows how".to_owned(),
+            _ => "exit status unknown".to_owned(),
         };
         // Only a node that was asked to leave ends with 0; `nats-ring drain` asks it elsewhere than here.
         let as_asked = how == "exit code 0" || (self.asked_to_end && how == "killed");
@@ -265,7 +265,7 @@ mod tests {
         let mut node = member();
         hear(&mut node, seen("active", None, 0), 0);
         assert_eq!(hear(&mut node, silent(), 300), None);
-        assert_eq!(hear(&mut node, silent(), 600).unwrap(), "node-1 does not answer");
+        assert_eq!(hear(&mut node, silent(), 600).unwrap(), "node-1 is not responding");
         assert_eq!(hear(&mut node, silent(), 900), None);
         assert_eq!(
             hear(&mut node, seen("suspended", Some("suspended"), 0), 1200).unwrap(),

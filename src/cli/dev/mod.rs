@@ -34,6 +34,7 @@ use clap::Parser;
 use args::{AskArgs, DevCommand};
 pub(super) use args::{DemoArgs, DevArgs};
 use command::{Command, Verb};
+pub(super) use hints::BUILD_NOTICE;
 
 use super::exit::Failure;
 use super::nats_args::NatsArgs;
@@ -64,7 +65,7 @@ fn ask(command: &Command, how: &AskArgs) -> Result<(), Failure> {
 /// One thread is enough: the nodes are processes of their own.
 fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::internal("the runtime did not start", error))?;
+    let runtime = runtime.map_err(|error| Failure::internal("cannot start the async runtime", error))?;
     let ended = runtime.block_on(work);
     runtime.shutdown_background();
     ended
@@ -79,7 +80,7 @@ struct FromEnvironment {
 
 fn credentials() -> Result<Settings, Failure> {
     let read = FromEnvironment::try_parse_from(["nats-ring"]);
-    let nats = read.map_err(|error| Failure::internal("the environment cannot be used", error))?.nats;
+    let nats = read.map_err(|error| Failure::internal("invalid NATS settings in the environment", error))?.nats;
     // Where it is must be said on purpose: a ring to play with never lands in a place that is set for something else.
     Ok(NatsArgs { nats: None, context: None, ..nats }.settings())
 }

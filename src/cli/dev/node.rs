@@ -116,7 +116,7 @@ fn command(recipe: &Recipe, node: &str, zone: &str, port: u16, log: &Path) -> st
         command.env_remove(variable);
     }
     // What is done to a node here is done to its process.
-    command.env("NATS_RING_WATCHED", "false");
+    command.env("NATS_RING_SUPERVISE", "false").env_remove("NATS_RING_WATCHED");
     if port == 0 {
         // The line with the address must not be filtered out.
         command.env_remove("RUST_LOG");

@@ -35,7 +35,7 @@ impl Pending {
         let how = member.state.detail().unwrap_or_default();
         match (self.until, &member.state) {
             // Thawed a moment ago; what it is now it says itself.
-            (Until::Now, State::Silent) => done(format!("{name} goes on")),
+            (Until::Now, State::Silent) => done(format!("{name} thawed")),
             (Until::Now, state) => done(format!("{name} is {}", state.word())),
             (Until::Ready, State::Ready) if member.life >= self.life => {
                 let address = member.address.map(|address| format!(" on http://{address}")).unwrap_or_default();
@@ -45,10 +45,13 @@ impl Pending {
                 Some(command::failed("internal", &format!("{name} ended: {how}")))
             }
             (Until::Ended, State::Ended(_)) => done(format!("{name} ended ({how})")),
-            (Until::Ended, _) if member.life > self.life => done(format!("{name} ended and runs again")),
+            (Until::Ended, _) if member.life > self.life => done(format!("{name} ended and was restarted")),
             _ if waited > COMMAND_LIMIT => {
-                let text =
-                    format!("{name} is {} after {waited:.0?}: see {}", member.state.word(), member.log.display());
+                let text = format!(
+                    "timed out: {name} is still {} after {waited:.0?}: see {}",
+                    member.state.word(),
+                    member.log.display()
+                );
                 Some(command::failed("timeout", &text))
             }
             _ => None,

@@ -66,7 +66,8 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
         _ = signals.next() => return Ok(()),
     };
     if !plain {
-        let screen = Screen::open().map_err(|error| Failure::internal("the terminal cannot be used", error))?;
+        let screen =
+            Screen::open().map_err(|error| Failure::internal("cannot open the live view (try --plain)", error))?;
         dev.screen = Some(screen);
     }
     let ended = dev.start_nodes(nodes);
@@ -76,9 +77,9 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     };
     dev.end(&mut signals).await;
     if base.keeps_logs {
-        print(&format!("all ended; logs are in {}", base.logs.display()));
+        print(&format!("ring stopped; logs are in {}", base.logs.display()));
     } else {
-        print("all ended");
+        print("ring stopped");
     }
     ended
 }
@@ -87,7 +88,9 @@ fn check_ports(args: &RunArgs) -> Result<(), Failure> {
     let first = args.http_from;
     let mut ports = (0..args.nodes).filter_map(|at| first.checked_add(at));
     let Some(taken) = ports.find(|port| first != 0 && !is_free(*port)) else { return Ok(()) };
-    let message = format!("port {taken} is taken: end what listens there, or choose others with --http-from 18081");
+    let message = format!(
+        "port {taken} is in use: stop the process that uses it, or choose other ports, such as --http-from 18081"
+    );
     Err(Failure::new(Code::Http, message))
 }
 
@@ -95,7 +98,7 @@ async fn prepare(args: &RunArgs, base: &Base, mut keeper: Keeper) -> Result<Dev,
     let flags = args.flags();
     if let Some(flag) = flags.iter().find(|flag| flag.starts_with("--http-")) {
         let message =
-            format!("{flag} is not for dev, which looks at its nodes over plain HTTP on loopback: leave it out");
+            format!("dev does not support {flag}, because it monitors its nodes over plain HTTP: remove the flag");
         return Err(Failure::new(Code::Usage, message));
     }
     let (ring, existing) = control::target(&args.at)?;
@@ -105,9 +108,7 @@ async fn prepare(args: &RunArgs, base: &Base, mut keeper: Keeper) -> Result<Dev,
         let (found, port) = find_server(args.nats_port).await?;
         if port != args.nats_port {
             let asked = args.nats_port;
-            print(&format!(
-                "port {asked} is taken, what listens there stays as it is: this ring's NATS gets port {port}"
-            ));
+            print(&format!("port {asked} is in use; starting NATS on port {port} instead"));
         }
         let server = base.start_server(&found, port, &mut keeper).await?;
         print(&format!("NATS {} on {} (pid {}, {})", found.version, server.url, server.pid, found.program.display()));
@@ -207,7 +208,7 @@ impl Dev {
         } else if self.up() > START_LIMIT {
             let states: Vec<String> = members.iter().map(|m| format!("{} {}", m.name, m.state.word())).collect();
             let message =
-                format!("not all nodes are ready within {START_LIMIT:?}: {}; see {}", states.join(", "), self.logs);
+                format!("the ring was not ready within {START_LIMIT:?}: {}; see {}", states.join(", "), self.logs);
             return Err(Failure::new(Code::Internal, message));
         }
         Ok(())
@@ -217,18 +218,20 @@ impl Dev {
         if self.screen.is_some() {
             return;
         }
-        print(&format!("\nThe ring '{}' runs: NATS on {}. Logs: {}\n", self.ring, self.nats, self.logs));
-        print("Try, in another terminal:");
+        print(&format!("\nRing '{}' is ready, with NATS on {}. Logs: {}\n", self.ring, self.nats, self.logs));
+        print("Try these in another terminal, in this directory:");
         self.hints().iter().for_each(|line| print(&format!("  {line}")));
-        print("\nCtrl-C ends all.\n");
+        if let Some(notice) = hints::BUILD_NOTICE {
+            print(&format!("\n{notice}"));
+        }
+        print("\nPress Ctrl-C to stop the ring.\n");
     }
 
     fn hints(&self) -> Vec<String> {
         let address = |m: &super::member::Member| m.process.as_ref().and(m.address);
         let nodes: Vec<(&str, SocketAddr)> =
             self.fleet.members.iter().filter_map(|m| Some((m.name.as_str(), address(m)?))).collect();
-        let installed = "nats/.bin/nats";
-        let nats_cli = if std::path::Path::new(installed).is_file() { installed } else { "nats" };
+        let nats_cli = find_nats_cli();
         let program = std::env::args().next().unwrap_or_else(|| "nats-ring".to_owned());
         hints::lines(&hints::Where { ring: &self.ring, nats: &self.nats, program: &program, nats_cli, nodes: &nodes })
     }
@@ -239,13 +242,14 @@ impl Dev {
         let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, up.as_secs_f64());
         let picture = Picture {
             title,
+            notice: hints::BUILD_NOTICE,
             members: &self.fleet.members,
             board: &self.board,
             selected: self.selected,
             wants_try: self.wants_try,
             to_try: &to_try,
         };
-        screen.draw(&picture).map_err(|error| Failure::internal("the terminal cannot be drawn on", error))
+        screen.draw(&picture).map_err(|error| Failure::internal("cannot draw the live view", error))
     }
 
     fn act(&mut self, action: Action) {
@@ -278,7 +282,7 @@ impl Dev {
             Err(reason) => command::failed("bad_request", &reason),
             Ok(Command::Status) => self.status(),
             Ok(_) if self.pending.len() >= PENDING_MAX => {
-                command::failed("overloaded", "too many commands wait for their end: try again")
+                command::failed("overloaded", "too many commands are pending; not executed: retry later")
             }
             Ok(command) => match self.begin(command, reply.clone()) {
                 Ok(()) => return,
@@ -342,7 +346,7 @@ impl Dev {
         // The terminal is given back first: what follows stays to be read.
         drop(self.screen.take());
         if self.fleet.any_runs() {
-            print("ending the nodes (they hand over and drain) …");
+            print("draining and stopping the nodes …");
         }
         let started = self.started;
         let say = |line: String| print(&format!("{:>7.1} s  {line}", BootClock.now().since(started).as_secs_f64()));
@@ -354,6 +358,16 @@ impl Dev {
             server.end().await;
         }
     }
+}
+
+/// The command that runs the `nats` CLI, if it is on PATH or installed in this checkout.
+fn find_nats_cli() -> Option<&'static str> {
+    const INSTALLED: &str = "nats/.bin/nats";
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    if std::env::split_paths(&path).any(|folder| folder.join("nats").is_file()) {
+        return Some("nats");
+    }
+    std::path::Path::new(INSTALLED).is_file().then_some(INSTALLED)
 }
 
 async fn next_action(screen: &mut Option<Screen>) -> Action {

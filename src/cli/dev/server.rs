@@ -66,8 +66,8 @@ pub(super) async fn find() -> Result<Found, Failure> {
             .to_owned()
     };
     let message = format!(
-        "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALLED}{refused}: {how}; or name one with {VARIABLE}, or use a NATS that \
-         runs with --nats"
+        "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALLED}{refused}: {how}; or set {VARIABLE} to its \
+         path, or use an existing server with --nats"
     );
     Err(Failure::new(Code::Nats, message))
 }
@@ -85,10 +85,10 @@ fn candidates() -> Vec<PathBuf> {
 /// What it says of itself, or why it cannot be used.
 async fn version(program: &Path) -> Result<String, String> {
     let asked = Command::new(program).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
-    let said = timeout(VERSION_LIMIT, asked).await.map_err(|_| "--version did not end".to_owned())?;
+    let said = timeout(VERSION_LIMIT, asked).await.map_err(|_| "--version timed out".to_owned())?;
     let said = said.map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&said.stdout).into_owned();
-    let version = parse_version(&text).ok_or_else(|| format!("--version says '{}'", text.trim()))?;
+    let version = parse_version(&text).ok_or_else(|| format!("unexpected --version output '{}'", text.trim()))?;
     check_version(version).map_err(|error| error.to_string())?;
     Ok(version.to_owned())
 }
@@ -103,8 +103,9 @@ fn parse_version(said: &str) -> Option<&str> {
 pub(super) fn choose_port(asked: u16) -> Result<u16, Failure> {
     let mut candidates = (0..).map_while(|step: u16| asked.checked_add(step.checked_mul(PORT_STEP)?));
     candidates.find(|port| *port == 0 || is_free(*port)).ok_or_else(|| {
-        let message =
-            format!("no free port for NATS: {asked} and every hundredth above are taken: name one with --nats-port");
+        let message = format!(
+            "no free port for NATS: tried {asked} and higher ports in steps of {PORT_STEP}; choose one with --nats-port"
+        );
         Failure::new(Code::Nats, message)
     })
 }
@@ -127,7 +128,7 @@ fn configuration(port: u16, store: &Path) -> String {
 impl Server {
     /// Starts it; waits for nothing, so that the keeper can be told of it first.
     pub(super) fn spawn(found: &Found, port: u16, folder: &Path, log: PathBuf) -> Result<Self, Failure> {
-        let fail = |error: std::io::Error| Failure::internal("nats-server cannot be started", error);
+        let fail = |error: std::io::Error| Failure::internal("cannot start nats-server", error);
         let file = folder.join("nats.conf");
         fs::write(&file, configuration(port, &folder.join("jetstream"))).map_err(fail)?;
         let output = File::create(&log).map_err(fail)?;
@@ -160,7 +161,7 @@ impl Server {
                 }
                 Err(_) => {
                     let last = logs::last_line(&log);
-                    Err(Failure::new(Code::Nats, format!("nats-server is not ready within {READY_LIMIT:?}: {last}")))
+                    Err(Failure::new(Code::Nats, format!("nats-server was not ready within {READY_LIMIT:?}: {last}")))
                 }
             },
         }
@@ -174,7 +175,7 @@ impl Server {
 
     fn epitaph(&self, ended: &std::io::Result<ExitStatus>) -> String {
         let how = ended.as_ref().map_or_else(ToString::to_string, ToString::to_string);
-        format!("nats-server ended ({how}): {}", logs::last_line(&self.log))
+        format!("nats-server exited ({how}): {}", logs::last_line(&self.log))
     }
 
     /// Ends it.

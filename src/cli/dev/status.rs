@@ -46,7 +46,7 @@ pub(super) fn json(whole: &Whole<'_>) -> Value {
 
 /// Copies under way and partitions that wait, for people.
 fn lines(board: &Board) -> Vec<String> {
-    let together = told::copies_together(&board.copies).map(|text| format!("copies {text}"));
+    let together = told::copies_together(&board.copies).map(|text| format!("replica syncs: {text}"));
     let copies = told::copy_lines(&board.copies, COPIES_SHOWN).into_iter().map(|line| format!("  {line}"));
     together.into_iter().chain(copies).chain(told::waiting_lines(&board.waiting)).collect()
 }

@@ -36,6 +36,8 @@ const KEYS: &str = " ↑↓ 1-9 node · a add · s stop · k kill · r restart �
 /// Everything that is shown.
 pub(super) struct Picture<'a> {
     pub(super) title: String,
+    /// A warning below the title.
+    pub(super) notice: Option<&'a str>,
     pub(super) members: &'a [Member],
     pub(super) board: &'a Board,
     pub(super) selected: usize,
@@ -48,15 +50,18 @@ pub(super) struct Picture<'a> {
 pub(super) fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
     let node_lines = to_u16(picture.members.len()).saturating_add(3);
     let cell_lines = to_u16(rows_of(&picture.board.cells)).saturating_add(2);
+    let notice_lines = wrapped(picture.notice.unwrap_or_default(), frame.area().width.into());
     let parts = [
         Constraint::Length(1),
+        Constraint::Length(to_u16(notice_lines.len())),
         Constraint::Length(node_lines),
         Constraint::Length(cell_lines),
         Constraint::Min(3),
         Constraint::Length(1),
     ];
-    let [title, nodes, partitions, rest, keys] = Layout::vertical(parts).areas(frame.area());
+    let [title, notice, nodes, partitions, rest, keys] = Layout::vertical(parts).areas(frame.area());
     frame.render_widget(Line::from(picture.title.as_str()).bold(), title);
+    frame.render_widget(Paragraph::new(notice_lines.join("\n")).fg(Color::Yellow), notice);
     if picture.wants_try {
         draw_try(frame, nodes.union(rest), picture);
     } else {
@@ -65,6 +70,18 @@ pub(super) fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
         draw_rest(frame, rest, picture);
     }
     frame.render_widget(Line::from(KEYS).fg(Color::DarkGray), keys);
+}
+
+/// Breaks a text between words into lines of at most `width` columns. An empty text has no lines.
+fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < width => line.extend([" ", word]),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
 }
 
 fn framed(title: impl Into<Line<'static>>) -> Block<'static> {
@@ -157,7 +174,7 @@ fn draw_partitions(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
 fn picture_lines<'a>(picture: &Picture<'a>, numbered: bool) -> Vec<Line<'a>> {
     let cells = &picture.board.cells;
     if cells.is_empty() {
-        return vec![Line::from(" no node has said anything yet").fg(Color::DarkGray)];
+        return vec![Line::from(" waiting for the first node").fg(Color::DarkGray)];
     }
     let row = per_row(cells);
     let line = |(at, part): (usize, &[Cell])| {
@@ -188,13 +205,13 @@ fn cell_span(members: &[Member], cell: &Cell, numbered: bool) -> Span<'static> {
 fn move_lines(picture: &Picture<'_>, height: u16) -> Vec<Line<'static>> {
     let moves = &picture.board.moves;
     let room = usize::from(height).saturating_sub(1).max(1);
-    let mut lines = vec![Line::from(format!("moves under way: {}", moves.len())).fg(Color::DarkGray)];
+    let mut lines = vec![Line::from(format!("moves in progress: {}", moves.len())).fg(Color::DarkGray)];
     let copies = &picture.board.copies;
     // Beside copies, the first few moves have to do.
     let moves_shown = if copies.learners > 0 { room / 2 } else { room };
     lines.extend(moves.iter().take(moves_shown).map(|text| Line::from(text.clone())));
     if let Some(text) = told::copies_together(copies) {
-        lines.push(Line::from(format!("copies {text}")).fg(Color::DarkGray));
+        lines.push(Line::from(format!("replica syncs: {text}")).fg(Color::DarkGray));
         let room = usize::from(height).saturating_sub(lines.len() + 1);
         lines.extend(told::copy_lines(copies, room).into_iter().map(Line::from));
     }
@@ -233,7 +250,7 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
 /// Whole lines without a frame beside them, to be copied.
 fn draw_try(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     let lines: Vec<Line<'_>> = picture.to_try.iter().map(|line| Line::from(line.as_str())).collect();
-    let block = framed(" try, in another terminal ").borders(Borders::TOP);
+    let block = framed(" try in another terminal, in this directory ").borders(Borders::TOP);
     frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(block), area);
 }
 
@@ -247,6 +264,7 @@ mod tests {
     use ratatui::backend::TestBackend;
     use ratatui::buffer::Buffer;
 
+    use super::super::hints::UNOPTIMISED;
     use super::super::reading::{MoveSeen, PartitionSeen, Reading};
     use super::*;
     use crate::types::Time;
@@ -285,7 +303,7 @@ mod tests {
     fn drawn(members: &[Member], board: &Board, to_try: &[String], wants_try: bool, height: u16) -> Buffer {
         let mut terminal = Terminal::new(TestBackend::new(WIDTH, height)).unwrap();
         let title = "nats-ring dev".to_owned();
-        let picture = Picture { title, members, board, selected: 1, wants_try, to_try };
+        let picture = Picture { title, notice: None, members, board, selected: 1, wants_try, to_try };
         terminal.draw(|frame| draw(frame, &picture)).unwrap();
         terminal.backend().buffer().clone()
     }
@@ -314,7 +332,7 @@ mod tests {
         let names = ["node-1", "node-2"];
         let buffer = drawn(&members(&names), &board(64, &names, &names), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, all served ");
-        assert!(line_with(&buffer, "moves under way: 1").starts_with("│   0  >  2  1  2  1  2  1  2"));
+        assert!(line_with(&buffer, "moves in progress: 1").starts_with("│   0  >  2  1  2  1  2  1  2"));
         line_with(&buffer, "0: node-1 → node-2 ");
         let at = lines(&buffer).iter().position(|line| line.starts_with("│  16 ")).unwrap();
         let (x, y) = (LABEL_COLUMNS + 2, u16::try_from(at).unwrap());
@@ -356,6 +374,22 @@ mod tests {
         line_with(&tall, "event 49.");
         line_with(&tall, "curl localhost:8081/ring");
         line_with(&tall, "x end");
+    }
+
+    #[test]
+    fn the_build_notice_is_shown_in_full_below_the_title() {
+        let (title, board) = ("nats-ring dev".to_owned(), Board::default());
+        let notice = Some(UNOPTIMISED);
+        let picture =
+            Picture { title, notice, members: &[], board: &board, selected: 0, wants_try: false, to_try: &[] };
+        for width in [40, WIDTH, 200] {
+            let mut terminal = Terminal::new(TestBackend::new(width, HEIGHT)).unwrap();
+            terminal.draw(|frame| draw(frame, &picture)).unwrap();
+            let lines = lines(terminal.backend().buffer());
+            let shown: Vec<&str> =
+                lines[1..].iter().take_while(|line| !line.contains(" nodes ")).map(|line| line.trim()).collect();
+            assert_eq!(shown.join(" "), UNOPTIMISED);
+        }
     }
 
     #[test]

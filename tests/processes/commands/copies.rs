@@ -49,7 +49,7 @@ async fn a_copy_under_way_shows_how_far_it_is() {
         "{seen}"
     );
     assert!(one["total_bytes"].as_u64().unwrap() > 400_000 && one["bytes_per_second"].is_u64(), "{seen}");
-    ring.run(&["status"]).await.assert_says(&["copying  ", " under way: ", "a-1 -> a-2  ", " of ", "B/s, ", " left"]);
+    ring.run(&["status"]).await.assert_says(&["syncing  ", " under way: ", "a-1 -> a-2  ", " of ", "B/s, ", " left"]);
 }
 
 async fn fewer_copies_are_kept_and_more_again(ring: &Ground) {
@@ -62,18 +62,18 @@ async fn fewer_copies_are_kept_and_more_again(ring: &Ground) {
         assert_eq!((replicas.len(), &replicas[0]), (2, &one["owner"]), "{one}");
         assert_eq!((&one["learners"], &one["under_replicated"]), (&json!([]), &json!(false)), "{one}");
     }
-    ring.run(&["ring", "--partitions"]).await.assert_says(&["in sync", "learning", "63"]);
-    ring.run(&["replicas", "2"]).await.assert_says(&["nothing to change: 2 copies"]);
+    ring.run(&["ring", "--partitions"]).await.assert_says(&["in sync", "learners", "63"]);
+    ring.run(&["replicas", "2"]).await.assert_says(&["nothing to change: 2 replicas"]);
     let change = ring.json(&["replicas", "5", "--wait", WAIT]).await;
     assert!(change["notes"][0].as_str().unwrap().contains("3 of 5"), "{change}");
-    ring.run(&["status"]).await.assert_says(&["3 of each (5 with more nodes)", "healthy\n"]);
+    ring.run(&["status"]).await.assert_says(&["3 per partition (5 configured, too few nodes)", "healthy\n"]);
     assert_eq!(ring.json(&["replicas", "3", "--wait", WAIT]).await["changed"], true);
 }
 
 async fn requests_that_name_no_consistency_get_the_rings(ring: &Ground) {
     ring.run(&["set", "k", "0"]).await.assert_says(&["stored"]);
     let change = ring.run(&["consistency", "strong"]).await;
-    change.assert_says(&["answered at strong"]);
+    change.assert_says(&["default consistency level: strong"]);
     let told = eventually(READY, "its owner knows", || async {
         let seen = ring.json(&["inspect", "k"]).await;
         if seen["consistency"] == "strong" { Ok(()) } else { Err(seen) }
@@ -87,8 +87,8 @@ async fn requests_that_name_no_consistency_get_the_rings(ring: &Ground) {
 
 async fn a_choice_for_losses_is_kept(ring: &Ground) {
     assert_eq!(ring.json(&["on-loss", "wait"]).await["config"]["on_loss"], "wait");
-    ring.run(&["status"]).await.assert_says(&["on loss wait"]);
-    ring.run(&["on-loss", "accept"]).await.assert_says(&["starts empty"]);
+    ring.run(&["status"]).await.assert_says(&["on-loss wait"]);
+    ring.run(&["on-loss", "accept"]).await.assert_says(&["restarts empty"]);
 }
 
 async fn what_cannot_be_asked_for_is_refused(ring: &Ground) {

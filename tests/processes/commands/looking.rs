@@ -64,7 +64,12 @@ async fn the_status_is_that_of_a_ring_at_rest(ring: &Ground) {
     assert_eq!(texts(&status["nodes"], "node"), ["a-1", "a-2", "b-1"]);
     let coordinator = status["coordinator"].as_str().unwrap();
     let text = ring.run(&["status"]).await;
-    text.assert_says(&["cache-platform: healthy\n", "64 of 64 have an owner", "3 active in zones a, b", coordinator]);
+    text.assert_says(&[
+        "cache-platform: healthy\n",
+        "64 of 64 have a live owner",
+        "3 active in zones a, b",
+        coordinator,
+    ]);
 }
 
 async fn the_nodes_are_those_that_were_started(ring: &Ground, owners: &[String]) {

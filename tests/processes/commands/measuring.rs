@@ -1,6 +1,18 @@
 //! `bench`: each way of asking is measured, a rate is kept, and what is stored for it ends by itself.
 
-use super::ground::Ground;
+use super::ground::{Ground, Run};
+
+/// Runs a benchmark that must succeed. Its stderr has the build notice in an unoptimised build, and nothing else.
+async fn bench(ring: &Ground, flags: &[&str]) -> Run {
+    let mut run = ring.run(&[&["bench"], flags].concat()).await;
+    let notice = std::mem::take(&mut run.err);
+    assert_eq!(notice.lines().count(), usize::from(cfg!(debug_assertions)), "{notice} {run:?}");
+    for part in ["unoptimised build", "cargo install --path .", "cargo build --release"] {
+        assert_eq!(notice.contains(part), cfg!(debug_assertions), "{notice}");
+    }
+    assert!(run.code == Some(0) && !run.out.contains("unoptimised"), "{run:?}");
+    run
+}
 
 #[tokio::test]
 async fn a_ring_is_measured_the_way_its_clients_ask_and_at_a_rate_of_ones_own() {
@@ -30,14 +42,14 @@ async fn a_ring_is_measured_the_way_its_clients_ask_and_at_a_rate_of_ones_own() 
         .await;
     assert!(measured["reads"]["count"] == 200 && measured["writes"].is_null(), "each on time, and no more: {measured}");
 
-    let told = ring.run(&["bench", "--duration", "500ms", "--keys", "10"]).await;
+    let told = bench(&ring, &["--duration", "500ms", "--keys", "10"]).await;
     told.assert_says(&["requests/s", "reads", "writes", "p99.9"]);
     let key = ring.json(&["keys", "--prefix", "bench:", "--limit", "1"]).await;
     let entry = ring.json(&["inspect", key.as_str().unwrap()]).await;
     assert!(entry["ttl"].as_f64().is_some_and(|seconds| seconds < 310.0), "{entry}");
 
-    ring.run(&["bench", "--duration", "300ms", "--keys", "10", "--rate", "9000000"]).await.assert_says(&["of 9000000"]);
-    ring.run(&["bench", "--duration", "0s"]).await.assert_failed(2, &["some time"]);
+    bench(&ring, &["--duration", "300ms", "--keys", "10", "--rate", "9000000"]).await.assert_says(&["of 9000000"]);
+    ring.run(&["bench", "--duration", "0s"]).await.assert_failed(2, &["above zero"]);
     ring.run(&["bench", "--http-at", ":1"]).await.assert_failed(2, &["--by http"]);
     ring.run(&["bench", "--zipf", "much"]).await.assert_failed(2, &["0 to 10"]);
     ring.run(&["bench", "--platform", "nobody"]).await.assert_failed(12, &["no ring 'nobody'"]);

@@ -46,8 +46,8 @@ impl Dev {
 
     /// Waits until all its nodes are ready; where its NATS is.
     async fn ready(&self) -> String {
-        self.process.wait_log("Ctrl-C ends all", LIMIT).await;
-        let line = self.process.wait_log("runs: NATS on ", LIMIT).await;
+        self.process.wait_log("Press Ctrl-C to stop the ring", LIMIT).await;
+        let line = self.process.wait_log("is ready, with NATS on ", LIMIT).await;
         line.split("NATS on ").nth(1).unwrap().split(". Logs").next().unwrap().to_owned()
     }
 
@@ -147,8 +147,9 @@ async fn nodes_are_spread_over_zones_and_term_ends_everything_it_started() {
     dev.process.sigterm();
     assert_eq!(dev.process.wait_exit(LIMIT).await, Some(0), "{}", dev.process.log());
     let log = dev.process.log();
+    assert_eq!(log.matches("unoptimised build").count(), usize::from(cfg!(debug_assertions)), "{log}");
     assert_eq!(log.matches(" ended (exit code 0)").count(), 4, "each drained: {log}");
-    assert!(log.contains("all ended") && !log.contains('\u{1b}'), "no escape codes without a terminal: {log}");
+    assert!(log.contains("ring stopped") && !log.contains('\u{1b}'), "no escape codes without a terminal: {log}");
     dev.assert_nothing_left(&children).await;
 }
 
@@ -185,9 +186,9 @@ async fn a_second_terminal_adds_stops_kills_and_restarts_nodes() {
     assert_eq!((code, answer["error"]["code"].as_str()), (10, Some("not_found")));
     assert!(said.contains("no node 'node-9'") && said.contains("node-1, node-2, spare"), "{said}");
     let (code, _, said) = ask(&nats, &["stop", "node-2"]);
-    assert!(code == 2 && said.contains("'node-2' has ended already"), "{said}");
+    assert!(code == 2 && said.contains("'node-2' is not running"), "{said}");
     let (code, _, said) = ask(&nats, &["add", "node-1"]);
-    assert!(code == 2 && said.contains("a node 'node-1' already"), "{said}");
+    assert!(code == 2 && said.contains("node 'node-1' already exists"), "{said}");
     dev.process.sigterm();
     assert_eq!(dev.process.wait_exit(LIMIT).await, Some(0), "{}", dev.process.log());
 }
@@ -253,7 +254,7 @@ async fn what_keeps_it_from_starting_is_told_and_nothing_is_left() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
     let (code, line) = refused(&Dev::start_at(&["--nodes", "1", "--http-from", &port])).await;
-    assert!(code == 5 && line.contains(&format!("port {port} is taken")), "{code} {line}");
+    assert!(code == 5 && line.contains(&format!("port {port} is in use")), "{code} {line}");
 
     let folder = tempfile::tempdir().unwrap();
     let old = folder.path().join("nats-server");
@@ -274,7 +275,7 @@ async fn a_taken_nats_port_is_left_alone_and_another_one_is_told() {
     let dev = Dev::start_at(&["--nodes", "1", "--http-from", "0", "--nats-port", &port.to_string()]);
     let nats = dev.ready().await;
     assert!(!nats.ends_with(&format!(":{port}")), "{nats}");
-    dev.process.wait_log(&format!("port {port} is taken"), LIMIT).await;
+    dev.process.wait_log(&format!("port {port} is in use"), LIMIT).await;
     assert!(dev.process.log().contains(&format!("dev kill node-1 --nats {nats}")), "{}", dev.process.log());
 }
 
@@ -282,13 +283,13 @@ async fn a_taken_nats_port_is_left_alone_and_another_one_is_told() {
 async fn on_a_nats_that_runs_already_only_the_nodes_are_its_own_and_there_is_one_dev_a_ring() {
     let server = NatsServer::start();
     let (code, _, said) = ask(&server.url(), &["status"]);
-    assert!(code == 3 && said.contains("no 'nats-ring dev' answers for ring 'cache-platform'"), "{code} {said}");
+    assert!(code == 3 && said.contains("cannot reach 'nats-ring dev' for ring 'cache-platform'"), "{code} {said}");
     let flags = ["--nodes", "2", "--http-from", "0", "--nats", &server.url()];
     let dev = Dev::start_at(&flags);
     dev.ready().await;
     assert_eq!(status(&server.url()).len(), 2);
     let (code, line) = refused(&Dev::start_at(&flags)).await;
-    assert!(code == 6 && line.contains("runs for ring 'cache-platform'"), "{code} {line}");
+    assert!(code == 6 && line.contains("already running for ring 'cache-platform'"), "{code} {line}");
     dev.process.sigterm();
     assert_eq!(dev.process.wait_exit(LIMIT).await, Some(0), "{}", dev.process.log());
     // It is still there for others.
@@ -307,7 +308,7 @@ async fn the_demo_holds_every_step_within_a_minute_and_leaves_nothing_behind() {
     let log = dev.process.log();
     for step in [
         "5 nodes in zones a and b",
-        "320 entries set",
+        "320 entries written",
         "joined under load",
         "drained under load",
         "killed (kill -9)",
@@ -316,7 +317,7 @@ async fn the_demo_holds_every_step_within_a_minute_and_leaves_nothing_behind() {
         assert!(log.contains(step), "{step}: {log}");
     }
     assert_eq!(log.matches(" 0 failed").count(), 3, "{log}");
-    let seconds = log.split("Every step held, in ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
+    let seconds = log.split("All steps passed in ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
     assert!(seconds.unwrap() < 60.0, "{log}");
     dev.assert_nothing_left(&[]).await;
 }
@@ -338,7 +339,7 @@ async fn a_demo_whose_node_dies_names_it(once_it_says: &str) {
         code == 1 && line.contains("the demo failed: ") && line.contains("node-4 ended (killed: "),
         "{code} {line}"
     );
-    assert!(!dev.process.log().contains("Every step held"), "{}", dev.process.log());
+    assert!(!dev.process.log().contains("All steps passed"), "{}", dev.process.log());
 }
 
 #[tokio::test]

@@ -139,6 +139,7 @@ async fn the_view_draws_the_ring_keys_act_on_it_and_q_gives_the_terminal_back() 
     dev.wait_screen("  2  node-2     b    ready ").await;
     dev.wait_screen("all 64 partitions are served").await;
     dev.wait_screen("s stop · k kill · r restart").await;
+    assert_eq!(screen(&dev.seen()).contains("unoptimised build"), cfg!(debug_assertions));
     assert!(!dev.is_usual(), "keys come one by one, unseen");
     // Numbers of the two owners on their colours.
     dev.wait_seen("48;5;6m 1 ").await;
@@ -153,15 +154,15 @@ async fn the_view_draws_the_ring_keys_act_on_it_and_q_gives_the_terminal_back() 
     dev.wait_screen("▸ 3  node-3     a    ended ").await;
     dev.wait_screen("all 64 partitions are served again after ").await;
     dev.press("f");
-    dev.wait_screen("node 'node-3' has ended already").await;
+    dev.wait_screen("node 'node-3' is not running").await;
 
     dev.press("q");
     assert_eq!(dev.wait_exit(LIMIT).await, Some(0));
-    dev.wait_seen("all ended").await;
+    dev.wait_seen("ring stopped").await;
     assert!(dev.is_usual(), "the terminal is as it was");
     assert_eq!((dev.count(ALTERNATE_SCREEN), dev.count(USUAL_SCREEN)), (1, 1));
     let seen = dev.seen();
-    assert!(seen.rfind(USUAL_SCREEN) < seen.rfind("all ended"), "what it says at the end stays to be read");
+    assert!(seen.rfind(USUAL_SCREEN) < seen.rfind("ring stopped"), "what it says at the end stays to be read");
     assert_eq!(std::fs::read_dir(temporary.path()).unwrap().count(), 0);
 }
 
@@ -179,7 +180,7 @@ async fn control_c_in_the_view_ends_it_and_plain_lines_need_no_terminal() {
     let mut command = dev_command(temporary.path());
     command.args(["--plain", "--nodes", "1", "--http-from", "0", "--nats-port", "0"]);
     let mut plain = Typed::start(command);
-    plain.wait_seen("Ctrl-C ends all").await;
+    plain.wait_seen("Press Ctrl-C to stop the ring").await;
     assert_eq!(plain.count("\u{1b}"), 0);
     rustix::process::kill_process(rustix::process::Pid::from_child(&plain.child), rustix::process::Signal::INT)
         .unwrap();

@@ -24,11 +24,11 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(in crate::cli) enum FrontKind {
-    /// Knows who owns a key, and asks that node
+    /// The Rust client library, which sends each request directly to the key's owner
     Library,
-    /// Asks any node, by JSON
+    /// JSON requests over NATS, received by any node
     Nats,
-    /// Asks all nodes in turn, on connections that are kept
+    /// HTTP requests to all nodes in turn, over keep-alive connections
     Http,
 }
 
@@ -124,7 +124,7 @@ async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, Failure> {
     let overview = client.admin().await?.overview(Duration::ZERO).await?;
     let nodes: Vec<String> = overview.nodes.into_iter().filter_map(|node| node.http).collect();
     if nodes.is_empty() {
-        return Err(Failure::new(Code::NoRing, "no node of the ring listens for HTTP"));
+        return Err(Failure::new(Code::NoRing, "no node of the ring serves HTTP: start one with --http"));
     }
     Ok(nodes)
 }
@@ -138,8 +138,8 @@ async fn check(http: &Http, node: &str, client: &ClientArgs) -> Result<(), Failu
     }
     let ring = &client.platform;
     let message = format!(
-        "no node of the ring '{ring}' answers at http://{node}: name the addresses as they are seen from here with --http-at, and what \
-         they want to be shown with --http-token"
+        "no node of the ring '{ring}' responds at http://{node}: pass addresses that are reachable from here with \
+         --http-at, and the token with --http-token if the nodes require one"
     );
     Err(Failure::new(Code::NoRing, message))
 }
@@ -174,6 +174,6 @@ fn read_json(payload: &[u8]) -> Result<BenchAnswer, String> {
 /// What an error's JSON says.
 fn reason(body: &[u8]) -> String {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    let of = |field: &str| body["error"][field].as_str().unwrap_or("nothing is said of it");
+    let of = |field: &str| body["error"][field].as_str().unwrap_or("not reported");
     format!("{} ({})", of("message"), of("code"))
 }

@@ -52,7 +52,7 @@ impl Workload {
 /// An exponent as people write it.
 pub(super) fn exponent(text: &str) -> Result<f64, String> {
     let number = text.parse::<f64>().ok().filter(|number| (0.0..=10.0).contains(number));
-    number.ok_or_else(|| "give a number from 0 to 10, such as 1.1".to_owned())
+    number.ok_or_else(|| "expected a number from 0 to 10, such as 1.1".to_owned())
 }
 
 #[cfg(test)]

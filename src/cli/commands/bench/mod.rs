@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+use super::super::dev::BUILD_NOTICE;
 use super::super::exit::{Code, Failure};
 use super::super::signals::Signals;
 use super::client::ClientArgs;
@@ -22,12 +23,12 @@ use front::{BenchClient, FrontKind};
 use load::Workload;
 
 pub(super) const EXAMPLES: &str = "\
-Stores entries of its own first, which end by themselves a few minutes later, then reads and writes them.
+Stores its own keys (prefix bench:), then reads and writes them. They expire a few minutes after the run.
 
 Examples:
-  nats-ring bench                                     # 64 requests under way, a tenth of them writes
+  nats-ring bench                                     # 64 concurrent requests, 10% writes
   nats-ring bench --by http --in-flight 16
-  nats-ring bench --rate 5000 --duration 1m           # on time, however long an answer takes
+  nats-ring bench --rate 5000 --duration 1m           # a fixed request rate
   nats-ring bench --writes 50 --consistency quorum --value-size 1000
   nats-ring bench --zipf 1.1 --keys 100000 --json | jq .reads.p99_ms";
 
@@ -36,38 +37,39 @@ const KEYS_MAX: u64 = 10_000_000;
 
 #[derive(Args)]
 pub(in crate::cli) struct BenchArgs {
-    /// How requests are made: as a program with the library makes them, by plain NATS messages, or over HTTP
-    #[arg(long, value_name = "WAY", value_enum, default_value = "library")]
+    /// Client path to measure
+    #[arg(long, value_name = "CLIENT", value_enum, default_value = "library")]
     by: FrontKind,
-    /// How long it is measured, such as 10s or 1m
+    /// How long to measure, such as 10s or 1m
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     duration: Duration,
-    /// Requests under way at once
+    /// Number of concurrent requests
     #[arg(long, value_name = "COUNT", default_value = "64", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     in_flight: u32,
-    /// Requests a second; each counts from when it was due, also where it had to wait for earlier ones [default: as many as are
-    /// answered]
+    /// Requests per second [default: as many as possible]
+    ///
+    /// Latency is measured from the time a request was scheduled, so it includes waiting for earlier requests.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     rate: Option<u32>,
-    /// Of 100 requests, so many are writes
+    /// Percentage of requests that are writes
     #[arg(long, value_name = "PERCENT", default_value = "10", value_parser = clap::value_parser!(u32).range(0..=100))]
     writes: u32,
-    /// Bytes of each value
+    /// Size of each value in bytes
     #[arg(long, value_name = "BYTES", default_value = "100", value_parser = clap::value_parser!(u32).range(2..=MAX_VALUE_BYTES as i64))]
     value_size: u32,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "COUNT", default_value = "10000", value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     keys: u64,
-    /// How unevenly they are asked for: 0 is evenly, around 1 is what caches often see
+    /// Skew of key popularity (Zipf exponent): 0 is uniform, about 1 is typical for caches
     #[arg(long, value_name = "EXPONENT", default_value = "0", value_parser = load::exponent, allow_negative_numbers = true)]
     zipf: f64,
-    /// eventual, quorum or strong [default: the ring's]
+    /// Consistency level: eventual, quorum or strong [default: the ring's setting]
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<Consistency>,
-    /// Where nodes are reached, with --by http: host:port, several with commas between [default: where they say that they listen]
+    /// Node addresses for --by http, as comma-separated host:port [default: the advertised addresses]
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = address)]
     http_at: Vec<String>,
-    /// What they want to be shown
+    /// Bearer token for --by http
     #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     http_token: Option<String>,
     #[command(flatten)]
@@ -76,13 +78,13 @@ pub(in crate::cli) struct BenchArgs {
 
 fn duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if duration.is_zero() { Err("give some time, such as 10s".to_owned()) } else { Ok(duration) }
+    if duration.is_zero() { Err("expected a duration above zero, such as 10s".to_owned()) } else { Ok(duration) }
 }
 
 /// As `dev` prints one, or as `--http` takes it.
 fn address(text: &str) -> Result<String, &'static str> {
     match text.trim_start_matches("http://").trim_end_matches('/') {
-        other if other.contains('/') => Err("give host:port; HTTPS cannot be measured"),
+        other if other.contains('/') => Err("expected host:port; bench does not support HTTPS"),
         port if port.starts_with(':') => Ok(format!("127.0.0.1{port}")),
         address => Ok(address.to_owned()),
     }
@@ -90,13 +92,16 @@ fn address(text: &str) -> Result<String, &'static str> {
 
 pub(super) async fn bench(args: BenchArgs) -> Done {
     if !args.http_at.is_empty() && args.by != FrontKind::Http {
-        return Err(Failure::new(Code::Usage, "--http-at is for --by http: add that").into());
+        return Err(Failure::new(Code::Usage, "--http-at requires --by http").into());
     }
     let mut output = args.client.output();
     let mut signals = Signals::listen()?;
     let load = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
     let front =
         BenchClient::open(args.by, &args.client, args.consistency, (&args.http_at, args.http_token.as_deref())).await?;
+    if let Some(notice) = BUILD_NOTICE {
+        eprintln!("{notice}");
+    }
     let pace = run::BenchPace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
     let mut tell = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
     let measured = async {
@@ -106,11 +111,11 @@ pub(super) async fn bench(args: BenchArgs) -> Done {
     let figures = tokio::select! {
         figures = measured => figures?,
         _ = signals.next() => {
-            return Err(Failure::new(Code::Interrupted, "interrupted; its entries end by themselves in a few minutes").into());
+            return Err(Failure::new(Code::Interrupted, "interrupted; the benchmark's keys will expire").into());
         }
     };
     if let (0, Some(error)) = (figures.answered(), figures.errors.keys().next()) {
-        return Err(Failure::new(Code::TryAgain, format!("no request was answered: {error}")).into());
+        return Err(Failure::new(Code::TryAgain, format!("all requests failed: {error}")).into());
     }
     let results = figures.results();
     if output.json {
@@ -120,14 +125,15 @@ pub(super) async fn bench(args: BenchArgs) -> Done {
     let reached = figures.answered() as f64 / results.seconds;
     if let Some(rate) = args.rate.filter(|rate| reached < 0.95 * f64::from(*rate)) {
         output.line(&format!(
-            "{reached:.0} of {rate} requests a second were answered: the times include how long they were overdue"
+            "reached only {reached:.0} of {rate} requests per second: latencies include the time that requests \
+             waited to be sent"
         ))?;
     }
     tell_the_rest(&mut output, &results)
 }
 
 fn table(results: &Results) -> Table {
-    let mut table = Table::titled(&["", "requests/s", "p50", "p90", "p99", "p99.9", "longest"]);
+    let mut table = Table::titled(&["", "requests/s", "p50", "p90", "p99", "p99.9", "max"]);
     for (name, of) in [("reads", &results.reads), ("writes", &results.writes)] {
         let Some(Latencies { per_second, p50_ms, p90_ms, p99_ms, p999_ms, max_ms, .. }) = of else { continue };
         let times = [p50_ms, p90_ms, p99_ms, p999_ms, max_ms].map(|ms| Cell::number(format!("{ms:.2} ms")));
@@ -139,7 +145,11 @@ fn table(results: &Results) -> Table {
 
 fn tell_the_rest(output: &mut super::output::Output, results: &Results) -> Done {
     if results.not_found > 0 {
-        output.line(&format!("{} reads found nothing: the nodes have no room for so much", results.not_found))?;
+        output.line(&format!(
+            "{} reads missed, probably because keys were evicted: lower --keys or --value-size, or \
+            raise --memory on the nodes",
+            results.not_found
+        ))?;
     }
     for (error, count) in &results.errors {
         output.line(&format!("{count} failed: {error}"))?;

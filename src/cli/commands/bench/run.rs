@@ -46,9 +46,9 @@ pub(super) async fn fill(front: &BenchClient, load: &Workload, duration: Duratio
             Ok::<(), String>(())
         }
     });
-    let text = || format!("stores {} of {} entries", stored.load(Ordering::Relaxed), load.keys);
+    let text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), load.keys);
     let filled = telling(filling, tell, text).await?;
-    filled.map_err(|error| Failure::new(Code::TryAgain, format!("the entries cannot be stored: {error}")).into())
+    filled.map_err(|error| Failure::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
 }
 
 /// Asks for as long as the pace says; figures of all requests.
@@ -59,7 +59,9 @@ pub(super) async fn measure(
     tell: Tell<'_>,
 ) -> Done<Measurements> {
     // One for all, made before the clock runs: histograms are large, and the time that they take would count as the ring's.
-    let figures = RefCell::new(Measurements::new().map_err(|error| Failure::internal("nothing was measured", error))?);
+    let figures = RefCell::new(
+        Measurements::new().map_err(|error| Failure::internal("cannot create the latency histograms", error))?,
+    );
     let (began, sent) = (Instant::now(), AtomicU64::new(0));
     let clients = stream::iter(0..pace.in_flight)
         .for_each_concurrent(None, |_| client(front, load, pace, (began, &sent, &figures)));

@@ -84,13 +84,13 @@ fn the_status_says_what_is_wrong_and_what_operators_asked_for() {
     let written = Written::default();
     write_status(&Summary::of(&overview(), &Told::default(), true), &mut written.output(false, false, false)).unwrap();
     let expected = "r: not healthy\n\
-                    partitions  3 of 4 have an owner that lives, 1 without an owner, 1 on their way to another\n\
-                    copies      2 of each (3 with more nodes), 2 partitions under-replicated, 1 partitions being copied; \
-                    consistency quorum, on loss accept\n\
-                    kept        the places of d in 2 partitions, for 1m 30s since it was gone: it may come back\n\
+                    partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
+                    replicas    2 per partition (3 configured, too few nodes), 2 under-replicated, 1 syncing; \
+        consistency quorum, on-loss accept\n\
+                    reserved    2 replicas stay assigned to d for 1m 30s after it went offline, in case it returns\n\
                     nodes       2 active in zones zone-a, zone-b\n\
                     plan        version 7, coordinator a\n\
-                    paused      nothing moves between healthy nodes until resume\n\
+                    paused      no rebalancing until 'nats-ring resume'\n\
                     cordoned    b\n\
                     pinned      1 to a\n\
                     warning: a pin is not in force\n";
@@ -106,7 +106,7 @@ fn a_suspect_or_a_move_shows_in_the_summary() {
     overview.nodes[1].state = NodeState::Suspect;
     let summary = Summary::of(&overview, &told, true);
     assert_eq!((summary.healthy, summary.suspect), (false, 1));
-    assert!(partitions(&summary).starts_with("3 of 4 have an owner that lives, 1 with one that does not renew"));
+    assert!(partitions(&summary).starts_with("3 of 4 have a live owner, 1 whose owner is not renewing"));
     overview.moves.clear();
     assert!(!Summary::of(&overview, &told, true).at_rest, "a copy is still being made");
     overview.copying.clear();
@@ -121,7 +121,7 @@ fn each_partition_has_a_line_with_its_copies() {
     written.output(false, false, false).table(&partitions_table(&overview().partitions)).unwrap();
     let text = written.text();
     let lines: Vec<&str> = text.lines().collect();
-    assert_eq!(lines[0], "partition  owner  epoch  in sync  learning");
+    assert_eq!(lines[0], "partition  owner  epoch  in sync  learners");
     assert_eq!(lines[1], "        0  a          1  a b      -");
     assert_eq!(lines[3], "        2  a          1  a b      c         under-replicated");
     assert_eq!(lines[4], "        3  -          1  b        -         under-replicated");

@@ -62,7 +62,7 @@ impl Cast {
             base,
             begin,
         };
-        cast.say(&format!("NATS {} runs ({})", found.version, found.program.display()));
+        cast.say(&format!("NATS {} started ({})", found.version, found.program.display()));
         Ok(cast)
     }
 
@@ -85,7 +85,7 @@ impl Cast {
             }
             let left = STEP_LIMIT.saturating_sub(BootClock.now().since(since));
             let Ok(Some(event)) = tokio::time::timeout(left, self.fleet.next()).await else {
-                return Err(self.failed(&format!("{what}: not within {STEP_LIMIT:?}; {}", self.standing())));
+                return Err(self.failed(&format!("{what}: timed out after {STEP_LIMIT:?}; {}", self.standing())));
             };
             self.fleet.hear(event);
             let members = self.fleet.members.iter().filter(|member| member.process.is_some());
@@ -114,7 +114,7 @@ impl Cast {
         let _ = tokio::time::timeout(DEATH_HEARD_WITHIN, heard).await;
         match self.unexpected_end() {
             Some(ended) if !failure.message.contains(&ended) => {
-                Failure::new(failure.code, format!("{}; before that {ended}", failure.message))
+                Failure::new(failure.code, format!("{}; before this failure, {ended}", failure.message))
             }
             _ => failure,
         }
@@ -134,7 +134,7 @@ impl Cast {
         let logs = if self.base.keeps_logs {
             format!("see {}", self.base.logs.display())
         } else {
-            "run it again with --logs FOLDER to keep the logs".to_owned()
+            "run it again with --logs DIR to keep the logs".to_owned()
         };
         Failure::new(Code::Internal, format!("the demo failed: {what}; {logs}"))
     }
@@ -158,13 +158,13 @@ impl Cast {
             signals.next().await;
         };
         self.fleet.end(hurry, |_| ()).await;
-        let ended = self.unexpected_end().map(|ended| self.failed(&format!("not in order: {ended}")));
+        let ended = self.unexpected_end().map(|ended| self.failed(&format!("unclean shutdown: {ended}")));
         let Self { server, base, begin, .. } = self;
         server.end().await;
         drop(base);
         let seconds = BootClock.now().since(begin).as_secs_f64();
         if ended.is_none() {
-            let text = "all nodes drained and ended with exit code 0, then the NATS server; nothing is left behind";
+            let text = "all nodes drained and exited with code 0; NATS stopped and temporary files removed";
             print(&format!("{seconds:>6.1} s  {text}"));
         }
         ended.map_or(Ok(seconds), Err)

@@ -34,10 +34,10 @@ pub(super) async fn run(args: DemoArgs) -> Result<(), Failure> {
     let ended = cast.end(&mut signals).await;
     let summary = told.and_then(|summary| ended.map(|seconds| (summary, seconds)));
     let (summary, seconds) = summary?;
-    print(&format!("\nEvery step held, in {seconds:.1} s. {summary}"));
+    print(&format!("\nAll steps passed in {seconds:.1} s. {summary}"));
     Ok(())
 }
 
 fn interrupted() -> Failure {
-    Failure::new(Code::Interrupted, "the demo was interrupted; everything it had started was ended")
+    Failure::new(Code::Interrupted, "the demo was interrupted; all its processes were stopped")
 }

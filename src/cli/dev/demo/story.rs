@@ -33,8 +33,8 @@ pub(super) async fn tell(cast: &mut Cast) -> Result<String, Failure> {
     freeze(cast, &entries).await?;
     read_all(cast, &entries).await?;
     Ok(format!(
-        "{} requests while nodes joined and drained, 0 failed. kill -9 cost 0 of {} entries, and all 64 partitions answered \
-         again after {}.",
+        "{} requests while nodes joined and drained, 0 failed. kill -9 lost 0 of {} entries, and all 64 partitions \
+         were available again after {}.",
         joined.requests + drained.requests,
         entries.all().len(),
         seconds(gap)
@@ -45,7 +45,7 @@ async fn gather(cast: &mut Cast) -> Result<(), Failure> {
     for _ in 0..NODES {
         cast.fleet.add(None).map_err(|refusal| cast.failed(&refusal.to_string()))?;
     }
-    let took = cast.until("five nodes are ready and balanced", |fleet, board| {
+    let took = cast.until("waiting for five ready, balanced nodes", |fleet, board| {
         let ready = fleet.members.iter().all(|member| member.state == State::Ready);
         let shares = fleet.members.iter().map(|member| board.held(&member.name));
         ready && board.is_complete() && balanced(shares)
@@ -67,7 +67,7 @@ fn balanced(shares: impl Iterator<Item = usize> + Clone) -> bool {
 async fn fill(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     let (all, nodes) = (entries.all(), cast.addresses(None));
     entries::set(&cast.http, &nodes, &all).await.map_err(|reason| cast.failed(&reason))?;
-    cast.say(&format!("{} entries set, through all nodes in turn", all.len()));
+    cast.say(&format!("{} entries written, through all nodes in turn", all.len()));
     read_all(cast, entries).await
 }
 
@@ -76,7 +76,7 @@ async fn read_all(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     let (all, nodes) = (entries.all(), cast.addresses(None));
     let found = entries::get(&cast.http, &nodes, &all).await;
     expect_right(cast, &found, all.len() * nodes.len())?;
-    cast.say(&format!("{} gets: every entry from each of {} nodes, all right", found.right, nodes.len()));
+    cast.say(&format!("{} reads, all correct: every entry through each of {} nodes", found.right, nodes.len()));
     Ok(())
 }
 
@@ -86,7 +86,7 @@ fn expect_right(cast: &Cast, found: &Found, wanted: usize) -> Result<(), Failure
     }
     let first = found.wrong.first().or(found.missing.first()).map_or("", String::as_str);
     let (missing, wrong) = (found.missing.len(), found.wrong.len());
-    Err(cast.failed(&format!("of {wanted} gets {missing} found nothing and {wrong} failed, such as {first}")))
+    Err(cast.failed(&format!("of {wanted} reads, {missing} missed and {wrong} failed (first: {first})")))
 }
 
 /// Nothing may fail in a planned change.
@@ -95,7 +95,7 @@ fn expect_none_failed(cast: &Cast, what: &str, tally: &Tally) -> Result<(), Fail
         None => Ok(()),
         Some(first) => {
             let text =
-                format!("{what}: {} of {} requests failed, such as {first}", tally.failures.len(), tally.requests);
+                format!("{what}: {} of {} requests failed (first: {first})", tally.failures.len(), tally.requests);
             Err(cast.failed(&text))
         }
     }
@@ -105,21 +105,24 @@ async fn join(cast: &mut Cast, entries: &Entries) -> Result<Tally, Failure> {
     let before: Vec<Option<String>> = cast.board.cells.iter().map(|cell| cell.owner.clone()).collect();
     let load = Load::start(&cast.bus, &cast.http, &cast.addresses(None));
     let (at, _) = cast.fleet.add(None).map_err(|refusal| cast.failed(&refusal.to_string()))?;
-    let took = cast.until("a sixth node joins and gets its share", |fleet, board| {
+    let took = cast.until("waiting for a sixth node to join and receive partitions", |fleet, board| {
         let shares = fleet.members.iter().map(|member| board.held(&member.name));
         fleet.members[at].state == State::Ready && board.is_complete() && board.moves.is_empty() && balanced(shares)
     });
     let took = took.await;
     let tally = load.stop().await;
     let took = took?;
-    expect_none_failed(cast, "a node joins", &tally)?;
+    expect_none_failed(cast, "while a node joined", &tally)?;
     let name = cast.fleet.members[at].name.clone();
     let moved = cast.board.cells.iter().zip(&before).filter(|(cell, owner)| cell.owner != **owner).count();
     if moved != cast.board.held(&name) {
         let held = cast.board.held(&name);
-        return Err(cast.failed(&format!("{moved} partitions changed owner for {held} that {name} got")));
+        return Err(cast.failed(&format!("{moved} partitions changed owner, but {name} received {held}")));
     }
-    cast.say(&format!("{name} joined under load after {}: {moved} partitions moved to it and no other", seconds(took)));
+    cast.say(&format!(
+        "{name} joined under load after {}: {moved} partitions moved, all to the new node",
+        seconds(took)
+    ));
     tell_load(cast, &tally);
     read_all(cast, entries).await?;
     Ok(tally)
@@ -128,7 +131,8 @@ async fn join(cast: &mut Cast, entries: &Entries) -> Result<Tally, Failure> {
 fn tell_load(cast: &Cast, tally: &Tally) {
     let slowest = tally.slowest.as_millis();
     cast.say(&format!(
-        "  meanwhile {} requests over HTTP and plain NATS, 0 failed, the slowest set and get took {slowest} ms",
+        "  meanwhile {} requests over HTTP and plain NATS, 0 failed; the slowest write and read together took \
+         {slowest} ms",
         tally.requests
     ));
 }
@@ -138,19 +142,19 @@ async fn drain(cast: &mut Cast, entries: &Entries) -> Result<Tally, Failure> {
     let load = Load::start(&cast.bus, &cast.http, &cast.addresses(Some(DRAINED)));
     let name = cast.fleet.members[DRAINED].name.clone();
     cast.fleet.stop(DRAINED).map_err(|refusal| cast.failed(&refusal.to_string()))?;
-    let took = cast.until("a node drains and ends with exit code 0", |fleet, board| {
+    let took = cast.until("waiting for a node to drain and exit", |fleet, board| {
         matches!(fleet.members[DRAINED].state, State::Ended(_)) && board.is_complete()
     });
     let took = took.await;
     let tally = load.stop().await;
     let took = took?;
-    expect_none_failed(cast, "a node drains", &tally)?;
+    expect_none_failed(cast, "while a node drained", &tally)?;
     if cast.fleet.members[DRAINED].failed {
         let how = cast.fleet.members[DRAINED].state.detail().unwrap_or_default().to_owned();
         return Err(cast.failed(&format!("{name} did not drain: {how}")));
     }
     cast.say(&format!(
-        "{name} drained under load (TERM): it handed all over and ended with exit code 0 after {}",
+        "{name} drained under load (SIGTERM): it handed off all partitions and exited with code 0 after {}",
         seconds(took)
     ));
     tell_load(cast, &tally);
@@ -170,15 +174,18 @@ async fn kill(cast: &mut Cast, entries: &Entries) -> Result<Duration, Failure> {
     cast.say(&format!("{name} killed (kill -9) with {held} partitions and {} entries", of_its.len()));
     let nodes = cast.addresses(Some(KILLED));
     // Not before: it could still answer.
-    cast.until("a killed node is gone", |fleet, _| matches!(fleet.members[KILLED].state, State::Ended(_))).await?;
+    cast.until("waiting for the killed node to exit", |fleet, _| {
+        matches!(fleet.members[KILLED].state, State::Ended(_))
+    })
+    .await?;
     answered_by_all(cast, &nodes, &entries.one_each()).await?;
     let gap = BootClock.now().since(begin);
-    cast.until("the others own what a killed node had", |_, board| board.is_complete()).await?;
-    cast.say(&format!("all {} partitions answered again after {}", owners.len(), seconds(gap)));
+    cast.until("waiting for failover from the killed node", |_, board| board.is_complete()).await?;
+    cast.say(&format!("all {} partitions were available again after {}", owners.len(), seconds(gap)));
 
     let found = entries::get(&cast.http, &nodes[..1], &entries.all()).await;
     expect_right(cast, &found, entries.all().len())?;
-    cast.say(&format!("lost: nothing. The {} entries that {name} had were there as copies", of_its.len()));
+    cast.say(&format!("no data lost: the {} entries that {name} owned were served from replicas", of_its.len()));
     Ok(gap)
 }
 
@@ -191,17 +198,17 @@ async fn freeze(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     let held = cast.board.held(&name);
     cast.fleet.freeze(FROZEN).map_err(|refusal| cast.failed(&refusal.to_string()))?;
     let taken = cast
-        .until("the others take over what a frozen node had", |_, board| board.held(&name) == 0 && board.is_complete());
+        .until("waiting for failover from the frozen node", |_, board| board.held(&name) == 0 && board.is_complete());
     let taken = taken.await?;
     if let Some(at) = (0..before.len()).find(|at| had(*at) && cast.board.cells[*at].epoch <= before[*at].1) {
-        return Err(cast.failed(&format!("partition {at} changed its owner, and its epoch did not grow")));
+        return Err(cast.failed(&format!("partition {at} changed owner without a higher epoch")));
     }
     cast.say(&format!(
-        "{name} frozen (SIGSTOP): after {} the others had its {held} partitions, each at a higher epoch",
+        "{name} frozen (SIGSTOP): after {} other nodes owned its {held} partitions, each at a higher epoch",
         seconds(taken)
     ));
     cast.fleet.thaw(FROZEN).map_err(|refusal| cast.failed(&refusal.to_string()))?;
-    let back = cast.until("a thawed node comes back", |fleet, board| {
+    let back = cast.until("waiting for the thawed node to rejoin", |fleet, board| {
         let shares = fleet.members.iter().filter(|member| member.process.is_some());
         let shares = shares.map(|member| board.held(&member.name));
         fleet.members[FROZEN].state == State::Ready && board.is_complete() && board.moves.is_empty() && balanced(shares)
@@ -213,7 +220,7 @@ async fn freeze(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     let found = entries::get(&cast.http, &itself, &of_its).await;
     expect_right(cast, &found, of_its.len())?;
     cast.say(&format!(
-        "{name} thawed (SIGCONT): it saw that it had been evicted, began anew and was back after {}; no entry is lost",
+        "{name} thawed (SIGCONT): it detected its eviction and rejoined after {}; no data lost",
         seconds(back)
     ));
     Ok(())
@@ -237,5 +244,5 @@ async fn answered_by_all(cast: &Cast, nodes: &[std::net::SocketAddr], keys: &[&s
     let answers: Vec<Result<(), String>> = futures::stream::iter(asked).buffer_unordered(keys.len()).collect().await;
     let unanswered = answers.into_iter().find_map(Result::err);
     unanswered
-        .map_or(Ok(()), |what| Err(cast.failed(&format!("no answer within {HEAL_LIMIT:?} after kill -9: {what}"))))
+        .map_or(Ok(()), |what| Err(cast.failed(&format!("no response within {HEAL_LIMIT:?} after kill -9: {what}"))))
 }

@@ -84,7 +84,7 @@ impl CacheClient {
     fn for_place(&self, place: usize) -> Result<Cow<'_, Self>, ServiceError> {
         let Some(name) = self.name() else { return Ok(Cow::Borrowed(self)) };
         let id = RequestId::named(name, "batch", &place.to_le_bytes());
-        let id = id.map_err(|error| bad_request(format!("request id: {error}")))?;
+        let id = id.map_err(|error| bad_request(error.to_string()))?;
         Ok(Cow::Owned(self.clone().with_request_id(id.to_string())))
     }
 
@@ -121,7 +121,7 @@ impl CacheClient {
 }
 
 fn without_outcome() -> CallError {
-    CallError::Service(ServiceError::new(ErrorCode::Internal, "a call of several has no outcome"))
+    CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a batched call returned no result"))
 }
 
 /// A command of a batch, who asks for it, and its key.
@@ -170,7 +170,7 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
             Err(error) => failed(&error.code, &error.message),
         };
         let fits = answers.len() + answer.len() + 200 <= answer_max_bytes;
-        let too_much = || too_large("its answer does not fit with the others: ask for it by itself");
+        let too_much = || too_large("the result does not fit in the batch response; send this command separately");
         let answer = if fits { answer } else { failed(&too_much().code, &too_much().message) };
         answers.extend_from_slice(if number > 0 { b"," } else { b"" });
         answers.extend_from_slice(&answer);
@@ -184,8 +184,7 @@ async fn turn(commands: usize) -> Result<Option<SemaphorePermit<'static>>, Servi
         return Ok(None);
     }
     let turn = tokio::time::timeout(TURN_WITHIN, COMMANDS_AT_ONCE.acquire_many(commands as u32)).await;
-    let message =
-        "batch: other large ones keep this node busy; nothing was executed: try again, or send fewer at a time";
+    let message = "not executed: this node is busy with other large batches; retry, or send smaller batches";
     turn.map(Result::ok).map_err(|_| ServiceError::new(ErrorCode::Overloaded, message))
 }
 
@@ -218,7 +217,7 @@ fn read<'a>(mut client: Cow<'a, CacheClient>, fields: &'a Result<Fields<'a>, Ser
     let fields = fields.as_ref().map_err(Clone::clone)?;
     let spec = find(&fields.command()?)?;
     if !spec.batched {
-        return Err(bad_request(format!("{}: it cannot be part of a batch: send it by itself", spec.name)));
+        return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
     }
     let (key, asked) = (fields.key(spec.name)?, fields.asked(spec, &client.limits())?);
     if let Some(level) = asked.consistency {

@@ -65,7 +65,7 @@ pub(super) struct Nameless;
 
 /// A change that cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a change of the cache cannot be read: {0}")]
+#[error("cannot decode a replicated cache change: {0}")]
 pub(super) struct Unreadable(String);
 
 impl<'a> Effect<'a> {
@@ -105,9 +105,9 @@ impl<'a> Effect<'a> {
     /// What the write did, its name if it has one (`Err`: a release before made it, which knows of no names), and the length of the prefix
     /// whose database is to have it.
     pub(super) fn decode(body: &'a [u8]) -> Result<(Self, Name, Option<u16>), Unreadable> {
-        let Some((format, rest)) = body.split_first() else { return Err(Unreadable("it is empty".to_owned())) };
+        let Some((format, rest)) = body.split_first() else { return Err(Unreadable("the change is empty".to_owned())) };
         if *format != FORMAT {
-            return Err(Unreadable(format!("format {format} is not known; known: {FORMAT}")));
+            return Err(Unreadable(format!("unsupported format {format}; supported: {FORMAT}")));
         }
         let unreadable = |error: postcard::Error| Unreadable(error.to_string());
         let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;

@@ -385,7 +385,7 @@ impl CacheClient {
                 Box::pin(self.send(key, &older, timeout)).await
             }
             (Err(CallError::Service(error)), None) if is_unknown(&error) => Err(bad_request(format!(
-                "{}: the node that owns the key is of an older release, which does not know it: upgrade all nodes",
+                "{}: the key's owner runs an older release that does not support this command; upgrade all nodes",
                 command.name()
             ))
             .into()),
@@ -406,7 +406,7 @@ impl CacheClient {
             None => Resend::Once(None),
             Some(name) => {
                 let id = RequestId::named(name, command.name(), key);
-                Resend::Once(Some(id.map_err(|error| bad_request(format!("request id: {error}")))?))
+                Resend::Once(Some(id.map_err(|error| bad_request(error.to_string()))?))
             }
         };
         Ok((payload, resend))
@@ -479,10 +479,10 @@ pub(crate) fn answer_of(reply: &Reply) -> Result<Answer<'_>, CallError> {
 }
 
 pub(super) fn unexpected(reply: &Reply) -> CallError {
-    unreadable(reply, "it belongs to another operation")
+    unreadable(reply, "the response is for a different operation")
 }
 
 fn unreadable(reply: &Reply, why: &str) -> CallError {
-    let reason = format!("the answer of {} cannot be read: {why}", reply.node);
+    let reason = format!("cannot decode the response from {}: {why}", reply.node);
     CallError::Unknown { partition: reply.partition, reason }
 }

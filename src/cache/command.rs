@@ -418,11 +418,11 @@ impl<'a> Command<'a> {
             && Duration::from_millis(*lasts_ms) > MAX_PERMIT
         {
             let (given, most) = (Duration::from_millis(*lasts_ms).as_secs_f64(), MAX_PERMIT.as_secs());
-            return Err(bad_request(format!("get-or-load: a permit lasts {most} s at most, not {given}")));
+            return Err(bad_request(format!("get-or-load: a permit can last at most {most} s, got {given} s")));
         }
         if self.name() == "give-up" && self.condition().if_match.is_none() {
             return Err(bad_request(
-                "give-up: which permit? Name it: if_version in JSON, --if-version, If-Match over HTTP",
+                "give-up: the permit is missing; pass it as if_version (JSON), --if-version (CLI) or If-Match (HTTP)",
             ));
         }
         let Some((value, content_type)) = self.value() else { return Ok(()) };

@@ -61,14 +61,14 @@ impl Condition {
         };
         if self.if_match.as_ref().is_some_and(|matching| !matches(matching)) {
             let asked = if self.names_a_permit() {
-                "the permit to load it has ended"
+                "the load permit is no longer valid"
             } else {
-                "it was asked for another version"
+                "the expected version does not match"
             };
             return Err(failed(current, asked));
         }
         if self.if_none_match.as_ref().is_some_and(matches) {
-            return Err(failed(current, "it was asked that there is none such"));
+            return Err(failed(current, "a matching entry already exists"));
         }
         Ok(())
     }
@@ -86,7 +86,7 @@ impl Condition {
             {
                 let count = versions.len();
                 return Err(bad_request(format!(
-                    "{count} versions in a precondition, at most {MAX_VERSIONS} are allowed"
+                    "the condition lists {count} versions; at most {MAX_VERSIONS} are allowed"
                 )));
             }
         }
@@ -95,9 +95,8 @@ impl Condition {
 }
 
 fn failed(current: Option<Version>, asked: &str) -> ServiceError {
-    let is = current
-        .map_or("there is no entry with this key".to_owned(), |version| format!("the entry has version {version}"));
-    ServiceError::new(PRECONDITION_FAILED, format!("{is}, {asked}; nothing was executed"))
+    let is = current.map_or("the key does not exist".to_owned(), |version| format!("the entry has version {version}"));
+    ServiceError::new(PRECONDITION_FAILED, format!("not executed: {asked} ({is})"))
 }
 
 #[cfg(test)]

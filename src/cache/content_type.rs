@@ -154,7 +154,7 @@ pub(super) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> {
     if stored.is_empty() {
         return Ok(());
     }
-    let text = std::str::from_utf8(stored).map_err(|_| bad_request("field \"content_type\": it is not ASCII"))?;
+    let text = std::str::from_utf8(stored).map_err(|_| bad_request("field \"content_type\": not valid ASCII"))?;
     checked(text).map(|_| ())
 }
 

@@ -143,7 +143,8 @@ impl Store {
         command: &Command<'_>,
         encode: &Encode<'_>,
     ) -> Result<Bytes, ServiceError> {
-        let refused = || ServiceError::new(UNAVAILABLE, format!("partition {id}: its owner alone answers that"));
+        let refused =
+            || ServiceError::new(UNAVAILABLE, format!("only the owner of partition {id} can serve this request"));
         let (partition, now) = (self.partition(id).ok_or_else(refused)?, self.clock().now());
         let held = partition.read();
         if !held.is_readable() {

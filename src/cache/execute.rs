@@ -88,7 +88,7 @@ impl Store {
             Command::Count(selector) => Ok(self.count(grant, selector, encode)?),
             Command::Hot => Ok(self.hot_keys(grant, encode)?),
             Command::Digests { .. } | Command::Summaries(_) | Command::Entries { .. } => {
-                Err(bad_request("only nodes that hold copies ask for that").into())
+                Err(bad_request("this operation is internal to replica repair").into())
             }
             Command::Changes { since } => {
                 let (keys, upto) = self.changes_since(grant, since)?;

@@ -123,12 +123,12 @@ impl CacheService {
         loop {
             match teller.bus.subscribe(&interest(&ring), None, CAPACITY).await {
                 Ok(asked) => {
-                    if panics("teller of changes", teller.run(asked)).await {
+                    if panics("change publisher", teller.run(asked)).await {
                         // By the gap watchers know that they have missed some.
                         teller.number += 1;
                     }
                 }
-                Err(error) => tracing::debug!(%error, "watchers cannot be heard for now"),
+                Err(error) => tracing::debug!(%error, "cannot subscribe to watch requests; retrying"),
             }
             tokio::time::sleep(AGAIN_AFTER).await;
         }
@@ -163,7 +163,7 @@ impl ChangeTeller {
                 () = tokio::time::sleep(AGAIN_AFTER), if is_watched => Ok(()),
             };
             if let Err(error) = told {
-                tracing::debug!(%error, "changes were not told");
+                tracing::debug!(%error, "cannot publish changes to watchers");
             }
         }
     }

@@ -69,7 +69,8 @@ fn got<T>(
         (None, None) => Ok(None),
         // To store now would undo what was done since it was answered.
         (None, Some(_)) => {
-            let message = "it was executed before, and found an entry which is gone since; nothing was stored";
+            let message = "outcome unknown: an earlier attempt found an existing entry, which has since been \
+                           removed; nothing was stored, so send a new request";
             Err(ServiceError::new(UNKNOWN, message).into())
         }
     }

@@ -23,6 +23,7 @@ use super::levels;
 use super::limits::{Limits, bad_request, check_key, ttl_from_seconds};
 use super::meant::Meant;
 use super::merge::ensure_object;
+use super::number::expected_number;
 use super::table::{Given, Spec, Takes, TakesTtl};
 use super::tags;
 use crate::service::{Copies, ServiceError};
@@ -84,7 +85,7 @@ impl<'a> Fields<'a> {
 
     /// What is asked for, where several things are.
     pub(super) fn command(&self) -> Result<String, ServiceError> {
-        let missing = || bad_request("batch: field \"command\" is missing, such as \"get\"");
+        let missing = || bad_request("batch: field \"command\" is missing; expected a command name such as \"get\"");
         text_of("command", self.command.ok_or_else(missing)?)
     }
 
@@ -128,18 +129,21 @@ impl<'a> Fields<'a> {
         let tags = self.tags.filter(|raw| raw.get() != "null").map(|_| ("tags", Meant::Tags));
         let tags = tags.filter(|_| !spec.reads && spec.takes != Takes::Value);
         if tags.is_some() {
-            return Err(bad_request(format!("{}: field \"tags\": only what stores a value takes them", spec.name)));
+            return Err(bad_request(format!(
+                "{}: field \"tags\" is only allowed on commands that store a value",
+                spec.name
+            )));
         }
         let misnamed = self.misnamed.iter().map(|(name, meant)| (&**name, *meant)).chain(new_ttl);
         let Some((name, meant)) = misnamed.into_iter().find(|(_, meant)| meant.matters_to(spec)) else { return Ok(()) };
         let right = match meant {
-            Meant::Ttl => "the time to live is \"ttl\", a number of seconds",
-            Meant::Consistency => "the consistency is \"consistency\": eventual, quorum or strong",
-            Meant::Condition => "a condition is \"if_version\" or \"if_absent\"",
-            Meant::Tags => "tags are \"tags\", a list of strings",
+            Meant::Ttl => "set the TTL with \"ttl\", in seconds",
+            Meant::Consistency => "set the consistency level with \"consistency\": eventual, quorum or strong",
+            Meant::Condition => "set a condition with \"if_version\" or \"if_absent\"",
+            Meant::Tags => "set tags with \"tags\", a list of strings",
         };
         let name = name.escape_debug();
-        Err(bad_request(format!("{}: field \"{name}\" is not known here: {right}", spec.name)))
+        Err(bad_request(format!("{}: unsupported field \"{name}\"; {right}", spec.name)))
     }
 
     fn stored_type(&self) -> Result<&[u8], ServiceError> {
@@ -172,7 +176,7 @@ impl<'a> Fields<'a> {
         match self.read_from.map(RawValue::get) {
             None | Some("null") => Ok(false),
             Some("\"nearest\"") => Ok(true),
-            Some(_) => Err(bad_request("field \"read_from\": give \"nearest\", or leave it out")),
+            Some(_) => Err(bad_request("field \"read_from\": expected \"nearest\", or omit the field")),
         }
     }
 
@@ -242,9 +246,11 @@ pub(crate) fn without_mark(text: &[u8]) -> &[u8] {
 /// What bytes are that should be text in UTF-8, where they are something known.
 pub(crate) fn encoding_of(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => Some("it is in UTF-16: send UTF-8"),
-        [0x1f, 0x8b, ..] => Some("it is compressed with gzip: send it as it is"),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("it is compressed with zstd: send it as it is"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
+            Some("the data is UTF-16; send UTF-8")
+        }
+        [0x1f, 0x8b, ..] => Some("the data is compressed with gzip; send it uncompressed"),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("the data is compressed with zstd; send it uncompressed"),
         _ => None,
     }
 }
@@ -257,7 +263,7 @@ pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
     let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
     parsed.map(|_| ()).map_err(|error| {
         let why = encoding_of(value).map_or_else(|| error.to_string(), str::to_owned);
-        bad_request(format!("field \"value\": it is not JSON: {why}"))
+        bad_request(format!("field \"value\" is not JSON: {why}"))
     })
 }
 
@@ -266,19 +272,15 @@ pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
 /// # Errors
 /// `bad_request` where it is no version.
 pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
-    text.parse().map_err(|e| bad_request(format!("field \"if_version\": '{}' is {e}", text.escape_debug())))
+    text.parse().map_err(|e| bad_request(format!("field \"if_version\" is '{}': {e}", text.escape_debug())))
 }
 
 fn text_of(field: &str, raw: &RawValue) -> Result<String, ServiceError> {
     serde_json::from_str(raw.get()).map_err(|error| {
         let (got, is_text) = (described(raw), raw.get().starts_with('"'));
         let is_half = is_text && raw.get().to_ascii_lowercase().contains("\\ud");
-        let why = if is_half {
-            "half of a surrogate pair, which stands for no character".to_owned()
-        } else {
-            error.to_string()
-        };
-        let got = if is_text { format!("one with {why}") } else { got };
+        let why = if is_half { "an unpaired UTF-16 surrogate".to_owned() } else { error.to_string() };
+        let got = if is_text { format!("an invalid one: {why}") } else { got };
         bad_request(format!("field \"{field}\": expected a string, got {got}"))
     })
 }
@@ -300,8 +302,8 @@ fn by_of(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
         return Ok(None);
     }
     number(raw.get()).map(Some).ok_or_else(|| {
-        let (least, most, got) = (i64::MIN, i64::MAX, described(raw));
-        bad_request(format!("field \"by\": expected a number from {least} to {most} without an exponent, got {got}"))
+        let (expected, got) = (expected_number(raw.get()), described(raw));
+        bad_request(format!("field \"by\": expected {expected}, got {got}"))
     })
 }
 
@@ -361,7 +363,7 @@ pub(crate) struct Place<'a> {
     pub(crate) copies: Copies,
 }
 
-/// The answer to a command, as docs/internals/formats.md has it.
+/// The answer to a command, as docs/reference.md has it.
 pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'_>) -> Bytes {
     let node = place.node;
     let text = match (command, answer) {

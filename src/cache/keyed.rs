@@ -12,6 +12,7 @@ use super::json::{check_json, number, without_mark};
 use super::levels;
 use super::limits::{Limits, bad_request, ttl_from_seconds};
 use super::meant::Meant;
+use super::number::expected_number;
 use super::table::{Spec, Takes, TakesTtl, find};
 use super::tags::split_tags;
 use crate::service::ServiceError;
@@ -86,11 +87,11 @@ fn value<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u
         None if check_json(payload).is_ok() => Ok(Cow::Borrowed(payload)),
         None | Some("text/plain") => match std::str::from_utf8(payload) {
             Ok(text) => Ok(Cow::Owned(json_text(text).into_bytes())),
-            Err(error) => Err(bad_request(format!("payload: it is neither JSON nor UTF-8 text: {error}"))),
+            Err(error) => Err(bad_request(format!("the payload is neither JSON nor UTF-8 text: {error}"))),
         },
         Some(other) => Err(bad_request(format!(
-            "header \"{CONTENT_TYPE}\": '{other}' is not known; known: application/json, text/plain; without it the \
-             payload is taken as JSON where it is, else as text"
+            "header \"{CONTENT_TYPE}\": unsupported type '{other}'; use application/json or text/plain, or omit the \
+             header to detect the type"
         ))),
     }
 }
@@ -98,10 +99,9 @@ fn value<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u
 /// What an `incr` adds.
 fn number_of(text: &[u8]) -> Result<Decimal, ServiceError> {
     std::str::from_utf8(text).ok().and_then(number).ok_or_else(|| {
+        let expected = expected_number(&String::from_utf8_lossy(text));
         bad_request(format!(
-            "incr: payload: expected a number from {} to {}, nothing for 1, or a JSON object without the field \"key\"",
-            i64::MIN,
-            i64::MAX
+            "incr: the payload must be {expected}, empty (adds 1), or a JSON object without the field \"key\""
         ))
     })
 }
@@ -120,12 +120,16 @@ fn refuse_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), Serv
         names.filter_map(|name| Some((name, Meant::by(name).filter(|meant| meant.matters_to(spec))?))).next();
     let Some((name, meant)) = misnamed else { return Ok(()) };
     let right = match meant {
-        Meant::Ttl => format!("the time to live is \"{TTL_HEADER}\", a number of seconds"),
-        Meant::Tags => format!("tags are \"{TAGS_HEADER}\", with commas between them"),
-        Meant::Condition => format!("conditions are fields of the JSON that <ring>.{} takes", spec.name),
-        Meant::Consistency => format!("the consistency is \"{CONSISTENCY_HEADER}\": eventual, quorum or strong"),
+        Meant::Ttl => format!("set the TTL with \"{TTL_HEADER}\", in seconds"),
+        Meant::Tags => format!("set tags with \"{TAGS_HEADER}\", separated by commas"),
+        Meant::Condition => {
+            format!("conditions are only supported as JSON fields of a request to <ring>.{}", spec.name)
+        }
+        Meant::Consistency => {
+            format!("set the consistency level with \"{CONSISTENCY_HEADER}\": eventual, quorum or strong")
+        }
     };
-    Err(bad_request(format!("header \"{}\": {right}", name.escape_debug())))
+    Err(bad_request(format!("unsupported header \"{}\"; {right}", name.escape_debug())))
 }
 
 /// `,"<field>":<seconds>`.

@@ -24,8 +24,8 @@ pub(super) fn check(grant: &Grant, asked: Option<Consistency>) -> Result<Consist
     Err(ServiceError::new(
         NOT_ENOUGH_REPLICAS,
         format!(
-            "{level} needs {needed} copies of partition {partition} in sync (the ring keeps {factor}), there are {in_sync}: \
-             nothing was executed; try again once more nodes are in the ring, or ask for a lower consistency"
+            "not executed: {level} needs {needed} in-sync replicas of partition {partition}, but it has {in_sync} of \
+             {factor}; retry when more nodes are available, or use a lower consistency level"
         ),
     ))
 }
@@ -55,11 +55,13 @@ pub(super) async fn settle(grant: &Grant, level: Consistency, version: Version) 
         Ok(Copies { in_sync, factor, .. }) => Err(ServiceError::new(
             UNKNOWN,
             format!(
-                "it was executed, but of {factor} copies of partition {partition} only {in_sync} have it: {level} is not \
-                 reached; a copy was lost at that moment"
+                "outcome unknown: partition {partition} lost a replica and only {in_sync} of {factor} have the write, \
+                 too few for {level}; the owner executed the request, but its result could still be lost"
             ),
         )),
-        Err(error) => Err(ServiceError::new(UNKNOWN, format!("partition {partition}: {error}"))),
+        Err(error) => {
+            Err(ServiceError::new(UNKNOWN, format!("outcome unknown: {error}; read the key before retrying")))
+        }
     }
 }
 
@@ -76,8 +78,8 @@ pub(super) async fn settle_refusal(
     }
     let (partition, code) = (grant.partition, refusal.code);
     let message = format!(
-        "what it was judged by ({code}) is not on as many copies of partition {partition} as {level} needs: nothing was executed; \
-         try again"
+        "not executed: the request was rejected ({code}) based on a write that has not reached enough replicas of \
+         partition {partition} for {level}; retry"
     );
     ServiceError::new(NOT_ENOUGH_REPLICAS, message)
 }

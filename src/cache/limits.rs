@@ -73,8 +73,8 @@ impl Limits {
             return Ok(());
         }
         Err(too_large(format!(
-            "this value takes {size} bytes as JSON, over the limit of {limit} bytes of an answer over NATS; read it over \
-             HTTP, from /v1/keys/"
+            "the value is {size} bytes as JSON, over the limit of {limit} bytes for a NATS response; read it over \
+             HTTP from /v1/keys/"
         )))
     }
 }
@@ -85,7 +85,7 @@ impl Limits {
 /// `bad_request` where it is empty, `too_large` where it is too long.
 pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
     match key.len() {
-        0 => Err(bad_request(format!("field \"key\": it is empty; 1 to {MAX_KEY_BYTES} bytes are allowed"))),
+        0 => Err(bad_request(format!("field \"key\" is empty; 1 to {MAX_KEY_BYTES} bytes are allowed"))),
         1..=MAX_KEY_BYTES => Ok(()),
         size => Err(too_large(format!("field \"key\": {size} bytes is over the limit of {MAX_KEY_BYTES} bytes"))),
     }
@@ -118,7 +118,7 @@ pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
 
 fn ttl_refused(given: f64) -> ServiceError {
     bad_request(format!(
-        "field \"ttl\": {given:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years); 0 or absent means none"
+        "field \"ttl\": {given:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years); use 0 or omit it for no TTL"
     ))
 }
 

@@ -163,7 +163,7 @@ impl Store {
         let version = match write.executed_before(&held)? {
             Some((version, _)) => version,
             None if held.map.has_too_many_bans() => {
-                let message = "as many invalidations as there may be are being carried out: try again in a few seconds";
+                let message = "not executed: too many invalidations are in progress; retry in a few seconds";
                 return Err(ServiceError::new(ErrorCode::Overloaded, message).into());
             }
             None => {

@@ -145,7 +145,7 @@ impl CacheClient {
                 let client = self.clone();
                 tokio::spawn(async move {
                     if let Err(error) = client.load_under(permit, key, load).await {
-                        tracing::warn!(%error, "an entry that is about to end was not loaded anew");
+                        tracing::warn!(%error, "cannot refresh an entry that is about to expire");
                     }
                 });
                 Ok(entry)
@@ -262,7 +262,7 @@ impl PermitToLoad<'_> {
         let reply = self.client.run(self.key.clone(), &command).await?;
         match answer_of(&reply)? {
             Answer::Deleted { existed: true, .. } => Ok(()),
-            _ => Err(ServiceError::new(PRECONDITION_FAILED, "the permit to load it has ended").into()),
+            _ => Err(ServiceError::new(PRECONDITION_FAILED, "the load permit is no longer valid").into()),
         }
     }
 }
@@ -405,12 +405,12 @@ impl Drop for Waiting<'_> {
 }
 
 fn known_missing() -> CallError {
-    let message = "somebody looked a short while ago, and there was nothing to be loaded";
+    let message = "key not found (cached result of a recent load)";
     ServiceError::new(ErrorCode::NotFound, message).into()
 }
 
 fn loading() -> ServiceError {
-    ServiceError::new(ErrorCode::Loading, "there is no entry, and another caller is loading it: ask again")
+    ServiceError::new(ErrorCode::Loading, "another caller is loading this key; retry")
 }
 
 /// Whether it is to be waited for.

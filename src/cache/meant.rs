@@ -98,7 +98,7 @@ pub(crate) fn refuse_beside<'n>(
         if !fields.iter().any(|field| has.contains_key(*field)) {
             let (name, fields) = (name.escape_debug(), fields.join("\" or \""));
             return Err(ServiceError::bad_request(format!(
-                "{place} \"{name}\" is not known here: it is the field \"{fields}\" of a command"
+                "{place} \"{name}\" is not supported here; set the field \"{fields}\" in the command instead"
             )));
         }
     }

@@ -18,9 +18,7 @@ pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
     if patch.trim_ascii_start().starts_with(b"{") {
         return Ok(());
     }
-    Err(bad_request(
-        "merge: the value is no JSON object: with an object fields are changed, to replace the entry there is \"set\"",
-    ))
+    Err(bad_request("merge: the value must be a JSON object; use \"set\" to replace the entry"))
 }
 
 /// The target with the patch applied; both are JSON.
@@ -36,9 +34,9 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut St
         out.push_str(patch.get());
         return Ok(());
     };
-    let depth = depth.checked_sub(1).ok_or_else(|| {
-        bad_request(format!("merge: objects within objects, {DEPTH_MAX} deep at most, are allowed in a patch"))
-    })?;
+    let depth = depth
+        .checked_sub(1)
+        .ok_or_else(|| bad_request(format!("merge: the patch is nested more than {DEPTH_MAX} levels deep")))?;
     let kept = target.map(object).transpose()?.flatten().unwrap_or_default();
     let changed: HashMap<&str, &RawValue> = changes.0.iter().map(|(name, value)| (name.as_str(), *value)).collect();
     let before: HashMap<&str, &RawValue> = kept.0.iter().map(|(name, value)| (name.as_str(), *value)).collect();
@@ -164,7 +162,7 @@ mod tests {
         );
         assert_eq!(patched(r#"{"a":1,"a":2}"#, "{}"), r#"{"a":2}"#, "as every reader takes it");
         let deep = "{\"a\":".repeat(65) + "1" + &"}".repeat(65);
-        assert!(merged(None, deep.as_bytes()).unwrap_err().message.contains("64 deep"));
+        assert!(merged(None, deep.as_bytes()).unwrap_err().message.contains("64 levels deep"));
     }
 
     #[test]

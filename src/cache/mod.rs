@@ -55,6 +55,7 @@ pub(crate) mod merge;
 mod modify;
 mod native;
 mod near;
+pub(crate) mod number;
 mod once;
 mod outbox;
 mod partition;

@@ -17,6 +17,7 @@ use super::item::{Item, heaviest};
 use super::lifetime::SLIDING;
 use super::limits::{Limits, bad_request};
 use super::merge::{joined, merged};
+use super::number::expected_number;
 use super::once::Outcome;
 use super::partition::Held;
 use super::permits::Loaded;
@@ -160,7 +161,10 @@ impl<'a> Modification<'a> {
 
 /// A write that comes again, and answered what is gone.
 fn not_kept() -> ServiceError {
-    ServiceError::new(ErrorCode::AnswerGone, "it was executed before, and what it answered then is not kept")
+    ServiceError::new(
+        ErrorCode::AnswerGone,
+        "already executed: an earlier attempt succeeded, but its response is no longer available",
+    )
 }
 
 impl Store {
@@ -264,7 +268,8 @@ fn sum(item: Option<&Item<'_>>, by: Decimal, integers_only: bool) -> Result<Deci
     let sum = before.checked_add(by).filter(|sum| !sum.is_integer() || sum.to_i64().is_some());
     sum.ok_or_else(|| {
         bad_request(format!(
-            "incr: {before} and {by} are beyond what a number here can be, {} to {}; nothing was executed",
+            "not executed: the sum of {before} and {by} is out of range; integers must be from {} to {}, and \
+             decimals can have at most 28 digits",
             i64::MIN,
             i64::MAX
         ))
@@ -280,11 +285,13 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
     known.ok_or_else(|| {
         let text = std::str::from_utf8(item.value).ok().filter(|text| text.len() <= 40);
         let shown = text.map_or(String::new(), |text| format!(" ({})", text.escape_debug()).replace("\\\"", "\""));
-        let (what, len) = (if integers_only { "integer" } else { "number" }, item.value.len());
+        let expected = match integers_only {
+            true => format!("an integer from {} to {}", i64::MIN, i64::MAX),
+            false => expected_number(std::str::from_utf8(item.value).unwrap_or_default().trim_ascii()),
+        };
         bad_request(format!(
-            "incr: the entry is no {what} from {} to {} but {len} bytes of {}{shown}; nothing was executed",
-            i64::MIN,
-            i64::MAX,
+            "not executed: incr needs {expected}, but the entry is {} bytes of {}{shown}",
+            item.value.len(),
             content_type::as_str(item.content_type)
         ))
     })
@@ -310,16 +317,13 @@ fn appended(item: &Item<'_>, new: &NewValue<'_>) -> Result<Vec<u8>, ServiceError
             return Ok(text);
         }
         let (before, brought) = (content_type::as_str(item.content_type), content_type::as_str(new.content_type));
-        return Err(bad_request(format!(
-            "append: the entry is {before}, what was sent is {brought}; nothing was executed"
-        )));
+        return Err(bad_request(format!("not executed: cannot append {brought} to an entry of type {before}")));
     }
     if is_json != [true; 2] {
         return Ok([item.value, new.bytes].concat());
     }
-    joined(item.value, new.bytes).ok_or_else(|| {
-        bad_request("append: to a JSON text a text can be appended, and to an array another one; nothing was executed")
-    })
+    joined(item.value, new.bytes)
+        .ok_or_else(|| bad_request("not executed: a JSON append needs two strings or two arrays"))
 }
 
 /// The JSON that an entry is.
@@ -329,6 +333,6 @@ fn json_of<'i>(item: &Item<'i>) -> Result<&'i [u8], ServiceError> {
     }
     let content_type = content_type::as_str(item.content_type);
     Err(bad_request(format!(
-        "merge: the entry is {content_type}: store it as application/json first; nothing was executed"
+        "not executed: cannot merge into an entry of type {content_type}; store it as application/json first"
     )))
 }

@@ -34,7 +34,7 @@ pub(super) fn encode_command(
 pub(super) fn decode_command(payload: &[u8]) -> Result<(Option<Consistency>, Command<'_>), ServiceError> {
     let [FORMAT_WITH_CONSISTENCY, level, body @ ..] = payload else { return Ok((None, decode(payload)?)) };
     let level = Consistency::ALL.get(usize::from(*level));
-    let level = level.ok_or_else(|| bad_request("cache message: its consistency is not known"))?;
+    let level = level.ok_or_else(|| bad_request("cache message: unknown consistency level"))?;
     Ok((Some(*level), decode_body(body)?))
 }
 
@@ -55,16 +55,16 @@ fn encode_after<T: Serialize>(format: &[u8], what: &T, size_hint: usize) -> Resu
     let mut out = Vec::with_capacity(size_hint + 64);
     out.extend_from_slice(format);
     let out = postcard::to_extend(what, out)
-        .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("a cache message could not be encoded: {e}")))?;
+        .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("cannot encode a cache message: {e}")))?;
     Ok(out.into())
 }
 
 /// Decodes a [`Command`] or an answer; what it holds points into `payload`.
 pub(super) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, ServiceError> {
-    let (format, rest) = payload.split_first().ok_or_else(|| bad_request("cache message: it is empty"))?;
+    let (format, rest) = payload.split_first().ok_or_else(|| bad_request("cache message is empty"))?;
     if *format != FORMAT {
         let known = format!("{FORMAT} and, for requests, {FORMAT_WITH_CONSISTENCY}");
-        return Err(bad_request(format!("cache message: format {format} is not known; known: {known}")));
+        return Err(bad_request(format!("cache message: unsupported format {format}; supported: {known}")));
     }
     decode_body(rest)
 }
@@ -73,7 +73,7 @@ fn decode_body<'a, T: Deserialize<'a>>(rest: &'a [u8]) -> Result<T, ServiceError
     let (what, left) = postcard::take_from_bytes(rest)
         .map_err(|e| bad_request(format!("cache message of format {FORMAT}: {UNKNOWN_COMMAND} or malformed: {e}")))?;
     if !left.is_empty() {
-        return Err(bad_request(format!("cache message of format {FORMAT}: {} bytes too many", left.len())));
+        return Err(bad_request(format!("cache message of format {FORMAT}: {} unexpected trailing bytes", left.len())));
     }
     Ok(what)
 }
@@ -111,7 +111,7 @@ mod tests {
             (&[9, 0], "format 9"),
             (&[FORMAT, 200], "unknown operation"),
             (&set[..4], "malformed"),
-            (&padded, "too many"),
+            (&padded, "trailing bytes"),
         ];
         for (payload, names) in cases {
             let refused = decode::<Command<'_>>(payload).unwrap_err();

@@ -122,7 +122,7 @@ impl Memory {
                 return Ok(Some((known.version, known.executed.outcome)));
             }
             let message =
-                "another request was executed under this name; nothing was executed: give each request its own";
+                "not executed: the request ID was already used for a different request; use a unique ID per request";
             return Err(ServiceError::new(REQUEST_ID_REUSED, message));
         }
         let unknown_until = self.forgotten_until.max(self.blind_until);
@@ -132,7 +132,8 @@ impl Memory {
             false => self.forgotten_until.is_some_and(|until| first_sent < until),
         };
         if too_old {
-            let message = "it was first sent so long ago that it is not known any more whether it was executed";
+            let message = "outcome unknown: the request is too old to check whether an earlier attempt was \
+                           executed; read the key before retrying";
             return Err(ServiceError::new(UNKNOWN, message));
         }
         Ok(None)

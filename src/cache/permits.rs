@@ -88,7 +88,8 @@ impl Permits {
             self.out.retain(|_, permit| permit.until > now);
         }
         if self.out.len() >= PERMITS_MAX {
-            let message = format!("{PERMITS_MAX} keys of this partition are being loaded already");
+            let message =
+                format!("not executed: {PERMITS_MAX} keys of this partition are already being loaded; retry later");
             return Err(ServiceError::new(ErrorCode::Overloaded, message));
         }
         let number = Version { epoch: by.epoch, sequence: by.number | NO_ENTRY };

@@ -85,7 +85,7 @@ fn parse_value(operation: &str, body: &[u8], limits: &Limits) -> Result<SetReque
             let (ttl, condition) = (ttl_ms.map(Duration::from_millis), Condition::NONE);
             Ok(SetRequest { key, value: Bytes::copy_from_slice(value), ttl, condition })
         }
-        _ => Err(bad_request(format!("{operation} stores nothing"))),
+        _ => Err(bad_request(format!("{operation} does not store a value"))),
     }
 }
 
@@ -104,7 +104,7 @@ pub fn parse_condition(operation: &str, body: &[u8]) -> Result<Condition, Servic
 pub fn parse_touch(body: &[u8]) -> Result<TouchRequest, ServiceError> {
     match Fields::read("touch", body)?.asked(find("touch")?, &Limits::default())?.command {
         Command::Touch { ttl_ms, condition } => Ok(TouchRequest { ttl: Duration::from_millis(ttl_ms), condition }),
-        _ => Err(bad_request("touch: it has no time to live")),
+        _ => Err(bad_request("touch: the TTL is missing")),
     }
 }
 
@@ -118,7 +118,7 @@ pub fn parse_increment(body: &[u8]) -> Result<IncrementRequest, ServiceError> {
             let by = by.to_i64().ok_or_else(|| bad_request(format!("field \"by\": expected an integer, got {by}")))?;
             Ok(IncrementRequest { by, ttl: ttl_ms.map(Duration::from_millis) })
         }
-        _ => Err(bad_request("incr: it adds nothing")),
+        _ => Err(bad_request("incr: the amount is missing")),
     }
 }
 

@@ -82,7 +82,7 @@ impl CacheService {
                 let (service, cache) = (&self, &cache);
                 async move {
                     tokio::time::sleep(between * number).await;
-                    panics("comparison of copies", service.compare_copy(cache, partition)).await;
+                    panics("replica repair", service.compare_copy(cache, partition)).await;
                 }
             });
             join_all(each).await;
@@ -99,10 +99,10 @@ impl CacheService {
         match self.repair_copy(cache, id).await {
             Ok(0) => {}
             Ok(repaired) => {
-                tracing::warn!(partition = %id, repaired, "entries of a copy differed from their owner's: they were taken anew");
+                tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
             }
             // Its owner is away, or of a release that does not compare. Later again.
-            Err(error) => tracing::debug!(partition = %id, %error, "a copy was not compared"),
+            Err(error) => tracing::debug!(partition = %id, %error, "cannot compare a replica with its owner"),
         }
     }
 
@@ -243,6 +243,7 @@ pub(super) async fn ask(
     let (payload, resend) = cache.prepared(&[], command)?;
     let (key, operation) = (Bytes::new(), command.name().to_owned());
     let call = OneCall { key, partition: Some(partition), operation, payload, resend };
-    let missing = || CallError::Service(ServiceError::new(ErrorCode::Internal, "a call has no outcome"));
+    let missing =
+        || CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a call returned no result"));
     cache.call_many(vec![call]).await.pop().unwrap_or_else(|| Err(missing()))
 }

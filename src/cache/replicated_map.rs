@@ -131,7 +131,10 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
                 return Ok(next);
             }
         }
-        let message = format!("'{}{key}' was changed by others {UPDATES_MAX} times meanwhile", self.begin);
+        let message = format!(
+            "not executed: the update of '{}{key}' conflicted with other writers {UPDATES_MAX} times; retry",
+            self.begin
+        );
         Err(ServiceError::new(ErrorCode::Overloaded, message).into())
     }
 
@@ -192,7 +195,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     fn read(&self, key: &str, entry: &CacheEntry) -> Result<V, ServiceError> {
         serde_json::from_slice(&entry.value).map_err(|error| {
             let wanted = std::any::type_name::<V>();
-            bad_request(format!("what '{}{key}' holds is no {wanted}: {error}", self.begin))
+            bad_request(format!("cannot decode the value of '{}{key}' as {wanted}: {error}", self.begin))
         })
     }
 }

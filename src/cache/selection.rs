@@ -75,7 +75,8 @@ impl Cursor {
 
     fn read(text: &str) -> Result<Self, ServiceError> {
         let cursor = BASE64.decode(text).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
-        cursor.ok_or_else(|| bad_request("field \"cursor\": it is none: give back what the page before had"))
+        cursor
+            .ok_or_else(|| bad_request("field \"cursor\" is invalid; pass the cursor returned with the previous page"))
     }
 }
 
@@ -156,7 +157,7 @@ impl CacheClient {
         of.check()?;
         if matches!(of, Selection::Prefix(prefix) if prefix.is_empty()) {
             // A variable that is not set, mostly.
-            return Err(bad_request("invalidate: the prefix is empty: where all entries are meant, say \"all\"").into());
+            return Err(bad_request("invalidate: the prefix is empty; use \"all\" to invalidate every entry").into());
         }
         let partitions = self.partitions()?;
         let _writing = self.begin_writing(&Bytes::new());
@@ -190,13 +191,13 @@ impl CacheClient {
     pub async fn invalidate_in(&self, partition: PartitionId, of: &Selection) -> Result<Version, CallError> {
         let asked = std::iter::once((partition.get(), Command::Invalidate(of.selector())));
         let replies = self.ask_partitions(asked).await?;
-        let reply = replies.values().next().ok_or_else(|| bad_request("no partition was asked"))?;
+        let reply = replies.values().next().ok_or_else(|| bad_request("no partition was queried"))?;
         let Answer::Stored { version, .. } = answer_of(reply)? else { return Err(unexpected(reply)) };
         Ok(version)
     }
 
     fn partitions(&self) -> Result<u16, CallError> {
-        let unknown = || bad_request("whoever makes this cache's calls does not know its partitions");
+        let unknown = || bad_request("this client does not know the ring's partition count");
         Ok(self.caller_partitions().ok_or_else(unknown)?.get())
     }
 
@@ -223,7 +224,7 @@ fn explained(error: CallError, partition: u16) -> CallError {
     match error {
         CallError::Service(ServiceError { code, .. }) if code == BAD_REQUEST => {
             let message =
-                format!("partition {partition} is owned by a node of an earlier release: upgrade all nodes first");
+                format!("the owner of partition {partition} runs an earlier release; upgrade all nodes first");
             ServiceError::new(UNAVAILABLE, message).into()
         }
         other => other,
@@ -261,7 +262,11 @@ impl Wanted {
         }
         let body = super::json::without_mark(body);
         let is_object = body.trim_ascii_start().starts_with(b"{");
-        let read = if is_object { serde_json::from_slice(body) } else { Err(serde_json::Error::custom("it is none")) };
+        let read = if is_object {
+            serde_json::from_slice(body)
+        } else {
+            Err(serde_json::Error::custom("the body is not an object"))
+        };
         read.map_err(|error| {
             let fields = if what == "hot" { "\"limit\"" } else { "\"prefix\", \"tag\" or \"all\"" };
             bad_request(format!("{what}: expected a JSON object with {fields}: {error}"))
@@ -274,7 +279,7 @@ impl Wanted {
             (None, None, true) => Ok(Some(Selection::All)),
             (Some(prefix), None, false) => Ok(Some(Selection::Prefix(prefix.clone().into()))),
             (None, Some(tag), false) => Ok(Some(Selection::Tag(tag.clone()))),
-            _ => Err(bad_request("give one of \"prefix\", \"tag\" and \"all\"")),
+            _ => Err(bad_request("specify only one of \"prefix\", \"tag\" and \"all\"")),
         }
     }
 
@@ -287,11 +292,11 @@ impl Wanted {
             ("prefix, tag or all", selection.is_some(), what != "hot"),
         ];
         if let Some((name, ..)) = is_for.into_iter().find(|(_, is_given, is_taken)| *is_given && !is_taken) {
-            return Err(bad_request(format!("{what}: it takes no \"{name}\": nothing was done")).into());
+            return Err(bad_request(format!("not executed: {what} does not accept \"{name}\"")).into());
         }
         let client = &self.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));
         if what == "invalidate" {
-            let missing = || bad_request("invalidate: say what: \"prefix\", \"tag\", or \"all\": true");
+            let missing = || bad_request("invalidate: specify \"prefix\", \"tag\" or \"all\": true");
             client.invalidate(&selection.ok_or_else(missing)?).await?;
             return Ok(json!({ "invalidated": true }));
         }

@@ -171,7 +171,8 @@ impl CacheService {
             && let Some(node) = grant.log().and_then(|log| log.outdated())
         {
             let message = format!(
-                "tags, invalidations and databases to write to need all nodes of this release: upgrade '{node}'"
+                "not executed: tags, invalidation and database writes need every node on this release; upgrade \
+                 '{node}'"
             );
             return Err(ServiceError::new(UNAVAILABLE, message));
         }
@@ -231,7 +232,9 @@ impl CacheService {
                 let (consistency, command) = native::decode_command(payload)?;
                 if command.name() != operation {
                     let holds = command.name();
-                    return Err(bad_request(format!("operation '{operation}' came with a message for '{holds}'")));
+                    return Err(bad_request(format!(
+                        "operation '{operation}' does not match its message, which is for '{holds}'"
+                    )));
                 }
                 command.check(&self.limits, false)?;
                 Ok(Read { command, consistency, once: *once, body: native::body(payload) })
@@ -263,7 +266,7 @@ impl CacheService {
         let discard = move || partitions.into_iter().for_each(|id| store.discard(id));
         let done = self.process.run_blocking(discard).await;
         if let Err(error) = done {
-            tracing::error!(%error, "discarding partitions of the cache did not end");
+            tracing::error!(%error, "the task that discards cache partitions failed");
         }
     }
 
@@ -415,17 +418,20 @@ impl Service for CacheService {
         let fields = self.fields(request)?;
         let Read { command, consistency, .. } = self.read(request, &fields)?;
         if consistency.unwrap_or(usual) > Consistency::Eventual {
-            return Err(ServiceError::new(UNAVAILABLE, "at this consistency its owner alone answers"));
+            return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
         }
         let place = Place { node: &self.node, partition, copies: Copies::ONE };
         if self.loads.backs(&request.key) && self.store.held_version(partition, &request.key).is_none() {
-            return Err(ServiceError::new(UNAVAILABLE, "it is not in this copy: its owner loads it"));
+            return Err(ServiceError::new(
+                UNAVAILABLE,
+                "the key is not in this replica, and only the owner can load it",
+            ));
         }
         self.store.read_copy((partition, &request.key), &command, &|answer| match request.form {
             Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
             // How many copies there are is for the owner to say.
             Form::Plain if matches!(command, Command::Inspect) => {
-                Err(ServiceError::new(UNAVAILABLE, "its owner alone answers that"))
+                Err(ServiceError::new(UNAVAILABLE, "only the owner can serve this request"))
             }
             Form::Plain => Ok(json::answer(&command, answer, &place)),
         })

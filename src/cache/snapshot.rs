@@ -48,7 +48,7 @@ const TOLD_BYTES: usize = 96;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// An entry is larger than a chunk may be.
-    #[error("an entry of {size} bytes does not fit a chunk of {limit} bytes")]
+    #[error("an entry of {size} bytes does not fit in a snapshot chunk of {limit} bytes")]
     EntryTooLarge {
         /// Size of the entry with what goes around it.
         size: usize,
@@ -56,7 +56,7 @@ pub enum SnapshotError {
         limit: usize,
     },
     /// Written by a release that this one does not understand.
-    #[error("snapshot chunk {position}: format {format} is not known; known: {FORMAT}")]
+    #[error("snapshot chunk {position}: unsupported format {format}; supported: {FORMAT}")]
     UnknownFormat {
         /// Which chunk, from 0.
         position: usize,
@@ -320,7 +320,7 @@ pub(super) fn check(chunks: &[Bytes]) -> Result<Checked<'_>, SnapshotError> {
         Ok(())
     })?;
     if entries != trailer.entries {
-        let what = format!("{entries} entries were read, {} written", trailer.entries);
+        let what = format!("read {entries} entries, expected {}", trailer.entries);
         return Err(SnapshotError::Damaged { position: before.len(), what });
     }
     Ok(checked)
@@ -338,7 +338,7 @@ fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<Told
     before.iter().for_each(|chunk| hash.update(chunk));
     hash.update(&last[..last.len() - CHECKSUM_BYTES]);
     if hash.digest().to_le_bytes() != checksum {
-        return Err(damaged("the checksum over all chunks differs"));
+        return Err(damaged("the snapshot checksum does not match"));
     }
     Ok((trailer, told))
 }
@@ -347,7 +347,7 @@ fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<Told
 fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<Told>, &[u8]), SnapshotError> {
     let damaged = |what: String| SnapshotError::Damaged { position, what };
     let body = open(chunk, TRAILER, position)?;
-    let split = body.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| damaged("it is too short".to_owned()))?;
+    let split = body.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| damaged("the chunk is too short".to_owned()))?;
     let (body, checksum) = body.split_at(split);
     let (trailer, rest) = postcard::take_from_bytes(body).map_err(|error| damaged(error.to_string()))?;
     if rest.is_empty() {
@@ -387,7 +387,7 @@ fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError>
         [FORMAT, found, body @ ..] if *found == tag => Ok(body),
         [FORMAT, ..] => Err(SnapshotError::Missing { expected: position }),
         [format, ..] => Err(SnapshotError::UnknownFormat { position, format: *format }),
-        [] => Err(SnapshotError::Damaged { position, what: "it is empty".to_owned() }),
+        [] => Err(SnapshotError::Damaged { position, what: "the chunk is empty".to_owned() }),
     }
 }
 

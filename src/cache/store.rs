@@ -345,7 +345,10 @@ impl Store {
             return Ok(());
         }
         // Between preparing and storing, another partition took the room.
-        Err(ServiceError::new(ErrorCode::Overloaded, "the cache's memory is being divided anew; not stored, try again"))
+        Err(ServiceError::new(
+            ErrorCode::Overloaded,
+            "not executed: cache memory is being redistributed between partitions; retry",
+        ))
     }
 
     pub(super) fn ensure_can_ever_fit(&self, content_len: usize, value_len: usize) -> Result<(), ServiceError> {
@@ -355,8 +358,8 @@ impl Store {
         }
         let bound = self.bound_bytes;
         Err(too_large(format!(
-            "field \"value\": with {value_len} bytes the entry needs {needed} bytes of memory, over the limit of {bound} \
-             bytes that this node's cache may hold (--memory)"
+            "field \"value\": a value of {value_len} bytes needs {needed} bytes of memory, over the limit of {bound} \
+             bytes for this node's cache (--memory)"
         )))
     }
 
@@ -481,5 +484,5 @@ pub(super) fn ensure_serving(held: &Held, grant: &Grant) -> Result<(), ServiceEr
 
 pub(super) fn not_held(grant: &Grant) -> ServiceError {
     let (partition, epoch) = (grant.partition, grant.epoch());
-    ServiceError::new(UNAVAILABLE, format!("partition {partition} is not held here at epoch {epoch}"))
+    ServiceError::new(UNAVAILABLE, format!("this node does not hold partition {partition} at epoch {epoch}"))
 }

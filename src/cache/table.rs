@@ -105,14 +105,14 @@ const STORE: Spec = Spec { takes: Takes::Value, ttl: TakesTtl::Yes, ..WRITE };
 pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "get",
-        about: "The value of a key",
-        details: "Prints the value: text and JSON as they are; bytes that are neither raw, without a line end.",
+        about: "Get the value of a key",
+        details: "Prints text and JSON unchanged. Binary values are printed raw, without a trailing newline.",
         examples: &[
             "user:1",
-            "logo > logo.png                   # as it was stored over REST",
+            "logo > logo.png                   # a binary value stored over HTTP",
             "user:1 --json | jq .version",
-            "user:1 --consistency quorum       # no write is told that a crash could take back",
-            "user:1 || echo 'not there, or no answer: exit codes 10 to 14 tell'",
+            "user:1 --consistency quorum       # never returns a write that a crash could undo",
+            "user:1 || echo 'not found, or failed: see exit codes 10 to 14'",
         ],
         make: |_| Command::Get,
         ..READ
@@ -120,15 +120,15 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "set",
         about: "Store a value",
-        details: "The value is taken for JSON where it is JSON, else for text.",
+        details: "The value is stored as JSON if it is valid JSON, otherwise as text.",
         examples: &[
             "user:1 Alice",
             "user:2 '{\"name\":\"Bob\",\"age\":42}' --ttl 90s",
-            "text '\"42\"'                       # the text 42, not the number",
-            "config - --value-json < config.json # what is not JSON is refused",
-            "order:7 paid --consistency strong # answered once every copy has it",
-            "job:7 done --if-version 4.17      # only if nobody wrote it since",
-            "below -- -5                       # what begins with a dash",
+            "text '\"42\"'                       # the string 42, not the number",
+            "config - --value-json < config.json # reject invalid JSON",
+            "order:7 paid --consistency strong # wait until every replica has the write",
+            "job:7 done --if-version 4.17      # only if the version is still 4.17",
+            "below -- -5                       # a value that starts with a dash",
         ],
         make: |given| Command::Set {
             value: given.value(),
@@ -140,10 +140,10 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "delete",
-        about: "Forget a key",
+        about: "Delete a key",
         examples: &[
             "user:1",
-            "user:1 --json | jq .deleted    # false: it was not there",
+            "user:1 --json | jq .deleted    # false if the key did not exist",
             "user:1 --consistency quorum",
         ],
         make: |given| Command::Delete { condition: given.condition },
@@ -151,15 +151,16 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "evict",
-        about: "Take a key out of the cache, not out of the database behind it",
-        details: "The next one who reads it has it loaded anew. Without a database it is `delete`.",
-        examples: &["product:7                         # it was changed in the database"],
+        about: "Remove a key from the cache but not from the database",
+        details: "The next read loads the key from the backing database again. Without a database, this is the same \
+                  as `delete`.",
+        examples: &["product:7                         # after the row changed in the database"],
         make: |given| Command::Evict { condition: given.condition },
         ..WRITE
     },
     Spec {
         name: "touch",
-        about: "Give an entry another time to live, from now on",
+        about: "Set a key's TTL, counted from now",
         ttl: TakesTtl::Needed,
         examples: &["session:7 --ttl 30m"],
         make: |given| Command::Touch { ttl_ms: given.ttl_ms().unwrap_or(0), condition: given.condition },
@@ -167,14 +168,14 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "persist",
-        about: "Take an entry's time to live away",
+        about: "Remove a key's TTL",
         examples: &["session:7"],
         make: |given| Command::Persist { condition: given.condition },
         ..WRITE
     },
     Spec {
         name: "inspect",
-        about: "An entry's owner, version, age, ttl and size",
+        about: "Show a key's owner, version, age, TTL and size",
         batched: false,
         examples: &["user:1", "user:1 --json | jq .ttl"],
         make: |_| Command::Inspect,
@@ -182,17 +183,17 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "incr",
-        about: "Add to a number",
+        about: "Atomically add to a number",
         takes: Takes::Number,
         ttl: TakesTtl::Yes,
         new_ttl: true,
         condition: false,
-        details: "Adds exactly once, whoever else does; what is not there counts as 0. Prints the sum.",
+        details: "Adds the amount exactly once and returns the sum. A missing key counts as 0.",
         examples: &[
             "visits",
-            "stock:42 -3                      # by a number of your choice",
-            "balance:7 -12.50                 # added exactly",
-            "calls:7 --new-ttl 60s            # a new counter ends 60 s from now: so many a minute",
+            "stock:42 -3                      # subtract 3",
+            "balance:7 -12.50                 # decimal arithmetic is exact",
+            "calls:7 --new-ttl 60s            # rate limit: a new counter expires after 60 s",
             "visits 10 --json | jq .version",
         ],
         make: |given| Command::Add {
@@ -204,9 +205,9 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "get-or-set",
-        about: "The value of a key, stored where there is none",
+        about: "Get a key's value, or store one if the key is missing",
         condition: false,
-        details: "Of many who ask at once, one stores, and all get the same.",
+        details: "Among concurrent callers, only one stores its value, and all receive that value.",
         examples: &[
             "config '{\"level\":\"info\"}'",
             "lock:42 \"$HOSTNAME\" --ttl 30s",
@@ -221,23 +222,23 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "exists",
-        about: "Whether a key is there",
-        examples: &["user:1", "user:1 > /dev/null && echo there"],
+        about: "Check whether a key exists",
+        examples: &["user:1", "user:1 > /dev/null && echo found"],
         make: |_| Command::Exists,
         ..READ
     },
     Spec {
         name: "get-and-touch",
-        about: "The value of a key, which lives on from now",
+        about: "Get a key's value and reset its TTL",
         ttl: TakesTtl::Needed,
         condition: false,
-        examples: &["session:7 --ttl 30m       # ends 30 minutes after it was read last"],
+        examples: &["session:7 --ttl 30m       # expires 30 minutes after the last read"],
         make: |given| Command::GetAndTouch { ttl_ms: given.ttl_ms().unwrap_or(0) },
         ..WRITE
     },
     Spec {
         name: "get-and-set",
-        about: "Store a value, and print the one before",
+        about: "Store a value and return the previous one",
         batched: false,
         examples: &["leader node-2", "token \"$NEW\" --ttl 1h --json | jq .value"],
         make: |given| Command::GetAndSet {
@@ -250,8 +251,9 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "take",
-        about: "The value of a key, which is forgotten with it",
-        details: "Of many who ask at once, one gets it. Where no answer comes, it may be gone.",
+        about: "Get a key's value and delete the key",
+        details: "Among concurrent callers, only one receives the value. If the response is lost, the key may still \
+                  have been deleted.",
         batched: false,
         examples: &["code:7"],
         make: |given| Command::Take { condition: given.condition },
@@ -259,9 +261,9 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "append",
-        about: "Add text to a text, or elements to a list",
-        details: "Where there is no entry, it is stored.",
-        examples: &["log:7 ' and then'", "cart:7 '[\"apples\"]'  # a list grows by the elements of this one"],
+        about: "Append text to a string, or elements to an array",
+        details: "Creates the key if it does not exist.",
+        examples: &["log:7 ' and then'", "cart:7 '[\"apples\"]'  # append these elements to the array"],
         make: |given| Command::Append {
             value: given.value(),
             content_type: given.content_type,
@@ -272,8 +274,8 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "merge",
-        about: "Change some fields of a JSON object (RFC 7396)",
-        examples: &["user:2 '{\"age\":43,\"nickname\":null}'  # null takes a field out"],
+        about: "Update fields of a JSON object (RFC 7396 merge patch)",
+        examples: &["user:2 '{\"age\":43,\"nickname\":null}'  # null removes a field"],
         make: |given| Command::Merge {
             value: given.value(),
             content_type: given.content_type,
@@ -284,15 +286,16 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "get-or-load",
-        about: "The value of a key, or the permit to load it",
+        about: "Get a key's value, or a permit to load it",
         refresh: true,
         ttl: TakesTtl::Yes,
         condition: false,
         batched: false,
-        details: "Of many who ask for what is not there, one gets the permit: it loads the value, and stores it on condition that the entry \
-                  has the permit as its version. The others wait. --ttl is how long the permit lasts, 10s unless told.",
+        details: "If the key is missing, one caller receives a permit and the others wait. That caller loads the \
+                  value and stores it with the permit as the expected version. The TTL sets how long the permit lasts \
+                  (default 10s).",
         examples: &[
-            "report:7                          # or, with exit code 10: `set report:7 VALUE --if-version PERMIT` is for you to run",
+            "report:7    # on exit code 10, run `set report:7 VALUE --if-version PERMIT`",
             "report:7 --ttl 1m --json | jq -r .permit",
         ],
         make: |given| Command::GetOrLoad {
@@ -303,13 +306,14 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
     Spec {
         name: "give-up",
-        about: "End a permit to load: the next caller gets one",
+        about: "Release a load permit so the next caller gets one",
         ttl: TakesTtl::Yes,
         batched: false,
-        details: "With --ttl the key is known not to exist for so long: nobody is given a permit for it, unless it is written or deleted.",
+        details: "With a TTL, caches \"not found\" for that long: no permit is issued for the key until the TTL \
+                  expires or the key is written or deleted.",
         examples: &[
             "report:7 --if-version 4.9223372036854775811",
-            "report:8 --if-version 4.9223372036854775812 --ttl 30s # there is no such report",
+            "report:8 --if-version 4.9223372036854775812 --ttl 30s # cache \"not found\"",
         ],
         make: |given| match given.ttl_ms() {
             Some(ttl_ms) => Command::Missing { condition: given.condition, ttl_ms },
@@ -326,7 +330,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
 pub(crate) fn find(name: &str) -> Result<&'static Spec, ServiceError> {
     COMMANDS.iter().find(|spec| spec.name == name).ok_or_else(|| {
         let known = names().join(", ");
-        bad_request(format!("operation '{name}' is not known; known: {known}"))
+        bad_request(format!("operation '{name}' is not supported; expected one of: {known}"))
     })
 }
 
@@ -349,21 +353,22 @@ impl Spec {
     pub(crate) fn command<'a>(&self, given: Given<'a>) -> Result<Command<'a>, ServiceError> {
         let name = self.name;
         if self.takes == Takes::Value && given.value.is_none() {
-            return Err(bad_request(format!("{name}: field \"value\" is missing; it may be any JSON")));
+            return Err(bad_request(format!("{name}: field \"value\" is missing; it can be any JSON value")));
         }
         if self.ttl == TakesTtl::Needed && given.ttl.is_none() {
             return Err(bad_request(format!(
-                "{name}: field \"ttl\" is missing or 0; it must be a number of seconds above 0, persist removes a ttl"
+                "{name}: field \"ttl\" is missing or 0; specify a positive number of seconds, or use persist to \
+                 remove the TTL"
             )));
         }
         if given.ttl.is_some() && given.new_ttl.is_some() {
             return Err(bad_request(format!(
-                "{name}: give \"ttl\", for the entry from now on, or \"new_ttl\", not both"
+                "{name}: specify either \"ttl\" (always applied) or \"new_ttl\" (new entries only), not both"
             )));
         }
         if !self.condition && !self.reads && !given.condition.is_none() {
             return Err(bad_request(format!(
-                "{name}: it asks nothing of the entry; leave \"if_version\" and \"if_absent\" out"
+                "{name}: conditions are not supported; remove \"if_version\" and \"if_absent\""
             )));
         }
         Ok((self.make)(given))
@@ -397,6 +402,6 @@ mod tests {
         assert!(refused("append", Given::default()).contains("\"value\" is missing"));
         assert!(refused("get-and-touch", Given::default()).contains("\"ttl\" is missing"));
         let condition = Condition::if_absent();
-        assert!(refused("incr", Given { condition, ..Given::default() }).contains("asks nothing"));
+        assert!(refused("incr", Given { condition, ..Given::default() }).contains("conditions are not supported"));
     }
 }

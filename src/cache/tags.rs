@@ -33,7 +33,7 @@ pub(super) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceErro
         if tags_of(stored).any(|has| has == tag) { stored.to_vec() } else { [stored, &[SEPARATOR], tag].concat() };
     let one_more = || {
         format!(
-            "field \"tags\": give {} at most, or a time to live: the ring adds '{}'",
+            "field \"tags\": specify at most {} tags, or set a TTL; the ring adds the tag '{}' itself",
             MAX_TAGS - 1,
             tag.escape_ascii()
         )
@@ -89,7 +89,10 @@ pub(super) fn check(tag: &[u8]) -> Result<(), ServiceError> {
     let text = std::str::from_utf8(tag).ok().filter(|text| !text.is_empty() && !text.contains(char::is_control));
     let Some(text) = text else {
         let given = String::from_utf8_lossy(tag);
-        return Err(bad_request(format!("field \"tags\": '{}' is no text to be a tag", given.escape_debug())));
+        return Err(bad_request(format!(
+            "field \"tags\": invalid tag '{}'; a tag must be non-empty UTF-8 without control characters",
+            given.escape_debug()
+        )));
     };
     if text.len() > MAX_TAG_BYTES {
         let size = text.len();
@@ -117,7 +120,7 @@ mod tests {
     #[test]
     fn what_is_no_tag_or_one_too_many_is_refused() {
         for bad in ["", "a\n", "a\u{1f}b"] {
-            assert!(suffix([bad]).unwrap_err().message.contains("no text"), "{bad:?}");
+            assert!(suffix([bad]).unwrap_err().message.contains("invalid tag"), "{bad:?}");
         }
         assert!(suffix([&"t".repeat(129)[..]]).unwrap_err().message.contains("129 bytes"));
         assert!(suffix(["t"; 17]).unwrap_err().message.contains("17 tags"));

@@ -192,7 +192,7 @@ impl EntryWatch {
     async fn say_so(&mut self) {
         let subject = self.interest.clone();
         if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
-            tracing::debug!(%error, "the nodes were not told that somebody watches");
+            tracing::debug!(%error, "cannot announce the watch to the nodes");
         }
         self.round += 1;
         let (before, round) = (self.nodes.len(), self.round);
@@ -206,7 +206,7 @@ impl EntryWatch {
 
     fn take(&mut self, message: &Message) {
         let Ok(NodeMessage { node, life, number, missed, changes }) = serde_json::from_slice(&message.payload) else {
-            tracing::debug!(subject = message.subject, "not a message of this release");
+            tracing::debug!(subject = message.subject, "ignored a watch message that this release cannot decode");
             return;
         };
         let heard = TellingNode { life: life.clone(), number, round: self.round };

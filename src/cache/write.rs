@@ -51,7 +51,7 @@ impl Write<'_> {
         if !self.is_backed || is_known(self.key) {
             return Ok(());
         }
-        Err(ServiceError::new(NOT_LOADED, "it was evicted as it was to be read: ask again"))
+        Err(ServiceError::new(NOT_LOADED, "not executed: the entry was evicted before it could be read; retry"))
     }
 
     /// How long what is stored anew lives: as it was asked, else as the ring has it.

@@ -64,11 +64,11 @@ async fn admit(State(access): State<Arc<Access>>, request: Request, next: Next) 
         return next.run(request).await;
     }
     let message = match (request.headers().contains_key(AUTHORIZATION), &*access) {
-        (false, _) => "this node wants to know who asks: send the header Authorization",
-        (true, Access::Token(_)) => {
-            "the header Authorization does not have this node's token: send 'Bearer' and the token"
+        (false, _) => "authentication required; send an Authorization header",
+        (true, Access::Token(_)) => "invalid token; send 'Authorization: Bearer <token>'",
+        (true, Access::User { .. }) => {
+            "invalid user or password; send both with Basic authentication in the Authorization header"
         }
-        (true, Access::User { .. }) => "the header Authorization has another user or password: send 'Basic' and both",
     };
     let mut refused = ApiError::new(ErrorCode::Unauthorized, message).into_response();
     refused.headers_mut().insert(WWW_AUTHENTICATE, access.asks_for());

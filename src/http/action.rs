@@ -19,6 +19,7 @@ use super::{ApiError, AppState};
 use crate::cache::command::{Answer, Command, Found};
 use crate::cache::json::number;
 use crate::cache::merge::ensure_object;
+use crate::cache::number::expected_number;
 use crate::cache::table::{COMMANDS, Given, Spec, Takes, TakesTtl};
 use crate::cache::tags::type_of;
 use crate::cache::{Condition, ContentType, answer_of};
@@ -51,7 +52,7 @@ pub(super) async fn act(
     let takes_value = spec.takes == Takes::Value;
     if !takes_value && headers.contains_key(CACHE_TAG) {
         return Err(ApiError::bad_request(format!(
-            "{}: header cache-tag: only what stores a value takes tags",
+            "{}: header cache-tag is only allowed on commands that store a value",
             spec.name
         )));
     }
@@ -65,7 +66,8 @@ pub(super) async fn act(
     };
     if spec.ttl == TakesTtl::Needed && ttl.is_none() {
         return Err(ApiError::bad_request(format!(
-            "{}: the time to live is missing or 0: write ?ttl=<seconds> or cache-control: max-age=<seconds>, or POST to …/persist for no end",
+            "{}: the TTL is missing or 0; use ?ttl=<seconds> or cache-control: max-age=<seconds>, or POST to \
+             …/persist to remove the TTL",
             spec.name
         )));
     }
@@ -109,13 +111,12 @@ fn by(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
         (Some(by), "") => ("parameter \"by\"", by.trim()),
         (None, body) => ("body", body),
         (Some(_), _) => {
-            return Err(ApiError::bad_request("incr: give what is added as parameter \"by\" or as body, not both"));
+            return Err(ApiError::bad_request("incr: pass the amount as parameter \"by\" or as the body, not both"));
         }
     };
     number(text).map(Some).ok_or_else(|| {
-        let (least, most) = (i64::MIN, i64::MAX);
         let given: String = text.chars().take(40).collect();
-        ApiError::bad_request(format!("{what}: '{}' is no number from {least} to {most}", given.escape_debug()))
+        ApiError::bad_request(format!("{what}: expected {}, got '{}'", expected_number(text), given.escape_debug()))
     })
 }
 
@@ -123,7 +124,8 @@ fn by(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
 pub(super) fn refuse_preconditions(operation: &str, headers: &HeaderMap) -> Result<(), ApiError> {
     match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
         Some(name) => Err(ApiError::bad_request(format!(
-            "{operation}: header {name}: it asks nothing of an entry here; /v1/keys/ does"
+            "{operation}: header {name} is not supported here; use GET, PUT, PATCH or DELETE on /v1/keys/{{key}} for \
+             conditional requests"
         ))),
         None => Ok(()),
     }
@@ -159,7 +161,7 @@ fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> 
         (Answer::Replaced { version, .. }, Command::GetAndSet { .. }) => Ok(done(StatusCode::CREATED, version)),
         (Answer::Changed(Some(version)), _) => Ok(done(StatusCode::NO_CONTENT, version)),
         (Answer::Deleted { existed: false, .. }, Command::GiveUp { .. } | Command::Missing { .. }) => {
-            Err(ApiError::new(ErrorCode::NotFound, "this permit has ended, or is of another key"))
+            Err(ApiError::new(ErrorCode::NotFound, "the permit is no longer valid, or belongs to another key"))
         }
         // Out of the cache is what it is to be.
         (Answer::Deleted { version, .. }, Command::Evict { .. }) => Ok(done(StatusCode::NO_CONTENT, version)),
@@ -172,7 +174,7 @@ fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> 
 
 /// Who asked is to load the entry, and to store it with `If-Match` and this tag.
 fn to_load(permit: Version, lasts_ms: u64) -> Response {
-    let message = "there is no entry with this key: load it, and PUT it with this answer's ETag in If-Match";
+    let message = "key not found; load the value and PUT it with this response's ETag in If-Match";
     let seconds = lasts_ms as f64 / 1000.0;
     let missing = ApiError::new(ErrorCode::NotFound, message);
     let missing = missing.with("permit", json!(permit.to_string())).with("permit_seconds", json!(seconds));

@@ -100,7 +100,7 @@ impl Apps {
 async fn while_starting(State(mut started): State<Started>, uri: Uri, request: Request) -> Response {
     let not_ready = || {
         let refused =
-            ApiError::new(ErrorCode::NotReady, "this node has not started yet: it waits for NATS, or its port");
+            ApiError::new(ErrorCode::NotReady, "this node is still starting: waiting for NATS or for its port");
         refused.with("ready", Value::Bool(false)).into_response()
     };
     let has_started = started.borrow().is_some();

@@ -58,7 +58,7 @@ impl BodyBudget {
         let share = self.share_of(announced.unwrap_or(self.body_max_bytes)).await?;
         let limit = self.limits.body_timeout;
         within(limit, pin!(self.read_within(share, body))).await.unwrap_or_else(|| {
-            let message = format!("the body did not arrive within {limit:?}; nothing was executed");
+            let message = format!("not executed: the request body did not arrive within {limit:?}");
             Err(ApiError::new(ErrorCode::Timeout, message))
         })
     }
@@ -68,9 +68,11 @@ impl BodyBudget {
         let permits = u32::try_from(size.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
         let limit = self.limits.body_timeout;
         match within(limit, pin!(self.permits.clone().acquire_many_owned(permits))).await {
-            Some(share) => share.map_err(|_| ApiError::unavailable("this node is ending")),
+            Some(share) => {
+                share.map_err(|_| ApiError::unavailable("not executed: this node is shutting down; use another node"))
+            }
             None => Err(ApiError::overloaded(format!(
-                "other requests' bodies held all the memory there is for them on this node for {limit:?}; nothing was executed"
+                "not executed: this node had no free memory for request bodies for {limit:?}; retry later"
             ))),
         }
     }
@@ -78,13 +80,13 @@ impl BodyBudget {
     async fn read_within(&self, share: OwnedSemaphorePermit, mut body: Body) -> Result<HeldBody, ApiError> {
         let mut read = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|e| ApiError::bad_request(format!("the body could not be read: {e}")))?;
+            let frame = frame.map_err(|e| ApiError::bad_request(format!("cannot read the request body: {e}")))?;
             // Trailers say nothing here.
             let Ok(data) = frame.into_data() else { continue };
             if read.len() + data.len() > self.body_max_bytes {
                 drop((read, share));
                 discard(&mut body).await;
-                return Err(self.too_large("sent in pieces"));
+                return Err(self.too_large("sent in chunks"));
             }
             read.extend_from_slice(&data);
         }

@@ -58,9 +58,7 @@ impl From<CallError> for ApiError {
     fn from(error: CallError) -> Self {
         let mut message = error.to_string();
         if matches!(error, CallError::Unknown { .. }) {
-            message.push_str(
-                "; it may have been executed: repeat it under the same Idempotency-Key, or only if that does no harm",
-            );
+            message.push_str(", or retry with the same Idempotency-Key if it had one");
         }
         ServiceError::new(error.code(), message).into()
     }

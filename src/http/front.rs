@@ -95,7 +95,7 @@ impl NodeView for Front {
 
     fn metrics_text(&self) -> String {
         let mut cache = cache_figures(&self.cache.stats());
-        let most = "Requests a second for the key that is asked for most, of those that this node owns";
+        let most = "Requests per second for the hottest key that this node owns";
         cache.push(Figure::gauge("hottest_key_requests_per_second", most, self.cache.hottest() as f64));
         cache.extend(repair_figures(&self.cache.repairs()));
         cache.extend(database_figures(&self.cache));
@@ -126,7 +126,7 @@ impl Queries for Answers {
             "stats" => bodies::stats(&front),
             ALERTS => bodies::text(&front.ring.health()),
             "ring" => bodies::ring(&front.ring.status()),
-            other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("there is no query '{other}'"))),
+            other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("unknown query '{other}'"))),
         };
         Ok(text.into())
     }
@@ -208,7 +208,7 @@ pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = 
             match events.recv().await {
                 Ok(event) => count(&metrics, &ring, &event),
                 // Figures are for people: a burst that was missed is missed.
-                Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "events not counted"),
+                Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "metrics missed some ring events"),
                 Err(RecvError::Closed) => return,
             }
         }

@@ -67,12 +67,13 @@ impl RequestGuard {
         let mut response = match within(limit, answering).await {
             Some(Ok(answer)) => answer.into_response(),
             Some(Err(_)) => {
-                tracing::error!("a request's handler panicked");
-                let message = "this node met an error of its own; the request may have been executed";
+                tracing::error!("an HTTP request handler panicked");
+                let message = "outcome unknown: internal error on this node; the request may have been executed";
                 ApiError::new(ErrorCode::Internal, message).into_response()
             }
             None => {
-                let message = format!("no answer within {limit:?}; the request may have been executed");
+                let message =
+                    format!("outcome unknown: no response within {limit:?}; the request may have been executed");
                 ApiError::new(ErrorCode::Unknown, message).into_response()
             }
         };

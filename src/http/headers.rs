@@ -37,7 +37,7 @@ pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, Ap
     let Some(line) = lines.next() else { return Ok(None) };
     let text = String::from_utf8_lossy(line.as_bytes());
     if lines.next().is_some() {
-        return Err(ApiError::bad_request("header consistency: it is there more than once"));
+        return Err(ApiError::bad_request("header consistency: specified more than once"));
     }
     let level = text.trim().parse().map_err(|error| ApiError::bad_request(format!("header consistency: {error}")))?;
     Ok(Some(level))
@@ -75,7 +75,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiE
     let Some(line) = lines.next() else { return Ok(None) };
     let refused = |what: String| ApiError::bad_request(format!("header idempotency-key: {what}"));
     if lines.next().is_some() {
-        return Err(refused("it is there more than once".to_owned()));
+        return Err(refused("specified more than once".to_owned()));
     }
     let given = line.as_bytes().trim_ascii();
     let name = given.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(given);
@@ -151,7 +151,7 @@ pub(super) const CACHE_TAG: HeaderName = HeaderName::from_static("cache-tag");
 pub(super) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, ApiError> {
     let lines = headers.get_all(CACHE_TAG).iter().map(|line| std::str::from_utf8(line.as_bytes()));
     let lines: Vec<&str> =
-        lines.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("header cache-tag: it is not UTF-8"))?;
+        lines.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("header cache-tag: not valid UTF-8"))?;
     Ok((!lines.is_empty()).then(|| lines.into_iter().flat_map(split_tags).collect()))
 }
 
@@ -182,12 +182,12 @@ fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Du
     let refused = |what: String| Err(ApiError::bad_request(format!("header cache-control: {what}")));
     let mut spans = [None; 2];
     for line in headers.get_all(CACHE_CONTROL) {
-        let Ok(line) = line.to_str() else { return refused("it is not ASCII".to_owned()) };
+        let Ok(line) = line.to_str() else { return refused("not valid ASCII".to_owned()) };
         for directive in line.split(',') {
             let (name, argument) = directive.split_once('=').unwrap_or((directive, ""));
             let name = name.trim();
             if name.eq_ignore_ascii_case("no-store") {
-                return refused("no-store asks that nothing is stored".to_owned());
+                return refused("no-store is not allowed on a write".to_owned());
             }
             let Some(place) = names.iter().position(|known| name.eq_ignore_ascii_case(known)) else { continue };
             let argument = argument.trim();
@@ -196,14 +196,13 @@ fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Du
             // More digits than a number holds are a number over the limit.
             let seconds = whole.then(|| digits.parse().unwrap_or(u64::MAX));
             let Some(seconds) = seconds.filter(|seconds| (least..=MAX_TTL_SECONDS).contains(seconds)) else {
-                let (given, without) =
-                    (argument.escape_debug(), if least > 0 { ", leave it out for no end" } else { "" });
+                let (given, without) = (argument.escape_debug(), if least > 0 { "; omit it for no TTL" } else { "" });
                 return refused(format!(
-                    "{name} is '{given}'; whole seconds from {least} to {MAX_TTL_SECONDS} (10 years) are allowed{without}"
+                    "{name} is '{given}'; expected whole seconds from {least} to {MAX_TTL_SECONDS} (10 years){without}"
                 ));
             };
             if spans[place].replace(Duration::from_secs(seconds)).is_some() {
-                return refused(format!("{name} is given more than once"));
+                return refused(format!("{name} is specified more than once"));
             }
         }
     }
@@ -213,12 +212,13 @@ fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Du
 /// What the body is. Parts of a value and encoded ones are refused: they would come back as something else.
 fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
     if headers.contains_key(CONTENT_RANGE) {
-        return Err(ApiError::bad_request("header content-range: a value is stored whole, not in parts"));
+        return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
     }
     let identity = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
     if headers.get(CONTENT_ENCODING).is_some_and(|encoding| !identity(encoding)) {
         return Err(ApiError::bad_request(
-            "header content-encoding: it is not kept; send the value as it is, or its encoded form under a content type of its own",
+            "header content-encoding is not supported; send the value unencoded, or store the encoded bytes with \
+             their own content type",
         ));
     }
     match headers.get(CONTENT_TYPE) {

@@ -23,7 +23,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Key {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let key = parameter(parts.uri.query().unwrap_or(""), "key")?;
-        let key = key.ok_or_else(|| ApiError::bad_request("parameter \"key\" is missing: write ?key=…"))?;
+        let key = key.ok_or_else(|| ApiError::bad_request("parameter \"key\" is missing; add ?key=…"))?;
         check_key(key.as_bytes())?;
         Ok(Self(key))
     }
@@ -35,7 +35,7 @@ pub(super) fn key_in_path(rest: &str) -> Result<String, ApiError> {
     if let Some((at, _)) = rest.match_indices('%').find(|(at, _)| !hex(at + 1) || !hex(at + 2)) {
         let given: String = rest[at..].chars().take(3).collect();
         return Err(ApiError::bad_request(format!(
-            "the key in the path: '{given}' is no percent-encoding; a % is %25"
+            "invalid percent-encoding '{given}' in the key; write a literal % as %25"
         )));
     }
     let key = percent_decode(rest.as_bytes()).decode_utf8();
@@ -52,7 +52,7 @@ pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiEr
     let mut values = pairs.filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
     let (value, second) = (values.next(), values.next());
     if second.is_some() {
-        return Err(ApiError::bad_request(format!("parameter \"{name}\" is given more than once")));
+        return Err(ApiError::bad_request(format!("parameter \"{name}\" is specified more than once")));
     }
     let refused = || ApiError::bad_request(format!("parameter \"{name}\" is not UTF-8 after percent-decoding"));
     value.map(|value| decode(value).ok_or_else(refused)).transpose()
@@ -69,7 +69,7 @@ pub(super) fn truth(query: &str, name: &str) -> Result<bool, ApiError> {
         None | Some("false" | "0") => Ok(false),
         Some("true" | "1") => Ok(true),
         Some(other) => Err(ApiError::bad_request(format!(
-            "parameter \"{name}\": '{}' is neither true nor false",
+            "parameter \"{name}\": expected true or false, got '{}'",
             other.escape_debug()
         ))),
     }
@@ -83,7 +83,7 @@ pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
 pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
     if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
         let (name, known) = (name.escape_debug(), known.join(", "));
-        return Err(ApiError::bad_request(format!("parameter \"{name}\" is not known; known: {known}")));
+        return Err(ApiError::bad_request(format!("unknown parameter \"{name}\"; expected one of: {known}")));
     }
     Ok(())
 }
@@ -100,12 +100,12 @@ pub(super) fn refuse_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Re
     let misnamed = parameters.chain(names).find_map(|(place, name)| Some((place, name, matters(name)?)));
     let Some((place, name, meant)) = misnamed else { return Ok(()) };
     let right = match meant {
-        Meant::Ttl => "the time to live is ?ttl=<seconds>, or the header Cache-Control: max-age=<seconds>",
-        Meant::Condition => "conditions are the headers If-Match and If-None-Match",
-        Meant::Consistency => "it is the header Consistency: eventual, quorum or strong",
-        Meant::Tags => "tags are the header Cache-Tag, with commas between them",
+        Meant::Ttl => "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>",
+        Meant::Condition => "set conditions with the headers If-Match and If-None-Match",
+        Meant::Consistency => "use the header Consistency: eventual, quorum or strong",
+        Meant::Tags => "set tags with the header Cache-Tag, separated by commas",
     };
-    Err(ApiError::bad_request(format!("{place} \"{}\" is not known here: {right}", name.escape_debug())))
+    Err(ApiError::bad_request(format!("{place} \"{}\" is not supported here; {right}", name.escape_debug())))
 }
 
 /// The time to live that a request gives: the parameter with this name, a number of seconds, or `Cache-Control: max-age`.
@@ -113,11 +113,13 @@ pub(super) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result<Option<D
     let query = uri.query().unwrap_or("");
     match (parameter(query, name)?, headers::max_age(headers)?) {
         (None, max_age) => Ok(max_age),
-        (Some(_), Some(_)) => Err(ApiError::bad_request("give the time to live as ?ttl= or as max-age, not both")),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("specify the TTL as ?ttl= or as max-age, not both")),
         (Some(text), None) => {
             let wrong = || {
                 let text = text.escape_debug();
-                ApiError::bad_request(format!("parameter \"{name}\": '{text}' is no number of seconds, such as 60"))
+                ApiError::bad_request(format!(
+                    "parameter \"{name}\": expected a number of seconds, such as 60, got '{text}'"
+                ))
             };
             Ok(ttl_from_seconds(text.trim().parse().map_err(|_| wrong())?)?)
         }

@@ -38,7 +38,7 @@ pub(super) fn document() -> Value {
         "info": {
             "title": env!("CARGO_PKG_NAME"),
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "A distributed cache on NATS. Any node answers for any key.",
+            "description": "A distributed cache on NATS. Any node accepts requests for any key.",
             "license": { "name": "MIT OR Apache-2.0", "url": "https://spdx.org/licenses/MIT.html" },
         },
         "paths": paths,
@@ -58,8 +58,14 @@ fn schemas() -> Value {
                 "properties": { "code": { "type": "string", "enum": codes }, "message": { "type": "string" } },
             } },
         },
-        "Key": { "type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES, "description": "At most so many bytes in UTF-8" },
-        "Seconds": { "type": "number", "minimum": 0, "maximum": MAX_TTL_SECONDS, "description": "0 is as none given" },
+        "Key": {
+            "type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES,
+            "description": "The length limit is in UTF-8 bytes",
+        },
+        "Seconds": {
+            "type": "number", "minimum": 0, "maximum": MAX_TTL_SECONDS,
+            "description": "0 is the same as omitting the value",
+        },
         "ReadFrom": { "type": "string", "enum": ReadFrom::ALL.map(ReadFrom::as_str) },
         "Consistency": { "type": "string", "enum": ["eventual", "quorum", "strong"] },
     })
@@ -77,12 +83,19 @@ fn entry() -> Value {
         (
             "get",
             "get",
-            &[(200, "The value, with its own content type"), (304, "The tag given is still its version")][..],
+            &[
+                (200, "The value, with its stored content type"),
+                (304, "Not modified: the version matches If-None-Match"),
+            ][..],
         ),
-        ("head", "inspect", &[(200, "What is known of the entry"), (304, "The tag given is still its version")]),
-        ("put", "set", &[(201, "Stored; there was none"), (204, "Stored")]),
-        ("patch", "merge", &[(201, "Stored; there was none"), (204, "Changed")]),
-        ("delete", "delete", &[(204, "Gone")]),
+        (
+            "head",
+            "inspect",
+            &[(200, "The entry's metadata, in headers"), (304, "Not modified: the version matches If-None-Match")],
+        ),
+        ("put", "set", &[(201, "Created"), (204, "Replaced")]),
+        ("patch", "merge", &[(201, "Created"), (204, "Updated")]),
+        ("delete", "delete", &[(204, "Deleted")]),
     ] {
         let Some(spec) = of(name) else { continue };
         let mut operation = described(spec, method, statuses);
@@ -98,11 +111,11 @@ fn entry() -> Value {
 /// `POST /v1/keys/{key}/<command>`.
 fn command(spec: &Spec) -> Value {
     let statuses: &[(u16, &str)] = match (spec.takes, spec.name) {
-        (Takes::Number, _) => &[(200, "The sum")],
-        (_, "get-or-set") => &[(200, "The value that was there"), (201, "This one was stored")],
-        (_, "get-and-set") => &[(200, "The value that was there"), (201, "There was none")],
-        (Takes::Value, _) => &[(201, "Stored; there was none"), (204, "Changed")],
-        (_, "touch" | "persist" | "evict") => &[(204, "Done")],
+        (Takes::Number, _) => &[(200, "The new value")],
+        (_, "get-or-set") => &[(200, "The existing value"), (201, "The key was missing, and this value was stored")],
+        (_, "get-and-set") => &[(200, "The previous value"), (201, "Created; there was no previous value")],
+        (Takes::Value, _) => &[(201, "Created"), (204, "Updated")],
+        (_, "touch" | "persist" | "evict") => &[(204, "Success")],
         _ => &[(200, "The value")],
     };
     described(spec, "post", statuses)
@@ -119,9 +132,9 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
     if spec.ttl != TakesTtl::No {
         let mut ttl = query("ttl", schema("Seconds"));
         ttl["required"] = json!(spec.ttl == TakesTtl::Needed);
-        ttl["description"] = json!("Seconds that the entry lives from now on; Cache-Control: max-age does as well");
+        ttl["description"] = json!("TTL in seconds, counted from now; Cache-Control: max-age is an alternative");
         if spec.name == "get-or-load" {
-            ttl["description"] = json!("Seconds that the permit lasts, 10 unless told");
+            ttl["description"] = json!("Lifetime of the permit in seconds (default 10)");
             ttl["schema"] = json!({ "type": "number", "minimum": 0, "maximum": MAX_PERMIT.as_secs() });
         }
         if spec.ttl == TakesTtl::Needed {
@@ -216,7 +229,7 @@ fn errors(codes: &[ErrorCode]) -> Value {
 fn asked(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode]) -> Value {
     let mut responses = errors(&[&ANYWHERE[..], codes].concat());
     let content = if id == "metrics" { "application/openmetrics-text" } else { "application/json" };
-    responses["200"] = json!({ "description": "The answer", "content": { content: {} } });
+    responses["200"] = json!({ "description": "Success", "content": { content: {} } });
     json!({ "operationId": id, "summary": summary, "parameters": parameters, "responses": responses })
 }
 
@@ -224,19 +237,23 @@ fn of_all_keys() -> Map<String, Value> {
     let prefix = query("prefix", json!({ "type": "string", "maxLength": MAX_KEY_BYTES }));
     let page = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
     let most = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
-    let hot = asked("hot", "The keys that are asked for most", json!([most]), &BROUGHT);
+    let hot = asked("hot", "List the most requested keys", json!([most]), &BROUGHT);
     let page = json!([prefix, page, query("consistency", schema("Consistency"))]);
     let mut needed = query("prefix", schema("Key"));
     needed["required"] = json!(true);
     // Each command has an answer of its own, whatever it is.
-    let commands = json!({ "type": "array", "maxItems": MAX_BATCH, "items": {}, "description": "Objects with command, key, and its fields" });
+    let commands = json!({
+        "type": "array", "maxItems": MAX_BATCH, "items": {},
+        "description": "Objects with command, key and the command's fields",
+    });
     let named = json!({ "type": "object", "required": ["commands"], "properties": { "commands": commands } });
     let batch = json!({ "anyOf": [named, { "type": "array" }] });
-    let mut batched = asked("batch", "Several commands at once, each with its own answer", json!([]), &BROUGHT);
+    let mut batched = asked("batch", "Run several commands, each with its own result", json!([]), &BROUGHT);
     batched["requestBody"] = body(json!({ "application/json": { "schema": batch } }));
-    let list = asked("list", "Keys, page by page: all, or those with a prefix or a tag", page, &BROUGHT);
-    let invalidate = asked("invalidate", "Delete entries by prefix, by tag, or all", json!([needed]), &BROUGHT);
-    let count = asked("count", "How many entries there are", json!([prefix]), &BROUGHT);
+    let list = asked("list", "List keys page by page, optionally by prefix or tag", page, &BROUGHT);
+    let invalidate =
+        asked("invalidate", "Invalidate entries by prefix or tag, or all entries", json!([needed]), &BROUGHT);
+    let count = asked("count", "Count entries", json!([prefix]), &BROUGHT);
     let paths = [
         ("/v1/keys", json!({ "get": list, "delete": invalidate })),
         ("/v1/count", json!({ "get": count })),
@@ -256,25 +273,25 @@ fn in_json() -> Map<String, Value> {
         "key": schema("Key"), "value": {}, "ttl": schema("Seconds"), "consistency": schema("Consistency"),
     } });
     set["requestBody"] = body(json!({ "application/json": { "schema": entry } }));
-    let mut got = asked("get", "A value with what is known of it", json!([key]), &BROUGHT);
-    got["responses"]["404"] = json!({ "description": "There is none", "content": { "application/json": {} } });
+    let mut got = asked("get", "Get a value and its metadata", json!([key]), &BROUGHT);
+    got["responses"]["404"] = json!({ "description": "Key not found", "content": { "application/json": {} } });
     let paths = [
         ("/set", json!({ "post": set })),
         ("/get", json!({ "get": got })),
-        ("/delete", json!({ "delete": asked("delete", "Forget a key", json!([key]), &BROUGHT) })),
-        ("/owner", json!({ "get": asked("owner", "The node that owns a key", json!([key]), &BROUGHT) })),
+        ("/delete", json!({ "delete": asked("delete", "Delete a key", json!([key]), &BROUGHT) })),
+        ("/owner", json!({ "get": asked("owner", "Get the node that owns a key", json!([key]), &BROUGHT) })),
     ];
     paths.map(|(path, methods)| (path.to_owned(), methods)).into_iter().collect()
 }
 
 fn of_the_node() -> Map<String, Value> {
     let paths = [
-        ("stats", "The node and its cache in figures", &[][..]),
-        ("health", "Whether this node can serve", &[]),
-        ("ready", "Whether requests should be sent here", &[ErrorCode::NotReady][..]),
-        ("ring", "Who owns which partition", &[]),
-        ("metrics", "Figures for Prometheus", &[]),
-        ("alerts", "Alerts of the last hour, and the load of each node", &[]),
+        ("stats", "Get node and cache statistics", &[][..]),
+        ("health", "Check liveness", &[]),
+        ("ready", "Check whether this node is ready for requests", &[ErrorCode::NotReady][..]),
+        ("ring", "Get the owner of each partition", &[]),
+        ("metrics", "Get Prometheus metrics", &[]),
+        ("alerts", "Get the alerts of the last hour and the load of each node", &[]),
     ];
     paths
         .map(|(id, summary, codes)| (format!("/{id}"), json!({ "get": asked(id, summary, json!([]), codes) })))
@@ -291,20 +308,20 @@ fn journal() -> Value {
     let text = |name, about: &str| query(name, json!({ "type": "string", "description": about }));
     let number =
         |name, least: u64, most: u64| query(name, json!({ "type": "integer", "minimum": least, "maximum": most }));
-    let moment = "A time ago, such as 30m, or a moment in UTC, such as 2026-12-24T18:00:00Z";
+    let moment = "A duration before now, such as 30m, or a UTC time, such as 2026-12-24T18:00:00Z";
     let parameters = json!([
         text("since", moment),
         text("until", moment),
-        text("type", "Such as node.failed, or node"),
-        text("node", "A node that has any part in it"),
-        text("key", "A key, which stands for its partition too"),
+        text("type", "Event type or category, such as node.failed or node"),
+        text("node", "Only events that involve this node"),
+        text("key", "Only events for this key or its partition"),
         number("partition", 0, u16::MAX.into()),
         number("limit", 1, crate::journal::LIMIT_MAX as u64),
         number("cursor", 0, u64::MAX),
     ]);
     asked(
         "journal",
-        "What happened, and why",
+        "Query the journal of ring events",
         parameters,
         &[ErrorCode::BadRequest, ErrorCode::NotFound, ErrorCode::Unavailable],
     )

@@ -52,7 +52,9 @@ pub(super) async fn set(
 /// Refuses what is said in the body here.
 fn refuse_misplaced(what: &str, (uri, headers): (&Uri, &HeaderMap), json: &[u8]) -> Result<(), ApiError> {
     if headers.contains_key(CACHE_TAG) {
-        return Err(ApiError::bad_request(format!("{what}: header cache-tag: tags are the field \"tags\" here")));
+        return Err(ApiError::bad_request(format!(
+            "{what}: header cache-tag is not supported here; use the field \"tags\""
+        )));
     }
     refuse_preconditions(what, headers)?;
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
@@ -152,8 +154,9 @@ async fn select(state: &AppState, what: &str, (uri, headers): (&Uri, &HeaderMap)
     };
     refuse_unknown(query, known)?;
     let limit = parameter(query, "limit")?.map(|text| {
-        text.parse()
-            .map_err(|_| ApiError::bad_request(format!("parameter \"limit\": '{}' is no number", text.escape_debug())))
+        text.parse().map_err(|_| {
+            ApiError::bad_request(format!("parameter \"limit\": expected a number, got '{}'", text.escape_debug()))
+        })
     });
     let all = truth(query, "all")?;
     let (prefix, tag, cursor) = (parameter(query, "prefix")?, parameter(query, "tag")?, parameter(query, "cursor")?);

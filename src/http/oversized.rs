@@ -14,11 +14,13 @@ use crate::types::ErrorCode;
 const REFUSALS: [(&str, &str); 2] = [
     (
         "414 URI Too Long\r\n",
-        "path and query are over the limit of 64 KiB: a key has 1024 bytes at most, a value goes into the body",
+        "path and query are over the limit of 64 KiB; a key can have at most 1024 bytes, and the value belongs in the \
+         body",
     ),
     (
         "431 Request Header Fields Too Large\r\n",
-        "the request's head is too large: send at most 100 headers, names below 64 KiB, 400 KiB in all, and a true content-length",
+        "the request headers are too large; send at most 100 headers, with names under 64 KiB, 400 KiB in total, and \
+         a valid content-length",
     ),
 ];
 /// hyper doubles its buffer whenever one read fills it, up to 400 KiB, and keeps that while the connection is idle. Its own bound on

@@ -168,7 +168,7 @@ pub(super) fn done(status: StatusCode, version: Version) -> Response {
 }
 
 pub(super) fn missing() -> ApiError {
-    ApiError::new(ErrorCode::NotFound, "there is no entry with this key")
+    ApiError::new(ErrorCode::NotFound, "key not found")
 }
 
 /// There is no entry as far as the owner knows, or a copy.
@@ -180,7 +180,8 @@ fn not_found(stale: Option<Duration>) -> Response {
 
 /// What is changed by a patch of another kind is not what its sender meant.
 fn not_a_patch(given: &str) -> Response {
-    let message = format!("PATCH takes {MERGE_PATCH} (RFC 7396), not '{}'; nothing was executed", given.escape_debug());
+    let message =
+        format!("not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'", given.escape_debug());
     let mut response = ApiError::new(ErrorCode::UnsupportedMediaType, message).into_response();
     response.headers_mut().insert("accept-patch", HeaderValue::from_static(MERGE_PATCH));
     response
@@ -188,8 +189,10 @@ fn not_a_patch(given: &str) -> Response {
 
 fn not_for_post(path: &str) -> Response {
     let actions: Vec<&str> = actions().map(|spec| spec.name).collect();
-    let message =
-        format!("POST {path} is not there; use GET, HEAD, PUT, PATCH or DELETE, or POST to …/{}", actions.join(", …/"));
+    let message = format!(
+        "POST is not allowed on {path}; use GET, HEAD, PUT, PATCH or DELETE, or POST to …/{}",
+        actions.join(", …/")
+    );
     let mut response = ApiError::new(ErrorCode::MethodNotAllowed, message).into_response();
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET,HEAD,PUT,PATCH,DELETE"));
     response

@@ -188,13 +188,13 @@ async fn wrong_method(method: Method, uri: Uri) -> ApiError {
         .into_iter()
         .filter(|endpoint| endpoint.split_once(' ').is_some_and(|(_, rest)| rest.split('?').next() == Some(path)))
         .collect();
-    let message = format!("{method} {path} is not there; use {}", asked.join(", "));
+    let message = format!("{method} is not allowed on {path}; use {}", asked.join(", "));
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
 
 async fn unknown_path(uri: Uri) -> ApiError {
     let path: String = uri.path().chars().take(100).collect();
     let endpoints = endpoints();
-    let message = format!("there is nothing at {path}; there are {}", endpoints.join(", "));
+    let message = format!("no endpoint at {path}; available endpoints: {}", endpoints.join(", "));
     ApiError::new(ErrorCode::NotFound, message).with("endpoints", json!(endpoints))
 }

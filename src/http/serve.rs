@@ -43,13 +43,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// Somebody else listens there.
-    #[error("HTTP address {address} is taken")]
+    #[error("HTTP address {address} is already in use")]
     Taken {
         /// Which address.
         address: SocketAddr,
     },
     /// The system refused it: not an address of this machine, a port that needs privileges.
-    #[error("HTTP cannot listen on {address}: {source}")]
+    #[error("cannot listen for HTTP on {address}: {source}")]
     Refused {
         /// Which address.
         address: SocketAddr,
@@ -162,7 +162,7 @@ async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpS
         match listener.accept().await {
             Ok((stream, _)) => return (stream, place),
             Err(error) => {
-                tracing::warn!(%error, "http connection not accepted");
+                tracing::warn!(%error, "cannot accept an HTTP connection");
                 sleep(ACCEPT_RETRY).await;
             }
         }
@@ -177,13 +177,13 @@ async fn answer(
     watcher: Watcher,
 ) {
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "http connection without TCP_NODELAY");
+        tracing::debug!(%error, "cannot set TCP_NODELAY on an HTTP connection");
     }
     let Some(tls) = tls else { return answer_on(stream, app, limits, watcher).await };
     match timeout(HANDSHAKE_LIMIT, tls.acceptor().accept(stream)).await {
         Ok(Ok(stream)) => answer_on(stream, app, limits, watcher).await,
-        Ok(Err(error)) => tracing::debug!(%error, "http connection without TLS"),
-        Err(_) => tracing::debug!("http connection without TLS in time"),
+        Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
+        Err(_) => tracing::debug!("TLS handshake timed out"),
     }
 }
 
@@ -204,6 +204,6 @@ where
         .header_read_timeout(limits.head_timeout)
         .serve_connection(TokioIo::new(Explaining::new(stream, app.is_of_node())), service);
     if let Err(error) = watcher.watch(connection).await {
-        tracing::debug!(%error, "http connection ended");
+        tracing::debug!(%error, "HTTP connection closed with an error");
     }
 }

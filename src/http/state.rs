@@ -54,13 +54,13 @@ pub(super) async fn metrics(State(state): State<Arc<AppState>>) -> Response {
 
 /// How long a suspended node waits for what it asked itself over NATS.
 const ITSELF_WITHIN: Duration = Duration::from_millis(500);
-const CUT_OFF: &str = "suspended, and nothing comes back over NATS: cut off from the copies that it would serve with";
+const CUT_OFF: &str = "this node is suspended and gets no response over NATS, so it cannot reach its replicas";
 
 /// A suspended node is asked whether its copies can be reached at all: where its link stands half open it does not know.
 pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
     if state.leaving.is_cancelled() {
-        status.not_ready.get_or_insert_with(|| "this node is about to leave".to_owned());
+        status.not_ready.get_or_insert_with(|| "this node is shutting down".to_owned());
     }
     let serves =
         status.suspended.is_none() || status.not_ready.is_some() || state.view.reaches_itself(ITSELF_WITHIN).await;
@@ -82,7 +82,7 @@ pub(super) async fn health(State(state): State<Arc<AppState>>, uri: Uri) -> Resu
         }
         Some("ring") => ring_health(&state.view.status()),
         Some(other) => {
-            let message = format!("parameter \"scope\" is '{}'; 'node' and 'ring' are allowed", other.escape_debug());
+            let message = format!("parameter \"scope\": expected 'node' or 'ring', got '{}'", other.escape_debug());
             Err(ApiError::bad_request(message))
         }
     }

@@ -49,7 +49,9 @@ impl TlsFiles {
                 match load(&self.certificate, &self.key) {
                     Ok(acceptor) => (current.acceptor, current.written) = (acceptor, written),
                     // One of the two may not be there yet.
-                    Err(error) => tracing::warn!(error, "the certificate of before goes on"),
+                    Err(error) => {
+                        tracing::warn!(error, "cannot reload the TLS certificate; still using the previous one")
+                    }
                 }
             }
         }
@@ -66,7 +68,8 @@ fn load(certificate: &Path, key: &Path) -> Result<TlsAcceptor, String> {
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret));
-    let mut config = config.map_err(|error| format!("'{}' and its key: {error}", certificate.display()))?;
+    let mut config =
+        config.map_err(|error| format!("cannot use certificate '{}' with its key: {error}", certificate.display()))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }

@@ -57,7 +57,10 @@ pub trait NodeView: Send + Sync {
     /// A page of the ring's journal; by default there is none.
     fn journal<'a>(&'a self, query: &'a JournalQuery) -> BoxFuture<'a, Result<JournalPage, ServiceError>> {
         let _ = query;
-        Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::NotFound, "this node knows of no journal"))))
+        Box::pin(std::future::ready(Err(ServiceError::new(
+            ErrorCode::NotFound,
+            "the journal is not available on this node",
+        ))))
     }
 }
 
@@ -85,26 +88,24 @@ pub fn gauges(status: &Status, (dropped_messages, resends): (u64, u64), cache: V
     }
 }
 
-const HELD_ENTRIES_HELP: &str =
-    "Entries held, of partitions that this node owns and of copies that it keeps for others";
-const HELD_BYTES_HELP: &str =
-    "What the entries weigh, of partitions that this node owns and of copies that it keeps for others";
+const HELD_ENTRIES_HELP: &str = "Entries on this node, by role: owned partitions or replicas";
+const HELD_BYTES_HELP: &str = "Memory used by entries in bytes, by role: owned partitions or replicas";
 
 /// The cache's figures for metrics.
 pub fn cache_figures(stats: &CacheStats) -> Vec<Figure> {
     let held = |of: fn(&Held) -> u64| vec![("owned", of(&stats.owned) as f64), ("copied", of(&stats.copied) as f64)];
     vec![
-        Figure::gauge("entries", "Entries held", stats.entries as f64),
-        Figure::gauge("entries_with_ttl", "Entries held that have a time to live", stats.with_ttl as f64),
-        Figure::gauge("bytes", "What the entries weigh, with the memory needed to keep them", stats.bytes as f64),
+        Figure::gauge("entries", "Entries on this node", stats.entries as f64),
+        Figure::gauge("entries_with_ttl", "Entries on this node that have a TTL", stats.with_ttl as f64),
+        Figure::gauge("bytes", "Memory used by entries in bytes, including overhead", stats.bytes as f64),
         Figure::gauges_by("held_entries", HELD_ENTRIES_HELP, "held_as", held(|held| held.entries)),
         Figure::gauges_by("held_bytes", HELD_BYTES_HELP, "held_as", held(|held| held.bytes)),
-        Figure::gauge("capacity_bytes", "Bound on what the entries weigh", stats.capacity_bytes as f64),
+        Figure::gauge("capacity_bytes", "Memory limit for entries in bytes", stats.capacity_bytes as f64),
         Figure::counter("hits", "Reads that found a live entry", stats.hits),
-        Figure::counter("misses", "Reads that found none", stats.misses),
-        Figure::counter("expired", "Entries whose time was over", stats.expired),
-        Figure::counter("evicted", "Live entries that had to make room", stats.evicted),
-        Figure::counter("failures", "Requests answered with an error", stats.failures),
+        Figure::counter("misses", "Reads that found no live entry", stats.misses),
+        Figure::counter("expired", "Entries removed because their TTL expired", stats.expired),
+        Figure::counter("evicted", "Live entries evicted to free memory", stats.evicted),
+        Figure::counter("failures", "Requests that returned an error", stats.failures),
     ]
 }
 
@@ -118,24 +119,24 @@ pub(super) fn health_figures(health: &Health, node: &NodeName) -> Vec<Figure> {
     vec![
         Figure::gauges_by(
             "alert_active",
-            "1 while this node has raised the alert",
+            "1 while the alert is active on this node",
             "alert",
             AlertKind::ALL.iter().map(is_active).collect(),
         ),
-        Figure::gauge("cpu_ratio", "Processor time of the last second, of what the process may use", cpu),
-        Figure::gauge("memory_ratio", "Resident memory, of what the process may have", memory),
-        Figure::gauge("utilisation_ratio", "The greater of the ratios of CPU and memory", utilisation),
+        Figure::gauge("cpu_ratio", "CPU time used in the last second, as a fraction of the process's limit", cpu),
+        Figure::gauge("memory_ratio", "Resident memory, as a fraction of the process's limit", memory),
+        Figure::gauge("utilisation_ratio", "The greater of the CPU and memory ratios", utilisation),
     ]
 }
 
 /// Of the copies held here.
 pub(super) fn repair_figures(repairs: &RepairStats) -> [Figure; 3] {
-    let compared = "Entries of copies held here that were compared with their owners'";
-    let repaired = "Entries of copies held here that differed from their owners', and were mended";
+    let compared = "Replica entries on this node that were compared with the owner's";
+    let repaired = "Replica entries on this node that differed from the owner's and were repaired";
     [
         Figure::counter("compared_entries", compared, repairs.compared),
         Figure::counter("repaired_entries", repaired, repairs.repaired),
-        Figure::counter("repair_bytes", "What was taken from owners to mend copies", repairs.fetched_bytes),
+        Figure::counter("repair_bytes", "Bytes fetched from owners to repair replicas", repairs.fetched_bytes),
     ]
 }
 
@@ -148,24 +149,20 @@ pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
     let sum = |of: fn(&LoadStats) -> u64| all.iter().map(|(_, stats)| of(stats)).sum();
     let (write_failures, stale_answers) = cache.database_failures();
     vec![
-        Figure::counter(
-            "write_failures",
-            "Attempts to write to a database behind the cache that failed",
-            write_failures,
-        ),
+        Figure::counter("write_failures", "Failed attempts to write to a backing database", write_failures),
         Figure::counter(
             "stale_answers",
-            "Requests that went on with an old value, for their database failed",
+            "Requests served with a stale value because the backing database failed",
             stale_answers,
         ),
-        Figure::counter("loaded_entries", "Entries that were read from a database behind the cache", sum(|s| s.loaded)),
-        Figure::counter("loaded_missing", "Keys that it had nothing for", sum(|s| s.missing)),
-        Figure::counter("load_failures", "Keys that could not be read from it", sum(|s| s.failed)),
-        Figure::counter("load_queries", "Questions that it was asked for them", sum(|s| s.calls)),
-        Figure::counter("refused_writes", "Writes that a database behind the cache refused", cache.refused_writes()),
+        Figure::counter("loaded_entries", "Entries loaded from a backing database", sum(|s| s.loaded)),
+        Figure::counter("loaded_missing", "Keys not found in a backing database", sum(|s| s.missing)),
+        Figure::counter("load_failures", "Keys that failed to load from a backing database", sum(|s| s.failed)),
+        Figure::counter("load_queries", "Load queries sent to a backing database", sum(|s| s.calls)),
+        Figure::counter("refused_writes", "Writes rejected by a backing database", cache.refused_writes()),
         Figure::gauge(
             "unwritten_bytes",
-            "Writes held here that a database behind the cache lacks",
+            "Bytes of writes on this node that have not reached a backing database",
             cache.on_its_way() as f64,
         ),
     ]
@@ -174,10 +171,10 @@ pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
 /// The near cache's, if there is one.
 pub(super) fn near_figures(near: &NearStats) -> [Figure; 4] {
     [
-        Figure::counter("near_hits", "Reads answered from what this node keeps of other nodes' answers", near.hits),
-        Figure::counter("near_misses", "Reads that went to another node, though there is a near cache", near.misses),
-        Figure::gauge("near_entries", "Answers of other nodes that this one keeps", near.entries as f64),
-        Figure::gauge("near_bytes", "What these answers weigh", near.bytes as f64),
+        Figure::counter("near_hits", "Reads served from the near cache", near.hits),
+        Figure::counter("near_misses", "Reads that missed the near cache and went to another node", near.misses),
+        Figure::gauge("near_entries", "Entries in the near cache", near.entries as f64),
+        Figure::gauge("near_bytes", "Memory used by the near cache in bytes", near.bytes as f64),
     ]
 }
 

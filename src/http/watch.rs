@@ -88,7 +88,7 @@ impl WatchHub {
     ) -> Result<(u64, Vec<Numbered>, Receiver<Numbered>), ApiError> {
         if self.shared().sender.is_none() {
             let watch = EntryWatch::open(Arc::clone(&self.bus), &self.ring).await;
-            let watch = watch.map_err(|error| ApiError::unavailable(format!("changes cannot be watched: {error}")))?;
+            let watch = watch.map_err(|error| ApiError::unavailable(format!("cannot watch for changes: {error}")))?;
             let mut shared = self.shared();
             if shared.sender.is_none() {
                 let sender = broadcast::channel(KEPT).0;
@@ -98,10 +98,12 @@ impl WatchHub {
         }
         let shared = self.shared();
         let Some(sender) = &shared.sender else {
-            return Err(ApiError::unavailable("changes cannot be watched at this moment"));
+            return Err(ApiError::unavailable("cannot watch for changes right now; retry"));
         };
         if sender.receiver_count() >= CLIENTS_MAX {
-            return Err(ApiError::overloaded(format!("{CLIENTS_MAX} clients watch at this node already")));
+            return Err(ApiError::overloaded(format!(
+                "this node already has {CLIENTS_MAX} watch clients; retry later or use another node"
+            )));
         }
         let oldest = shared.kept.front().map_or(shared.last + 1, |(number, _)| *number);
         let known = last.filter(|(life, number)| *life == shared.life && *number + 1 >= oldest);
@@ -116,7 +118,7 @@ impl WatchHub {
     }
 
     async fn run(self: Arc<Self>, watch: EntryWatch) {
-        panics("watch for HTTP", self.pass_on(watch)).await;
+        panics("HTTP watch", self.pass_on(watch)).await;
         // Whoever still listens is told by the end of its stream, and comes again.
         *self.shared() = HubState::default();
     }
@@ -174,7 +176,7 @@ pub(super) async fn watch(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let watched = watched(uri.query().unwrap_or(""))?;
-    let hub = state.hub.clone().ok_or_else(|| ApiError::unavailable("this node does not tell changes"))?;
+    let hub = state.hub.clone().ok_or_else(|| ApiError::unavailable("watching is not available on this node"))?;
     let last = last_event(&headers)?;
     let (life, before, receiver) = match hub.join(last).await {
         Ok(joined) => joined,
@@ -216,13 +218,13 @@ fn watched(query: &str) -> Result<Watched, ApiError> {
     let mut names = query.split('&').map(|pair| pair.split('=').next().unwrap_or_default());
     if let Some(name) = names.find(|name| !["", "key", "prefix", "tag"].contains(name)) {
         let name = name.escape_debug();
-        return Err(ApiError::bad_request(format!("parameter \"{name}\" is not known; known: key, prefix, tag")));
+        return Err(ApiError::bad_request(format!("unknown parameter \"{name}\"; expected one of: key, prefix, tag")));
     }
     let mut watched = Watched::default();
     (watched.key, watched.prefix, watched.tag) =
         (parameter(query, "key")?, parameter(query, "prefix")?, parameter(query, "tag")?);
     if watched.key.is_some() && (watched.prefix.is_some() || watched.tag.is_some()) {
-        return Err(ApiError::bad_request("parameter \"key\": it names one entry: leave \"prefix\" and \"tag\" out"));
+        return Err(ApiError::bad_request("parameter \"key\" cannot be combined with \"prefix\" or \"tag\""));
     }
     Ok(watched)
 }
@@ -230,7 +232,7 @@ fn watched(query: &str) -> Result<Watched, ApiError> {
 /// As it was given with an event. What cannot be read is of another node: its client is told that it may have missed some.
 fn last_event(headers: &HeaderMap) -> Result<Option<(u64, u64)>, ApiError> {
     let Some(given) = headers.get("last-event-id") else { return Ok(None) };
-    let given = given.to_str().map_err(|_| ApiError::bad_request("header last-event-id: it is not ASCII"))?;
+    let given = given.to_str().map_err(|_| ApiError::bad_request("header last-event-id: not valid ASCII"))?;
     let numbers = given
         .split_once('-')
         .and_then(|(life, number)| Some((u64::from_str_radix(life, 16).ok()?, number.parse::<u64>().ok()?)));

@@ -30,14 +30,14 @@ impl Deref for Lent {
 
     #[allow(clippy::expect_used)]
     fn deref(&self) -> &Object {
-        self.client.as_ref().expect("given back only where it is consumed")
+        self.client.as_ref().expect("the connection is only released when the guard is consumed")
     }
 }
 
 impl DerefMut for Lent {
     #[allow(clippy::expect_used)]
     fn deref_mut(&mut self) -> &mut Object {
-        self.client.as_mut().expect("given back only where it is consumed")
+        self.client.as_mut().expect("the connection is only released when the guard is consumed")
     }
 }
 

@@ -20,7 +20,7 @@ impl Database {
     /// Takes out of the cache whatever key this channel names, each with its prefix; never ends. Only PostgreSQL has such.
     pub async fn keep_evicting(self, channel: String, prefix: String, cache: CacheClient) {
         let mut is_first = true;
-        while panics("listener for changed rows", self.evict_for_ever((&channel, &prefix), &cache, is_first)).await {
+        while panics("database change listener", self.evict_for_ever((&channel, &prefix), &cache, is_first)).await {
             is_first = false;
         }
     }
@@ -42,9 +42,11 @@ impl Database {
                             evict(cache, key).await;
                         }
                     }
-                    tracing::warn!(database = %self, channel, "nothing is heard of changes for now");
+                    tracing::warn!(database = %self, channel, "database change listener disconnected; reconnecting");
                 }
-                Err(error) => tracing::warn!(database = %self, channel, %error, "nothing is heard of changes for now"),
+                Err(error) => {
+                    tracing::warn!(database = %self, channel, %error, "cannot listen for database changes; retrying")
+                }
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LAST_PAUSE);
@@ -54,7 +56,7 @@ impl Database {
     async fn listen(&self, channel: &str) -> Result<futures::stream::BoxStream<'static, String>, BoxError> {
         match &self.engine {
             #[cfg(feature = "sqlite")]
-            super::Engine::Sqlite(_) => Err("SQLite tells nobody of changes".into()),
+            super::Engine::Sqlite(_) => Err("SQLite does not support change notifications".into()),
             #[cfg(feature = "postgres")]
             super::Engine::Postgres(postgres) => postgres.listen(channel).await,
         }
@@ -63,7 +65,7 @@ impl Database {
 
 async fn evict(cache: &CacheClient, key: String) {
     if let Err(error) = cache.evict(Bytes::from(key)).await {
-        tracing::warn!(%error, "an entry whose row has changed is still in the cache");
+        tracing::warn!(%error, "cannot evict an entry whose row changed; the cached value may be stale");
     }
 }
 
@@ -72,7 +74,7 @@ async fn forget_all(cache: &CacheClient, prefix: &str) {
         if prefix.is_empty() { Selection::All } else { Selection::Prefix(Bytes::copy_from_slice(prefix.as_bytes())) };
     for partition in cache.owned() {
         if let Err(error) = cache.invalidate_in(partition, &all).await {
-            tracing::warn!(%error, "entries whose rows may have changed are still in the cache");
+            tracing::warn!(%error, "cannot invalidate entries whose rows may have changed; cached values may be stale");
         }
     }
 }

@@ -33,16 +33,16 @@ use crate::service::BoxError;
 #[non_exhaustive]
 pub enum DatabaseError {
     /// Not an address that is known here.
-    #[error("'{0}' is no address of a database: give sqlite:FILE or postgres://USER:PASSWORD@HOST/DATABASE")]
+    #[error("'{0}' is not a database URL; expected sqlite:FILE or postgres://USER:PASSWORD@HOST/DATABASE")]
     Address(String),
     /// An address whose parts are wrong.
-    #[error("the database's address is not right: {0}")]
+    #[error("invalid database URL: {0}")]
     Invalid(String),
     /// This program was built without it.
-    #[error("this program was built without {0}: build it with the feature '{0}'")]
+    #[error("this program was built without {0}; rebuild it with the feature '{0}'")]
     NotBuiltIn(&'static str),
     /// Only one column of a table can be written.
-    #[error("to be written to, it needs a table, and the column that has the value")]
+    #[error("writing to a database requires a table and a value column")]
     NotWritable,
     /// The names of tables and columns are not names.
     #[error(transparent)]
@@ -106,7 +106,7 @@ impl Database {
     fn sqlite(path: &str, connections: usize) -> Result<Self, DatabaseError> {
         let path = path.strip_prefix("//").unwrap_or(path);
         if path.is_empty() || path == ":memory:" {
-            return Err(DatabaseError::Invalid("name a file, as in sqlite:shop.db".to_owned()));
+            return Err(DatabaseError::Invalid("specify a file, as in sqlite:shop.db".to_owned()));
         }
         let engine = Engine::Sqlite(Arc::new(sqlite::Sqlite::new(path.into(), connections)));
         Ok(Self { engine, name: format!("sqlite:{path}") })
@@ -254,8 +254,8 @@ mod tests {
         for (url, says) in [
             ("mysql://db/shop", "sqlite:FILE"),
             ("shop.db", "sqlite:FILE"),
-            ("sqlite:", "name a file"),
-            ("postgres://db:port/shop", "not right"),
+            ("sqlite:", "specify a file"),
+            ("postgres://db:port/shop", "invalid database URL"),
         ] {
             let refused = Database::at(url, 1).unwrap_err().to_string();
             assert!(refused.contains(says), "{url}: {refused}");

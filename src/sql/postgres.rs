@@ -74,7 +74,8 @@ impl Postgres {
     pub(super) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
         let connecting = self.config.connect(self.tls.clone());
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
-        let (client, mut connection) = connected.map_err(|_| "no answer")?.map_err(|error| told(&error))?;
+        let (client, mut connection) =
+            connected.map_err(|_| "the connection timed out")?.map_err(|error| told(&error))?;
         let (tell, heard) = mpsc::channel(NOTES_MAX);
         tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
@@ -144,7 +145,10 @@ impl Postgres {
                 && error.code() != Some(&SqlState::UNIQUE_VIOLATION)
             {
                 let why = told(&error);
-                return Err(WriteError::Failed(format!("{why}: let it make this table, or make it: {table}").into()));
+                return Err(WriteError::Failed(
+                    format!("{why}; allow the database user to create this table, or create it yourself: {table}")
+                        .into(),
+                ));
             }
         }
         self.has_tables.store(true, Ordering::Relaxed);
@@ -291,7 +295,7 @@ async fn write_once(
         let key = texts[number].0;
         match done {
             Ok(Some(there)) if there != key => {
-                let reason = format!("its key is '{there}' in the table, not '{key}'");
+                let reason = format!("the table stores the key as '{there}', not '{key}'");
                 return Err(Unwritten::For(WriteError::Refused { number, reason }));
             }
             Ok(_) => {}
@@ -403,7 +407,7 @@ impl Column {
 fn version(row: &Row) -> Result<Version, WriteError> {
     let number = |column| row.try_get::<_, &str>(column).ok()?.parse::<u64>().ok();
     let version = number(0).zip(number(1)).map(|(epoch, sequence)| Version { epoch: Epoch::new(epoch), sequence });
-    version.ok_or_else(|| WriteError::Failed("nats_ring_turns has something else than numbers".into()))
+    version.ok_or_else(|| WriteError::Failed("table nats_ring_turns contains a non-numeric version".into()))
 }
 
 fn failed(error: &(dyn Error + 'static)) -> WriteError {
@@ -434,8 +438,9 @@ fn cell(row: &Row) -> Result<ColumnValue, BoxError> {
             if is_json { ColumnValue::Json(text) } else { ColumnValue::Text(text) }
         }
         "bytea" => {
-            let digits =
-                text.strip_prefix("\\x").ok_or("bytes are shown escaped: set bytea_output = hex for this role")?;
+            let digits = text
+                .strip_prefix("\\x")
+                .ok_or("bytea values use the escape format; set bytea_output = hex for this role")?;
             ColumnValue::Bytes(from_hex(digits)?)
         }
         _ => ColumnValue::Text(text),
@@ -444,7 +449,7 @@ fn cell(row: &Row) -> Result<ColumnValue, BoxError> {
 
 fn from_hex(text: &str) -> Result<Vec<u8>, BoxError> {
     let digit =
-        |byte: u8| (byte as char).to_digit(16).map(|digit| digit as u8).ok_or("bytes that are not in hexadecimal");
+        |byte: u8| (byte as char).to_digit(16).map(|digit| digit as u8).ok_or("a bytea value is not valid hexadecimal");
     text.as_bytes().chunks_exact(2).map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
 }
 

@@ -23,7 +23,8 @@ enum RowSource {
 /// A name that is none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "'{0}' is no name of a table or column: write it as in SQL, in double quotes where it has other characters than letters, digits and _"
+    "'{0}' is not a valid table or column name; as in SQL, use double quotes if it contains characters other than \
+     letters, digits and _"
 )]
 pub struct InvalidRows(String);
 

@@ -157,7 +157,7 @@ impl Sqlite {
                     .map_err(|error| if is_refused(&error) { refused(error.to_string()) } else { failed(error) })?
                 {
                     Some(there) if there != key => {
-                        return Err(refused(format!("its key is '{there}' in the table, not '{key}'")));
+                        return Err(refused(format!("the table stores the key as '{there}', not '{key}'")));
                     }
                     _ => {}
                 }
@@ -175,9 +175,9 @@ impl Sqlite {
         let checked = connection.prepare(sql).map(|statement| statement.parameter_count());
         match checked {
             Ok(1) => Ok(()),
-            Ok(count) => {
-                Err(CheckError::Wrong(format!("the query has {count} parameters, and the key is one: write $1")))
-            }
+            Ok(count) => Err(CheckError::Wrong(format!(
+                "the query has {count} parameters; it needs exactly one, $1, for the key"
+            ))),
             Err(error) if is_refused(&error) => Err(CheckError::Wrong(error.to_string())),
             Err(error) => Err(CheckError::Away(error.to_string())),
         }

@@ -34,7 +34,7 @@ impl Trust {
         }
         let (sent, trust) = match mode {
             "verify-full" => ("require", Self::Authorities(authorities)),
-            "verify-ca" => return Err("sslmode=verify-ca is not known here: use verify-full".to_owned()),
+            "verify-ca" => return Err("sslmode=verify-ca is not supported; use verify-full".to_owned()),
             _ if authorities.is_some() => ("require", Self::Authorities(authorities)),
             mode => (mode, Self::Anybody),
         };

@@ -53,7 +53,7 @@ impl Value {
         match self {
             Self::Json(json) => Ok(serde_json::from_str::<String>(&json).unwrap_or(json)),
             Self::Text(text) => Ok(text),
-            Self::Bytes(_) => Err("its column has text, and it is none".to_owned()),
+            Self::Bytes(_) => Err("the column holds text, but the value is binary".to_owned()),
         }
     }
 
@@ -62,7 +62,7 @@ impl Value {
         match self {
             Self::Json(json) => Ok(json),
             Self::Text(text) => serde_json::to_string(&text).map_err(|error| error.to_string()),
-            Self::Bytes(_) => Err("its column has JSON, and it is neither that nor text".to_owned()),
+            Self::Bytes(_) => Err("the column holds JSON, but the value is binary".to_owned()),
         }
     }
 
@@ -94,7 +94,8 @@ impl StoreTurn<'_> {
     pub(super) fn refused(&self, ring: Option<String>) -> WriteError {
         match ring {
             Some(ring) => WriteError::Foreign(format!(
-                "table '{}' is written by another ring, {ring}: if that is gone, take it over with `nats-ring store adopt`",
+                "table '{}' is written by another ring, {ring}; if that ring no longer exists, take the table over \
+                 with `nats-ring store adopt`",
                 self.table
             )),
             None => WriteError::Over,
@@ -185,9 +186,10 @@ impl RowWriter {
 
     /// The row of an entry; what is wrong with it, where it cannot be one.
     fn row(&self, Written { key, entry, .. }: &Written) -> Result<RowChange, String> {
-        let key = std::str::from_utf8(key).map_err(|_| "its key is no text")?;
+        let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
         let key = key.strip_prefix(self.rows.prefix()).unwrap_or(key).to_owned();
-        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "it is no text".to_owned());
+        let text =
+            |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "the value is not valid UTF-8".to_owned());
         let is_text = |kind: &ContentType| kind.is_text();
         let value = entry.as_ref().map(|(value, kind)| match kind {
             kind if kind.is_json() => text(value).map(Value::Json),

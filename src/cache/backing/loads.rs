@@ -157,10 +157,11 @@ impl Loads {
         let (done, ended) = oneshot::channel();
         let order = Order { source: Arc::clone(source), key: key.clone(), done };
         if under_way.len() >= UNDER_WAY_MAX || self.orders.try_send(order).is_err() {
-            let message = format!("{UNDER_WAY_MAX} keys are being loaded at this node already");
+            let message = format!("not executed: this node is already loading {UNDER_WAY_MAX} keys; retry later");
             return std::future::ready(Err(ServiceError::new(ErrorCode::Overloaded, message))).boxed().shared();
         }
-        let cut_off = || ServiceError::new(ErrorCode::Unavailable, "the node that was loading it has ended");
+        let cut_off =
+            || ServiceError::new(ErrorCode::Unavailable, "not executed: the node stopped while loading the key; retry");
         let ended = ended.map(move |ended| ended.unwrap_or_else(|_| Err(cut_off()))).boxed().shared();
         under_way.insert(key.clone(), ended.clone());
         ended
@@ -255,7 +256,7 @@ impl CacheService {
         }
         Err(ServiceError::new(
             ErrorCode::Unavailable,
-            "it is written all the time: none of what was loaded could be stored",
+            "not executed: the key was modified during every attempt to load it; retry",
         ))
     }
 
@@ -294,7 +295,7 @@ impl CacheService {
             if let Some(loaded) = self.to_be_loaded(grant, request)
                 && !matches!(tokio::time::timeout(until.since(self.now()), loaded).await, Ok(Ok(())))
             {
-                let message = "it is evicted each time that it was loaded: nothing was executed; try again";
+                let message = "not executed: the entry was evicted each time it was loaded; retry";
                 return Err(ServiceError::new(ErrorCode::Unavailable, message));
             }
         }
@@ -400,6 +401,6 @@ impl Command<'_> {
 fn service_error(error: CallError) -> ServiceError {
     match error {
         CallError::Service(error) => error,
-        error => ServiceError::new(ErrorCode::Unavailable, format!("what was loaded could not be stored: {error}")),
+        error => ServiceError::new(ErrorCode::Unavailable, format!("cannot store the loaded value: {error}")),
     }
 }

@@ -188,7 +188,7 @@ where
 {
     async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
         let one = |key: Bytes| {
-            let key = String::from_utf8(key.into()).map_err(|_| "the key is no text");
+            let key = String::from_utf8(key.into()).map_err(|_| "the key is not valid UTF-8");
             let loading = key.map(|key| (self.0)(key));
             async move {
                 let json = loading?.await.map_err(Into::into)?.map(|value| serde_json::to_vec(&value)).transpose()?;

@@ -117,7 +117,7 @@ impl Source {
             self.ask_for(wanted).await;
         }
         drop(turn);
-        answer.await.unwrap_or_else(|_| Err(self.failure("its loading was cut off")))
+        answer.await.unwrap_or_else(|_| Err(self.failure("the load was cancelled")))
     }
 
     /// Whether it is better left alone for now.
@@ -153,7 +153,7 @@ impl Source {
         let found = match self.call(keys).await {
             Ok(found) if found.len() == count => found.into_iter().map(Ok).collect(),
             Ok(found) => {
-                vec![Err(self.failure(format!("{count} keys were asked for, {} answered", found.len()))); count]
+                vec![Err(self.failure(format!("the loader returned {} results for {count} keys", found.len()))); count]
             }
             Err(error) => vec![Err(self.failure(error.to_string())); count],
         };
@@ -183,18 +183,15 @@ impl Source {
             Ok(Err(_)) => Err("the loader panicked".into()),
             Err(_) => {
                 self.batch_max.store((count / 2).max(1), Ordering::Relaxed);
-                Err(format!("no answer within {timeout:?}").into())
+                Err(format!("no response within {timeout:?}").into())
             }
         }
     }
 
     fn failure(&self, reason: impl std::fmt::Display) -> ServiceError {
         let prefix = String::from_utf8_lossy(&self.store.prefix);
-        let whose = if prefix.is_empty() { String::new() } else { format!(" for keys with '{prefix}'") };
-        ServiceError::new(
-            ErrorCode::LoadFailed,
-            format!("it is not in the cache, and the store behind it{whose} failed: {reason}"),
-        )
+        let whose = if prefix.is_empty() { String::new() } else { format!(" for prefix '{prefix}'") };
+        ServiceError::new(ErrorCode::LoadFailed, format!("cannot load the key from the backing store{whose}: {reason}"))
     }
 
     fn wanted(&self) -> std::sync::MutexGuard<'_, VecDeque<Wanted>> {

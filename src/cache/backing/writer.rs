@@ -46,13 +46,13 @@ impl Written {
 #[non_exhaustive]
 pub enum WriteError {
     /// Another owner's turn has begun since.
-    #[error("another node has taken this partition over")]
+    #[error("another node has taken over this partition")]
     Over,
     /// What is there is another ring's.
     #[error("{0}")]
     Foreign(String),
     /// The database will not have one of them, now or later; none of them was written.
-    #[error("write {number} was refused: {reason}")]
+    #[error("write {number} was rejected: {reason}")]
     Refused {
         /// Which one, from 0.
         number: usize,
@@ -60,7 +60,7 @@ pub enum WriteError {
         reason: String,
     },
     /// The database will not have one of them before it has something else, which may be on its way; none of them was written.
-    #[error("write {number} has to wait: {reason}")]
+    #[error("write {number} must be retried later: {reason}")]
     NotYet {
         /// Which one, from 0.
         number: usize,

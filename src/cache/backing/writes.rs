@@ -98,12 +98,16 @@ impl CacheService {
     pub(in crate::cache) fn database_trouble(&self) -> Option<String> {
         self.loads.sources.iter().find_map(|source| {
             let unwritten = self.store().on_its_way.bytes_of(&source.store.prefix);
-            let waits =
-                || format!("{unwritten} bytes of writes to '{}…' wait", String::from_utf8_lossy(&source.store.prefix));
+            let waits = || {
+                format!(
+                    "{unwritten} bytes of writes to '{}…' are pending",
+                    String::from_utf8_lossy(&source.store.prefix)
+                )
+            };
             if unwritten > 0 && source.fails_writes.load(Ordering::Relaxed) {
                 Some(format!("{}: {}", waits(), source.trouble()))
             } else if unwritten > self.unwritten_max_bytes() / 2 {
-                Some(format!("{}, over half of what may", waits()))
+                Some(format!("{}, more than half of the limit", waits()))
             } else {
                 (source.fails_loads.load(Ordering::Relaxed) && source.is_failing(self.now() - FAILED_LOAD_COUNTS_FOR))
                     .then(|| source.trouble())
@@ -155,7 +159,7 @@ impl CacheService {
         let Some((source, ..)) = self.loads.writer_of(prefix) else { return };
         if let Some(held_back) = source.told[0].pass(self.now()) {
             let prefix = String::from_utf8_lossy(prefix);
-            tracing::warn!(%partition, %prefix, reason, held_back, "writes wait for the database behind the cache");
+            tracing::warn!(%partition, %prefix, reason, held_back, "writes to the backing database are delayed");
         }
     }
 
@@ -175,7 +179,7 @@ impl CacheService {
         let Some((source, writer, mode)) = self.loads.writer_of(&place.1) else {
             // Only until this node is started with the settings of the others.
             tokio::time::sleep(LAST_PAUSE).await;
-            return (place, Tried::Failed("this node knows of no database for these keys".to_owned()), None);
+            return (place, Tried::Failed("this node has no database configured for these keys".to_owned()), None);
         };
         let wait = match mode {
             WriteMode::Through => Duration::ZERO,
@@ -194,7 +198,7 @@ impl CacheService {
         let (tried, epoch) = match tokio::time::timeout(limit, AssertUnwindSafe(writing).catch_unwind()).await {
             Ok(Ok(written)) => written,
             Ok(Err(_)) => (Tried::Failed("the writer panicked".to_owned()), None),
-            Err(_) => (Tried::Failed(format!("the database did not answer within {limit:?}")), None),
+            Err(_) => (Tried::Failed(format!("the database did not respond within {limit:?}")), None),
         };
         drop(slot);
         let has_failed = matches!(tried, Tried::Failed(_));
@@ -261,7 +265,7 @@ impl CacheService {
         add(&self.loads.refused, 1);
         if let Some(held_back) = self.loads.writer_of(prefix).and_then(|(source, ..)| source.told[1].pass(self.now())) {
             let (key, version) = (String::from_utf8_lossy(&refused.key), refused.version);
-            tracing::warn!(%key, %version, reason, held_back, "the database behind the cache refused a write");
+            tracing::warn!(%key, %version, reason, held_back, "the backing database rejected a write");
         }
         if let Err(error) = writer.keep_refused(turn, refused, reason).await {
             return (Tried::Failed(error.to_string()), Some(turn.epoch));
@@ -293,7 +297,7 @@ impl CacheService {
         // One that comes again is answered as it was.
         if *mode == WriteMode::Through && source.is_failing(self.now()) && !was_executed() {
             let trouble = source.trouble();
-            let message = format!("the database behind the cache takes no writes: {trouble}; nothing was executed");
+            let message = format!("not executed: the backing database is not accepting writes: {trouble}");
             return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
         }
         let store = Arc::clone(self.shared_store());
@@ -345,7 +349,8 @@ impl CacheService {
             tracing::error!(
                 partition = %grant.partition,
                 writes,
-                "the database behind the cache did not take these in time: they are lost with this node, unless it keeps its copies (--keep)"
+                "pending writes did not reach the backing database in time; they are lost with this node unless it \
+                 runs with --data-dir"
             );
         }
     }
@@ -362,7 +367,11 @@ impl CacheService {
         Some(Span::here(SpanRole::Asks, "database write").around(async move {
             loop {
                 let lost = || {
-                    ServiceError::new(UNKNOWN, "its partition has moved before the database behind the cache had it")
+                    ServiceError::new(
+                        UNKNOWN,
+                        "outcome unknown: the partition moved before the backing database confirmed the write; read \
+                         the key before retrying",
+                    )
                 };
                 let partition = store.partition(id).ok_or_else(lost)?;
                 let settled = Arc::clone(&partition.read().outbox.settled);
@@ -372,7 +381,7 @@ impl CacheService {
                 match partition.read().outbox.fate(&key[..prefix_len], &key, version) {
                     WriteFate::Arrived => return Ok(()),
                     WriteFate::Refused(reason) => {
-                        let message = format!("the database behind the cache refused it: {reason}; nothing was stored");
+                        let message = format!("not executed: the backing database rejected the write: {reason}");
                         return Err(ServiceError::new(ErrorCode::WriteRefused, message));
                     }
                     WriteFate::OnItsWay => {}

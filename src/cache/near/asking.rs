@@ -64,7 +64,9 @@ impl NearEntries {
             match reply {
                 Ok(reply) => self.told(*partition, sent, &reply),
                 // What is kept holds no longer by itself. An owner of a release before knows no such question: nothing is kept then.
-                Err(error) => tracing::debug!(%partition, %error, "near cache: what was written is not known"),
+                Err(error) => {
+                    tracing::debug!(%partition, %error, "near cache: cannot fetch recent changes from the owner")
+                }
             }
         }
     }

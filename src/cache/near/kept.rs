@@ -361,7 +361,7 @@ fn table(max_bytes: u64) -> Answers {
     // Rounded down to a power of two: it would be rounded up.
     let shards = 1 << shards.ilog2();
     builder.shards(shards).estimated_items_capacity(estimated).weight_capacity(max_bytes.max(1));
-    let Ok(options) = builder.build() else { unreachable!("both capacities are given") };
+    let Ok(options) = builder.build() else { unreachable!("both capacities are set") };
     Cache::with_options(options, ByBytes, BuildHasherDefault::default(), DefaultLifecycle::default())
 }
 

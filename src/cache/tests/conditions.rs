@@ -97,7 +97,7 @@ async fn an_expired_entry_counts_as_absent() {
     node.clock.advance(Duration::from_millis(10));
     assert_eq!(node.set_ttl(&grant, b"k", Some(1000)).await, None);
     let refused = node.native(&grant, b"k", &put(b"2", b"", Condition::if_version(old))).await.unwrap_err();
-    assert!(refused.message.contains("no entry"), "{refused}");
+    assert!(refused.message.contains("does not exist"), "{refused}");
     let created = node.native(&grant, b"k", &put(b"2", b"", Condition::if_absent())).await.unwrap();
     assert_eq!(decode::<Answer<'_>>(&created).unwrap(), Answer::Stored { version: version(1, 2), created: true });
 }

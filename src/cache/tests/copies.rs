@@ -234,7 +234,7 @@ async fn too_few_copies_in_sync_for_a_level_are_refused_before_anything_is_execu
                 assert_eq!(answer.is_ok(), taken, "{in_sync} of {factor}, {level}, {operation:?}");
                 if let Err(error) = answer {
                     assert_eq!(error.code, NOT_ENOUGH_REPLICAS);
-                    assert!(error.message.contains(&format!("there are {in_sync}")), "{error}");
+                    assert!(error.message.contains(&format!("it has {in_sync} of")), "{error}");
                 }
             }
             assert_eq!(log.take().is_empty(), !taken);

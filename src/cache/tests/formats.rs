@@ -117,7 +117,12 @@ async fn todays_messages_and_snapshots_are_written_as_the_golden_lines_have_them
         written.push(format!("snapshot {}", hex(&chunk)));
     }
     let golden: Vec<_> = lines("today").iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect();
-    assert_eq!(written, golden, "what is written changed: see the rules in docs/internals/formats.md\n{}", written.join("\n"));
+    assert_eq!(
+        written,
+        golden,
+        "what is written changed: see the rules in docs/internals/formats.md\n{}",
+        written.join("\n")
+    );
 }
 
 #[tokio::test]
@@ -155,8 +160,8 @@ async fn messages_and_snapshots_of_a_newer_format_or_with_more_in_them_are_refus
         };
         let why = match bytes[0] {
             1 if name == "later" => "unknown operation",
-            1 => "bytes too many",
-            _ => "format 2 is not known; known: 1",
+            1 => "trailing bytes",
+            _ => "unsupported format 2; supported: 1",
         };
         assert!(refused.contains(why), "{name}: {refused}");
     }

@@ -87,21 +87,23 @@ fn what_is_added_is_one_where_nothing_is_said_and_may_have_a_fraction() {
         let refused = by(&format!(r#","by":{bad}"#)).unwrap_err();
         assert!(refused.code == "bad_request" && refused.message.contains("field \"by\""), "{bad}: {refused}");
     }
+    let refused = by(r#","by":0.0033333333333333335"#).unwrap_err();
+    assert!(refused.message.contains("at most 18 decimal places (this one has 19)"), "{refused}");
 }
 
 #[test]
 fn bad_bodies_are_refused_naming_the_field_and_what_is_wrong_with_it() {
     let cases = [
         (r#"{"key":"k","value":1,"if_version":7}"#, "bad_request", "\"if_version\": expected a version"),
-        (r#"{"key":"k","value":1,"if_version":"7"}"#, "bad_request", "\"if_version\": '7' is not a version"),
-        (r#"{"key":"k","value":1,"if_version":["4.1","x"]}"#, "bad_request", "\"if_version\": 'x'"),
+        (r#"{"key":"k","value":1,"if_version":"7"}"#, "bad_request", "\"if_version\" is '7': invalid version"),
+        (r#"{"key":"k","value":1,"if_version":["4.1","x"]}"#, "bad_request", "\"if_version\" is 'x'"),
         (r#"{"key":"k","value":1,"if_absent":1}"#, "bad_request", "\"if_absent\": expected true or false"),
         ("", "bad_request", "JSON object"),
         ("[\"k\",1,2]", "bad_request", "JSON object"),
         ("{\"key\":\"k\"", "bad_request", "EOF"),
         (r#"{"value":1}"#, "bad_request", "\"key\" is missing"),
         (r#"{"key":"k"}"#, "bad_request", "\"value\" is missing"),
-        (r#"{"key":"","value":1}"#, "bad_request", "\"key\": it is empty"),
+        (r#"{"key":"","value":1}"#, "bad_request", "\"key\" is empty"),
         (r#"{"key":7,"value":1}"#, "bad_request", "\"key\": expected a string, got a number (7)"),
         (r#"{"key":null,"value":1}"#, "bad_request", "\"key\": expected a string, got null"),
         (r#"{"key":"\ud83d","value":1}"#, "bad_request", "surrogate"),

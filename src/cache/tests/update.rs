@@ -58,14 +58,14 @@ async fn what_is_no_integer_or_would_overflow_is_refused_and_stays_as_it_was() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     for (value, by, names) in [
-        ("1.5", 1, "no integer"),
+        ("1.5", 1, "needs an integer"),
         ("1e3", 1, "(1e3)"),
         ("\"7\"", 1, "application/json"),
-        ("null", 1, "no integer"),
-        ("[1]", 1, "no integer"),
-        ("9223372036854775808", 1, "no integer"),
-        ("9223372036854775807", 1, "beyond"),
-        ("-9223372036854775808", -1, "beyond"),
+        ("null", 1, "needs an integer"),
+        ("[1]", 1, "needs an integer"),
+        ("9223372036854775808", 1, "needs an integer"),
+        ("9223372036854775807", 1, "out of range"),
+        ("-9223372036854775808", -1, "out of range"),
     ] {
         let stored = node.set(&grant, b"n", value.as_bytes(), None).await;
         let refused = node.increment(&grant, b"n", by).await.unwrap_err();
@@ -87,7 +87,7 @@ async fn fractions_are_added_exactly_and_a_new_counter_may_have_an_end_of_its_ow
     node.clock.advance(Duration::from_secs(20));
     assert!(add("0.2").await.unwrap().contains(r#""value":0.3,"#));
     assert_eq!(node.get(&grant, b"n").await.unwrap().remaining_ttl_ms, Some(40_000));
-    assert!(node.increment(&grant, b"n", 1).await.unwrap_err().message.contains("no integer"), "as before");
+    assert!(node.increment(&grant, b"n", 1).await.unwrap_err().message.contains("needs an integer"), "as before");
     assert!(add("0.7").await.unwrap().contains(r#""value":1,"#));
     assert_eq!(node.increment(&grant, b"n", 1).await.unwrap().0, 2);
 }
@@ -117,7 +117,7 @@ async fn what_is_appended_merged_replaced_and_taken_is_answered_as_promised() {
     }
     node.set(&grant, b"k", b"1", None).await;
     for (operation, body, names) in [
-        ("append", r#"{"value":"a"}"#, "a text can be appended"),
+        ("append", r#"{"value":"a"}"#, "two strings or two arrays"),
         ("take", r#"{"if_version":"9.9"}"#, "version 1.7"),
         ("get-and-set", r#"{"value":2,"if_absent":true}"#, "version 1.7"),
         ("merge", "{}", "\"value\" is missing"),

@@ -1,0 +1,51 @@
+//! Explains why `incr` rejects a number.
+
+/// The limits of [`Decimal`](crate::types::Decimal).
+const DECIMAL_PLACES_MAX: usize = 18;
+const DIGITS_MAX: usize = 28;
+
+/// The rule that a rejected number breaks, worded to follow "expected".
+pub(crate) fn expected_number(rejected: &str) -> String {
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    let unsigned = rejected.strip_prefix('-').unwrap_or(rejected);
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
+    if !is_digits(whole) || !is_digits(fraction) {
+        "a number such as 5, -3 or 12.5 (no exponent)".to_owned()
+    } else if whole.len() > 1 && whole.starts_with('0') {
+        "a number without leading zeros".to_owned()
+    } else if fraction.len() > DECIMAL_PLACES_MAX {
+        format!("a number with at most {DECIMAL_PLACES_MAX} decimal places (this one has {})", fraction.len())
+    } else if fraction.bytes().all(|digit| digit == b'0') {
+        format!("a number from {} to {}", i64::MIN, i64::MAX)
+    } else {
+        format!("a number with at most {DIGITS_MAX} digits")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::json::number;
+
+    #[test]
+    fn names_the_rule_that_the_number_breaks() {
+        for (rejected, rule) in [
+            ("0.0033333333333333335", "at most 18 decimal places (this one has 19)"),
+            ("12345678901.123456789012345678", "at most 28 digits"),
+            ("9223372036854775808", "to 9223372036854775807"),
+            ("-9223372036854775809.0", "from -9223372036854775808"),
+            ("007", "leading zeros"),
+            ("1e3", "no exponent"),
+            ("five", "such as 5"),
+        ] {
+            assert_eq!(number(rejected), None, "{rejected}");
+            assert!(expected_number(rejected).contains(rule), "{rejected}: {}", expected_number(rejected));
+        }
+    }
+
+    #[test]
+    fn the_stated_limits_are_accepted() {
+        let (whole, fraction) = ("9".repeat(DIGITS_MAX - DECIMAL_PLACES_MAX), "9".repeat(DECIMAL_PLACES_MAX));
+        assert!(number(&format!("{whole}.{fraction}")).is_some());
+    }
+}

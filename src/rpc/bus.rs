@@ -44,7 +44,7 @@ pub enum BusError {
     #[error("not connected to NATS")]
     Disconnected,
     /// Over the server's `max_payload`: nothing was sent.
-    #[error("message of {size} bytes is over the server's max_payload of {limit} bytes")]
+    #[error("message of {size} bytes exceeds the server's max_payload of {limit} bytes")]
     TooLarge {
         /// Size of the message, headers included.
         size: usize,
@@ -66,7 +66,7 @@ pub enum RequestError {
     #[error("no responders on '{0}'")]
     NoResponders(String),
     /// Sent, and no answer in time: it may have been executed.
-    #[error("no answer on '{0}' within {1:?}")]
+    #[error("no response on '{0}' within {1:?}")]
     Timeout(String, Duration),
 }
 

@@ -38,7 +38,7 @@ impl Reply {
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, CallError> {
         serde_json::from_slice(&self.payload).map_err(|error| CallError::Unknown {
             partition: self.partition,
-            reason: format!("the answer of {} cannot be read: {error}", self.node),
+            reason: format!("cannot decode the response from {}: {error}", self.node),
         })
     }
 }
@@ -47,7 +47,7 @@ impl Reply {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Not executed: no owner could be reached within the caller's time.
-    #[error("partition {partition} could not be served within {waited:?}: {reason}")]
+    #[error("not executed: partition {partition} could not be served within {waited:?}: {reason}; safe to retry")]
     Unavailable {
         /// Of the key.
         partition: PartitionId,
@@ -57,7 +57,7 @@ pub enum CallError {
         reason: String,
     },
     /// Not executed: a bound was reached.
-    #[error("partition {partition}: {reason}; try again later")]
+    #[error("not executed: partition {partition} is overloaded: {reason}; retry later")]
     Overloaded {
         /// Of the key.
         partition: PartitionId,
@@ -65,7 +65,10 @@ pub enum CallError {
         reason: String,
     },
     /// Sent to the owner and not answered: it may have been executed.
-    #[error("partition {partition}: outcome unknown, {reason}")]
+    #[error(
+        "outcome unknown: {reason} (partition {partition}); the request may have been executed, so check its effect \
+         before retrying"
+    )]
     Unknown {
         /// Of the key.
         partition: PartitionId,
@@ -73,7 +76,10 @@ pub enum CallError {
         reason: String,
     },
     /// Not executed: the request does not fit a message.
-    #[error("request of {size} bytes is over the limit of {limit} bytes (the NATS server's max_payload)")]
+    #[error(
+        "not executed: request of {size} bytes exceeds the limit of {limit} bytes; send less data or raise the NATS \
+         server's max_payload"
+    )]
     TooLarge {
         /// Its size with all that goes around it.
         size: usize,

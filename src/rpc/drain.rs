@@ -46,7 +46,7 @@ impl DrainAnswer {
     /// # Errors
     /// What is wrong with it.
     pub fn decode(payload: &[u8]) -> Result<Self, String> {
-        serde_json::from_slice(payload).map_err(|error| format!("its answer cannot be read: {error}"))
+        serde_json::from_slice(payload).map_err(|error| format!("cannot decode the node's response: {error}"))
     }
 }
 

@@ -174,13 +174,13 @@ pub type Verdict = Result<(), String>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
     /// Of another format.
-    #[error("message of format {0}, this release reads format {FORMAT}: upgrade whichever of the two is older")]
+    #[error("message has format {0}, but this release reads format {FORMAT}: upgrade the older of the two programs")]
     Format(u8),
     /// Cut short, or not ours.
     #[error("malformed message: {0}")]
     Malformed(String),
     /// The head does not fit: key or operation too long.
-    #[error("head of {0} bytes is over the limit of 65535 bytes")]
+    #[error("message header of {0} bytes exceeds the limit of 65535 bytes")]
     HeadTooLarge(usize),
 }
 
@@ -204,7 +204,7 @@ pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeErr
 /// # Errors
 /// [`EnvelopeError`] where it is cut short, not ours, or of another release.
 pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), EnvelopeError> {
-    let short = || EnvelopeError::Malformed(format!("{} bytes are too few", message.len()));
+    let short = || EnvelopeError::Malformed(format!("truncated at {} bytes", message.len()));
     let format = *message.first().ok_or_else(short)?;
     if format != FORMAT {
         return Err(EnvelopeError::Format(format));

@@ -41,7 +41,7 @@ impl Frames {
 
 /// What a payload holds; nothing is copied.
 pub(super) fn read(payload: &Bytes) -> Result<Vec<Bytes>, EnvelopeError> {
-    let malformed = || EnvelopeError::Malformed("several requests in one message, cut short".to_owned());
+    let malformed = || EnvelopeError::Malformed("truncated batch of requests".to_owned());
     if payload.first() != Some(&MARK) {
         return Err(malformed());
     }

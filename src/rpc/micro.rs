@@ -175,7 +175,7 @@ impl MicroService {
             let Some(reply) = request.reply else { continue };
             let answer = Message { subject: reply, payload: self.answer(verb), ..Message::default() };
             if let Err(error) = bus.answer(answer).await {
-                tracing::debug!(%error, "discovery request not answered");
+                tracing::debug!(%error, "failed to respond to a discovery request");
             }
         }
     }

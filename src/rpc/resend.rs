@@ -128,7 +128,9 @@ impl Sendings {
     pub(super) fn refused(&self, partition: PartitionId, error: ServiceError) -> CallError {
         match &self.unanswered {
             Some(before) if self.doubts(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
-                let reason = format!("{before}; sent again, it was refused ({}): {}", error.code, error.message);
+                let before = cause(before);
+                let reason =
+                    format!("{before}, and a retry was rejected with {}: {}", error.code, cause(&error.message));
                 CallError::Unknown { partition, reason }
             }
             _ => CallError::Service(error),
@@ -137,14 +139,30 @@ impl Sendings {
 
     /// The end of its time.
     pub(super) fn over(&self, partition: PartitionId, waited: Duration, last: String) -> CallError {
-        match &self.unanswered {
+        let last = cause(&last).to_owned();
+        match self.unanswered.as_deref().map(cause) {
             // What changes nothing was not executed in any sense that matters.
-            Some(before) if self.reads => CallError::Unavailable { partition, waited, reason: before.clone() },
-            Some(before) if *before == last => CallError::Unknown { partition, reason: last },
-            Some(before) => CallError::Unknown { partition, reason: format!("{before}; sent again: {last}") },
+            Some(before) if self.reads => CallError::Unavailable { partition, waited, reason: before.to_owned() },
+            Some(before) if before == last => CallError::Unknown { partition, reason: last },
+            Some(before) => {
+                CallError::Unknown { partition, reason: format!("{before}, and the last retry failed: {last}") }
+            }
             None => CallError::Unavailable { partition, waited, reason: last },
         }
     }
+}
+
+/// The cause in an error message, without its verdict and advice. Those hold for one attempt and may be wrong for the
+/// whole call: a retry is "not executed" even if the first attempt was.
+fn cause(message: &str) -> &str {
+    const PREFIXES: [&str; 2] = ["not executed: ", "outcome unknown: "];
+    // Nodes of earlier releases say "nothing was executed".
+    const SUFFIXES: [&str; 4] =
+        ["; not executed", "; outcome unknown", "; nothing was executed", ": nothing was executed"];
+    if let Some(rest) = PREFIXES.iter().find_map(|prefix| message.strip_prefix(prefix)) {
+        return rest.rsplit_once("; ").map_or(rest, |(cause, _advice)| cause);
+    }
+    SUFFIXES.iter().find_map(|suffix| message.split_once(suffix)).map_or(message, |(cause, _verdict)| cause)
 }
 
 #[cfg(test)]
@@ -206,6 +224,30 @@ mod tests {
         reads.unanswered("silence".to_owned());
         assert_eq!(reads.over(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
         assert_eq!(reads.refused(PARTITION, refusal()).code(), "precondition_failed");
+    }
+
+    #[test]
+    fn the_message_of_a_retried_call_has_one_verdict() {
+        let mut writes = sendings(Resend::Once(None));
+        writes.unanswered("owner a did not respond".to_owned());
+        for message in [
+            "the key exists",
+            "not executed: the key exists; read it first",
+            "the key exists; not executed",
+            "the key exists; nothing was executed",
+        ] {
+            assert_eq!(
+                writes.refused(PARTITION, ServiceError::new("precondition_failed", message)).to_string(),
+                "outcome unknown: owner a did not respond, and a retry was rejected with precondition_failed: the key \
+                 exists (partition 0); the request may have been executed, so check its effect before retrying"
+            );
+        }
+        writes.unanswered("outcome unknown: the first attempt is too old; read the key".to_owned());
+        assert_eq!(
+            writes.over(PARTITION, FIRST_WAIT, "the request deadline had passed".to_owned()).to_string(),
+            "outcome unknown: the first attempt is too old, and the last retry failed: the request deadline had \
+             passed (partition 0); the request may have been executed, so check its effect before retrying"
+        );
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::types::RequestId;
 ///
 /// It waits [`WRITE_TIMEOUT`] for its answer unless told otherwise: a call that may change something is given more time,
 /// because to give it up leaves its outcome unknown.
-#[must_use = "a call is made by awaiting it"]
+#[must_use = "a call does nothing unless it is awaited"]
 pub struct RoutedCall<'a> {
     caller: &'a dyn Caller,
     key: Bytes,

@@ -174,7 +174,7 @@ impl Router {
             Some(route) => Box::pin(self.ask_owner(&route, call)).await,
             None => {
                 call.found_nobody(Epoch::ZERO);
-                Try::Again("it has no owner".to_owned())
+                Try::Again("the partition has no owner".to_owned())
             }
         }
     }
@@ -212,8 +212,8 @@ impl Router {
         match answer {
             Some(Ok(Ok(reply))) => Try::Done(Ok(reply)),
             Some(Ok(Err(refusal))) => refused(refusal),
-            Some(Err(_)) => Try::Unsure("the execution was cut off".to_owned()),
-            None => Try::Unsure("the service did not answer in time".to_owned()),
+            Some(Err(_)) => Try::Unsure("execution was interrupted".to_owned()),
+            None => Try::Unsure("the service did not respond in time".to_owned()),
         }
     }
 
@@ -255,7 +255,7 @@ impl Router {
         let answer = match self.answer_of(asking, way, wait, call).await {
             Heard::This(answer) => answer,
             Heard::Earlier(reply) => return Try::Done(Ok(reply)),
-            Heard::Nothing => return silent(format!("its owner {} did not answer", route.owner)),
+            Heard::Nothing => return silent(format!("owner {} did not respond", route.owner)),
         };
         match answer {
             Ok(message) => {
@@ -264,7 +264,7 @@ impl Router {
             }
             Err(RequestError::NoResponders(_)) => {
                 call.found_nobody(route.epoch);
-                Try::Again(format!("its owner {} is not reachable", route.owner))
+                Try::Again(format!("owner {} is not reachable", route.owner))
             }
             Err(RequestError::NotSent(BusError::TooLarge { size, limit })) => {
                 Try::Done(Err(CallError::TooLarge { size, limit }))
@@ -274,7 +274,7 @@ impl Router {
                 call.found_nobody(route.epoch);
                 Try::Again(error.to_string())
             }
-            Err(RequestError::Timeout(..)) => silent(format!("its owner {} did not answer in time", route.owner)),
+            Err(RequestError::Timeout(..)) => silent(format!("owner {} did not respond in time", route.owner)),
         }
     }
 

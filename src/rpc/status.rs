@@ -65,13 +65,14 @@ pub struct Waits {
 impl Waits {
     /// Until it starts empty, in so many seconds.
     pub fn until_empty_start(lost: Vec<NodeName>, remaining_seconds: f64) -> Self {
-        let hint = "it starts empty by itself then; 'nats-ring on-loss wait' keeps it from that".to_owned();
+        let hint =
+            "the partition then starts empty automatically; run 'nats-ring on-loss wait' to prevent that".to_owned();
         Self { what: WaitsFor::EmptyStart, lost, remaining_seconds: Some(remaining_seconds), hint }
     }
 
     /// Until operators accept the loss.
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
-        let hint = "'nats-ring on-loss accept' lets it start empty; what it held is lost".to_owned();
+        let hint = "run 'nats-ring on-loss accept' to start the partition empty; its data will be lost".to_owned();
         Self { what: WaitsFor::Acceptance, lost, remaining_seconds: None, hint }
     }
 }
@@ -192,7 +193,7 @@ impl StatusAnswer {
     /// # Errors
     /// What is wrong with it.
     pub fn decode(payload: &[u8]) -> Result<Self, String> {
-        serde_json::from_slice(payload).map_err(|error| format!("its answer cannot be read: {error}"))
+        serde_json::from_slice(payload).map_err(|error| format!("cannot decode the node's response: {error}"))
     }
 }
 
@@ -246,6 +247,6 @@ mod tests {
         assert_eq!(json["copies_under_way"]["listed"][0]["node"], "b", "{json}");
         json["colour"] = "red".into();
         assert_eq!(StatusAnswer::decode(json.to_string().as_bytes()), Ok(answer));
-        assert!(StatusAnswer::decode(b"hello").unwrap_err().contains("cannot be read"));
+        assert!(StatusAnswer::decode(b"hello").unwrap_err().contains("cannot decode"));
     }
 }

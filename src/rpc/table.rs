@@ -35,10 +35,14 @@ impl Loss {
         let Self { with, until } = self;
         match until {
             Some(until) => {
-                format!("every copy is lost, with {with}: it starts empty in {} s", until.since(now).as_secs() + 1)
+                format!(
+                    "all replicas are lost (they were on {with}) and the partition starts empty in {} s",
+                    until.since(now).as_secs() + 1
+                )
             }
             None => format!(
-                "every copy is lost, with {with}: it waits until the loss is accepted (nats-ring on-loss accept)"
+                "all replicas are lost (they were on {with}) and the partition is unavailable until the loss is \
+                 accepted (nats-ring on-loss accept)"
             ),
         }
     }
@@ -215,7 +219,7 @@ mod tests {
         let loss = |until| Loss { with: "a and b".to_owned(), until };
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));
         let told = |partition, deadline| table.lost(partition, at(2), at(deadline));
-        assert!(told(lost, 7).unwrap().ends_with("with a and b: it starts empty in 11 s"));
+        assert!(told(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
         assert_eq!((told(lost, 13), told(other, 7)), (None, None));
         assert!(told(accepted, 900).unwrap().contains("accept"));
         table.set_lost(BTreeMap::new());

@@ -81,7 +81,8 @@ impl Router {
             let Some((place, result)) = running.next().await else { break };
             outcomes[place] = Some(result);
         }
-        let missing = || CallError::Service(ServiceError::new(ErrorCode::Internal, "a call of several has no outcome"));
+        let missing =
+            || CallError::Service(ServiceError::new(ErrorCode::Internal, "a call in the batch produced no result"));
         outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(|| Err(missing()))).collect()
     }
 
@@ -183,7 +184,7 @@ impl Router {
         let each = |tried: &dyn Fn() -> Try| sent.calls.iter().map(|_| tried()).collect::<Vec<_>>();
         let message = match self.bus().request(&sent.subject, Vec::new(), sent.payload.clone(), wait).await {
             Ok(message) => message,
-            Err(RequestError::Timeout(..)) => return each(&|| silent("its owner did not answer".to_owned())),
+            Err(RequestError::Timeout(..)) => return each(&|| silent("the owner did not respond".to_owned())),
             Err(error) => return each(&|| Try::Again(error.to_string())),
         };
         let frames = match open::<ReplyHead>(&message.payload) {
@@ -197,7 +198,7 @@ impl Router {
         };
         let frames = frames.unwrap_or_default();
         if frames.len() != sent.calls.len() {
-            return each(&|| refused(Refusal::Unknown("the answers to calls made together cannot be read".to_owned())));
+            return each(&|| refused(Refusal::Unknown("cannot decode the responses to the batch".to_owned())));
         }
         let answers = sent.calls.iter().zip(frames);
         answers

@@ -41,7 +41,7 @@ pub(super) fn unheard() -> (String, String) {
 /// What a client gets for what came back: the owner's answer, or why there is none, which `lost` may know better.
 pub(crate) fn to_client(client: String, message: Message, lost: impl FnOnce() -> Option<String>) -> Message {
     if message.headers.iter().any(|(name, _)| name == UNHEARD) {
-        let reason = lost().unwrap_or_else(|| "its owner is not reachable".to_owned());
+        let reason = lost().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
         return plain_message(client, Err(Refusal::NotExecuted(reason)));
     }
     Message { subject: client, reply: None, ..message }
@@ -78,7 +78,8 @@ mod tests {
     fn that_nobody_hears_the_owner_is_told_and_never_an_empty_answer() {
         let answer = Message { payload: "1".into(), ..Message::default() };
         assert_eq!(to_client("c".to_owned(), answer, || None).payload, "1");
-        for (lost, expected) in [(None, "not reachable"), (Some("every copy is lost".to_owned()), "every copy is lost")]
+        for (lost, expected) in
+            [(None, "not reachable"), (Some("all replicas are lost".to_owned()), "all replicas are lost")]
         {
             let message = Message { headers: vec![unheard()], ..Message::default() };
             let unheard = String::from_utf8(to_client("c".to_owned(), message, || lost).payload.to_vec()).unwrap();

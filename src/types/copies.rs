@@ -15,7 +15,7 @@ pub struct Factor(NonZeroU8);
 
 /// Not a number of copies that can be asked for.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{given} copies cannot be asked for: give a number from 1 to {}", Factor::MAX)]
+#[error("invalid replica count {given}: expected a number from 1 to {}", Factor::MAX)]
 pub struct InvalidFactor {
     given: String,
 }
@@ -91,7 +91,7 @@ pub enum Consistency {
 
 /// Not a level of consistency.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("there is no consistency '{given}': give eventual, quorum or strong")]
+#[error("invalid consistency level '{given}': expected eventual, quorum or strong")]
 pub struct UnknownConsistency {
     given: String,
 }
@@ -148,7 +148,7 @@ pub enum OnLoss {
 
 /// Not a way to meet a loss.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("there is no '{given}' on loss: give accept or wait")]
+#[error("invalid on-loss policy '{given}': expected accept or wait")]
 pub struct UnknownOnLoss {
     given: String,
 }

@@ -24,7 +24,7 @@ pub struct Decimal {
 
 /// A text that is no [`Decimal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is no number of at most {DIGITS_MAX} digits, {FRACTION_MAX} behind the point, without an exponent")]
+#[error("expected a number with at most {DIGITS_MAX} digits, at most {FRACTION_MAX} decimal places and no exponent")]
 pub struct InvalidDecimal;
 
 impl Decimal {

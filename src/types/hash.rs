@@ -70,7 +70,7 @@ fn modulo(hash: u32, count: PartitionCount) -> PartitionId {
 
 /// A key hash that this release does not know.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("key hash '{0}' is not known; known: xxh3, nats")]
+#[error("invalid key hash '{0}': expected xxh3 or nats")]
 pub struct UnknownKeyHash(pub String);
 
 impl FromStr for KeyHash {

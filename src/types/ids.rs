@@ -16,8 +16,8 @@ pub const NAME_MAX_BYTES: usize = 64;
 /// A name that cannot be one subject token and one KV key token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{what} name '{given}' is not usable: 1 to {NAME_MAX_BYTES} of the characters a-z A-Z 0-9 - _ are allowed \
-     (it becomes one token of NATS subjects and keys)"
+    "invalid {what} name '{given}': use 1 to {NAME_MAX_BYTES} of the characters a-z A-Z 0-9 - _ (the name becomes one \
+     token of NATS subjects and keys)"
 )]
 pub struct InvalidName {
     /// `ring` or `node`.
@@ -225,7 +225,7 @@ impl PartitionCount {
 impl TryFrom<u16> for PartitionCount {
     type Error = String;
     fn try_from(count: u16) -> Result<Self, String> {
-        Self::new(count).ok_or_else(|| format!("partition count {count} is outside 1 to {}", Self::MAX))
+        Self::new(count).ok_or_else(|| format!("invalid partition count {count}: expected 1 to {}", Self::MAX))
     }
 }
 

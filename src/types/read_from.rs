@@ -23,7 +23,7 @@ pub enum ReadFrom {
 
 /// Nobody that a read could come from.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{given}' is nobody to read from: give owner, available, nearest or any")]
+#[error("invalid read preference '{given}': expected owner, available, nearest or any")]
 pub struct UnknownReadFrom {
     given: String,
 }

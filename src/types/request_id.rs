@@ -16,7 +16,7 @@ pub struct RequestId(u128);
 
 /// A name of a request that is none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("it has {0} bytes; 1 to {REQUEST_NAME_MAX_BYTES} printable ASCII characters name a request")]
+#[error("invalid request ID of {0} bytes: expected 1 to {REQUEST_NAME_MAX_BYTES} printable ASCII characters")]
 pub struct InvalidRequestName(usize);
 
 impl RequestId {

@@ -13,7 +13,7 @@ const RESTART_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) async fn panics(task: &'static str, work: impl Future<Output = ()>) -> bool {
     let has_panicked = AssertUnwindSafe(work).catch_unwind().await.is_err();
     if has_panicked {
-        tracing::error!(task, "a background task panicked and is started again");
+        tracing::error!(task, "background task panicked; restarting it");
         tokio::time::sleep(RESTART_PAUSE).await;
     }
     has_panicked

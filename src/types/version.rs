@@ -39,7 +39,7 @@ impl fmt::Display for Version {
 
 /// A `<epoch>.<sequence>` that is none, as nodes write it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a version: expected <epoch>.<number>, such as \"4.17\"")]
+#[error("invalid version: expected <epoch>.<number>, such as \"4.17\"")]
 pub struct VersionError;
 
 impl FromStr for Version {

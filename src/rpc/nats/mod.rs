@@ -71,7 +71,7 @@ impl NatsBus {
             InboxError::NotSent(reason) => BusError::Client(reason),
             InboxError::NoResponders => BusError::Client("no responders".to_owned()),
             InboxError::Timeout if !self.connection.is_connected() => BusError::Disconnected,
-            InboxError::Timeout => BusError::Client("the server did not answer in time".to_owned()),
+            InboxError::Timeout => BusError::Client("the server did not respond in time".to_owned()),
         }
     }
 }
@@ -173,7 +173,11 @@ impl Bus for NatsBus {
                 return Ok(Box::new(Listening::new(heard)));
             }
             // The listener has warned, once for all subjects.
-            tracing::debug!(subject, "requests arrive by the data connection: one that is no text would cut that");
+            tracing::debug!(
+                subject,
+                "subscribing on the data connection instead of the listener; a request that is not valid UTF-8 would \
+                 disconnect it"
+            );
         }
         // Where a server has no room for one more connection, say: better than not to hear at all.
         self.subscribe(subject, queue, capacity).await

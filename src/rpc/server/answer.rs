@@ -40,6 +40,18 @@ impl Refusal {
             Self::NotExecuted(reason) | Self::Overloaded(reason) | Self::Unknown(reason) => reason,
         }
     }
+
+    /// The message with its verdict and advice, for a plain client: it has no router to add them.
+    fn explained(&self) -> String {
+        match self {
+            Self::Service(error) => error.message.clone(),
+            Self::NotExecuted(reason) => format!("not executed: {reason}; safe to retry"),
+            Self::Overloaded(reason) => format!("not executed: {reason}; retry later"),
+            Self::Unknown(reason) => format!(
+                "outcome unknown: {reason}; the request may have been executed, so check its effect before retrying"
+            ),
+        }
+    }
 }
 
 /// Where the answer goes.
@@ -77,7 +89,7 @@ impl Answer {
             Self::Plain(subject) => bus.answer(plain_message(subject, result)),
         };
         if let Err(error) = sending.await {
-            tracing::debug!(%partition, %error, "answer not sent");
+            tracing::debug!(%partition, %error, "failed to send a response");
         }
     }
 }
@@ -103,13 +115,13 @@ pub fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message
             subject,
             reply: None,
             headers: error_headers(&refusal),
-            payload: error_body(refusal.code(), refusal.message()),
+            payload: error_body(refusal.code(), &refusal.explained()),
         },
     }
 }
 
 fn error_headers(refusal: &Refusal) -> Headers {
-    let message = refusal.message().replace(['\r', '\n'], " ");
+    let message = refusal.explained().replace(['\r', '\n'], " ");
     vec![
         ("Nats-Service-Error".to_owned(), message),
         ("Nats-Service-Error-Code".to_owned(), http_status_of(refusal.code()).to_string()),

@@ -41,7 +41,7 @@ impl Server {
         deadline: Time,
     ) -> Result<(), Refusal> {
         let Some(mut question) = early.or_else(|| ask(grant)) else {
-            return Err(self.unconfirmed(operation, "the owner lost its lease while it was executed"));
+            return Err(self.unconfirmed(operation, "the lease expired during execution"));
         };
         let limit = deadline.min(self.parts.clock.now() + self.parts.limits.execution);
         loop {
@@ -55,9 +55,11 @@ impl Server {
                     self.parts.observer.confirmed();
                     return Ok(());
                 }
-                Ok(_) => return Err(self.unconfirmed(operation, "its copies follow another owner, or are gone")),
+                Ok(_) => {
+                    return Err(self.unconfirmed(operation, "its replicas follow another owner or are unavailable"));
+                }
                 Err(_) if left.is_zero() || !grant.may_be_confirmed() => {
-                    return Err(self.unconfirmed(operation, "not all copies have confirmed in time who owns"));
+                    return Err(self.unconfirmed(operation, "not all replicas confirmed its ownership in time"));
                 }
                 Err(_) => {}
             }

@@ -41,7 +41,7 @@ impl Server {
         let running = RunningGuard { server: &self, partition };
         if left.is_zero() {
             drop(running);
-            return Box::pin(self.refuse(job, Refusal::NotExecuted("its deadline had passed".into()))).await;
+            return Box::pin(self.refuse(job, Refusal::NotExecuted("the request deadline had passed".into()))).await;
         }
         if let Some(prepared) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);
@@ -88,8 +88,8 @@ impl Server {
                 Ok(()) => (result.map_err(Refusal::Service), until),
                 Err(refusal) => (Err(refusal), None),
             },
-            Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while it was executed".into())), None),
-            None => (Err(Refusal::Unknown(format!("the service did not answer within {limit:?}"))), None),
+            Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while executing the request".into())), None),
+            None => (Err(Refusal::Unknown(format!("the service did not respond within {limit:?}"))), None),
         }
     }
 

@@ -222,7 +222,7 @@ impl Server {
                 let limit = self.parts.limits.running;
                 if self.running.fetch_add(1, Ordering::Relaxed) >= limit {
                     self.running.fetch_sub(1, Ordering::Relaxed);
-                    let reason = format!("{limit} requests are being executed on this node already");
+                    let reason = format!("the node is already executing its limit of {limit} requests");
                     return Decision::Refuse(job, Refusal::Overloaded(reason));
                 }
                 slot.running += 1;
@@ -249,11 +249,11 @@ impl Server {
 
     fn park(&self, slot: &mut Slot, job: Job) -> Decision {
         if self.closed.load(Ordering::SeqCst) {
-            return Decision::Refuse(job, Refusal::NotExecuted("this node is not in the ring".to_owned()));
+            return Decision::Refuse(job, Refusal::NotExecuted("the node is not in the ring".to_owned()));
         }
         let limit = self.parts.limits.parked;
         if guard::holds(Guard::ParkedBound) && slot.parked.len() >= limit {
-            let reason = format!("{limit} requests are waiting for partition {} already", job.partition);
+            let reason = format!("{limit} requests are already waiting for partition {}", job.partition);
             return Decision::Refuse(job, Refusal::Overloaded(reason));
         }
         let partition = job.partition;
@@ -283,7 +283,9 @@ impl Server {
     /// there: its router waits for the answer itself.
     async fn pass_on(&self, job: Job, route: &Route) {
         let reply = match &job.answer {
-            Answer::Here(_) => return self.refuse(job, Refusal::NotExecuted("owned by another node".into())).await,
+            Answer::Here(_) => {
+                return self.refuse(job, Refusal::NotExecuted("the partition is owned by another node".into())).await;
+            }
             Answer::Nobody => None,
             Answer::Plain(reply) if job.hops == 0 && self.hears_for(reply, job.partition) => {
                 Some(way_back::by(&self.parts.me, &route.subject, (job.partition, reply)))
@@ -291,7 +293,7 @@ impl Server {
             Answer::Native(reply) | Answer::Plain(reply) => Some(reply.clone()),
         };
         if guard::holds(Guard::HopLimit) && job.hops >= MAX_HOPS {
-            let reason = format!("it was passed on {MAX_HOPS} times and no node took itself for the owner");
+            let reason = format!("the request was forwarded {MAX_HOPS} times without reaching the owner");
             return self.refuse(job, Refusal::NotExecuted(reason)).await;
         }
         let sent = match job.passed_on(route, self.parts.clock.now()) {
@@ -405,7 +407,7 @@ impl Server {
         for partition in self.parts.partitions.ids() {
             let parked = self.slot(partition).map(|mut slot| std::mem::take(&mut slot.parked)).unwrap_or_default();
             for job in parked {
-                self.refuse(job, Refusal::NotExecuted("the node is leaving".into())).await;
+                self.refuse(job, Refusal::NotExecuted("the node is leaving the ring".into())).await;
             }
         }
         self.tasks.close();

@@ -156,7 +156,7 @@ async fn between_two_who_disagree() -> usize {
     let count = passed_on(&mut a, &mut b, 100).await;
     if count < 100 {
         let answer = answers.next().now_or_never().flatten().expect("it is answered");
-        assert!(format!("{:?}", answer.headers).contains("passed on 8 times"), "{answer:?}");
+        assert!(format!("{:?}", answer.headers).contains("forwarded 8 times"), "{answer:?}");
     }
     count
 }

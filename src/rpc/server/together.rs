@@ -62,13 +62,13 @@ impl Server {
         }
         let mut answers = Frames::default();
         for (reads, answer) in under_way {
-            let cut_off = || Err(Refusal::Unknown("the execution was cut off".to_owned()));
+            let cut_off = || Err(Refusal::Unknown("execution was interrupted".to_owned()));
             let result = answer.await.unwrap_or_else(|_| cut_off());
             let epoch = result.as_ref().map_or(Epoch::ZERO, |reply| reply.epoch);
             let sealed = |result| native(String::new(), &self.parts.me, epoch, result).payload;
             let mut frame = sealed(result.map(|reply| reply.payload));
             if answers.len_with(frame.len()) > room {
-                let reason = "its answer does not fit a message with the others".to_owned();
+                let reason = "the response did not fit in one message with the rest of the batch".to_owned();
                 frame = sealed(Err(if reads { Refusal::NotExecuted(reason) } else { Refusal::Unknown(reason) }));
             }
             answers.add(&frame);

@@ -22,7 +22,7 @@ impl Server {
             Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
             Ok(Err(error)) => Refusal::Service(error),
             Err(_) => Refusal::NotExecuted(
-                "what it waits for, such as a database behind the cache, was not there by its deadline".to_owned(),
+                "a dependency, such as the backing database, was not ready before the deadline".to_owned(),
             ),
         };
         self.refuse(job, refusal).await;
@@ -49,7 +49,7 @@ impl Server {
                 _ => continue,
             };
             for job in late {
-                let reason = format!("partition {partition} had no serving owner until the deadline");
+                let reason = format!("partition {partition} had no serving owner before the deadline");
                 self.refuse(job, Refusal::NotExecuted(reason)).await;
             }
         }
@@ -66,7 +66,9 @@ pub(super) async fn answered_after(
         Ok(Ok(())) => result,
         Ok(Err(error)) => Err(Refusal::Service(error)),
         Err(_) => Err(Refusal::Unknown(
-            "it was executed, and what its answer waits for, such as a database behind the cache, was not done by its deadline".to_owned(),
+            "the owner applied the request, but a dependency, such as the backing database, did not \
+             finish before the deadline"
+                .to_owned(),
         )),
     }
 }

@@ -15,7 +15,7 @@ const MARK: &[u8] = b"\xef\xbb\xbf";
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(file)?).collect();
     let chain = chain.ok().filter(|chain| !chain.is_empty());
-    chain.ok_or_else(|| format!("'{}' holds no certificate in PEM form", file.display()))
+    chain.ok_or_else(|| format!("'{}' contains no certificate in PEM format", file.display()))
 }
 
 /// The private key of a file.
@@ -24,7 +24,7 @@ pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
 /// What is wrong with the file, by name.
 pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(&read(file)?)
-        .map_err(|_| format!("'{}' holds no private key in PEM form", file.display()))
+        .map_err(|_| format!("'{}' contains no private key in PEM format", file.display()))
 }
 
 /// Whether only [`certificates`] and [`private_key`] can read it.

@@ -16,12 +16,12 @@ pub(crate) fn read(file: &Path) -> Result<String, String> {
 fn decoded(mut bytes: Vec<u8>) -> Result<String, String> {
     // Of UTF-16 every second byte is zero in most texts, with a mark or without.
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.contains(&0) {
-        return Err("it is in UTF-16, as some editors save: save it as UTF-8".to_owned());
+        return Err("the file is encoded as UTF-16: save it as UTF-8".to_owned());
     }
     if bytes.starts_with(MARK) {
         bytes.drain(..MARK.len());
     }
-    String::from_utf8(bytes).map_err(|_| "it is not in UTF-8: save it as that".to_owned())
+    String::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8: save it as UTF-8".to_owned())
 }
 
 #[cfg(test)]

@@ -113,11 +113,17 @@ impl Routing {
         loop {
             let began = self.parts.clock.now();
             match AssertUnwindSafe(self.follow(&found)).catch_unwind().await {
-                Ok(Ended::Reset(reason)) => tracing::warn!(%ring, reason, "the ring's store is not what it was"),
+                Ok(Ended::Reset(reason)) => tracing::warn!(
+                    %ring, reason,
+                    "the ring's metadata was lost or rolled back"
+                ),
                 Ok(Ended::Meta(meta)) => {
-                    tracing::info!(%ring, generation = %meta.generation, "the ring goes on under another meta");
+                    tracing::info!(
+                        %ring, generation = %meta.generation,
+                        "the ring's metadata changed; following the new generation"
+                    );
                 }
-                Err(_) => tracing::error!(%ring, "following the ring panicked; it begins anew"),
+                Err(_) => tracing::error!(%ring, "the task that follows the ring panicked; restarting it"),
             }
             if self.parts.clock.now().since(began) > LAST_PAUSE {
                 pause = FIRST_PAUSE;
@@ -136,8 +142,8 @@ impl Routing {
                     self.adopt(&found.meta);
                     return found;
                 }
-                Ok(None) => tracing::debug!(ring = %self.parts.ring, "the ring has no meta"),
-                Err(error) => tracing::debug!(ring = %self.parts.ring, %error, "the ring cannot be read yet"),
+                Ok(None) => tracing::debug!(ring = %self.parts.ring, "the ring has no 'meta' record"),
+                Err(error) => tracing::debug!(ring = %self.parts.ring, %error, "cannot read the ring's metadata yet"),
             }
         }
     }

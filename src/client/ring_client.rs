@@ -29,8 +29,8 @@ pub enum ClientError {
     Connect(#[from] ConnectError),
     /// No node has ever started this ring here.
     #[error(
-        "there is no ring '{ring}' on this NATS (its bucket '{bucket}' is not there, or empty): start a node of it first, or \
-         correct the name"
+        "there is no ring '{ring}' on this NATS server (bucket '{bucket}' is missing or empty): start a node first, \
+         or check the ring name"
     )]
     NoSuchRing {
         /// The name that was asked for.
@@ -47,7 +47,7 @@ pub enum ClientError {
         reason: String,
     },
     /// The ring's bucket does not answer.
-    #[error("the bucket of ring '{ring}' cannot be read: {reason}; see whether JetStream answers, 'nats stream ls -a'")]
+    #[error("cannot read the bucket of ring '{ring}': {reason}; check JetStream with 'nats stream ls -a'")]
     Store {
         /// Which ring.
         ring: RingName,
@@ -146,7 +146,7 @@ impl RingClient {
         match tokio::time::timeout(FIRST_READ_TIMEOUT, client.inner.routing.until_seen()).await {
             Ok(()) => Ok(client),
             Err(_) => {
-                let reason = format!("its owners were not read within {FIRST_READ_TIMEOUT:?}");
+                let reason = format!("partition owners were not loaded within {FIRST_READ_TIMEOUT:?}");
                 Err(ClientError::Store { ring: client.inner.ring.clone(), reason })
             }
         }

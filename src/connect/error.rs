@@ -9,7 +9,7 @@ pub const SERVER_VERSION_MIN: (u64, u64, u64) = (2, 11, 0);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// A server's URL cannot be used.
-    #[error("NATS server '{url}' cannot be used: {reason}; write nats://host:port, several separated by commas")]
+    #[error("invalid NATS server URL '{url}': {reason}; expected nats://host:port, or several separated by commas")]
     BadUrl {
         /// The text that was refused, without its password.
         url: String,
@@ -17,7 +17,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// The credentials file cannot be used.
-    #[error("credentials file '{file}' cannot be used: {reason}")]
+    #[error("cannot use credentials file '{file}': {reason}")]
     CredsFile {
         /// The file.
         file: String,
@@ -25,7 +25,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// A file for TLS cannot be used.
-    #[error("TLS file '{file}' cannot be used: {reason}; check nats-ca, nats-cert and nats-key")]
+    #[error("cannot use TLS file '{file}': {reason}; check --nats-ca, --nats-cert and --nats-key")]
     TlsFile {
         /// The file.
         file: String,
@@ -43,7 +43,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// The server refused the credentials. Not retried.
-    #[error("NATS at {servers} refused the credentials ({kind}): check user, password, token, nkey or creds file")]
+    #[error("NATS at {servers} rejected the credentials ({kind}): check user, password, token, nkey or creds file")]
     Authorization {
         /// Who refused.
         servers: String,
@@ -52,7 +52,8 @@ pub enum ConnectError {
     },
     /// The server knows the user, who may not do what is needed. Not retried.
     #[error(
-        "NATS at {servers} does not permit what is needed: {reason}; give the user the permissions of docs/guides/security.md"
+        "NATS at {servers} denied a required permission: {reason}; give the user the permissions listed in \
+         docs/guides/security.md"
     )]
     Forbidden {
         /// Who refused.
@@ -62,7 +63,8 @@ pub enum ConnectError {
     },
     /// Encryption could not be agreed on. Not retried.
     #[error(
-        "TLS with {servers} failed: {reason}; check the certificates, names and --nats-ca, and whether the server speaks TLS"
+        "TLS with {servers} failed: {reason}; check the certificates, host names and --nats-ca, and that the server \
+         has TLS enabled"
     )]
     Tls {
         /// With whom.
@@ -72,7 +74,7 @@ pub enum ConnectError {
     },
     /// The server is older than this release can rely on.
     #[error(
-        "NATS server {found} is too old: at least {}.{}.{} is needed, upgrade the server",
+        "NATS server {found} is too old: upgrade it to {}.{}.{} or later",
         SERVER_VERSION_MIN.0, SERVER_VERSION_MIN.1, SERVER_VERSION_MIN.2
     )]
     ServerTooOld {

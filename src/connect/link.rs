@@ -79,7 +79,7 @@ impl Log {
         let connection = self.told.connection();
         match (connected, self.away) {
             (false, None) => {
-                tracing::warn!(connection, "connection to NATS lost; trying to get it back");
+                tracing::warn!(connection, "connection to NATS lost; reconnecting");
                 self.away = Some((Instant::now(), AWAY_REPORT_FIRST));
             }
             (false, Some((since, again_after))) if since.elapsed() >= again_after => {
@@ -88,11 +88,11 @@ impl Log {
                 self.away = Some((since, again_after + again_after.min(AWAY_REPORT_MAX)));
             }
             (true, Some((since, _))) => {
-                tracing::info!(connection, away = ?since.elapsed(), "connection to NATS is back");
+                tracing::info!(connection, away = ?since.elapsed(), "connection to NATS restored");
                 self.away = None;
                 self.told.forget_reason();
             }
-            (true, None) if changed => tracing::info!(connection, "connection to NATS was lost, and is back"),
+            (true, None) if changed => tracing::info!(connection, "connection to NATS was interrupted and restored"),
             _ => {}
         }
     }

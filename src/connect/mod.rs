@@ -197,7 +197,7 @@ async fn reach(
         }
         if error.kind() == ConnectErrorKind::TimedOut || reason.contains("got nothing") {
             // Such a server waits for the client's first word: it looks like one that hangs, until it hangs up.
-            reason.push_str("; one with handshake_first needs --nats-tls-first");
+            reason.push_str("; a server with handshake_first needs --nats-tls-first");
         }
         if started.elapsed() >= wait {
             return Err(ConnectError::Unreachable { servers, waited: wait, reason });

@@ -122,7 +122,7 @@ impl ConnectOptions {
             })
             .collect::<Result<Vec<_>, _>>()?;
         if addresses.is_empty() {
-            let reason = "no server is named".to_owned();
+            let reason = "no server was given".to_owned();
             return Err(ConnectError::BadUrl { url: self.servers.join(","), reason });
         }
         Ok(addresses)
@@ -135,7 +135,8 @@ impl ConnectOptions {
         let mut named: Vec<Credentials> = addresses.iter().filter_map(named_in_url).collect();
         named.dedup();
         if let (Credentials::None, [_, _, ..]) = (&self.credentials, &named[..]) {
-            let reason = "another server's URL names another user: give one login apart from the URLs".to_owned();
+            let reason =
+                "the server URLs name different users: give one set of credentials separately from the URLs".to_owned();
             return Err(ConnectError::BadUrl { url: shown(&addresses), reason });
         }
         let login = match (&self.credentials, named.pop()) {
@@ -179,8 +180,10 @@ async fn with_credentials(
         Credentials::Token(token) => options.token(token.clone()),
         #[cfg(not(feature = "nkeys"))]
         Credentials::NkeySeed(_) | Credentials::CredsFile(_) => {
-            let reason =
-                format!("a {credentials:?} needs the feature \"nkeys\" of the crate {}", env!("CARGO_PKG_NAME"));
+            let reason = format!(
+                "credentials ({credentials:?}) need the \"nkeys\" feature of the {} crate",
+                env!("CARGO_PKG_NAME")
+            );
             return Err(ConnectError::Client(reason));
         }
         #[cfg(feature = "nkeys")]

@@ -80,7 +80,7 @@ impl Watch {
                 self.follow(heartbeat, data).await;
             }
         } else if silent >= self.patience_now() && told.forbidden().is_none() {
-            let why = (self.tries == 0).then_some("JetStream does not answer by way of this server");
+            let why = (self.tries == 0).then_some("JetStream is not responding through this server");
             self.tries += 1;
             heartbeat.change_server(why).await;
             // Only a new question counts against the new server.
@@ -104,7 +104,7 @@ impl Watch {
         self.unheard += 1;
         if self.unheard >= UNHEARD_MAX {
             self.unheard = 0;
-            data.change_server(Some("this server is cut off from the others")).await;
+            data.change_server(Some("this server is isolated from the rest of its cluster")).await;
         }
     }
 }
@@ -140,7 +140,7 @@ impl Connection {
             return;
         }
         if let Some(why) = why.filter(|_| !is_alone) {
-            tracing::warn!(connection = told.connection(), server = left.server_name, "{why}: trying another one");
+            tracing::warn!(connection = told.connection(), server = left.server_name, "{why}: trying another server");
         }
         told.set_leaving(true);
         for _ in 0..CHANGES_MAX {

@@ -79,7 +79,7 @@ impl Tls {
         match &self.client_certificate {
             Some((certificate, key)) => builder
                 .with_client_auth_cert(pem::certificates(certificate)?, pem::private_key(key)?)
-                .map_err(|error| format!("'{}' and its key: {error}", certificate.display())),
+                .map_err(|error| format!("certificate '{}' and its key: {error}", certificate.display())),
             None => Ok(builder.with_no_client_auth()),
         }
     }
@@ -92,7 +92,7 @@ fn check(file: &Path, marker: &str, what: &'static str) -> Result<(), ConnectErr
     if String::from_utf8_lossy(&text).contains(marker) {
         return Ok(());
     }
-    Err(fail(format!("it holds no {what} in PEM form")))
+    Err(fail(format!("the file contains no {what} in PEM format")))
 }
 
 /// What the TLS library said, where it was the one to fail. The client calls most of its failures I/O.

@@ -63,12 +63,14 @@ impl Told {
             }
             Event::ServerError(error) => {
                 if let Some(held_back) = self.refusals.pass(BootClock.now()) {
-                    tracing::warn!(connection = self.connection, %error, held_back, "NATS refuses");
+                    tracing::warn!(connection = self.connection, %error, held_back, "NATS reported an error");
                 }
                 self.set_reason(error.to_string());
             }
             Event::ClientError(error) => self.set_reason(error.to_string()),
-            Event::LameDuckMode => tracing::info!(connection = self.connection, "this NATS server is about to stop"),
+            Event::LameDuckMode => {
+                tracing::info!(connection = self.connection, "the NATS server is about to shut down (lame duck mode)")
+            }
             _ => {}
         }
         self.changed.notify_one();
@@ -103,7 +105,7 @@ impl Told {
             tracing::warn!(
                 connection = self.connection,
                 server,
-                "{why}, and no other is known: name all servers of the cluster in the NATS address"
+                "{why}, and no other server is known: list all servers of the cluster in the NATS URL"
             );
         }
     }
@@ -115,8 +117,8 @@ impl Told {
                 connection = self.connection,
                 stream,
                 held_back,
-                "this JetStream stream stores what is sent to the ring and answers it first, so that clients take its answers for \
-                 those of the ring: give the stream other subjects ('nats stream edit'), or the ring another name"
+                "a JetStream stream captures the ring's subjects, so clients receive its acknowledgements instead of \
+                 the ring's responses: change the stream's subjects ('nats stream edit') or rename the ring"
             );
         }
     }

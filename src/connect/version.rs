@@ -27,8 +27,8 @@ pub(crate) fn loses_keys(version: &str) -> Option<String> {
     let (first, last) = LOSE_KEYS;
     numbers(version).filter(|found| (first..=last).contains(found)).map(|_| {
         format!(
-            "NATS server {version} loses keys of the ring's bucket when it restarts, and then partitions cannot be written any more: \
-             upgrade it to 2.12.10 or later, and see docs/guides/operating.md for what to remove first"
+            "NATS server {version} loses keys from the ring's bucket when it restarts, which leaves partitions \
+             unwritable: upgrade it to 2.12.10 or later, and first see docs/guides/upgrading.md for the files to remove"
         )
     })
 }

@@ -120,7 +120,7 @@ impl Follower {
         if self.store.identity().await.is_ok_and(|identity| identity != self.identity) {
             self.over = true;
             return Some(Followed::Reset(
-                "the bucket's 'meta' is another one: the bucket was deleted and created again, or went back".to_owned(),
+                "the bucket's 'meta' record changed: the bucket was recreated or rolled back".to_owned(),
             ));
         }
         // Jittered, so that all who follow do not come back in one moment.
@@ -172,7 +172,7 @@ pub(crate) fn read_entry(entry: Entry) -> Option<Update> {
     match Record::decode(&key, &entry.value?) {
         Ok(record) => Some(Update { key, revision: entry.revision, record }),
         Err(error) => {
-            tracing::error!(%error, "record left out");
+            tracing::error!(%error, "ignoring a record that cannot be decoded");
             None
         }
     }
@@ -197,9 +197,9 @@ pub(crate) async fn read_records(store: &dyn Store, scope: WatchScope) -> Result
     let fail = |reason: String| ReadMetaError::Store(reason);
     let mut items = store.watch(scope).await.map_err(|error| fail(error.to_string()))?;
     let first = tokio::time::timeout(META_TIMEOUT, items.next());
-    match first.await.map_err(|_| fail(format!("no answer within {META_TIMEOUT:?}")))? {
+    match first.await.map_err(|_| fail(format!("no response within {META_TIMEOUT:?}")))? {
         Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().filter_map(read_entry).collect()),
-        other => Err(fail(format!("the watch began with {other:?}"))),
+        other => Err(fail(format!("the watch began with an unexpected item: {other:?}"))),
     }
 }
 
@@ -216,7 +216,7 @@ pub(crate) async fn read_leases(store: &dyn Store, scope: WatchScope) -> Result<
 pub async fn read_meta(store: &dyn Store) -> Result<Option<(Revision, Meta)>, ReadMetaError> {
     let fail = |reason: String| ReadMetaError::Store(reason);
     let read = tokio::time::timeout(META_TIMEOUT, store.meta()).await;
-    let found = read.map_err(|_| fail(format!("no answer within {META_TIMEOUT:?}")))?;
+    let found = read.map_err(|_| fail(format!("no response within {META_TIMEOUT:?}")))?;
     let Some(Entry { value: Some(value), revision, .. }) = found.map_err(|error| fail(error.to_string()))? else {
         return Ok(None);
     };

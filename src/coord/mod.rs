@@ -76,13 +76,13 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum CasError {
     /// Another revision is there. It did not apply.
-    #[error("another revision is there")]
+    #[error("revision conflict")]
     Conflict,
     /// No answer in time, or the connection went away: it may have applied, or may still apply later.
     #[error("outcome unknown: {0}")]
     Unknown(String),
     /// The store refused it for good (permissions, size, no such bucket). It did not apply.
-    #[error("refused: {0}")]
+    #[error("rejected: {0}")]
     Refused(String),
     /// It never left this process (not connected, or the send queue stayed full): it did not and will not apply.
     #[error("not sent: {0}")]
@@ -91,7 +91,7 @@ pub enum CasError {
 
 /// Why a read or a watch failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("coordination store: {0}")]
+#[error("metadata store: {0}")]
 pub struct StoreError(pub String);
 
 /// A stream that stores what is sent to somebody else, and answers it.
@@ -108,8 +108,9 @@ impl std::fmt::Display for AnsweringStream {
         let Self { name, subject } = self;
         write!(
             f,
-            "JetStream stream '{name}' has the subject '{subject}': it stores what is sent to this ring, and answers in place of its \
-             nodes; give the stream other subjects ('nats stream edit {name}'), or the ring another name ('--platform')"
+            "JetStream stream '{name}' has the subject '{subject}', so it captures this ring's requests and responds \
+             instead of the nodes; change the stream's subjects ('nats stream edit {name}') or rename the ring \
+             ('--platform')"
         )
     }
 }
@@ -190,13 +191,16 @@ pub trait Store: Send + Sync + 'static {
         let meta = Key::Meta.text();
         match items.next().await {
             Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().find(|entry| entry.key == meta)),
-            other => Err(StoreError(format!("the watch began with {other:?}"))),
+            other => Err(StoreError(format!("the watch began with an unexpected item: {other:?}"))),
         }
     }
 
     /// Removes what the key had at `revision`, without a trace. What was written since stays.
     async fn remove(&self, key: &str, revision: Revision) -> Result<(), StoreError> {
-        Err(StoreError(format!("key '{key}' stays at revision {}: this store removes nothing", revision.0)))
+        Err(StoreError(format!(
+            "cannot remove key '{key}' at revision {}: this store does not support removal",
+            revision.0
+        )))
     }
 
     /// Which life of the store this is.

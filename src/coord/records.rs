@@ -299,7 +299,7 @@ pub enum Record {
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// Not JSON of the expected shape.
-    #[error("the value of key '{key}' cannot be read: {source}")]
+    #[error("cannot decode the value of key '{key}': {source}")]
     Malformed {
         /// Which key.
         key: String,

@@ -85,31 +85,34 @@ impl JournalQuery {
         parameters: impl IntoIterator<Item = (String, String)>,
         partition_of: impl Fn(&str) -> PartitionId,
     ) -> Result<Self, ServiceError> {
-        const MOMENT: &str = "a time ago, such as 30m or 2d, or a moment in UTC, such as 2026-12-24T18:00:00Z";
+        const MOMENT: &str =
+            "a duration before now, such as 30m or 2d, or a UTC timestamp, such as 2026-12-24T18:00:00Z";
         let query = parameters.into_iter().try_fold(Self::default(), |query, (name, text)| {
             let (query, expected) = match name.as_str() {
                 "since" => (moment(&text).map(|since| query.since(since)), MOMENT),
                 "until" => (moment(&text).map(|until| query.until(until)), MOMENT),
                 "type" => return Ok(query.of_type(text)),
                 "key" => return Ok(query.about_key(&text, partition_of(&text))),
-                "node" => (NodeName::new(&text).ok().map(|node| query.about_node(node)), "the name of a node"),
+                "node" => (NodeName::new(&text).ok().map(|node| query.about_node(node)), "a node name"),
                 "partition" => {
-                    (text.parse().ok().map(|id| query.about_partition(PartitionId::new(id))), "a partition's number")
+                    (text.parse().ok().map(|id| query.about_partition(PartitionId::new(id))), "a partition number")
                 }
                 "limit" => {
                     (text.parse().ok().filter(|n| (1..=LIMIT_MAX).contains(n)).map(|n| query.limit(n)), "1 to 10000")
                 }
-                "cursor" => (text.parse().ok().map(|cursor| query.after(cursor)), "the cursor of the page before"),
+                "cursor" => (text.parse().ok().map(|cursor| query.after(cursor)), "the cursor from the previous page"),
                 _ => {
                     let known = Self::PARAMETERS.join(", ");
-                    return Err(ServiceError::bad_request(format!("\"{name:.40}\" is not known; known: {known}")));
+                    return Err(ServiceError::bad_request(format!(
+                        "unknown parameter \"{name:.40}\"; expected one of: {known}"
+                    )));
                 }
             };
-            query.ok_or_else(|| ServiceError::bad_request(format!("{name} is '{text:.80}': give {expected}")))
+            query.ok_or_else(|| ServiceError::bad_request(format!("invalid {name} '{text:.80}': expected {expected}")))
         })?;
         if query.cursor.is_none() && query.until.is_some_and(|until| until < query.since) {
             return Err(ServiceError::bad_request(
-                "until is before since, which is 1h where it is not given: give an earlier since",
+                "until is earlier than since (default: 1h ago): give an earlier since",
             ));
         }
         query.types().map(|_| query)
@@ -121,7 +124,9 @@ impl JournalQuery {
         match kind {
             _ if is_word(kind) => Ok(format!("{kind}.*")),
             _ if is_type(kind) => Ok(kind.clone()),
-            _ => Err(ServiceError::bad_request(format!("type is '{kind:.80}': give such as node.failed, or node"))),
+            _ => Err(ServiceError::bad_request(format!(
+                "invalid type '{kind:.80}': expected an event type such as node.failed, or a group such as node"
+            ))),
         }
     }
 

@@ -83,7 +83,7 @@ impl Journal {
     /// does not answer.
     pub async fn read(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
         let page = tokio::time::timeout(READ_LIMIT, self.read_in_turn(query)).await;
-        page.unwrap_or_else(|_| Err(unreadable(StoreError(format!("no answer within {READ_LIMIT:?}")))))
+        page.unwrap_or_else(|_| Err(unreadable(StoreError(format!("no response within {READ_LIMIT:?}")))))
     }
 
     async fn read_in_turn(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
@@ -92,7 +92,8 @@ impl Journal {
         let start = query.cursor.map_or(JournalStart::At(query.since), JournalStart::After);
         let Some(mut reader) = self.stream.read(start, &types).await.map_err(unreadable)? else {
             let message = format!(
-                "the ring '{}' keeps no journal: start its nodes with --journal 7d (if they have it, their logs say why its stream of 64 MiB cannot be made)",
+                "ring '{}' has no journal: start its nodes with --journal 7d (if they already have that flag, their \
+                 logs say why the 64 MiB stream could not be created)",
                 self.stream.ring()
             );
             return Err(ServiceError::new(ErrorCode::NotFound, message));
@@ -125,7 +126,8 @@ impl Journal {
 
 fn unreadable(error: StoreError) -> ServiceError {
     let message = format!(
-        "the journal cannot be read: {}; see whether JetStream answers, and whether this login may read it",
+        "cannot read the journal: {}; check that JetStream is available and that this NATS user may read the journal \
+         stream",
         error.0
     );
     ServiceError::new(ErrorCode::Unavailable, message)

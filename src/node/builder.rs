@@ -39,7 +39,7 @@ const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// With this setting the node would never take part.
-    #[error("{setting} {value} cannot be used: give {limit}")]
+    #[error("invalid {setting} {value}: expected {limit}")]
     Setting {
         /// Which one: the method of [`NodeBuilder`].
         setting: &'static str,
@@ -305,7 +305,7 @@ impl NodeBuilder {
             return refused("weight", self.weight.to_string(), "1 or more");
         }
         if let Some(above) = self.degraded_above.filter(|above| !(f64::EPSILON..=1.0).contains(above)) {
-            return refused("degraded_above", above.to_string(), "a share above 0, up to 1");
+            return refused("degraded_above", above.to_string(), "a fraction above 0 and at most 1");
         }
         if self.timing.beat() < BEAT_MIN {
             return refused("timing.lease", format!("{lease:?}"), "6 ms or more; 1 s or more outside of tests");
@@ -326,7 +326,8 @@ impl NodeBuilder {
                     tracing::warn!(
                         ?delay,
                         ?beat,
-                        "the shared connections may take longer to reconnect than a sixth of the lease"
+                        "the shared NATS connections may take longer to reconnect than the heartbeat interval (a \
+                         sixth of the lease); lower their maximum reconnect delay"
                     );
                 }
                 Ok(connections.clone())
@@ -381,8 +382,8 @@ mod tests {
         let lease = |ms| node().timing(Timing::for_lease(Duration::from_millis(ms)));
         assert!(node().check().is_ok() && lease(6).check().is_ok());
         let refused = |node: NodeBuilder| node.check().unwrap_err().to_string();
-        assert_eq!(refused(node().weight(0)), "weight 0 cannot be used: give 1 or more");
-        assert!(refused(lease(0)).starts_with("timing.lease 0ns cannot be used: give 6 ms or more"));
+        assert_eq!(refused(node().weight(0)), "invalid weight 0: expected 1 or more");
+        assert!(refused(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
     }
 
     /// What comes of it where the bucket cannot be read for so long, and how long that takes.

@@ -50,7 +50,7 @@ impl Entrance {
             };
             let message = Message { subject, payload: sealed.unwrap_or_default(), ..Message::default() };
             if let Err(error) = bus.publish(message).await {
-                tracing::debug!(%error, "answers not sent");
+                tracing::debug!(%error, "failed to send responses");
             }
         });
     }
@@ -58,7 +58,7 @@ impl Entrance {
     /// It comes again, and the name that it came by is not to be read: whether it was executed nobody knows.
     async fn without_its_name(&self, reply: Option<String>, form: Form) {
         let Some(subject) = reply else { return };
-        let reason = format!("node {}: it was sent again, under a name that cannot be read here", self.me.node);
+        let reason = format!("node {} could not decode the request ID of this retry", self.me.node);
         self.send(match form {
             Form::Plain => plain_message(subject, Err(Refusal::Unknown(reason))),
             Form::Native => {
@@ -83,7 +83,7 @@ impl Entrance {
     pub(super) fn report_garbled(&self, error: &EnvelopeError) {
         // Whoever may publish here decides how often.
         if let Some(held_back) = self.garbled.pass(self.clock.now()) {
-            tracing::warn!(%error, held_back, "message of another node not understood");
+            tracing::warn!(%error, held_back, "cannot decode a message from another node");
         }
     }
 

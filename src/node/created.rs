@@ -46,8 +46,8 @@ pub(super) async fn compare(parts: Arc<NodeParts>, mut shown: watch::Receiver<Sh
     };
     for Difference { what, ring, node } in differences(&parts.created_with, &known) {
         tracing::warn!(
-            "{what} is the ring's: it keeps to {ring}, this node was started with {node}, which is passed over; \
-             `nats-ring {what} {node}` changes it for the whole ring"
+            "{what} is a ring-wide setting: the ring uses {ring}, so this node's value {node} is ignored; run \
+             `nats-ring {what} {node}` to change it for the whole ring"
         );
     }
 }

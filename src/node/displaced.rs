@@ -29,7 +29,7 @@ pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
             _ => return,
         };
         if let Err(error) = store.cas(&key.text(), revision, void.encode(), TIMEOUT).await {
-            tracing::debug!(%error, ?key, "a record of the ring that gave way stays as it is");
+            tracing::debug!(%error, ?key, "failed to clear a record of the replaced ring");
         }
     };
     futures::stream::iter(records).for_each_concurrent(AT_ONCE, void_one).await;

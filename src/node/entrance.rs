@@ -153,7 +153,7 @@ impl Entrance {
                 let lost = || self.table.lost(partition, self.clock.now(), Time::ZERO);
                 self.answer(way_back::to_client(client, message, lost)).await;
             }
-            None => tracing::debug!(subject = message.subject, "not a subject of this release"),
+            None => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),
         }
     }
 
@@ -214,7 +214,7 @@ impl Entrance {
     ) -> Result<(Bytes, Bytes), ServiceError> {
         if !self.operations.contains(&operation) {
             let known: Vec<_> = self.operations.iter().chain(&self.query_names).copied().collect();
-            let message = format!("operation '{operation}' is not known; known: {}", known.join(", "));
+            let message = format!("unknown operation '{operation}'; expected one of: {}", known.join(", "));
             return Err(ServiceError::new(ErrorCode::BadRequest, message));
         }
         let payload = message.payload.clone();
@@ -224,7 +224,7 @@ impl Entrance {
                 Ok((Bytes::copy_from_slice(key.as_bytes()), payload))
             }
             None if subject::wants_key(&message.subject) => {
-                let message = format!("{operation}: there is no key behind '{}'", message.subject);
+                let message = format!("{operation}: missing key at the end of subject '{}'", message.subject);
                 Err(ServiceError::new(ErrorCode::BadRequest, message))
             }
             None => {
@@ -252,7 +252,7 @@ impl Entrance {
         };
         let result = match asked {
             Some((ring, queries)) => guarded(|| queries.answer(&ring, query, &payload)).map_err(Refusal::Service),
-            None => Err(Refusal::NotExecuted("this node has just started, or is about to leave".to_owned())),
+            None => Err(Refusal::NotExecuted("the node is starting or leaving the ring".to_owned())),
         };
         self.answer(plain_message(reply, result)).await;
     }
@@ -260,13 +260,14 @@ impl Entrance {
     /// Some at a time: each may be large.
     async fn answer_once_there(&self, reply: String, later: LaterAnswer) {
         let Ok(permit) = Arc::clone(&self.answering).try_acquire_owned() else {
-            let reason = format!("{ANSWERING_MAX} of its kind are being answered on this node already");
+            let reason = format!("the node is already handling its limit of {ANSWERING_MAX} requests of this kind");
             return self.answer(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
         };
         let bus = Arc::clone(&self.bus);
         self.tasks.once(async move {
-            let late =
-                || Err(ServiceError::new(ErrorCode::Unknown, "it took too long: parts of it may have been done"));
+            let message = "outcome unknown: the request timed out and may have been partly executed; check its effect \
+                           before retrying";
+            let late = || Err(ServiceError::new(ErrorCode::Unknown, message));
             let result = tokio::time::timeout(MAX_TIMEOUT, later).await.unwrap_or_else(|_| late());
             let _ = bus.answer(plain_message(reply, result.map_err(Refusal::Service))).await;
             drop(permit);
@@ -319,13 +320,13 @@ impl Entrance {
     /// To a plain client.
     async fn answer(&self, message: Message) {
         if let Err(error) = self.bus.answer(message).await {
-            tracing::debug!(%error, "answer not sent");
+            tracing::debug!(%error, "failed to send a response");
         }
     }
 
     pub(super) async fn send(&self, message: Message) {
         if let Err(error) = self.bus.publish(message).await {
-            tracing::debug!(%error, "answer not sent");
+            tracing::debug!(%error, "failed to send a response");
         }
     }
 
@@ -365,7 +366,7 @@ impl Entrance {
         let checked = open::<SwitchHead>(&message.payload).map_err(|error| error.to_string());
         let checked = checked.and_then(|(head, _)| match self.copies.stands_at(head.partition, head.tail) {
             true => Ok(head),
-            false => Err(format!("the copy here does not stand at {}", head.tail)),
+            false => Err(format!("the target's replica is not at version {}", head.tail)),
         });
         match checked {
             Ok(SwitchHead { partition, epoch, revision, from, replicas, .. }) => {
@@ -400,7 +401,7 @@ impl Entrance {
     /// Answered at once, also where it was asked before: the drain itself shows in the store.
     async fn drain(&self, message: Message) {
         let for_good = DrainRequest::decode(&message.payload).for_good;
-        tracing::info!(node = %self.me.node, for_good, "asked to drain over NATS");
+        tracing::info!(node = %self.me.node, for_good, "drain requested over NATS");
         self.leave.ask(for_good);
         let Some(reply) = message.reply else { return };
         let payload = DrainAnswer { node: self.me.node.clone(), start: self.me.incarnation.start }.encode();
@@ -440,7 +441,12 @@ fn door_span(operation: &str, message: &Message) -> Span {
 /// A message that makes the service panic must not take the reader of its subject with it.
 fn guarded<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Result<T, ServiceError> {
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-    outcome.unwrap_or_else(|_| Err(ServiceError::new(ErrorCode::Internal, "the service panicked over this request")))
+    outcome.unwrap_or_else(|_| {
+        Err(ServiceError::new(
+            ErrorCode::Internal,
+            "outcome unknown: the service panicked while handling the request; see the node's log",
+        ))
+    })
 }
 
 /// How long a plain client waits for its answer.
@@ -448,7 +454,9 @@ fn patience(message: &Message) -> Result<Duration, ServiceError> {
     let Some(text) = header(message, TIMEOUT_HEADER) else { return Ok(DEFAULT_TIMEOUT) };
     let refused = |_| {
         let given = text.escape_debug();
-        ServiceError::bad_request(format!("header \"{TIMEOUT_HEADER}\": '{given}' is no number of milliseconds"))
+        ServiceError::bad_request(format!(
+            "header \"{TIMEOUT_HEADER}\": expected a number of milliseconds, got '{given}'"
+        ))
     };
     text.trim().parse().map(Duration::from_millis).map(|asked| asked.min(MAX_TIMEOUT)).map_err(refused)
 }

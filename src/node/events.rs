@@ -46,44 +46,66 @@ fn log(node: &NodeName, event: &Event) {
     match event {
         Event::LeaseAcquired { incarnation } => tracing::info!(%node, %incarnation, "lease acquired"),
         Event::LeaseWaiting { at_most } => {
-            tracing::info!(%node, ?at_most, "the name is held by an earlier start; waiting for its lease to run out");
+            tracing::info!(
+                %node, ?at_most,
+                "a previous incarnation of this node holds the name; waiting for its lease to expire"
+            );
         }
         Event::Suspended => {
-            tracing::warn!(%node, "suspended: no heartbeat got through for 3/4 of a lease; serves only with what all copies confirm");
+            tracing::warn!(
+                %node,
+                "suspended: no heartbeat was acknowledged for 3/4 of a lease; serving only requests that all in-sync \
+                 replicas confirm"
+            );
         }
-        Event::Resumed { after } => tracing::info!(%node, ?after, "resumed: nobody had evicted this node"),
-        Event::LeaseLost { reason } => tracing::warn!(%node, reason, "lease lost: owns nothing any more"),
+        Event::Resumed { after } => tracing::info!(
+            %node, ?after,
+            "resumed: the lease was renewed before this node was evicted"
+        ),
+        Event::LeaseLost { reason } => tracing::warn!(
+            %node, reason,
+            "lease lost: this node no longer owns any partitions"
+        ),
         Event::Evicted { node: other, silent } => {
-            tracing::warn!(%node, evicted = %other, ?silent, "evicted a silent node")
+            tracing::warn!(%node, evicted = %other, ?silent, "evicted an unresponsive node")
         }
         Event::Member { node: other, change } => {
             let change = match change {
                 MemberChange::Joined => "joined",
-                MemberChange::Draining => "drains",
-                MemberChange::Gone => "is gone",
+                MemberChange::Draining => "is draining",
+                MemberChange::Gone => "removed",
             };
             tracing::info!(%node, member = %other, "member {change}");
         }
         Event::PlacesKept { node: other, places, within } => {
-            tracing::info!(%node, away = %other, places, ?within, "its places among the copies are kept: it may come back");
+            tracing::info!(
+                %node, away = %other, places, ?within,
+                "reserving the offline node's replica assignments until it returns"
+            );
         }
         Event::PlacesEnded { node: other, end: PlacesEnd::Returned } => {
-            tracing::info!(%node, back = %other, "back in its places among the copies");
+            tracing::info!(%node, back = %other, "node returned to its reserved replica assignments");
         }
         Event::PlacesEnded { node: other, end: PlacesEnd::GivenUp } => {
-            tracing::info!(%node, away = %other, "its places among the copies are kept no longer: others get them");
+            tracing::info!(
+                %node, away = %other,
+                "the offline node's replica assignments are no longer reserved; reassigning them"
+            );
         }
-        Event::Coordinating(true) => tracing::info!(%node, "this node writes the plan now"),
-        Event::Coordinating(false) => tracing::info!(%node, "another node writes the plan now"),
+        Event::Coordinating(true) => tracing::info!(%node, "this node is now the coordinator"),
+        Event::Coordinating(false) => tracing::info!(%node, "another node is now the coordinator"),
         Event::Planned { version, members, moves } => tracing::info!(%node, version, members, moves, "plan written"),
         Event::Config { paused, cordoned, pins } => {
             let cordoned: Vec<&str> = cordoned.iter().map(NodeName::as_str).collect();
-            tracing::info!(%node, paused, cordoned = cordoned.join(","), pins = pins.len(), "operators changed the configuration");
+            tracing::info!(
+                %node, paused, cordoned = cordoned.join(","), pins = pins.len(),
+                "ring configuration changed"
+            );
         }
         Event::ConfigRefused { reason } => {
-            tracing::warn!(%node, reason, "the configuration is not usable; the last one that was stays in force");
+            tracing::warn!(%node, reason, "invalid ring configuration; the last valid one stays in effect");
         }
-        Event::PlanFailed { reason } => tracing::error!(%node, reason, "no plan could be made"),
+        Event::PlanFailed { reason } => tracing::error!(%node, reason, "failed to compute a plan"),
         Event::Owned { partition, epoch, origin } => tracing::debug!(%node, %partition, %epoch, ?origin, "owned"),
         Event::Released { partition, epoch, why } => tracing::debug!(%node, %partition, %epoch, ?why, "released"),
         Event::MoveStarted { partition, to } => tracing::debug!(%node, %partition, %to, "move started"),
@@ -91,7 +113,7 @@ fn log(node: &NodeName, event: &Event) {
             tracing::debug!(%node, %partition, %to, ?pause, bytes, "move finished");
         }
         Event::MoveAbandoned { partition, to, reason, pause } => {
-            tracing::warn!(%node, %partition, %to, reason, ?pause, "move abandoned; it will be tried again");
+            tracing::warn!(%node, %partition, %to, reason, ?pause, "move abandoned; it will be retried");
         }
         Event::ReplicaAdded { partition, node: replica } => {
             tracing::debug!(%node, %partition, %replica, "replica in sync");
@@ -101,56 +123,77 @@ fn log(node: &NodeName, event: &Event) {
         }
         Event::CopyStarted { partition, to, of_bytes } => {
             if of_bytes.is_some_and(|bytes| bytes >= LARGE_COPY_BYTES) {
-                tracing::info!(%node, %partition, %to, ?of_bytes, "copy started");
+                tracing::info!(%node, %partition, %to, ?of_bytes, "full sync started");
             } else {
-                tracing::debug!(%node, %partition, %to, ?of_bytes, "copy started");
+                tracing::debug!(%node, %partition, %to, ?of_bytes, "full sync started");
             }
         }
         Event::CopyProgress { partition, to, bytes, of_bytes, bytes_per_second, remaining } => {
-            tracing::info!(%node, %partition, %to, bytes, ?of_bytes, ?bytes_per_second, ?remaining, "copying");
+            tracing::info!(
+                %node, %partition, %to, bytes, ?of_bytes, ?bytes_per_second, ?remaining,
+                "full sync in progress"
+            );
         }
         Event::CopyDone { partition, to, bytes, took } => {
             if *bytes >= LARGE_COPY_BYTES || *took >= LONG_COPY {
-                tracing::info!(%node, %partition, %to, bytes, ?took, "copy done");
+                tracing::info!(%node, %partition, %to, bytes, ?took, "full sync finished");
             } else {
-                tracing::debug!(%node, %partition, %to, bytes, ?took, "copy done");
+                tracing::debug!(%node, %partition, %to, bytes, ?took, "full sync finished");
             }
         }
         Event::CopyFailed { partition, to, bytes, reason } => {
-            tracing::info!(%node, %partition, %to, bytes, reason, "copy given up");
+            tracing::info!(%node, %partition, %to, bytes, reason, "full sync abandoned");
         }
         Event::CopyShort { partition, to, evicted, wanted_bytes, bound_bytes } => {
             tracing::warn!(
                 %node, %partition, %to, evicted, wanted_bytes, bound_bytes,
-                "memory is short where a copy is kept: live entries made room for it; give that node more --memory"
+                "the replica's node is short of memory and evicted live entries during the full sync; give that node \
+                 more --memory"
             );
         }
-        Event::Recovering { partition } => tracing::debug!(%node, %partition, "taken over; gathering its state"),
+        Event::Recovering { partition } => tracing::debug!(
+            %node, %partition,
+            "taking over the partition; recovering its state from replicas"
+        ),
         Event::RecoveryFailed { partition, reason } => {
-            tracing::error!(%node, %partition, reason, "the copy here cannot be gone on with; given back");
+            tracing::error!(
+                %node, %partition, reason,
+                "cannot recover the partition from this node's replica; releasing it"
+            );
         }
         Event::Lost { partition, accepted: true } => {
-            tracing::error!(%node, %partition, "no copy survived: the partition starts empty");
+            tracing::error!(%node, %partition, "no replica survived: the partition starts empty");
         }
         Event::Lost { partition, accepted: false } => {
-            tracing::error!(%node, %partition, "no copy survived: the partition waits until the loss is accepted");
+            tracing::error!(
+                %node, %partition,
+                "no replica survived: the partition is unavailable until the loss is accepted (nats-ring on-loss \
+                 accept)"
+            );
         }
         Event::StartsEmptyLater { partition, after } => {
-            tracing::error!(%node, %partition, ?after, "no copy survived, or those that did are cut off: it starts empty then");
+            tracing::error!(
+                %node, %partition, ?after,
+                "no replica is reachable: the partition starts empty after this delay unless one returns"
+            );
         }
         Event::FormerSets { missing, after } => {
             let missing = missing.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-            let missing = if missing.is_empty() { "not known: no node here has the last plan" } else { &missing };
-            tracing::warn!(%node, missing, ?after, "the store went back: nothing is planned before all are here, or so long");
+            let missing = if missing.is_empty() { "unknown: no running node has the last plan" } else { &missing };
+            tracing::warn!(
+                %node, missing, ?after,
+                "ring metadata was lost or rolled back; planning is paused until the missing nodes return or this \
+                 delay has passed"
+            );
         }
         Event::HookFailed { hook, partitions, reason } => {
             tracing::warn!(%node, hook, partitions = %list(partitions), reason, "hook failed");
         }
         Event::HookSlow { hook, partitions, running } => {
-            tracing::warn!(%node, hook, partitions = %list(partitions), ?running, "hook runs for long");
+            tracing::warn!(%node, hook, partitions = %list(partitions), ?running, "hook is slow");
         }
         Event::HookHung { hook, partitions, limit } => {
-            tracing::error!(%node, hook, partitions = %list(partitions), ?limit, "hook met its limit: giving up the lease");
+            tracing::error!(%node, hook, partitions = %list(partitions), ?limit, "hook timed out: giving up the lease");
         }
         Event::AlertRaised { alert, detail } => tracing::warn!(%node, alert = alert.name(), detail, "alert raised"),
         Event::AlertResolved { alert, after } => tracing::info!(%node, alert = alert.name(), ?after, "alert resolved"),

@@ -185,7 +185,10 @@ impl Executor {
                 self.entrance.server.serve_partition(grant.clone());
                 self.partitions_changed = true;
             }
-            _ => tracing::error!(%partition, %epoch, "no grant of this epoch: not served"),
+            _ => tracing::error!(
+                %partition, %epoch,
+                "cannot serve the partition: this node has no grant for the epoch"
+            ),
         }
     }
 
@@ -225,7 +228,9 @@ impl Executor {
             Some(led) => led,
             None => self.lead(partition, epoch, origin)?,
         };
-        let Some((grant, _)) = self.grants.get_mut(&partition) else { return Err("its grant is over".to_owned()) };
+        let Some((grant, _)) = self.grants.get_mut(&partition) else {
+            return Err("this node no longer owns the partition".to_owned());
+        };
         *grant = grant.clone().with_log(Arc::new(LedLog(led)));
         Ok(grant.clone())
     }
@@ -261,7 +266,7 @@ impl Executor {
                 Some(led) => stop.run_until_cancelled(led.settled()).await.unwrap_or(Err(NotCommitted)),
                 None => Err(NotCommitted),
             };
-            let result = result.map_err(|_| "its copies could not be brought up to date".to_owned());
+            let result = result.map_err(|_| "the partition's replicas could not be brought up to date".to_owned());
             Input::Transferred { partition, epoch, result: result.map(|_| 0) }
         });
     }
@@ -316,7 +321,7 @@ impl Executor {
             _ if self.parts.service.replicates() => {
                 Ok((*partition, Handed { chunks: Vec::new(), made: self.parts.clock.now() }))
             }
-            _ => Err(format!("the state of partition {partition} for epoch {epoch} is not here")),
+            _ => Err(format!("this node does not have the state of partition {partition} for epoch {epoch}")),
         };
         let handed: Result<Vec<_>, String> = owned.iter().map(find).collect();
         // No chunks: a service without state.
@@ -347,7 +352,7 @@ impl Executor {
         };
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
         self.later(async move {
-            let result = call.await.unwrap_or_else(|| Err("given up".to_owned())).map(|outcome| {
+            let result = call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned())).map(|outcome| {
                 *sent.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(outcome);
                 outcome.bytes
             });
@@ -363,7 +368,7 @@ impl Executor {
         let sent = sent.and_then(|sent| *sent.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
         let Offer { partition, epoch, revision, from, .. } = offer;
         let Some(Sent { stream, chunks, made, .. }) = sent else {
-            let reason = "what was sent is not known any more".to_owned();
+            let reason = "this node no longer has a record of the transfer".to_owned();
             return self.tell(Input::OfferRefused { partition, epoch, reason });
         };
         let age = self.parts.clock.now().since(made);
@@ -381,7 +386,7 @@ impl Executor {
     fn send_switch(&self, to: &NodeId, offer: Offer) {
         let Offer { partition, epoch, revision, from, replicas } = offer;
         let Some(tail) = self.copies.led(partition, epoch).and_then(|led| led.tail()) else {
-            let reason = "it is not led here any more".to_owned();
+            let reason = "this node no longer leads the partition's replication".to_owned();
             return self.tell(Input::OfferRefused { partition, epoch, reason });
         };
         let head = SwitchHead { partition, epoch, revision, from, tail, replicas };

@@ -116,7 +116,7 @@ pub(super) fn caught_now<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 }
 
 fn panicked(panic: &(dyn Any + Send)) -> String {
-    format!("it panicked: {}", panic_text(panic))
+    format!("panicked: {}", panic_text(panic))
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> &str {

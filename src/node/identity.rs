@@ -20,8 +20,9 @@ use crate::types::{BootClock, Clock, RingName, Throttle};
 /// The JetStream domain of who asks or says something.
 const DOMAIN: &str = "Nats-Ring-Domain";
 const WARN_EVERY: Duration = Duration::from_secs(600);
-const ANOTHER: &str = "another ring of this name can be reached from here, as over a leaf connection or a gateway: clients of one are answered by \
-                       the other; name one of them otherwise (--platform), or keep its subjects from crossing";
+const ANOTHER: &str = "another ring with the same name is reachable, for example over a leaf node or gateway \
+         connection, so clients may get responses from the wrong ring; rename one ring (--platform), or \
+         stop its subjects from crossing that connection";
 /// How long the first of the ring's nodes may take to answer, and how often they are asked at least.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const TRIES: u128 = 2;
@@ -115,16 +116,19 @@ pub(super) async fn ask(bus: &dyn Bus, ring: &RingName, patience: Duration) -> O
                     return Some(RingShape { nonce, generation, partitions, key_hash });
                 }
                 _ if answer.payload.is_empty() => {}
-                _ => tracing::warn!("a node of this ring answers what this release cannot read"),
+                _ => tracing::warn!("cannot decode the response from another node of this ring"),
             },
             Err(RequestError::NoResponders(_)) => return None,
-            Err(error) => tracing::debug!(%error, "no node of this ring answers"),
+            Err(error) => tracing::debug!(%error, "no node of this ring responded"),
         }
         if tried == TRIES {
             if answer.is_ok() || !do_only_nodes_listen(bus, &subject).await {
                 return None;
             }
-            tracing::warn!(at_most = ?patience, "the store has no record of this ring, and its nodes do not answer: they are waited for");
+            tracing::warn!(
+                at_most = ?patience,
+                "NATS has no metadata for this ring, and its nodes are subscribed but not responding; waiting for them"
+            );
         }
     }
     None

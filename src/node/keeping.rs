@@ -41,7 +41,7 @@ impl Keeping {
         let Some(path) = RingFile::path(parts) else { return Kept::default() };
         let own = read_leases(&*parts.store, WatchScope::Leases(vec![parts.node.clone()])).await;
         let own = own.inspect_err(
-            |error| tracing::warn!(%error, "kept copies cannot be checked against this node's last lease"),
+            |error| tracing::warn!(%error, "cannot check the replicas on disk against this node's last lease"),
         );
         let last = LastLife { lease: own.unwrap_or_default().pop(), start: former.map(|former| former.was.start) };
         let opening = Opening { logs: self.every.is_some(), last, trouble: self.trouble.clone() };

@@ -42,10 +42,10 @@ pub enum MetaError {
     #[error("{0}")]
     Unreadable(String),
     /// The store does not answer: worth another try.
-    #[error("the ring's bucket cannot be used: {0}")]
+    #[error("cannot use the ring's bucket: {0}")]
     Store(String),
     /// The store refuses for good.
-    #[error("the ring's bucket cannot be used: {0}")]
+    #[error("cannot use the ring's bucket: {0}")]
     Refused(String),
 }
 
@@ -81,7 +81,9 @@ pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFil
     }
     // The store may have gone back while no node ran. Watches find that by its revisions, unless newcomers have written as much since.
     if file.remembered.is_beyond(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
-        tracing::warn!("the store lacks what this node's folder has of the ring: it goes on under its next generation");
+        tracing::warn!(
+            "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
+        );
         return agree(parts, Some(&KnownRing { heard_at: Some(parts.clock.now()), ..known })).await;
     }
     agreed.position.saw(file.reached);
@@ -111,7 +113,7 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
                     Ok(()) => {}
                     Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
                     Err(error) => {
-                        tracing::warn!(%error, "config not written yet");
+                        tracing::warn!(%error, "failed to write the ring's 'config' record; will retry");
                         tokio::time::sleep(PAUSE).await;
                         continue;
                     }
@@ -132,7 +134,7 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
             Err(CasError::Conflict) => {}
             Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
             Err(error) => {
-                tracing::warn!(%error, "meta not written yet");
+                tracing::warn!(%error, "failed to write the ring's 'meta' record; will retry");
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -177,13 +179,14 @@ fn next_of(shape: &RingShape) -> Meta {
 async fn first(parts: &NodeParts, in_files: Option<RingShape>) -> Result<Meta, MetaError> {
     if let Some(shape) = identity::ask(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
         tracing::warn!(
-            "the store has no record of this ring, but its nodes live: it goes on under its next generation"
+            "NATS has no metadata for this ring, but its nodes are running; resuming under the next generation"
         );
         return Ok(next_of(&shape));
     }
     if let Some(shape) = in_files.or_else(|| copies::last_ring(parts)) {
         tracing::warn!(
-            "the store has no record of this ring, but this node's folder has: it goes on under its next generation"
+            "NATS has no metadata for this ring, but this node's data directory does; resuming under the next \
+             generation"
         );
         return Ok(next_of(&shape));
     }

@@ -39,7 +39,8 @@ pub(super) async fn look_up(
         Some(entry @ Entry { value: Some(_), .. }) => {
             position.saw(entry.revision);
             if entry.revision < expected && stays_before(store, &key.text(), (expected, timeout)).await {
-                let reason = format!("this node's lease is at revision {}, {} was seen", entry.revision.0, expected.0);
+                let reason =
+                    format!("this node's lease went back to revision {} from {}", entry.revision.0, expected.0);
                 Some(Input::StoreReset(reason))
             } else {
                 read_entry(entry).map(Input::LeaseChange)
@@ -76,7 +77,7 @@ async fn removed(store: &dyn Store, (key, renewed): (&Key, &Record), position: &
     let scope = WatchScope::Leases(vec![node.clone()]);
     match store.watch_from(scope, position.clone()).await.ok()?.next().await? {
         WatchItem::Snapshot(there) if there.is_empty() => {
-            tracing::warn!(%node, "this node's lease is not in the ring's bucket any more: it begins anew");
+            tracing::warn!(%node, "this node's lease is missing from the ring's bucket; rejoining");
             let lease = Lease { state: LeaseState::Evicted, ..lease.clone() };
             // Later than anything that was seen of it.
             let revision = Revision(position.get().0 + 1);
@@ -117,6 +118,6 @@ mod tests {
             matches!(told(Revision(revision.0 - 1)).await, Input::LeaseChange(update) if update.revision == revision)
         );
         store.rollback(2);
-        assert!(matches!(told(revision).await, Input::StoreReset(reason) if reason.contains("was seen")));
+        assert!(matches!(told(revision).await, Input::StoreReset(reason) if reason.contains("went back")));
     }
 }

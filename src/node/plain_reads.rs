@@ -222,6 +222,6 @@ async fn answer(bus: &dyn Bus, client: String, answer: Result<(Bytes, Option<Dur
         Err(error) => plain_message(client, Err(Refusal::Service(error))),
     };
     if let Err(error) = bus.answer(message).await {
-        tracing::debug!(%error, "answer not sent");
+        tracing::debug!(%error, "failed to send a response");
     }
 }

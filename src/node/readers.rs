@@ -95,7 +95,7 @@ impl Readers {
             let (readers, counted) = (Arc::clone(self), Counted::new(self, &subject));
             self.spawn(async move {
                 while let Err(error) = readers.read(&subject, reader.clone()).await {
-                    tracing::warn!(subject, %error, "cannot listen for plain clients; trying again");
+                    tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
                     tokio::time::sleep(SUBSCRIBE_RETRY).await;
                 }
                 drop(counted);
@@ -197,7 +197,7 @@ impl Readers {
             }
         };
         if tokio::time::timeout(LET_GO_TIMEOUT, counting).await.is_err() {
-            tracing::warn!("subscriptions not let go of in time: requests in flight may be lost");
+            tracing::warn!("timed out while unsubscribing; requests in flight may be lost");
         }
     }
 

@@ -99,14 +99,17 @@ fn not_ready(report: &Report, phase: Phase, suspended: Option<Suspended>, connec
     let reason = match phase {
         Phase::Suspended if suspended.is_some_and(|suspended| suspended.serves_with_copies) => return None,
         Phase::Suspended if !connected => "suspended, and not connected to NATS",
-        Phase::Suspended if report.draining => "suspended while it drains: no heartbeat got through for 3/4 of a lease",
-        Phase::Joining if !report.table_seen => "the state of the ring was not read yet",
+        Phase::Suspended if report.draining => {
+            "suspended while draining: no heartbeat was acknowledged for 3/4 of a lease"
+        }
+        Phase::Joining if !report.table_seen => "the ring's metadata has not been loaded yet",
         Phase::Joining => "not in the plan yet",
         Phase::Suspended => {
-            "suspended: no heartbeat got through, and there are no copies to confirm answers, or ten leases are over"
+            "suspended: no heartbeat was acknowledged, and either no replicas can confirm responses or ten leases \
+             have passed"
         }
         Phase::Draining => "draining",
-        Phase::Left => "not in the ring any more",
+        Phase::Left => "no longer in the ring",
         Phase::Active if !connected => "not connected to NATS",
         Phase::Active => return None,
     };

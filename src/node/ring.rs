@@ -119,7 +119,7 @@ impl Ring {
             let result = match loop_ended {
                 Ok(Some(result)) => result,
                 Ok(None) => return,
-                Err(panic) => Err(NodeError::GaveUp(format!("the node's loop ended: {panic}"))),
+                Err(panic) => Err(NodeError::GaveUp(format!("the node's main loop stopped: {panic}"))),
             };
             ended_sender.send_replace(Some(result));
         });
@@ -163,7 +163,7 @@ impl Ring {
             tokio::select! {
                 biased;
                 ended = self.wait() => {
-                    return ended.and_then(|()| Err(NodeError::GaveUp("the node has left".to_owned())));
+                    return ended.and_then(|()| Err(NodeError::GaveUp("the node has left the ring".to_owned())));
                 }
                 // The loop turns several times a second, and ends with the node.
                 _ = turns.changed() => {}
@@ -184,7 +184,7 @@ impl Ring {
         let mut ended = self.inner.ended.clone();
         match ended.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or(Ok(())),
-            Err(_) => Err(NodeError::GaveUp("the node's task is gone".to_owned())),
+            Err(_) => Err(NodeError::GaveUp("the node's task has stopped".to_owned())),
         }
     }
 
@@ -349,6 +349,9 @@ impl Ring {
 /// For what only looks at the node: that serves on without it.
 pub(super) async fn reporting_panic(task: &'static str, work: impl Future<Output = ()>) {
     if AssertUnwindSafe(work).catch_unwind().await.is_err() {
-        tracing::error!(task, "a background task panicked; the node serves on without it until it is restarted");
+        tracing::error!(
+            task,
+            "background task panicked; the node keeps serving without it until the node is restarted"
+        );
     }
 }

@@ -34,7 +34,8 @@ pub enum NodeError {
     Meta(#[from] MetaError),
     /// Another process holds the name.
     #[error(
-        "the name '{}' is held by a live node (start {}): choose another name with --node, or stop that process first",
+        "node name '{}' is in use by a running node (start {}): choose another name with --node, or stop that \
+         process first",
         holder.node, holder.incarnation.start
     )]
     NameLive {
@@ -42,13 +43,16 @@ pub enum NodeError {
         holder: NodeId,
     },
     /// The drain did not finish; what was still owned is taken over by others.
-    #[error("the drain did not finish in time; partitions still held are taken over by the others, their data is lost")]
+    #[error(
+        "the drain did not finish in time; other nodes take over the remaining partitions, and data that only this \
+         node held is lost unless it was saved with --data-dir"
+    )]
     DrainIncomplete,
     /// A hook met its limit.
-    #[error("a hook of the service met its limit; the lease was given up")]
+    #[error("a service hook timed out; the node gave up its lease")]
     HookHung,
     /// A background task kept failing.
-    #[error("{0}; the lease was given up")]
+    #[error("{0}; the node gave up its lease")]
     GaveUp(String),
 }
 
@@ -104,7 +108,7 @@ impl Life {
                 Outcome::Evicted => {}
                 // Who is to leave says so in the next generation, which would wait for it else.
                 Outcome::StoreReset(reason) => {
-                    tracing::warn!(reason, "the store is not what it was: the ring resumes under a new generation");
+                    tracing::warn!(reason, "ring metadata was lost or rolled back; resuming under a new generation");
                     // The others act by what the store has forgotten until they hear of it: that does not wait for the
                     // service, which may take its time to let go of what it holds.
                     let freed = Kept::free_rest(&self.kept, &*self.parts.service);
@@ -115,7 +119,9 @@ impl Life {
                     // By then it may be yet another store, which nobody watched meanwhile.
                     let Some(again) = self.agree_again(&agreed.shape, &before).await? else { break Ok(()) };
                     if again.shape.nonce != agreed.shape.nonce {
-                        tracing::warn!("another ring has taken this one's place: what this node holds is not its own");
+                        tracing::warn!(
+                            "a different ring with the same name has replaced this one; dropping this node's data"
+                        );
                         Kept::drop_all(&self.kept, &*self.parts.service).await;
                         before = Before::default();
                     }
@@ -155,7 +161,7 @@ impl Life {
             };
             match agreed {
                 Err(MetaError::Store(reason) | MetaError::Refused(reason)) => {
-                    tracing::warn!(reason, "the ring's bucket cannot be used yet");
+                    tracing::warn!(reason, "cannot use the ring's bucket yet; retrying");
                 }
                 agreed => return agreed.map(Some),
             }

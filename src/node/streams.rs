@@ -18,7 +18,7 @@ pub(super) async fn refuse(nats: &Connection, ring: &RingName, operations: &[&st
         Ok(None) => Ok(()),
         Ok(Some(stream)) => Err(ConnectError::Client(stream.to_string())),
         Err(error) => {
-            tracing::info!(%error, "whether a stream has subjects of this ring is not known");
+            tracing::info!(%error, "cannot check whether a JetStream stream captures this ring's subjects");
             Ok(())
         }
     }
@@ -29,6 +29,6 @@ pub(super) async fn tell(store: Arc<dyn Store>, ring: RingName, operations: Vec<
     match store.answering_stream(&subject::all(&ring, &operations)).await {
         Ok(None) => {}
         Ok(Some(stream)) => tracing::error!("{stream}"),
-        Err(error) => tracing::debug!(%error, "whether a stream has subjects of this ring is not known"),
+        Err(error) => tracing::debug!(%error, "cannot check whether a JetStream stream captures this ring's subjects"),
     }
 }

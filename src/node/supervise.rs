@@ -82,15 +82,16 @@ impl Supervisor {
         let mut restarts: VecDeque<Time> = VecDeque::new();
         loop {
             let reason = match AssertUnwindSafe(start()).catch_unwind().await {
-                Ok(Ok(())) => "it ended".to_owned(),
+                Ok(Ok(())) => "exited unexpectedly".to_owned(),
                 Ok(Err(reason)) => reason,
-                Err(_) => "it panicked".to_owned(),
+                Err(_) => "panicked".to_owned(),
             };
             let now = self.clock.now();
             restarts.push_back(now);
             restarts.retain(|at| now.since(*at) < WINDOW);
             if restarts.len() > MAX_RESTARTS {
-                let reason = format!("task '{name}' failed {} times within {WINDOW:?}, last: {reason}", restarts.len());
+                let reason =
+                    format!("task '{name}' failed {} times within {WINDOW:?}, last error: {reason}", restarts.len());
                 let _ = self.inputs.send(Input::GiveUp(reason)).await;
                 return;
             }

@@ -39,9 +39,10 @@ impl Tidying {
 pub(super) async fn remove(store: Arc<dyn Store>, stale: Vec<Stale>) {
     for record in stale {
         match remove_one(&*store, &record).await {
-            Ok(()) => tracing::debug!(node = %record.node, "removed the records of a node that ended long ago"),
+            Ok(()) => tracing::debug!(node = %record.node, "removed the records of a node that stopped long ago"),
             Err(error) => {
-                let why = "records of nodes that ended long ago stay in the ring's bucket: a login needs the permission to purge it";
+                let why = "cannot remove the records of long-stopped nodes: give the NATS user permission to purge \
+                         the ring's bucket";
                 return tracing::warn!(%error, "{why}");
             }
         }

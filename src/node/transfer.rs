@@ -187,7 +187,10 @@ impl Staging {
         }
         let held: usize = streams.values().map(|stream| stream.bytes).sum();
         if held + payload.len() > self.max_bytes {
-            return Err(format!("{held} bytes are on their way to this node already, the bound is {}", self.max_bytes));
+            return Err(format!(
+                "{held} bytes are already being transferred to this node; the limit is {}",
+                self.max_bytes
+            ));
         }
         let fresh = || Stream { stream: head.stream, chunks: BTreeMap::new(), bytes: 0, touched: now };
         let stream = streams.entry(head.partition).or_insert_with(fresh);
@@ -207,7 +210,7 @@ impl Staging {
         let found = streams.get(&head.partition).filter(|stream| stream.stream == head.stream);
         let count = found.map_or(0, |stream| stream.chunks.len());
         if count != head.chunks as usize {
-            return Err(format!("{count} of {} chunks of partition {} have arrived", head.chunks, head.partition));
+            return Err(format!("only {count} of {} chunks of partition {} have arrived", head.chunks, head.partition));
         }
         let chunks = streams.remove(&head.partition).map(|stream| stream.chunks).unwrap_or_default();
         let made = chunks.values().next_back().map_or(by_offer, |last| last.arrived.min(by_offer));
@@ -257,7 +260,7 @@ mod tests {
         let (staging, _) = staging(4);
         assert!(staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abd")).unwrap_err().contains("corrupt"));
         staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-        assert!(staging.take(&chunk(9, 1, b"de"), Bytes::from_static(b"de")).unwrap_err().contains("bound"));
+        assert!(staging.take(&chunk(9, 1, b"de"), Bytes::from_static(b"de")).unwrap_err().contains("limit"));
         let again = staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc"));
         assert_eq!(again, Ok(()), "what is here already takes no room");
     }

@@ -210,7 +210,7 @@ impl Follower {
             },
             Ask::CopyChunk { stream, number, checksum, age_ms, body, .. } => {
                 if xxh3_64(&body) != checksum {
-                    return nothing(refused(&format!("chunk {number} is corrupt: begin the copy anew")));
+                    return nothing(refused(&format!("chunk {number} is corrupt: restart the full sync")));
                 }
                 let chunk = Chunk { body, age: Duration::from_millis(age_ms.into()) };
                 self.chunk(now, stream, number, chunk)
@@ -240,7 +240,7 @@ impl Follower {
     /// what it says may be wrong by now. Above all it may not clear a copy that has been finished since.
     fn number(&mut self, number: u64) -> Result<(), Told> {
         if number < self.newest && holds(Guard::ReplicaLate) {
-            return Err(refused("it was overtaken by a later message of this owner: nothing to do"));
+            return Err(refused("superseded by a later message from the same owner; no action needed"));
         }
         self.newest = number;
         Ok(())
@@ -250,7 +250,9 @@ impl Follower {
         let versions = || std::iter::once(prev).chain(changes.iter().map(|change| change.version));
         if let Some((before, next)) = versions().zip(versions().skip(1)).find(|(before, next)| !follows(*before, *next))
         {
-            return nothing(refused(&format!("{next} cannot come right after {before}: a defect of who sent it")));
+            return nothing(refused(&format!(
+                "write {next} cannot directly follow {before}: this is a bug in the sender"
+            )));
         }
         let Holding::Whole(whole) = &mut self.holding else { return nothing(Told::Elsewhere { at: None }) };
         let at = whole.log.tail();
@@ -342,5 +344,5 @@ fn refused(why: &str) -> Told {
 }
 
 fn unknown_copy() -> Told {
-    refused("no such copy is under way here: begin it anew")
+    refused("no such full sync is in progress on this node: restart it")
 }

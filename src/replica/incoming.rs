@@ -62,7 +62,7 @@ impl Incoming {
     fn hold(&mut self, now: Time, number: u32, chunk: Chunk) -> Result<(), String> {
         let bytes = self.held_bytes + chunk.body.len();
         if number - self.next >= CHUNK_WINDOW || bytes > self.held_max_bytes {
-            return Err(format!("chunk {number} came too early: send it again once chunk {} is accepted", self.next));
+            return Err(format!("chunk {number} arrived too early: resend it after chunk {} is accepted", self.next));
         }
         self.held_bytes = bytes;
         self.held.insert(number, Held { chunk, arrived: now });
@@ -85,6 +85,6 @@ impl Incoming {
         if self.next == chunks {
             return Ok(());
         }
-        Err(format!("{} of {chunks} chunks have arrived: send chunk {} again", self.next, self.next))
+        Err(format!("only {} of {chunks} chunks have arrived: resend chunk {}", self.next, self.next))
     }
 }

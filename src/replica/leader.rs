@@ -67,7 +67,7 @@ pub enum Report {
 
 /// A write that is not the next one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("write {given} cannot be logged: at epoch {epoch}, after {tail}, the owner's next write is another")]
+#[error("cannot log write {given}: it is not the owner's next write after {tail} at epoch {epoch}")]
 pub struct OutOfOrder {
     /// What was to be logged.
     pub given: Version,
@@ -346,7 +346,9 @@ impl Leader {
             return Told::Stale { promised: self.epoch };
         }
         let (own, later) = (self.epoch, ask.epoch());
-        Told::Refused(format!("it owns the partition at epoch {own} and has not seen the claim of {later}: ask again"))
+        Told::Refused(format!(
+            "this node owns the partition at epoch {own} and has not yet seen the claim for epoch {later}: retry"
+        ))
     }
 
     /// Whether nobody is on the way into the set.

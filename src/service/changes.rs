@@ -31,7 +31,7 @@ impl Copies {
 
 /// The grant ended before all copies were known to have it: whether they have is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the partition changed hands before its copies were known to have it")]
+#[error("the partition changed owner before its replicas acknowledged the write")]
 pub struct NotCommitted;
 
 /// Where the changes of one partition in one grant go.

@@ -264,7 +264,7 @@ pub trait Service: Send + Sync + 'static {
     /// Where a copy cannot answer this. By default none can.
     fn read_copy(&self, partition: PartitionId, request: &Request, usual: Consistency) -> Result<Bytes, ServiceError> {
         let _ = (partition, request, usual);
-        Err(ServiceError::new(ErrorCode::Unavailable, "its owner alone answers that"))
+        Err(ServiceError::new(ErrorCode::Unavailable, "only the partition's owner can serve this request"))
     }
 
     /// A copy that is held here, in chunks as [`Service::copy_chunk`] takes them, each of about `chunk_bytes`: to be kept while the

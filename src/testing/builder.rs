@@ -152,7 +152,7 @@ impl fmt::Debug for TestRingBuilder {
 }
 
 fn ring_name(name: &str) -> RingName {
-    RingName::new(name).unwrap_or_else(|error| panic!("a ring under test cannot be named {name:?}: {error}"))
+    RingName::new(name).unwrap_or_else(|error| panic!("invalid test ring name {name:?}: {error}"))
 }
 
 fn partition_count(count: u16) -> PartitionCount {
@@ -199,7 +199,7 @@ impl TestNode {
     /// Outside 0.5 to 2.
     #[must_use]
     pub fn clock_rate(mut self, rate: f64) -> Self {
-        assert!((0.5..=2.0).contains(&rate), "a clock that runs at {rate} times true time is no clock: 0.5 to 2");
+        assert!((0.5..=2.0).contains(&rate), "invalid clock rate {rate}: expected 0.5 to 2 times real time");
         self.clock_rate = rate;
         self
     }
@@ -219,5 +219,5 @@ impl From<&str> for TestNode {
 }
 
 pub(super) fn node_name(name: &str) -> NodeName {
-    NodeName::new(name).unwrap_or_else(|error| panic!("a node cannot be named {name:?}: {error}"))
+    NodeName::new(name).unwrap_or_else(|error| panic!("invalid node name {name:?}: {error}"))
 }

@@ -69,8 +69,8 @@ fn pause() {
     let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
     assert!(
         matches!(flavor, Ok(RuntimeFlavor::CurrentThread)),
-        "nats_ring::testing needs tokio's current-thread runtime, which is what a bare #[tokio::test] uses: \
-         take out `flavor = \"multi_thread\"`, or build the runtime with Builder::new_current_thread().enable_all()"
+        "nats_ring::testing needs tokio's current-thread runtime, the default of #[tokio::test]: remove `flavor = \
+         \"multi_thread\"`, or build the runtime with Builder::new_current_thread().enable_all()"
     );
     // There is no way to ask; pausing twice panics.
     let (true_time, simulated) = (std_now(), read());

@@ -112,7 +112,7 @@ impl TestRing {
         let node = node.into();
         let name = node.name.clone();
         let ended = self.members().get(&name).map(Member::has_ended);
-        assert!(ended != Some(false), "node {name} runs already");
+        assert!(ended != Some(false), "node {name} is already running");
         if ended.is_some() {
             self.crash(name.as_str()).await;
         }
@@ -150,7 +150,7 @@ impl TestRing {
             None => {
                 let known: Vec<String> = members.keys().map(ToString::to_string).collect();
                 drop(members);
-                panic!("no node {name} runs; there are: {}", known.join(", "))
+                panic!("node {name} is not running; running nodes: {}", known.join(", "))
             }
         }
     }
@@ -219,7 +219,7 @@ impl TestRing {
         let nodes: Vec<Ring> =
             self.members().values().filter(|m| m.takes_part()).map(|member| member.ring.clone()).collect();
         if nodes.is_empty() {
-            return Err("it has no node that takes part".to_owned());
+            return Err("the ring has no participating node".to_owned());
         }
         let records = std::mem::take(&mut *self.records());
         let mut look = settle::Look { store: self.store(), records };
@@ -459,6 +459,6 @@ impl AnyNode {
     fn one(&self) -> Ring {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let through = members.values().find(|member| member.takes_part()).map(|member| member.ring.clone());
-        through.unwrap_or_else(|| panic!("nobody to call: no node of the ring takes part"))
+        through.unwrap_or_else(|| panic!("cannot make the call: the ring has no participating node"))
     }
 }

@@ -74,7 +74,7 @@ fn at_rest(node: &Status) -> Result<(), String> {
         return Err(format!("{} is not ready: {reason}", node.node));
     }
     match node.moves.first() {
-        Some(m) => Err(format!("partition {} moves from {} to {}: {}", m.partition, node.node, m.to, m.step)),
+        Some(m) => Err(format!("partition {} is moving from {} to {}: {}", m.partition, node.node, m.to, m.step)),
         None => Ok(()),
     }
 }
@@ -87,7 +87,7 @@ fn names_are(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
         return Ok(());
     }
     let names = |of: &BTreeSet<&NodeName>| of.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    Err(format!("planned for are {}, while there are {}", names(&planned), names(&there)))
+    Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&there)))
 }
 
 fn members_are(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
@@ -99,7 +99,7 @@ fn members_are(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
     let names = |map: &BTreeMap<&crate::types::NodeName, u64>| {
         map.iter().map(|(node, start)| format!("{node} (start {start})")).collect::<Vec<_>>().join(", ")
     };
-    Err(format!("planned for are {}, while there are {}", names(&planned), names(&there)))
+    Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&there)))
 }
 
 fn claimed_as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Result<(), String> {
@@ -110,7 +110,7 @@ fn claimed_as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) 
     match claim.state {
         ClaimState::Held if member == Some(&claim.owner) => Ok(()),
         state => {
-            Err(format!("partition {partition} is planned for {wanted}, its claim is {state:?} by {}", claim.owner))
+            Err(format!("partition {partition} is planned for {wanted}, but its claim is {state:?} by {}", claim.owner))
         }
     }
 }
@@ -127,7 +127,7 @@ fn agrees(node: &Status, partition: PartitionId, claim: &Claim) -> Result<(), St
     }
     let state = known.map(|known| format!("{:?} at {:?}, epoch {}", known.state, known.owner, known.epoch));
     Err(format!(
-        "partition {partition} is {} at epoch {}, while {} takes it for {}",
+        "partition {partition} is owned by {} at epoch {}, but {} sees it as {}",
         claim.owner.node,
         claim.epoch,
         node.node,

@@ -158,7 +158,7 @@ impl Wired {
         match tokio::time::timeout(READ_TIMEOUT, answered).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(StoreError("the connection was lost".to_owned())),
-            Err(_) => Err(StoreError(format!("no answer within {READ_TIMEOUT:?}"))),
+            Err(_) => Err(StoreError(format!("no response within {READ_TIMEOUT:?}"))),
         }
     }
 }

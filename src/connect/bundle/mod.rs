@@ -186,7 +186,7 @@ impl BundleSender {
         };
         let message = Outbound { subject: subject.into(), reply, headers: None, payload: bundle.bytes.into() };
         if let Err(error) = self.send(message, limit).await {
-            tracing::debug!(?error, "bundle not sent");
+            tracing::debug!(?error, "failed to send a batch of messages");
             self.waiting.fail(tokens.unwrap_or_default(), &error);
         }
     }

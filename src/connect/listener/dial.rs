@@ -60,7 +60,7 @@ pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled
     let known = known.ok().and_then(Result::ok).map(|pool| pool.into_iter().map(|server| server.addr).collect());
     let addresses: Vec<ServerAddr> = known.unwrap_or_else(|| terms.given.to_vec());
     let beside = server_of(data);
-    let mut reason = "no server is known".to_owned();
+    let mut reason = "no server address is known".to_owned();
     for round in 0..=ROUNDS {
         let wanted = (round < ROUNDS).then_some(beside.as_str());
         // All at once: of those that were heard of long ago, many may be gone.
@@ -72,7 +72,7 @@ pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled
                 Ok(Ok(Some((wire, read)))) => return Ok(Dialled { wire, read, beside: beside.clone() }),
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => reason = error,
-                Err(_) => "no greeting in time".clone_into(&mut reason),
+                Err(_) => "timed out waiting for the server's INFO".clone_into(&mut reason),
             }
         }
     }
@@ -94,7 +94,7 @@ async fn greet(
     }
     let server = match next(&mut wire, &mut read).await? {
         ServerSays::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
-        said => return Err(format!("its greeting is none: {said:?}")),
+        said => return Err(format!("expected INFO from the server, got {said:?}")),
     };
     if wanted.is_some_and(|wanted| wanted != server.server_id) {
         return Ok(None);
@@ -127,7 +127,7 @@ async fn next(wire: &mut Wire, read: &mut BytesMut) -> Result<ServerSays, String
             return Ok(said);
         }
         match wire.read_buf(read).await {
-            Ok(0) => return Err("the server hung up".to_owned()),
+            Ok(0) => return Err("the server closed the connection".to_owned()),
             Ok(_) => {}
             Err(error) => return Err(error.to_string()),
         }

@@ -30,7 +30,7 @@ impl Login {
         #[cfg(feature = "nkeys")]
         if let Credentials::CredsFile(file) = &who {
             let text = text_file::read(file)?;
-            let (jwt, seed) = jwt_and_seed(&text).ok_or("the file holds no JWT and seed")?;
+            let (jwt, seed) = jwt_and_seed(&text).ok_or("the file does not contain a JWT and a seed")?;
             return Ok(Self::Jwt { jwt: jwt.to_owned(), seed: seed.to_owned() });
         }
         Ok(Self::Known(who))
@@ -72,7 +72,7 @@ fn proof(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String
             vec![("nkey", key), ("sig", signature)]
         }
         // The feature is missing, or the file was read before.
-        _ => return Err(format!("a {who:?} cannot be used here")),
+        _ => return Err(format!("credentials ({who:?}) are not supported on this connection")),
     })
 }
 

@@ -154,7 +154,7 @@ impl Shared {
     /// Such as a subject that this user may not listen to: the others go on.
     fn refused(&self, error: &str) {
         if let Some(held_back) = self.refusals.pass(BootClock.now()) {
-            tracing::warn!(connection = self.options.name, error, held_back, "NATS refuses");
+            tracing::warn!(connection = self.options.name, error, held_back, "NATS reported an error");
         }
     }
 
@@ -171,7 +171,7 @@ impl Shared {
     fn report(&self, reason: &str) {
         if self.reports.pass(BootClock.now()).is_some() {
             let connection = &self.options.name;
-            tracing::warn!(connection, reason, "requests of plain clients do not arrive; trying again");
+            tracing::warn!(connection, reason, "cannot receive requests from plain NATS clients; retrying");
         }
     }
 }
@@ -192,7 +192,7 @@ async fn run(shared: Arc<Shared>) {
                 shared.interests().connected();
                 let ended = listen(&shared, dialled).await;
                 shared.interests().disconnected();
-                tracing::debug!(connection = shared.options.name, ended, "listening ended");
+                tracing::debug!(connection = shared.options.name, ended, "listener connection closed");
                 // A server that hangs up at once is not asked at once.
                 attempt = if began.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
             }
@@ -226,7 +226,7 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled
         read.reserve(READ_BYTES);
         tokio::select! {
             got = wire.read_buf(&mut read) => match got {
-                Ok(0) => return "the server hung up".to_owned(),
+                Ok(0) => return "the server closed the connection".to_owned(),
                 // Whoever says something lives.
                 Ok(_) => questions.reset(),
                 Err(error) => return error.to_string(),
@@ -235,13 +235,13 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled
             _ = questions.tick() => {
                 let mut interests = shared.interests();
                 if interests.unanswered() >= UNANSWERED_MAX {
-                    return "the server does not answer".to_owned();
+                    return "the server is not responding".to_owned();
                 }
                 interests.ask_for_life();
             }
             changed = data.changed() => {
                 if changed.is_err() || !*data.borrow_and_update() || dial::server_of(&shared.data) != beside {
-                    return "the data connection is away, or with another server".to_owned();
+                    return "the data connection is down or has moved to another server".to_owned();
                 }
             }
         }
@@ -274,6 +274,6 @@ async fn send(wire: &mut Wire, bytes: &[u8]) -> Result<(), String> {
     };
     match timeout(WRITE_LIMIT, sent).await {
         Ok(sent) => sent.map_err(|error| error.to_string()),
-        Err(_) => Err("the server takes nothing in".to_owned()),
+        Err(_) => Err("timed out writing to the server".to_owned()),
     }
 }

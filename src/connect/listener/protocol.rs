@@ -42,7 +42,7 @@ pub(crate) struct Arrived {
 /// What cannot be NATS: the connection is of no use any more.
 pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerSays>, String> {
     let Some(end) = memchr::memmem::find(read, LINE_END) else {
-        return if read.len() > LINE_BYTES_MAX { Err("a line without an end".to_owned()) } else { Ok(None) };
+        return if read.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
     };
     let with_headers = read.starts_with(b"HMSG ");
     if with_headers || read.starts_with(b"MSG ") {
@@ -57,7 +57,7 @@ pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerSays>, String> {
         b"PONG" => ServerSays::Pong,
         b"+OK" => ServerSays::Ok,
         b"-ERR" => ServerSays::Error(String::from_utf8_lossy(&rest).trim_matches(['\'', ' ']).to_owned()),
-        _ => return Err(format!("'{}' is no word of NATS'", word.escape_ascii())),
+        _ => return Err(format!("unknown NATS protocol operation '{}'", word.escape_ascii())),
     }))
 }
 
@@ -109,7 +109,7 @@ fn words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
 
 fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option<ServerSays>, String> {
     let Some(head) = Head::read(&read[..end], with_headers) else {
-        return Err(format!("'{}' cannot be read", read[..end].escape_ascii()));
+        return Err(format!("cannot parse protocol line '{}'", read[..end].escape_ascii()));
     };
     let start = end + LINE_END.len();
     let whole = start + head.bytes + LINE_END.len();

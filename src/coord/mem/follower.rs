@@ -108,7 +108,7 @@ impl Follower {
         self.floors = state.floors.len();
         let end = floor.map_or(state.last, |floor| floor.min(state.last));
         self.at = self.at.map(|at| at.min(end));
-        (end < self.position.get()).then(|| format!("went back to revision {}", end.0))
+        (end < self.position.get()).then(|| format!("rolled back to revision {}", end.0))
     }
 
     fn stand_at(&mut self, revision: Revision) {

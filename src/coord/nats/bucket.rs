@@ -91,7 +91,7 @@ where
             Ok(found) => return Ok(found),
             Err(Failure::Final(reason)) => return Err(StoreError(reason)),
             Err(Failure::Passing(reason)) if Instant::now() >= deadline => return Err(StoreError(reason)),
-            Err(Failure::Passing(reason)) => tracing::debug!(bucket, reason, "bucket not there yet"),
+            Err(Failure::Passing(reason)) => tracing::debug!(bucket, reason, "bucket is not available yet"),
         }
         tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_EVERY)).await;
     }
@@ -126,8 +126,8 @@ async fn find_or_create(jetstream: &Context, bucket: &str, asked: Option<usize>)
             find(jetstream, bucket).await?.ok_or_else(|| Failure::Passing(format!("bucket '{bucket}': {answer}")))
         }
         ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED => Err(Failure::Passing(format!(
-            "bucket '{bucket}' needs {replicas} copies and the JetStream cluster has fewer servers ready: start \
-             {replicas} of them, or ask for fewer copies with --kv-replicas ({answer})"
+            "bucket '{bucket}' needs {replicas} replicas but the JetStream cluster has fewer servers ready: start \
+             {replicas} servers, or lower --kv-replicas ({answer})"
         ))),
         ErrorCode::CLUSTER_NOT_AVAILABLE => Err(Failure::Passing(format!("bucket '{bucket}': {answer}"))),
         _ => Err(Failure::Final(format!("bucket '{bucket}' was not created: {answer}"))),
@@ -180,21 +180,21 @@ fn refuse_forgetting(bucket: &str, info: &Info) -> Result<(), Failure> {
     let config = &info.config;
     if config.retention != RetentionPolicy::Limits {
         return Err(Failure::Final(format!(
-            "bucket '{bucket}' has retention {:?}: the server would remove records once they are read; run: nats kv del {bucket}, \
-             and a node makes it anew",
+            "bucket '{bucket}' has retention {:?}, so the server would remove records once they are read; delete the \
+             bucket and a node will recreate it: nats kv del {bucket}",
             config.retention
         )));
     }
     let limited = config.max_bytes > 0 || config.max_messages > 0;
     let setting = match config.discard {
         _ if !config.max_age.is_zero() => format!("max_age = {}s", config.max_age.as_secs_f64()),
-        DiscardPolicy::Old if limited => "a limit on its size, beyond which it discards what is oldest".to_owned(),
+        DiscardPolicy::Old if limited => "a size limit that discards the oldest records".to_owned(),
         _ => return Ok(()),
     };
     let stream = stream_name(bucket);
     Err(Failure::Final(format!(
-        "bucket '{bucket}' has {setting}: the server would remove claims of owners that live, and there would be two; \
-         run: nats stream edit {stream} --max-age=0 --max-bytes=-1 --max-msgs=-1"
+        "bucket '{bucket}' has {setting}, so the server could remove the claim of a running owner and a partition \
+         could get two owners; run: nats stream edit {stream} --max-age=0 --max-bytes=-1 --max-msgs=-1"
     )))
 }
 
@@ -202,9 +202,12 @@ fn refuse_forgetting(bucket: &str, info: &Info) -> Result<(), Failure> {
 fn warn_of_settings(bucket: &str, info: &Info) {
     if info.config.max_messages_per_subject != 1 {
         let history = info.config.max_messages_per_subject;
-        tracing::warn!(bucket, history, "the bucket keeps history: it should be 1, more only costs space and time");
+        tracing::warn!(bucket, history, "the bucket keeps history: set it to 1, since more only costs space and time");
     }
     if info.config.storage != StorageType::File {
-        tracing::warn!(bucket, "the bucket is kept in memory: a server restart loses it and restarts the ring");
+        tracing::warn!(
+            bucket,
+            "the bucket uses memory storage: a NATS server restart loses the ring's metadata and restarts the ring"
+        );
     }
 }

@@ -257,7 +257,7 @@ impl Feed {
         let number = |name: HeaderName| message.headers.as_ref()?.get_last(name)?.as_str().parse::<u64>().ok();
         let delivered = self.consumers[consumer].delivered;
         match number(NATS_LAST_CONSUMER) {
-            Some(sent) if sent != delivered => Err(format!("{delivered} of {sent} messages arrived")),
+            Some(sent) if sent != delivered => Err(format!("only {delivered} of {sent} messages arrived")),
             _ => Ok(Event::Heartbeat(number(NATS_LAST_STREAM).map_or(Revision(u64::MAX), Revision))),
         }
     }
@@ -291,7 +291,10 @@ impl Drop for Feed {
         runtime.spawn(async move {
             for name in names {
                 if let Err(error) = jetstream.delete_consumer_from_stream(&name, &stream).await {
-                    tracing::debug!(%error, name, "consumer left to its inactivity threshold");
+                    tracing::debug!(
+                        %error, name,
+                        "failed to delete a consumer; it will expire after its inactivity threshold"
+                    );
                 }
             }
         });

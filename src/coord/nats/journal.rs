@@ -99,18 +99,21 @@ impl JournalStream {
         let made = match self.make(keep, self.replicas).await {
             // There may be fewer servers than copies, or none but this one, whatever it calls its cluster.
             Err(error) if self.replicas > 1 && lacks_servers(&error) => {
-                tracing::warn!(%error, stream = self.name(), "the journal is made with one copy: 'nats stream edit --replicas' adds more");
+                tracing::warn!(
+                    %error, stream = self.name(),
+                    "creating the journal stream with one replica; add more with 'nats stream edit --replicas'"
+                );
                 self.make(keep, 1).await
             }
             made => made,
         };
-        made.map_err(|error| StoreError(format!("the stream '{}': {error}", self.name())))
+        made.map_err(|error| StoreError(format!("stream '{}': {error}", self.name())))
     }
 
     async fn make(&self, keep: Duration, num_replicas: usize) -> Result<(), CreateStreamError> {
         let config = Config {
             name: self.name(),
-            description: Some(format!("what happened to the ring '{}'", self.ring)),
+            description: Some(format!("event journal of ring '{}'", self.ring)),
             subjects: vec![self.subject(">")],
             max_age: keep,
             max_bytes: BYTES_MAX,
@@ -127,7 +130,7 @@ impl JournalStream {
     pub(crate) async fn append(&self, kind: &str, id: &str, entry: Bytes) -> Result<(), StoreError> {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, id);
-        let failed = |error: &dyn std::fmt::Display| StoreError(format!("the stream '{}': {error}", self.name()));
+        let failed = |error: &dyn std::fmt::Display| StoreError(format!("stream '{}': {error}", self.name()));
         // The client would send it once it is back, as if it had happened then.
         if !self.connection.is_connected() {
             return Err(failed(&"not connected to NATS"));
@@ -138,7 +141,7 @@ impl JournalStream {
 
     /// What was written from there on, of the types that this pattern covers; `None` where there is no journal.
     pub(crate) async fn read(&self, start: JournalStart, types: &str) -> Result<Option<StreamReader>, StoreError> {
-        let failed = |error: String| StoreError(format!("the stream '{}': {error}", self.name()));
+        let failed = |error: String| StoreError(format!("stream '{}': {error}", self.name()));
         let stream = match self.jetstream.get_stream(self.name()).await {
             Ok(stream) => stream,
             Err(error) => match error.kind() {

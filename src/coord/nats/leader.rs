@@ -23,7 +23,9 @@ pub(super) fn doubt(cluster: Option<&ClusterInfo>) -> Option<String> {
     let heard = followers.iter().filter(was_heard).filter(|follower| follower.active <= HEARD_MAX).count();
     let servers = followers.len() + 1;
     let agreed = heard + 1 > servers / 2;
-    (!agreed).then(|| format!("the bucket's leader {leader} hears {heard} of {} followers", followers.len()))
+    (!agreed).then(|| {
+        format!("the bucket's leader {leader} is in contact with only {heard} of {} followers", followers.len())
+    })
 }
 
 #[cfg(test)]

@@ -154,7 +154,7 @@ impl NatsStore {
             Err(InboxError::NotSent(reason)) => Err(CasError::NotSent(reason)),
             Err(InboxError::Timeout) => Err(CasError::Unknown(format!("no acknowledgement within {timeout:?}"))),
             // Most likely nothing stored it; but the answer comes from one server of several, about one moment.
-            Err(InboxError::NoResponders) => Err(CasError::Unknown("JetStream is not answering".to_owned())),
+            Err(InboxError::NoResponders) => Err(CasError::Unknown("JetStream is not responding".to_owned())),
         }
     }
 
@@ -171,7 +171,7 @@ impl NatsStore {
         match self.bucket.stream.get_last_raw_message_by_subject(&self.subject(&key)).await {
             Ok(last) => return Ok(Some((last.sequence, last.time))),
             Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => return Ok(None),
-            Err(error) => tracing::debug!(%error, "the bucket's leader does not tell 'meta'"),
+            Err(error) => tracing::debug!(%error, "cannot read 'meta' from the bucket's leader"),
         }
         // A login may lack the permission to ask the leader. Another server may lag behind, but not by the age of a ring.
         let entry =
@@ -187,13 +187,15 @@ impl NatsStore {
             return Ok(());
         }
         let size = value.len();
-        Err(CasError::Refused(format!("the value of key '{key}' has {size} bytes, the server takes {limit} at most")))
+        Err(CasError::Refused(format!(
+            "the value of key '{key}' has {size} bytes, which exceeds the server's limit of {limit}"
+        )))
     }
 }
 
 fn read(payload: &[u8]) -> Result<Response<PublishAck>, CasError> {
     serde_json::from_slice(payload)
-        .map_err(|error| CasError::Unknown(format!("the acknowledgement cannot be read: {error}")))
+        .map_err(|error| CasError::Unknown(format!("cannot decode the acknowledgement: {error}")))
 }
 
 /// Whether the answer is more than one server's word: not where it knows no leader, nor where another write of the key is
@@ -281,7 +283,7 @@ impl Store for NatsStore {
         let mut first = watch::start(source, self.tuning, Position::default()).await?;
         match first.next().await {
             Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().next()),
-            other => Err(StoreError(format!("the watch began with {other:?}"))),
+            other => Err(StoreError(format!("the watch began with an unexpected item: {other:?}"))),
         }
     }
 

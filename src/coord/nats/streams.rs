@@ -33,10 +33,10 @@ pub(super) async fn answering(
         // First: what was refused once is not sent again, for the server and the log tell of it each time.
         biased;
         () = connection.forbids(NAMES) => {
-            return Err(StoreError(format!("this user may not ask which streams there are ($JS.API.{NAMES})")));
+            return Err(StoreError(format!("this NATS user is not permitted to list streams ($JS.API.{NAMES})")));
         }
         named = jetstream.request(NAMES, &question) => {
-            named.map_err(|error| StoreError(format!("the streams of '{}' are not told: {error}", question.subject)))?
+            named.map_err(|error| StoreError(format!("cannot list streams for '{}': {error}", question.subject)))?
         }
     };
     let Response::Ok(StreamNames { streams }) = named else { return Ok(None) };

@@ -67,8 +67,8 @@ fn is_full(code: ErrorCode) -> bool {
 
 fn full(stream: &str) -> String {
     format!(
-        "the ring's bucket takes no more writes, so that no node can renew its lease: give the stream more room ({}), \
-         or the account, or the server's disk",
+        "the ring's bucket is full, so no node can renew its lease: raise the stream's limit ({}) or the account's \
+         limit, or free disk space on the server",
         more_bytes(stream)
     )
 }
@@ -89,7 +89,8 @@ fn shortage(stream: &str, limits: (i64, i64), holds: (u64, u64)) -> Option<Strin
         (None, None) => return None,
     };
     Some(format!(
-        "the ring's bucket has {holds} {what}, and may have {limit}: once it is full no node can renew its lease; run: {command}"
+        "the ring's bucket has {holds} {what} and its limit is {limit}: once it is full, no node can renew its lease; \
+         run: {command}"
     ))
 }
 
@@ -102,7 +103,7 @@ mod tests {
         let near = |limits, holds| shortage("KV_ring-x", limits, holds).is_some();
         assert!(!near((-1, -1), (u64::MAX, u64::MAX)) && !near((1000, 100), (799, 79)));
         assert!(near((1000, -1), (800, 1)) && near((-1, 100), (1, 80)));
-        assert!(shortage("KV_ring-x", (1000, -1), (900, 1)).unwrap().contains("has 900 bytes, and may have 1000"));
+        assert!(shortage("KV_ring-x", (1000, -1), (900, 1)).unwrap().contains("has 900 bytes and its limit is 1000"));
     }
 
     #[test]

@@ -107,7 +107,9 @@ pub(super) async fn start(source: Source, tuning: WatchTuning, position: Positio
 
 async fn open(source: &Source, silence_max: Duration) -> Result<Opened, OpenError> {
     let opened = tokio::time::timeout(OPEN_TIMEOUT, source.open(silence_max)).await;
-    opened.unwrap_or_else(|_| Err(OpenError::Passing(format!("not all told within {OPEN_TIMEOUT:?}"))))
+    opened.unwrap_or_else(|_| {
+        Err(OpenError::Passing(format!("the initial records did not all arrive within {OPEN_TIMEOUT:?}")))
+    })
 }
 
 fn text(error: &OpenError) -> String {
@@ -185,7 +187,10 @@ impl Watch {
                 let (now, patience) = (Instant::now(), self.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
                 let due = self.pace.due((now, self.position.get()), patience).filter(|due| at < *due);
                 let behind = |due: Revision| {
-                    format!("the server of this watch is at revision {}, {} was written long ago", at.0, due.0)
+                    format!(
+                        "the server for this watch is lagging: it is at revision {}, but {} was written long ago",
+                        at.0, due.0
+                    )
                 };
                 Ok(due.map(behind))
             }
@@ -213,7 +218,7 @@ impl Watch {
         let reset = match opened {
             Ok(opened) if self.is_another_age(&opened) && !self.seen.contains_key(META) => {
                 // Whoever opens the next one asks which life of the bucket it is.
-                self.send(WatchItem::Gap("the stream's time of creation is another one".to_owned())).await?;
+                self.send(WatchItem::Gap("the stream's creation time changed".to_owned())).await?;
                 return Err(Ended);
             }
             Ok(opened) => match self.reset_found_by(&opened) {
@@ -224,14 +229,14 @@ impl Watch {
                 }
                 Some(reason) => reason,
             },
-            Err(OpenError::Gone) => "the bucket does not exist any more".to_owned(),
+            Err(OpenError::Gone) => "the bucket no longer exists".to_owned(),
             Err(OpenError::Passing(reason)) => {
                 tracing::debug!(reason, stream = self.source.stream, "watch not opened yet");
                 return Ok(Settled::Again(self.patience.not_opened()));
             }
         };
         self.suspicions += 1;
-        tracing::debug!(reset, suspicions = self.suspicions, "the store looks as if it had gone back");
+        tracing::debug!(reset, suspicions = self.suspicions, "the ring's metadata may have been rolled back");
         if self.suspicions < SUSPICIONS_MAX {
             return Ok(Settled::Again(SUSPICION_PAUSE));
         }
@@ -244,17 +249,28 @@ impl Watch {
         if self.is_another_age(opened) && !self.has_same_meta(opened) {
             // No server takes one stream for another: that is certain at once.
             self.suspicions = SUSPICIONS_MAX;
-            return Some(format!("created {}, before {}, and its 'meta' is another one", opened.created, self.created));
+            return Some(format!(
+                "the bucket was recreated: its creation time is {} instead of {}, and its 'meta' record changed",
+                opened.created, self.created
+            ));
         }
         if opened.head < self.opening_from {
-            return Some(format!("its last revision is {}, {} was seen", opened.head.0, self.opening_from.0));
+            return Some(format!(
+                "the bucket's last revision went back to {} from {}",
+                opened.head.0, self.opening_from.0
+            ));
         }
         opened.state.iter().find_map(|found| {
             let (seen, nanos) = self.seen.get(&found.entry.key)?;
             let (key, now, revision) = (&found.entry.key, found.entry.revision, seen.revision);
             let back = now < revision && revision <= opened.state.reached(key);
             let other = now == revision && found.published_nanos != *nanos;
-            (back || other).then(|| format!("key '{key}' is at revision {}, {} was seen", now.0, revision.0))
+            (back || other).then(|| {
+                format!(
+                    "key '{key}' is at revision {}, which conflicts with revision {} seen earlier",
+                    now.0, revision.0
+                )
+            })
         })
     }
 

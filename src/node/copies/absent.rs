@@ -95,7 +95,11 @@ impl Absent {
         }
         drop(held);
         for (partition, Held { led, bytes, .. }) in beyond {
-            tracing::info!(%partition, bytes, "what was kept for absent nodes is beyond its bound: let go");
+            tracing::info!(
+                %partition, bytes,
+                "the replication log retained for offline nodes exceeded its limit and was dropped; they will need a \
+                 full sync"
+            );
             if let Some(led) = led.upgrade() {
                 led.forget_absent();
             }

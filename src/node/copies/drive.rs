@@ -68,7 +68,7 @@ impl Tools {
         }
         match self.bus.request(&subject, headers, message, timeout).await {
             Ok(answer) => open_told(&answer.payload, self.clock.now()).map_err(|error| {
-                Failure::Told(Told::Refused(format!("the answer of {} cannot be read: {error}", to.node)))
+                Failure::Told(Told::Refused(format!("cannot decode the response from {}: {error}", to.node)))
             }),
             Err(RequestError::NoResponders(_)) => Err(Failure::NoResponders),
             Err(RequestError::Timeout(..) | RequestError::NotSent(_)) => Err(Failure::Timeout),

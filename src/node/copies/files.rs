@@ -79,15 +79,15 @@ pub(super) struct Read {
 pub(super) enum FileError {
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    #[error("it is damaged: {0}")]
+    #[error("the file is corrupt: {0}")]
     Damaged(&'static str),
-    #[error("it is of format {0}, which this release does not know")]
+    #[error("the file has format {0}, which this release cannot read")]
     Format(u8),
-    #[error("it is of another ring, or of another life of its store")]
+    #[error("the file belongs to another ring, or to an earlier generation of this ring")]
     Foreign,
-    #[error("it is damaged, or not of this service, which says: {0}")]
+    #[error("the file is corrupt or belongs to another service: {0}")]
     Refused(crate::service::BoxError),
-    #[error("it is beyond what is kept: {KEPT_BYTES_MAX} bytes, {KEEPING_LIMIT:?}")]
+    #[error("the snapshot exceeds the limit of {KEPT_BYTES_MAX} bytes or {KEEPING_LIMIT:?}")]
     Beyond,
 }
 
@@ -120,7 +120,7 @@ impl<T: Write> Hashed<T> {
 impl<T: io::Read> Hashed<T> {
     fn take(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
         let mut bytes = vec![0; length];
-        self.inner.read_exact(&mut bytes).map_err(|_| FileError::Damaged("it ends too early"))?;
+        self.inner.read_exact(&mut bytes).map_err(|_| FileError::Damaged("unexpected end of file"))?;
         self.hash.update(&bytes);
         Ok(bytes)
     }
@@ -129,7 +129,7 @@ impl<T: io::Read> Hashed<T> {
         let length = self.take(4)?;
         let length = u32::from_le_bytes(length.try_into().unwrap_or_default()) as usize;
         if length > CHUNK_BYTES_MAX {
-            return Err(FileError::Damaged("a part of it is too long"));
+            return Err(FileError::Damaged("a chunk is too long"));
         }
         self.take(length)
     }
@@ -173,7 +173,7 @@ impl Place<'_> {
             Some(since) => postcard::to_extend(&since, head),
             None => Ok(head),
         });
-        let head = written.map_err(|_| FileError::Damaged("its head cannot be written"))?;
+        let head = written.map_err(|_| FileError::Damaged("cannot encode the header"))?;
         // Of this user alone: entries stand in it as they are.
         let begins = unfinished(&format!("{}.{}", self.parts.ring, self.parts.node));
         let mut file = tempfile::Builder::new().prefix(&begins).tempfile_in(self.folder)?;
@@ -207,13 +207,16 @@ impl Place<'_> {
             match self.write(*partition, &copy, &self.file(*partition), bounds) {
                 Ok(0) => {}
                 Ok(written) => (bytes, copies) = (bytes + written, copies + 1),
-                Err(error) => tracing::warn!(%partition, %error, "the copy is not left for the next start"),
+                Err(error) => tracing::warn!(
+                    %partition, %error,
+                    "failed to save the replica to disk; it will not be available after a restart"
+                ),
             }
         }
         // The names too are to outlast a loss of power; without them copies are made anew.
         let _ = File::open(self.folder).and_then(|folder| folder.sync_all());
         let took = self.parts.clock.now().since(begun);
-        tracing::info!(copies, bytes, ?took, folder = %self.folder.display(), "copies left for the next start");
+        tracing::info!(copies, bytes, ?took, folder = %self.folder.display(), "saved replicas to disk");
     }
 
     pub(super) fn read(&self, file: File, partition: PartitionId, bounds: Bounds) -> Result<Read, FileError> {
@@ -221,11 +224,11 @@ impl Place<'_> {
         match from.take(MAGIC.len())?[..] {
             ref magic if *magic == MAGIC => {}
             [b'N', b'R', b'C', b'P', format] => return Err(FileError::Format(format)),
-            _ => return Err(FileError::Damaged("it does not begin as a copy does")),
+            _ => return Err(FileError::Damaged("not a snapshot file")),
         }
         let bytes = from.take_sized()?;
         let (head, more): (Head, _) =
-            postcard::take_from_bytes(&bytes).map_err(|_| FileError::Damaged("its head cannot be read"))?;
+            postcard::take_from_bytes(&bytes).map_err(|_| FileError::Damaged("cannot decode the header"))?;
         let source = postcard::take_from_bytes::<LeftBy>(more).ok();
         let since = source.as_ref().and_then(|(_, more)| postcard::from_bytes(more).ok());
         let source = source.map(|(source, _)| source);
@@ -242,9 +245,9 @@ impl Place<'_> {
             service.copy_chunk(partition, Bytes::from(chunk), away).map_err(FileError::Refused)?;
         }
         let (found, mut written) = (from.hash.digest().to_le_bytes(), [0; 8]);
-        from.inner.read_exact(&mut written).map_err(|_| FileError::Damaged("it ends too early"))?;
+        from.inner.read_exact(&mut written).map_err(|_| FileError::Damaged("unexpected end of file"))?;
         if found != written {
-            return Err(FileError::Damaged("its checksum differs"));
+            return Err(FileError::Damaged("checksum mismatch"));
         }
         let follower = Follower::kept(head.promised, head.at, bounds);
         Ok(Read { follower, life: source.map(|source| source.life), since })
@@ -261,13 +264,16 @@ impl Place<'_> {
                     kept.insert(partition, follower);
                 }
                 Err(error) => {
-                    tracing::warn!(%partition, %error, file = %path.display(), "a kept copy is not used: it is made anew");
+                    tracing::warn!(
+                        %partition, %error, file = %path.display(),
+                        "snapshot ignored: the replica needs a full sync"
+                    );
                     refused.push(partition);
                 }
             }
             // Used or useless: from now on the ring knows better.
             if let Err(error) = std::fs::remove_file(&path) {
-                tracing::warn!(%error, file = %path.display(), "a kept copy cannot be removed");
+                tracing::warn!(%error, file = %path.display(), "cannot remove a snapshot file");
             }
         }
         FolderContent { kept, refused, life, ..FolderContent::default() }

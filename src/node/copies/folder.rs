@@ -24,7 +24,7 @@ impl KeepTrouble {
     }
 
     pub(in crate::node) fn set(&self, path: &Path, error: &dyn std::fmt::Display) {
-        *self.reason() = Some(format!("{} cannot be written: {error}", path.display()));
+        *self.reason() = Some(format!("cannot write to {}: {error}", path.display()));
     }
 
     pub(super) fn clear(&self) {
@@ -68,12 +68,20 @@ impl FolderContent {
         self.life = life.filter(|_| self.freshness == Freshness::Complete);
         match self.freshness {
             Freshness::Complete if copies == 0 => {}
-            Freshness::Complete => tracing::info!(copies, %folder, "copies of the last start are here"),
+            Freshness::Complete => tracing::info!(copies, %folder, "loaded replicas from disk"),
             Freshness::Incomplete => {
-                tracing::warn!(copies, %folder, "copies of the last start are here, but not all of them, or not all that was written: others go first");
+                tracing::warn!(
+                    copies, %folder,
+                    "loaded replicas from disk, but some replicas or recent writes are missing; replicas on other \
+                     nodes take precedence"
+                );
             }
             Freshness::Outdated => {
-                tracing::warn!(copies, %folder, "kept copies are not used, for they lack writes: a log is cut or damaged, or this node ran on after they were written");
+                tracing::warn!(
+                    copies, %folder,
+                    "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
+                     corrupt, or this node kept running after they were saved"
+                );
                 self.refused.extend(std::mem::take(&mut self.kept).into_keys());
                 self.ended = None;
             }
@@ -120,7 +128,10 @@ fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (F
 fn prepare(Place { parts, folder, .. }: &Place<'_>, trouble: &KeepTrouble) {
     remove_unfinished(folder, &format!("{}.{}", parts.ring, parts.node));
     if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)) {
-        tracing::error!(%error, folder = %folder.display(), "no copy can be left for the next start");
+        tracing::error!(
+            %error, folder = %folder.display(),
+            "cannot use the data directory; replicas cannot be saved for the next start"
+        );
         trouble.set(folder, &error);
     }
 }
@@ -132,10 +143,13 @@ pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kep
     let process = parts.process.clone();
     let work = move || match std::fs::create_dir_all(&folder) {
         Ok(()) => Place { life, folder: &folder, parts: &parts, shape: &shape }.write_all(&kept),
-        Err(error) => tracing::warn!(%error, folder = %folder.display(), "no copy is left for the next start"),
+        Err(error) => tracing::warn!(
+            %error, folder = %folder.display(),
+            "failed to save replicas to disk; none will be available after a restart"
+        ),
     };
     if let Err(error) = process.run_blocking(work).await {
-        tracing::error!(%error, "leaving copies for the next start did not end");
+        tracing::error!(%error, "saving replicas to disk did not complete");
     }
 }
 
@@ -158,7 +172,7 @@ pub(in crate::node) async fn load(
             (Kept::new(shape, kept).left_by(life), disk_log)
         }
         Err(error) => {
-            tracing::error!(%error, "reading kept copies did not end: they are made anew");
+            tracing::error!(%error, "loading replicas from disk did not complete: they need a full sync");
             discard(&*parts.service, shape.partitions.ids().collect()).await;
             (Kept::default(), None)
         }

@@ -49,8 +49,8 @@ impl Making<'_> {
     fn tail(&self) -> Result<Version, Failure> {
         self.led.copy_tail(self.to, self.stream).ok_or_else(|| match self.led.outpaced(self.to, self.stream) {
             Some(bytes) => Failure::Told(Told::Refused(format!(
-                "more than {bytes} bytes were written to the partition meanwhile: it has to be copied faster (--copy-rate, \
-                 --copy-parallel) or written less"
+                "more than {bytes} bytes were written to the partition during the full sync: raise --copy-rate or \
+                 --copy-parallel, or reduce the write rate"
             ))),
             None => Failure::Timeout,
         })
@@ -195,9 +195,11 @@ pub(super) async fn copy(led: &Led, tools: &Tools, to: &NodeId, stream: u64) -> 
 fn reason(failure: &Failure) -> String {
     match failure {
         Failure::Told(Told::Refused(why)) => why.clone(),
-        Failure::Told(Told::Stale { promised }) => format!("a later owner is known there, of epoch {promised}"),
-        Failure::Told(_) => "what was sent is not there any more".to_owned(),
-        Failure::Timeout | Failure::NoResponders => "it is not wanted any more, or nothing answered".to_owned(),
+        Failure::Told(Told::Stale { promised }) => format!("the replica knows a newer owner, at epoch {promised}"),
+        Failure::Told(_) => "the replica no longer has the data that was sent".to_owned(),
+        Failure::Timeout | Failure::NoResponders => {
+            "the full sync was cancelled, or the replica did not respond".to_owned()
+        }
     }
 }
 

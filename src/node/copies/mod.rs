@@ -212,10 +212,16 @@ impl Copies {
         // Looked at before anything is touched: one that comes too late leaves what is there as it is.
         let promised = slot.promised();
         if promised > epoch {
-            return Err(format!("partition {partition} follows epoch {promised} here, which is later than {epoch}"));
+            return Err(format!(
+                "the replica of partition {partition} on this node follows epoch {promised}, which is \
+                     newer than {epoch}"
+            ));
         }
         let heritage = if heritage == Heritage::None && self.is_left(partition, &slot) {
-            tracing::info!(%partition, "no copy is left in memory: it goes on with what the last process left on the disk");
+            tracing::info!(
+                %partition,
+                "no replica survived in memory; recovering the partition from this node's data directory"
+            );
             Heritage::Copy
         } else {
             heritage
@@ -238,7 +244,7 @@ impl Copies {
                 leader
             }
             (Heritage::Copy, Slot::Follows(follower)) => follower.into_leader(epoch).ok_or_else(|| {
-                format!("the copy of partition {partition} that is here is not whole, or a later epoch is known")
+                format!("this node's replica of partition {partition} is incomplete, or a newer epoch exists")
             })?,
             (Heritage::Copy, Slot::Leads(led)) => match self.end_turn(&led) {
                 // With the whole log: members that are behind go on from where they are.
@@ -246,7 +252,7 @@ impl Copies {
                     let (log, bounds) = leader.into_log();
                     Leader::new(epoch, log, bounds)
                 }
-                None => return Err(format!("what partition {partition} was here is over")),
+                None => return Err(format!("this node no longer has its previous data for partition {partition}")),
             },
         };
         let led = Led::new(grant.clone(), leader);
@@ -265,7 +271,7 @@ impl Copies {
         let (driven, tools) = (Arc::clone(&led), Arc::clone(&self.tools));
         self.supervisor.once(async move {
             if let Err(panic) = caught(drive::drive(driven, Arc::clone(&tools))).await {
-                let why = format!("partition {partition}: its copies are looked after no more: {panic}");
+                let why = format!("replication of partition {partition} stopped: {panic}");
                 let _ = tools.inputs.send(Input::GiveUp(why)).await;
             }
         });
@@ -354,7 +360,10 @@ impl Copies {
         let follows = caught_now(|| self.service.follow(partition));
         let leader = led.end();
         if let Err(error) = follows {
-            tracing::warn!(%partition, %error, "what was owned here is no copy, and goes");
+            tracing::warn!(
+                %partition, %error,
+                "the service could not turn the released partition into a replica; dropping its data"
+            );
             self.clear(partition);
             return None;
         }
@@ -428,7 +437,7 @@ impl Copies {
                 return if led.is_without(node) {
                     Told::Accepted
                 } else {
-                    Told::Refused("it is counted on".to_owned())
+                    Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
                 };
             }
             if ask.epoch() <= led.epoch() {
@@ -446,7 +455,7 @@ impl Copies {
         match self.apply(partition, apply) {
             Ok(()) => told,
             Err(error) => {
-                tracing::warn!(%partition, %error, "a copy cannot be kept up, and begins anew");
+                tracing::warn!(%partition, %error, "failed to update a replica; it needs a full sync");
                 self.clear(partition);
                 follower.failed()
             }

@@ -58,10 +58,10 @@ impl ReadCopies for CopyReads {
 
     fn read(&self, partition: PartitionId, request: &Request) -> Result<CopyAnswer, ServiceError> {
         let refused = |why: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {why}"));
-        let none = || refused("there is no whole copy here");
+        let none = || refused("this node has no complete replica");
         let behind = self.behind(partition).ok_or_else(none)?;
         if !(self.holders)(partition).contains(&self.copies.me) {
-            return Err(refused("the copy here is not in sync"));
+            return Err(refused("this node's replica is not in sync"));
         }
         let age = self.age(behind).ok_or_else(|| refused("this node has no lease"))?;
         let usual = self.copies.facts.consistency();

@@ -39,7 +39,7 @@ impl Copies {
         }
         // Files may be behind by more than anybody's log reaches back.
         if let Some((_, node)) = places.first().filter(|(at, _)| *at > own && self.left().contains(&partition)) {
-            return Err(format!("{node} has more of partition {partition} than this node's files"));
+            return Err(format!("{node} has newer data for partition {partition} than this node's files"));
         }
         let led = self.lead(grant, Heritage::Copy)?;
         let in_sync: BTreeSet<NodeId> = places.into_iter().map(|(_, node)| node.clone()).collect();
@@ -49,7 +49,7 @@ impl Copies {
     }
 
     fn promise(&self, partition: PartitionId, epoch: Epoch) -> Result<Version, String> {
-        let none = || format!("the copy of partition {partition} that is here is not whole");
+        let none = || format!("this node's replica of partition {partition} is incomplete");
         let mut slot = self.slot(partition).ok_or_else(none)?;
         match &mut *slot {
             // Promised in any case: the claim is this node's, and no owner before it is confirmed by it any more.
@@ -85,9 +85,7 @@ impl Copies {
             let apply = follower.fetched(own, changes);
             if let Err(error) = self.apply(partition, apply) {
                 follower.failed();
-                return Err(format!(
-                    "partition {partition}: a write of the former owner cannot be taken over: {error}"
-                ));
+                return Err(format!("partition {partition}: cannot apply a write from the previous owner: {error}"));
             }
             match follower.at() {
                 Some(at) if at > own => own = at,

@@ -38,7 +38,7 @@ impl RingFile {
         let path = Self::path(parts)?;
         let file = Self::decode(&std::fs::read(&path).ok()?);
         if file.is_none() {
-            tracing::warn!(file = %path.display(), "what this node knew of its ring is not used: it is damaged, or of a later format");
+            tracing::warn!(file = %path.display(), "ring metadata file ignored: it is corrupt or has a newer format");
         }
         file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash))
     }

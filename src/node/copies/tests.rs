@@ -395,7 +395,11 @@ async fn an_owner_that_refuses_for_long_is_asked_until_the_copy_may_go() {
     let answers = async {
         for count in 1.. {
             let message = asked.next().await.unwrap();
-            let told = if count < 25 { Told::Refused("it is counted on".to_owned()) } else { Told::Accepted };
+            let told = if count < 25 {
+                Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
+            } else {
+                Told::Accepted
+            };
             let payload = seal_told(PARTITION, &Heard::from(told), Time::ZERO).unwrap();
             owner.publish(Message { subject: message.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
         }

@@ -48,7 +48,7 @@ impl Ring {
     /// # Errors
     /// As [`Journal::read`].
     pub async fn journal(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
-        let in_memory = || ServiceError::new(ErrorCode::NotFound, "a ring without NATS keeps no journal");
+        let in_memory = || ServiceError::new(ErrorCode::NotFound, "a ring that runs without NATS has no journal");
         self.inner.journal.get().ok_or_else(in_memory)?.reader.read(query).await
     }
 
@@ -173,7 +173,10 @@ impl StreamWriter {
             let (mut left, mut pause) = (named.collect(), PAUSE);
             while let Err(reason) = self.write(&mut left).await {
                 if pause == PAUSE {
-                    tracing::warn!(%reason, "the journal cannot be written for now; the ring goes on without it");
+                    tracing::warn!(
+                        %reason,
+                        "cannot write the journal at the moment; the ring keeps running without it"
+                    );
                 }
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);

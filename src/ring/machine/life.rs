@@ -63,9 +63,12 @@ impl Machine {
             Stage::Running | Stage::Lingering { .. } => {
                 let Some(lease) = &mut self.lease else { return };
                 if holder != lease.incarnation && revision > lease.revision && guard::holds(Guard::OwnIncarnation) {
-                    self.lose(Outcome::Evicted, format!("the name was taken over by incarnation {holder}"));
+                    self.lose(Outcome::Evicted, format!("the node name was taken over by incarnation {holder}"));
                 } else if holder == lease.incarnation && state != LeaseState::Live {
-                    self.lose(Outcome::Evicted, "evicted: no heartbeat of this node was seen for a lease".to_owned());
+                    self.lose(
+                        Outcome::Evicted,
+                        "evicted: other nodes saw no heartbeat from this node for a full lease".to_owned(),
+                    );
                 } else if holder == lease.incarnation || !guard::holds(Guard::OwnIncarnation) {
                     // A renewal that timed out and landed all the same: the next one goes on from there.
                     lease.revision = lease.revision.max(revision);

@@ -215,7 +215,7 @@ impl Machine {
         let Update { key, revision, record } = update;
         if let Record::Meta(meta) = &record {
             if meta.generation != self.who.generation {
-                self.store_reset(format!("the ring is at generation {} now", meta.generation));
+                self.store_reset(format!("the ring has moved to generation {}", meta.generation));
             }
             return;
         }

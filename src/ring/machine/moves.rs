@@ -132,7 +132,7 @@ impl Machine {
         let Some(moving) = self.moving(partition) else { return };
         moving.step = Step::Transferring;
         if moving.to.is_some() && now >= moving.deadline {
-            return self.abandon(partition, "its time was over when on_release was done".to_owned());
+            return self.abandon(partition, "the move's deadline passed before on_release finished".to_owned());
         }
         let (to, epoch, revision, in_sync) = (moving.to.clone(), moving.epoch, moving.revision, moving.in_sync);
         match to {
@@ -189,7 +189,7 @@ impl Machine {
         let now = self.now;
         if let Some(moving) = self.moving(partition) {
             moving.deadline = moving.deadline.min(now);
-            self.abandon(partition, "three quarters of the parked bound were taken".to_owned());
+            self.abandon(partition, "the queue of requests waiting for the move was three quarters full".to_owned());
         }
     }
 
@@ -201,7 +201,7 @@ impl Machine {
             && !matches!(moving.step, Step::Offering)
         {
             moving.deadline = moving.deadline.min(now);
-            self.abandon(partition, format!("replica {} does not answer", by.node));
+            self.abandon(partition, format!("replica {} is not responding", by.node));
         }
     }
 
@@ -220,7 +220,7 @@ impl Machine {
         if target_left {
             self.abandon(partition, "the target left the ring".to_owned());
         } else if self.now >= moving.deadline && guard::holds(Guard::MoveDeadline) {
-            self.abandon(partition, format!("not done within {:?}", self.timing.move_timeout));
+            self.abandon(partition, format!("the move did not finish within {:?}", self.timing.move_timeout));
         } else if matches!(moving.step, Step::Parking { idle } if idle || !guard::holds(Guard::FinishRunning)) {
             self.begin_release(partition, moving.epoch);
         }
@@ -305,19 +305,19 @@ impl Machine {
             return Err("draining".to_owned());
         }
         if !self.may_claim() {
-            return Err("less than half a lease is left".to_owned());
+            return Err("the target has less than half of its lease left".to_owned());
         }
         let slot = self.slot(partition);
         if slot.is_excluded(self.now) {
-            return Err("this partition could not be started here a moment ago".to_owned());
+            return Err("the partition recently failed to start on the target".to_owned());
         }
         if !matches!(slot.phase, Phase::Away) {
-            return Err("this partition is busy here".to_owned());
+            return Err("the partition is busy on the target".to_owned());
         }
         if !offer.replicas.is_empty() && !offer.replicas.iter().any(|id| self.is_me(id)) {
-            return Err("this node is not in the set that has copies of this partition".to_owned());
+            return Err("the target is not in the partition's in-sync set".to_owned());
         }
         let newer = self.view.claims.get(&partition).is_some_and(|seen| seen.revision > offer.revision);
-        if newer { Err("a newer claim is known here".to_owned()) } else { Ok(()) }
+        if newer { Err("the target knows a newer claim".to_owned()) } else { Ok(()) }
     }
 }

@@ -136,7 +136,7 @@ pub struct Assignment {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The current rows are not those of this ring.
-    #[error("current has {given} rows, the ring has {partitions} partitions")]
+    #[error("the current assignment has {given} rows, but the ring has {partitions} partitions")]
     Rows {
         /// Rows given.
         given: usize,
@@ -144,22 +144,22 @@ pub enum PlanError {
         partitions: usize,
     },
     /// No copy at all was asked for.
-    #[error("replicas is 0, at least 1 is needed (the owner counts)")]
+    #[error("replicas is 0: expected at least 1 (the owner counts as one)")]
     NoReplicas,
     /// A weight below the limit.
-    #[error("the weight of node {node} is 0, at least 1 is needed")]
+    #[error("the weight of node {node} is 0: expected at least 1")]
     ZeroWeight {
         /// Whose.
         node: NodeName,
     },
     /// Two candidates of one name.
-    #[error("node {node} is a candidate twice")]
+    #[error("node {node} is listed twice as a candidate")]
     Duplicate {
         /// Which.
         node: NodeName,
     },
     /// The planner's own check of its result failed: a bug, and the result must not be used.
-    #[error("the computed plan breaks the rule '{rule}' at {at}: this is a bug of the planner")]
+    #[error("the computed plan breaks the rule '{rule}' at {at}: this is a bug in the planner, please report it")]
     Invalid {
         /// Which rule.
         rule: &'static str,

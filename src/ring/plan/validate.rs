@@ -20,13 +20,13 @@ fn broken_rule(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usiz
     let nodes = 0..problem.nodes.len();
     let Some((&owner, others)) = planned.split_first() else {
         let unowned_in_vain = nodes.into_iter().any(|node| problem.may_own(row, node));
-        return unowned_in_vain.then_some("assigned while some node may own it");
+        return unowned_in_vain.then_some("a partition is assigned if any node may own it");
     };
     if problem.excludes(row, owner) {
-        return Some("the owner-to-be may own it");
+        return Some("the planned owner is allowed to own the partition");
     }
     if others.iter().any(|&node| !problem.may_replicate(row, node)) {
-        return Some("replicas may hold it");
+        return Some("planned replicas are allowed to hold the partition");
     }
     if planned.iter().collect::<BTreeSet<_>>().len() != planned.len() {
         return Some("replicas are on distinct nodes");
@@ -39,18 +39,18 @@ fn broken_rule(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usiz
         return Some(rule);
     }
     let wanted = problem.replicas - kept.len();
-    (planned.len() != wanted.min(possible)).then_some("as many replicas as asked for and possible")
+    (planned.len() != wanted.min(possible)).then_some("as many replicas as configured and possible")
 }
 
 /// What there is to keep where places are kept for nodes that are away.
 fn broken_promise(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usize]) -> Option<&'static str> {
     let had_it = |&at: &usize| problem.absent[at].node.places.contains(&row.partition);
     if !kept.iter().all(had_it) {
-        return Some("places are kept for those that had them");
+        return Some("replica assignments are reserved only for their previous holders");
     }
     let in_sync = planned.iter().filter(|&&node| row.is_in_sync(node)).count();
     let enough = problem.are_enough(in_sync) && in_sync + kept.len() <= problem.replicas;
-    (!kept.is_empty() && !enough).then_some("places are kept where enough copies remain")
+    (!kept.is_empty() && !enough).then_some("replica assignments are reserved only if enough replicas remain")
 }
 
 /// What suspension and operators say of the owner-to-be, the strongest rule first.
@@ -58,22 +58,22 @@ fn broken_wish(problem: &Problem<'_>, row: &Row, owner: usize) -> Option<&'stati
     let can = |node: usize| !problem.excludes(row, node);
     let now = row.owner.filter(|&node| can(node));
     if let Some(now) = now.filter(|&node| problem.nodes[node].frozen) {
-        return (owner != now).then_some("frozen nodes keep what they own");
+        return (owner != now).then_some("frozen nodes keep their partitions");
     }
     if problem.nodes[owner].frozen {
-        return Some("frozen nodes get nothing new");
+        return Some("frozen nodes get no new partitions");
     }
     if let Some(pin) = row.pin.filter(|&node| can(node) && !problem.nodes[node].frozen) {
-        return (owner != pin).then_some("a pinned partition goes where it is pinned to");
+        return (owner != pin).then_some("a pinned partition goes to its pinned node");
     }
     let stays = |node: usize| problem.paused || problem.nodes[node].cordoned;
     if let Some(now) = now.filter(|&node| stays(node)) {
-        return (owner != now).then_some("what is paused or cordoned stays where it is");
+        return (owner != now).then_some("partitions stay put while the ring is paused or their owner is cordoned");
     }
     let others = (0..problem.nodes.len()).filter(|&node| can(node));
     let mut others = others.filter(|&node| !problem.nodes[node].frozen && !problem.nodes[node].cordoned);
     let in_vain = problem.nodes[owner].cordoned && others.next().is_some();
-    in_vain.then_some("cordoned nodes get nothing new while others can take it")
+    in_vain.then_some("cordoned nodes get no new partitions while other nodes can take them")
 }
 
 /// Every owner count is the quota rounded down or up; where partitions are bound or excluded, that may be impossible.
@@ -136,12 +136,15 @@ mod tests {
     #[test]
     fn each_broken_rule_is_named() {
         assert_eq!(rule_broken_by(&[vec![0], vec![2, 0]]), None);
-        assert_eq!(rule_broken_by(&[vec![], vec![2, 0]]), Some("assigned while some node may own it"));
-        assert_eq!(rule_broken_by(&[vec![1], vec![2, 0]]), Some("the owner-to-be may own it"));
-        assert_eq!(rule_broken_by(&[vec![0, 2], vec![2, 0]]), Some("replicas may hold it"));
+        assert_eq!(rule_broken_by(&[vec![], vec![2, 0]]), Some("a partition is assigned if any node may own it"));
+        assert_eq!(rule_broken_by(&[vec![1], vec![2, 0]]), Some("the planned owner is allowed to own the partition"));
+        assert_eq!(
+            rule_broken_by(&[vec![0, 2], vec![2, 0]]),
+            Some("planned replicas are allowed to hold the partition")
+        );
         assert_eq!(rule_broken_by(&[vec![0], vec![2, 2]]), Some("replicas are on distinct nodes"));
-        assert_eq!(rule_broken_by(&[vec![0], vec![0, 2]]), Some("frozen nodes keep what they own"));
-        assert_eq!(rule_broken_by(&[vec![0], vec![2]]), Some("as many replicas as asked for and possible"));
+        assert_eq!(rule_broken_by(&[vec![0], vec![0, 2]]), Some("frozen nodes keep their partitions"));
+        assert_eq!(rule_broken_by(&[vec![0], vec![2]]), Some("as many replicas as configured and possible"));
     }
 
     #[test]
@@ -150,12 +153,18 @@ mod tests {
             broken_by(&["a", "b", "c", "d"], paused, pins, &rows.map(|owner| vec![owner]))
         };
         assert_eq!(broken(false, &[], [0, 2, 3]), None);
-        assert_eq!(broken(false, &[], [3, 2, 3]), Some("cordoned nodes get nothing new while others can take it"));
-        assert_eq!(broken(false, &[], [0, 2, 0]), Some("what is paused or cordoned stays where it is"));
-        assert_eq!(broken(false, &[], [2, 2, 3]), Some("frozen nodes get nothing new"));
+        assert_eq!(
+            broken(false, &[], [3, 2, 3]),
+            Some("cordoned nodes get no new partitions while other nodes can take them")
+        );
+        assert_eq!(
+            broken(false, &[], [0, 2, 0]),
+            Some("partitions stay put while the ring is paused or their owner is cordoned")
+        );
+        assert_eq!(broken(false, &[], [2, 2, 3]), Some("frozen nodes get no new partitions"));
         assert_eq!(broken(false, &[(0, "d"), (2, "a")], [3, 2, 0]), None);
-        assert_eq!(broken(true, &[(2, "a")], [0, 2, 3]), Some("a pinned partition goes where it is pinned to"));
-        assert_eq!(broken(false, &[(1, "a")], [0, 0, 3]), Some("frozen nodes keep what they own"));
+        assert_eq!(broken(true, &[(2, "a")], [0, 2, 3]), Some("a pinned partition goes to its pinned node"));
+        assert_eq!(broken(false, &[(1, "a")], [0, 0, 3]), Some("frozen nodes keep their partitions"));
         assert_eq!(broken(true, &[(0, "b"), (1, "c"), (2, "z")], [0, 2, 3]), None);
     }
 

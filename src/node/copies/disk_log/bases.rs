@@ -62,7 +62,10 @@ impl DiskLog {
             };
             match place.write_base(*partition, Copy { promised: follower.promised(), at, since: Some(log.at) }) {
                 Ok(_) => _ = log.whole.insert(*partition),
-                Err(error) => tracing::warn!(%partition, %error, "the copy is not left for the next start"),
+                Err(error) => tracing::warn!(
+                    %partition, %error,
+                    "failed to save the replica to disk; it will not be available after a restart"
+                ),
             }
         }
         self.sync();
@@ -104,7 +107,7 @@ impl Round<'_> {
         }
         self.remove_before(first);
         let bytes: u64 = based.values().sum();
-        tracing::debug!(bytes, took = ?self.parts.clock.now().since(begun), "copies written down anew");
+        tracing::debug!(bytes, took = ?self.parts.clock.now().since(begun), "checkpoint written");
     }
 
     /// Removes the logs before this one, and the bases of what is not held.
@@ -148,7 +151,7 @@ impl Round<'_> {
                 self.disk_log.trouble.set(&self.disk_log.folder, &error);
                 // A full disk refuses them all, each second.
                 if let Some(held_back) = self.disk_log.refusals.pass(self.parts.clock.now()) {
-                    tracing::warn!(%partition, %error, held_back, "a copy is not written down");
+                    tracing::warn!(%partition, %error, held_back, "failed to write a replica snapshot");
                 }
                 None
             }

@@ -145,7 +145,11 @@ impl DiskLog {
             Err(error) => {
                 trouble.set(folder, &error);
                 let folder = folder.display();
-                tracing::error!(%error, %folder, "copies are not written down: the folder cannot be used, or another node of this name uses it");
+                tracing::error!(
+                    %error, %folder,
+                    "persistence is disabled: the data directory is not usable, or another node with this name is \
+                     using it"
+                );
                 return None;
             }
         };
@@ -269,7 +273,10 @@ impl DiskLog {
 
     /// What is there is not all any more: better none than one that lacks the last writes.
     fn give_up(&self, log: &mut Log, error: &std::io::Error) {
-        tracing::error!(%error, folder = %self.folder.display(), "copies are not written down any more, until that is tried anew");
+        tracing::error!(
+            %error, folder = %self.folder.display(),
+            "failed to write the write-ahead log; persistence is paused until a retry succeeds"
+        );
         log.file = None;
         log.whole.clear();
         self.trouble.set(&self.folder, error);
@@ -384,7 +391,10 @@ fn log_numbers(folder: &Path, name: &str) -> Vec<u64> {
 fn remove_all(folder: &Path, name: &str) {
     for (_, path) in named(folder, name, "log").into_iter().chain(named(folder, name, "base")) {
         if let Err(error) = std::fs::remove_file(&path) {
-            tracing::error!(%error, file = %path.display(), "what is out of date cannot be removed: remove it before the next start");
+            tracing::error!(
+                %error, file = %path.display(),
+                "cannot remove an outdated file: delete it before the next start"
+            );
         }
     }
 }

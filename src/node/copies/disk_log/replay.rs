@@ -68,7 +68,7 @@ pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds, stamp: 
     }
     for (number, path) in &logs {
         if let Err(what) = replay.log(*number, path) {
-            tracing::warn!(what, file = %path.display(), "a log of copies is damaged: the rest of it is not read");
+            tracing::warn!(what, file = %path.display(), "write-ahead log is corrupt; skipping the rest of the file");
             // Where the machine lost its power, the last one ends with what had reached the disk.
             let lost_power = replay.begins.as_ref().is_some_and(|begins| begins.boot != replay.boot);
             // Of any other, the next one says where it ended.
@@ -120,14 +120,20 @@ impl Replay<'_> {
         let read = File::open(path).map_err(Into::into).and_then(|file| self.place.read(file, partition, self.bounds));
         match read.map(|read| (read.follower, read.since)) {
             Ok((_, Some(since))) if since.log < self.first => {
-                tracing::warn!(%partition, file = %path.display(), "a base is not used: the log that follows it is gone");
+                tracing::warn!(
+                    %partition, file = %path.display(),
+                    "snapshot ignored: the write-ahead log that follows it is missing"
+                );
                 self.lacks = true;
                 self.refused.push(partition);
             }
             Ok((follower, Some(since))) => _ = self.held.insert(partition, (follower, since)),
             Ok((_, None)) => self.refused.push(partition),
             Err(error) => {
-                tracing::warn!(%partition, %error, file = %path.display(), "a base is not used: the copy is made anew");
+                tracing::warn!(
+                    %partition, %error, file = %path.display(),
+                    "snapshot ignored: the replica needs a full sync"
+                );
                 self.lacks = true;
                 self.refused.push(partition);
             }
@@ -135,27 +141,27 @@ impl Replay<'_> {
     }
 
     fn log(&mut self, number: u64, path: &Path) -> Result<(), &'static str> {
-        let mut from = BufReader::new(File::open(path).map_err(|_| "it cannot be read")?);
+        let mut from = BufReader::new(File::open(path).map_err(|_| "cannot read the file")?);
         let mut magic = [0; MAGIC.len()];
         if read_whole(&mut from, &mut magic)? && magic != MAGIC {
-            return Err("it does not begin as a log does, or is of a later format");
+            return Err("not a write-ahead log, or written in a newer format");
         }
         let mut at = Mark { log: number, bytes: MAGIC.len() as u64 };
         let mut head = [0; RECORD_HEAD_BYTES];
         while read_whole(&mut from, &mut head)? {
             let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
             if length == 0 || length > RECORD_BYTES_MAX {
-                return Err("the length of a record cannot be");
+                return Err("invalid record length");
             }
             let mut body = Vec::new();
-            let read = from.by_ref().take(length as u64).read_to_end(&mut body).map_err(|_| "it cannot be read")?;
+            let read = from.by_ref().take(length as u64).read_to_end(&mut body).map_err(|_| "cannot read the file")?;
             if read < length {
                 return Ok(());
             }
             if xxh3_64(&body).to_le_bytes() != head[4..] {
-                return Err("the checksum of a record differs");
+                return Err("record checksum mismatch");
             }
-            self.record(at, postcard::from_bytes(&body).map_err(|_| "a record cannot be read")?);
+            self.record(at, postcard::from_bytes(&body).map_err(|_| "cannot decode a record")?);
             at.bytes += (RECORD_HEAD_BYTES + length) as u64;
             self.ended = Some(at);
         }
@@ -223,7 +229,7 @@ impl Replay<'_> {
             Apply::Clear | Apply::Chunk { .. } => false,
         });
         if !applied || copy.at() != Some(last) {
-            tracing::warn!(%partition, "a write is missing in the logs: the copy is made anew");
+            tracing::warn!(%partition, "a write is missing from the write-ahead log: the replica needs a full sync");
             self.lacks = true;
             self.refuse(partition);
         }
@@ -249,6 +255,6 @@ fn read_whole(from: &mut impl Read, into: &mut [u8]) -> Result<bool, &'static st
     match from.read_exact(into) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
-        Err(_) => Err("it cannot be read"),
+        Err(_) => Err("cannot read the file"),
     }
 }

@@ -282,7 +282,7 @@ fn an_offer_is_refused_by_who_is_not_in_the_set_it_comes_with() {
     let set = [id("n2", 1), id("n3", 1)];
     let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n2"));
     let refused = offer_to(&mut rig, &set);
-    assert_eq!(refused, ["answer Err(\"this node is not in the set that has copies of this partition\")"]);
+    assert_eq!(refused, ["answer Err(\"the target is not in the partition's in-sync set\")"]);
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
 fn an_owner_that_dies_before_its_offer_is_taken_over_and_an_offer_that_comes_later_is_refused() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
     assert_eq!(rig.see(without_n2(2)), ["park 0 e4", "cas own.0@3 n1#1 e4 Held +subscribe"]);
-    assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"this partition is busy here\")"]);
+    assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the partition is busy on the target\")"]);
     assert_eq!(rig.ack("own.0"), ["on_own 0:e4 Takeover"], "and not with a state that may be half of it");
 }
 

@@ -97,10 +97,10 @@ fn a_partition_that_comes_ahead_of_its_plan_does_not_go_straight_back() {
 fn an_offer_is_refused_with_less_than_half_a_lease_left_or_when_a_newer_claim_is_known() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
     rig.see(claim(0, id("n2", 1), 4, HELD));
-    assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"a newer claim is known here\")"]);
+    assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the target knows a newer claim\")"]);
     rig.ms = LEASE_MS / 4 + 1;
     let late = rig.offer(0, 4, rig.last, id("n2", 1));
-    assert_eq!(late[0], "answer Err(\"less than half a lease is left\")");
+    assert_eq!(late[0], "answer Err(\"the target has less than half of its lease left\")");
 }
 
 #[test]

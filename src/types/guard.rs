@@ -1,22 +1,22 @@
-//! The rules of the protocol that each prevent something, as switches for the tests that prove them needed.
+//! The safety rules of the protocol, as switches that let tests prove each rule necessary.
 //!
-//! [`holds`] stands as one condition where a rule is kept. In a normal build it is `true` and leaves no trace. With the
-//! feature `guard-switches`, which only the crate's own tests turn on, a thread can switch rules off for itself
-//! (`without`): the simulation must then find what their absence does. `docs/internals/guards.md` says what it found.
+//! The code calls [`holds`] where it enforces a rule. In a normal build the call is the constant `true`. With the
+//! feature `guard-switches`, which only the crate's own tests enable, a thread can disable rules for itself
+//! (`without`), and the simulation must then detect a violation. `docs/internals/guards.md` lists the results.
 
 macro_rules! guards {
     ($($(#[doc = $doc:literal])+ $name:ident = $text:literal,)+) => {
-        /// A rule whose absence breaks a promise.
+        /// A protocol rule that a guarantee depends on.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Guard {
             $($(#[doc = $doc])+ $name,)+
         }
 
         impl Guard {
-            /// All of them.
+            /// All guards.
             pub const ALL: &[Self] = &[$(Self::$name,)+];
 
-            /// Its comment, on one line: `docs/internals/guards.md` is written from it.
+            /// The doc comment on one line, from which `docs/internals/guards.md` is generated.
             #[cfg(feature = "guard-switches")]
             pub const fn comment(self) -> &'static str {
                 match self {
@@ -24,7 +24,7 @@ macro_rules! guards {
                 }
             }
 
-            /// As documents and tests name it.
+            /// The name used in the documentation and in tests.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)+
@@ -35,302 +35,293 @@ macro_rules! guards {
 }
 
 guards! {
-    /// A request executes only while its grant is current (`rpc::server`).
+    /// A request executes only while its grant is valid (`rpc::server`).
     ///
-    /// Without it: an owner whose lease ran out executes beside its successor.
+    /// Without it: an owner with an expired lease executes alongside its successor.
     GateBefore = "gate-before",
-    /// A result is handed out only while its grant is current; else the outcome is *unknown* (`rpc::server`).
+    /// A response is sent only while the grant is still valid (`rpc::server`).
     ///
-    /// Without it: a caller is told of success by a node that was not the owner any more.
+    /// Without it: a replaced owner reports success.
     GateAfter = "gate-after",
-    /// A node may act until 3/4 of a lease after it sent its last acknowledged heartbeat (`ring::lease`).
+    /// A node stops acting 3/4 of a lease after sending its last acknowledged heartbeat (`ring::lease`).
     ///
-    /// Without it: a paused or cut-off node goes on while others take over.
+    /// Without it: a paused or isolated node keeps serving after a takeover.
     SelfFence = "self-fence",
-    /// Claims are sent only with half a lease left to act in (`ring::machine`).
+    /// A node claims only with half a lease remaining (`ring::machine`).
     ///
-    /// Without it: a suspended node claims; a claim is acknowledged to a node that may not act.
+    /// Without it: a suspended node wins a claim that it cannot serve.
     HalfLeaseToClaim = "half-lease-to-claim",
-    /// A claim is written at the revision at which the one before was seen (the store's twin).
+    /// A claim is written at the last revision seen (the in-memory store).
     ///
-    /// Without it: a later owner's claim is overwritten by one that was decided on an older view.
+    /// Without it: a claim based on a stale view overwrites a newer one.
     ClaimRevision = "claim-revision",
-    /// A lease is written at the revision last seen, by its holder and by whoever evicts it (the store's twin).
+    /// Renewals and evictions are written at the last revision seen (the in-memory store).
     ///
-    /// Without it: a heartbeat undoes an eviction; an eviction hits a node that has just renewed.
+    /// Without it: a heartbeat undoes an eviction, or a renewed lease is evicted.
     LeaseRevision = "lease-revision",
-    /// A plan is written at the revision of the one before (the store's twin).
+    /// A plan is written at the previous plan's revision (the in-memory store).
     ///
-    /// Without it: a coordinator of before overwrites what its successor planned.
+    /// Without it: an old coordinator overwrites its successor's plan.
     PlanRevision = "plan-revision",
-    /// A request whose sender knows a later epoch is held back until it is known here as well (`rpc::server`).
+    /// A request is parked until the receiver has seen the sender's epoch (`rpc::server`).
     ///
-    /// Without it: it is executed or passed on by a node that is behind, and passed to and fro.
+    /// Without it: a node with a stale view executes it or sends it back.
     EpochOfRequest = "epoch-of-request",
-    /// A request is passed on eight times at most (`rpc::server`).
+    /// A request is forwarded at most eight times (`rpc::server`).
     ///
-    /// Without it: nodes that disagree pass it to each other for ever.
+    /// Without it: nodes that disagree forward it forever.
     HopLimit = "hop-limit",
-    /// Nothing is decided before the first state of the ring was seen, which is applied as one unit (`ring::machine`).
+    /// A node decides nothing until it has applied the whole initial snapshot (`ring::machine`).
     ///
-    /// Without it: a node acts on a plan whose claims it has not seen, and a claim that is not in the view counts as none.
+    /// Without it: the node treats unseen claims as absent.
     SnapshotAsUnit = "snapshot-as-unit",
-    /// A lease has run out for an observer a whole lease after it *received* its last change (`ring::lease`).
+    /// An observer waits a full lease after *receiving* the last renewal (`ring::lease`).
     ///
     /// Without it: a node is evicted while it may still act.
     FullLeaseSilence = "full-lease-silence",
-    /// An observer whose own heartbeats had a gap over 1/3 lease judges anew (`ring::machine::life`).
+    /// An observer restarts its timers after a heartbeat gap of over 1/3 lease (`ring::machine::life`).
     ///
-    /// Without it: who could not see renewals evicts those who made them.
+    /// Without it: an observer that missed renewals evicts healthy nodes.
     ObserverGap = "observer-gap",
-    /// An observer whose connection was away judges anew (`ring::machine::life`).
+    /// An observer restarts its timers after reconnecting (`ring::machine::life`).
     ///
-    /// Without it: renewals missed while cut off count as silence.
+    /// Without it: renewals missed while disconnected count as silence.
     ObserverReconnect = "observer-reconnect",
-    /// An observer whose eviction was refused judges anew (`ring::machine::coordinate`).
+    /// An observer restarts its timers after a rejected eviction (`ring::machine::coordinate`).
     ///
-    /// Without it: it evicts again at once, with a view that was just proven old.
+    /// Without it: the observer retries at once with a stale view.
     ObserverConflict = "observer-conflict",
-    /// An observer judges only within 1/6 lease of an own acknowledgement (`ring::machine::coordinate`).
+    /// An observer evicts only within 1/6 lease of its own last acknowledgement (`ring::machine::coordinate`).
     ///
-    /// Without it: nodes are evicted because the store was away.
+    /// Without it: a NATS outage causes evictions.
     JudgeWhileHeard = "judge-while-heard",
-    /// A claim that timed out may still land: it is sent again until it is settled (`ring::machine::partition`).
+    /// A claim that timed out is retried until its outcome is known (`ring::machine::partition`).
     ///
-    /// Without it: the partition is let go of, and then the claim lands: what was handed over is gone.
+    /// Without it: the node drops the transferred state, and then its claim is applied.
     UnsettledClaim = "unsettled-claim",
-    /// Who abandons a switch lets the watch say who won, for a store under a change of leader refuses without reason
-    /// (`ring::machine::partition`).
+    /// When an aborting claim is rejected, the watch decides who won (`ring::machine::partition`).
     ///
-    /// Without it: a switch that nobody made counts as made, and the state is dropped.
+    /// Without it: a spurious rejection during a leader change makes the owner drop its state.
     ConflictOfAbandoned = "conflict-of-abandoned",
-    /// The partition's subject is subscribed to before its claim is sent (`node::executor`).
+    /// A node subscribes to a partition's subject before claiming it (`node::executor`).
     ///
-    /// Without it: a claim stands, and nobody listens where plain clients send to.
+    /// Without it: plain clients find no subscriber for an owned partition.
     SubscribeFirst = "subscribe-first",
-    /// What an owner held back during a switch goes to the new owner (`rpc::server`).
+    /// Requests parked during a handoff are forwarded to the new owner (`rpc::server`).
     ///
-    /// Without it: requests that came in during a planned move fail.
+    /// Without it: requests that arrive during a handoff fail.
     ForwardAfterSwitch = "forward-after-switch",
-    /// A subscription is read until more has come than can be in flight (`node::entrance`).
+    /// A closing subscription is read until no message can be in flight (`node::entrance`).
     ///
-    /// Without it: requests in flight to a former owner, or to a node that leaves, are lost.
+    /// Without it: requests in flight to an old owner or a leaving node are lost.
     LetGoWithoutLoss = "let-go-without-loss",
-    /// A leaving node waits until its peers know the owners it knows (`node::executor`).
+    /// A leaving node waits until its peers know the new owners (`node::executor`).
     ///
-    /// Without it: requests are passed on to a node that has left.
+    /// Without it: requests are forwarded to a node that has left.
     Farewell = "farewell",
-    /// No heartbeat while the data connection is down for half a lease (`ring::machine::life`).
+    /// Heartbeats stop once the data connection has been down for half a lease (`ring::machine::life`).
     ///
-    /// Without it: a node that nobody can reach keeps what it owns.
+    /// Without it: an unreachable node keeps its partitions.
     BeatsNeedData = "beats-need-data",
-    /// A held claim is taken over only once the plan lists its owner among the gone (`ring::machine::partition`).
+    /// A held claim is taken over only if its owner is in `plan.gone` (`ring::machine::partition`).
     ///
-    /// Without it: a node takes over what it merely believes to be orphaned, from one that lives.
+    /// Without it: a partition is taken from a live owner.
     TakeoverByPlan = "takeover-by-plan",
-    /// Those gone are incarnations, not names (`ring::view`).
+    /// `plan.gone` lists incarnations, not node names (`ring::view`).
     ///
-    /// Without it: what a restarted node has claimed is taken from it for what its former life was.
+    /// Without it: a restarted node loses its new claims.
     GoneByIncarnation = "gone-by-incarnation",
-    /// A lease that was not seen proves nothing about its holder (`ring::view`).
+    /// An unseen lease proves nothing about its holder (`ring::view`).
     ///
-    /// Without it: a node whose lease is on its way to the coordinator counts as gone.
+    /// Without it: a node counts as dead before the coordinator has seen its lease.
     AbsentLease = "absent-lease",
-    /// A coordinator plans only once it has seen all leases (`ring::machine::coordinate`).
+    /// The coordinator plans only after seeing all leases (`ring::machine::coordinate`).
     ///
-    /// Without it: members whose leases it has not seen yet lose everything to those whose it has.
+    /// Without it: members whose leases are unseen lose their partitions.
     AllLeasesSeen = "all-leases-seen",
-    /// An owner that has handed out a partition's state serves on only under a new epoch, won by a claim
-    /// (`ring::machine::moves`).
+    /// After handing out its state, an owner resumes only by claiming a new epoch (`ring::machine::moves`).
     ///
-    /// Without it: it serves on while the target claims: two owners, and writes that the target has not.
+    /// Without it: the owner and the target both serve, and writes are lost.
     AbandonByClaim = "abandon-by-claim",
-    /// The grant of an epoch that was offered holds no longer (`ring::machine::moves`).
+    /// An offer revokes the grant for its epoch (`ring::machine::moves`).
     ///
-    /// Without it: a service that acts by itself acts on while the target does.
+    /// Without it: the service's background work continues alongside the new owner.
     RevokeAtOffer = "revoke-at-offer",
-    /// What runs for a partition ends before `on_release` and the transfer (`ring::machine::moves`).
+    /// Running requests finish before `on_release` and the state transfer (`ring::machine::moves`).
     ///
-    /// Without it: a request writes after the state was copied: acknowledged, and lost.
+    /// Without it: a write made after the snapshot is acknowledged and lost.
     FinishRunning = "finish-running",
-    /// A lease of one's name with another incarnation is somebody else's (`ring::machine::life`).
+    /// A node renews only the lease of its own incarnation (`ring::machine::life`).
     ///
-    /// Without it: two processes of one name renew one lease.
+    /// Without it: two processes with one name renew the same lease.
     OwnIncarnation = "own-incarnation",
-    /// A name whose lease is live is taken only after a whole lease without a renewal (`ring::machine::life`).
+    /// A name with a live lease is taken only after a full lease without renewal (`ring::machine::life`).
     ///
-    /// Without it: a second process of a name throws the first one out.
+    /// Without it: a second process displaces the running node.
     NameObserved = "name-observed",
-    /// A second process of a name that is seen renewed gives up (`ring::machine::life`).
+    /// A starting process exits if it sees its name's lease being renewed (`ring::machine::life`).
     ///
-    /// Without it: it waits for ever, and says nothing.
+    /// Without it: the process waits forever without an error.
     LiveNameRefused = "live-name-refused",
     /// Each incarnation of a name has a higher start number (`ring::machine::life`).
     ///
-    /// Without it: former and present life of a name cannot be told apart by age.
+    /// Without it: incarnations cannot be ordered by age.
     StartGrows = "start-grows",
-    /// After the store went back the ring goes on under a new generation (`node::meta`).
+    /// After metadata loss, the ring starts a new generation (`node::meta`).
     ///
-    /// Without it: epochs come twice, and fencing tokens with them.
+    /// Without it: epochs and fencing tokens repeat.
     NextGeneration = "next-generation",
-    /// After that a whole lease passes before anybody takes a lease (`ring::machine::life`).
+    /// After metadata loss, nodes wait a full lease before acquiring one (`ring::machine::life`).
     ///
-    /// Without it: somebody claims what a node that has not heard of it still serves.
+    /// Without it: a node claims a partition that its old owner still serves.
     HoldOff = "hold-off",
-    /// Calls of the service for one partition run one after the other, in the order they were asked for
-    /// (`node::hooks`).
+    /// Service calls for one partition run serially, in request order (`node::hooks`).
     ///
-    /// Without it: a discard overtakes the restore after it.
+    /// Without it: a discard runs after the restore that should follow it.
     HookOrder = "hook-order",
-    /// Who is not the owner any more drops what it held (`node::executor`).
+    /// A node discards the state of a partition that it has lost (`node::executor`).
     ///
-    /// Without it: old state comes back when the partition does.
+    /// Without it: stale state reappears when the partition returns.
     DiscardAfterLoss = "discard-after-loss",
-    /// So many requests are held back for a partition, and no more (`rpc::server`).
+    /// The number of parked requests per partition is limited (`rpc::server`).
     ///
-    /// Without it: memory grows with the wait.
+    /// Without it: memory grows for as long as the partition is parked.
     ParkedBound = "parked-bound",
-    /// Only what surely did not execute is tried again, or called so (`rpc::router`).
+    /// A request is retried or reported as failed only if it certainly did not execute (`rpc::router`).
     ///
     /// Without it: a request executes twice.
     RetryOnlyUnexecuted = "retry-only-unexecuted",
-    /// What a transfer took is subtracted from times to live (`node::hooks`).
+    /// The duration of a transfer is subtracted from TTLs (`node::hooks`).
     ///
-    /// Without it: entries live longer, each time they are handed over.
+    /// Without it: each handoff extends the life of entries.
     TransferAge = "transfer-age",
-    /// Hooks of an owner are called only while the node may act (`ring::machine`).
+    /// Owner hooks are called only while the gate is open (`ring::machine`).
     ///
-    /// Without it: a node that was replaced without knowing starts its service.
+    /// Without it: a node that was replaced unawares starts its service.
     NoHookWhileSuspended = "no-hook-while-suspended",
-    /// The gate is shut before the lease is given up (`ring::machine::leaving`).
+    /// A node closes its gate before giving up its lease (`ring::machine::leaving`).
     ///
     /// Without it: others take over from a node that still executes.
     GateShutBeforeLeft = "gate-shut-before-left",
-    /// A move that takes too long is abandoned (`ring::machine::moves`).
+    /// A handoff that takes too long is aborted (`ring::machine::moves`).
     ///
-    /// Without it: a lost message leaves a partition parked for ever.
+    /// Without it: a lost message leaves a partition parked forever.
     MoveDeadline = "move-deadline",
-    /// A hook that outlasts its limit costs the node its lease (`ring::machine::hooks`).
+    /// A node gives up its lease if a hook exceeds its time limit (`ring::machine::hooks`).
     ///
-    /// Without it: its partition is parked for as long as it hangs.
+    /// Without it: the partition stays parked while the hook hangs.
     HookLimit = "hook-limit",
-    /// A follower goes on only from where it stands (`replica::follower`).
+    /// A follower accepts only writes that continue from its log position (`replica::follower`).
     ///
-    /// Without it: a copy misses the writes in between, and acknowledges them.
+    /// Without it: a replica skips writes but acknowledges them.
     ReplicaPrev = "replica-prev",
-    /// Who has promised a new owner its epoch refuses those before it from that moment (`replica::follower`).
+    /// A follower rejects older epochs as soon as it has promised a new one (`replica::follower`).
     ///
-    /// Without it: a survivor goes on for the former owner after it has said where it stands.
+    /// Without it: a survivor follows the old owner after reporting its position.
     ReplicaPromise = "replica-promise",
-    /// A follower refuses what an owner of an earlier epoch sends (`replica::follower`).
+    /// A follower rejects messages from an earlier epoch (`replica::follower`).
     ///
-    /// Without it: a copy that a former owner began clears one of the present owner's set.
+    /// Without it: an old owner's full sync clears an in-sync replica.
     ReplicaEpoch = "replica-epoch",
-    /// What an owner sent comes in the order of its numbers, or is refused as late (`replica::follower`).
+    /// A follower rejects messages that arrive after later ones (`replica::follower`).
     ///
-    /// Without it: the beginning of a copy given up long ago clears a member.
+    /// Without it: the start of an abandoned full sync clears an in-sync replica.
     ReplicaLate = "replica-late",
-    /// A copy made while writes went on is one only once it has all that was written meanwhile (`replica::follower`).
+    /// A full sync is complete only with all writes made while it ran (`replica::follower`).
     ///
-    /// Without it: after a takeover it holds writes that no owner has.
+    /// Without it: after a takeover, a replica has writes that no owner has.
     ReplicaWhole = "replica-whole",
-    /// Until a change of the set is settled, both sets acknowledge each write (`replica::peer`).
+    /// The old and new sets both acknowledge writes during a set change (`replica::peer`).
     ///
-    /// Without it: a member that the record names already lacks what is committed.
+    /// Without it: a recorded member lacks committed writes.
     BothSets = "both-sets",
-    /// A learner counts from the moment it is reported as caught up (`replica::peer`).
+    /// Commits wait for a learner once it is reported as caught up (`replica::peer`).
     ///
-    /// Without it: writes are committed without it before its addition is written down.
+    /// Without it: writes commit without the learner just before it is added.
     CaughtUpCounts = "caught-up-counts",
-    /// Where a copy begins, what was there is cleared (`replica::follower`).
+    /// A full sync first clears the replica (`replica::follower`).
     ///
-    /// Without it: what was deleted long ago is back.
+    /// Without it: deleted entries reappear.
     ClearBeforeCopy = "clear-before-copy",
-    /// A write that is older than what its entry has is passed over (the service).
+    /// A write older than the stored entry is skipped (the service).
     ///
-    /// Without it: a write that a copy's chunk has already is applied twice.
+    /// Without it: a write already included in the snapshot is applied twice.
     NewestWins = "newest-wins",
-    /// A partition whose owner is gone is taken over by a member of its recorded in-sync set (`ring::machine::recovery`).
+    /// Only a member of the recorded in-sync set takes over (`ring::machine::recovery`).
     ///
-    /// Without it: it starts without what was acknowledged.
+    /// Without it: the partition restarts without acknowledged writes.
     TakeoverByMember = "takeover-by-member",
-    /// Members of a set are incarnations, not names (`ring::machine::recovery`).
+    /// The in-sync set lists incarnations, not node names (`ring::machine::recovery`).
     ///
-    /// Without it: a node that was started anew, and has nothing, recovers what its former life held.
+    /// Without it: a restarted, empty node takes over as if it had the data.
     MemberByIncarnation = "member-by-incarnation",
-    /// From before a change of the set is sent until it is settled, both sets acknowledge (`ring::machine::copies`).
+    /// Both sets start acknowledging before a set change is sent (`ring::machine::copies`).
     ///
-    /// Without it: a member is recorded that lacks what was acknowledged meanwhile.
+    /// Without it: a new member lacks writes acknowledged during the change.
     PendingBeforeChange = "pending-before-change",
-    /// A change of the set is sent once those it adds have all that was written before both sets had to have each write
-    /// (`ring::machine::copies`).
+    /// A set change is sent only once new members have all earlier writes (`ring::machine::copies`).
     ///
-    /// Without it: a member is recorded that lacks the last of what was acknowledged before.
+    /// Without it: a new member lacks the last writes before the change.
     JoinedBeforeChange = "joined-before-change",
-    /// A change of the set that timed out may still land: it is sent again until it is settled
-    /// (`ring::machine::copies`).
+    /// A set change that timed out is retried until its outcome is known (`ring::machine::copies`).
     ///
-    /// Without it: a set is recorded that nobody replicates to any more.
+    /// Without it: the recorded set includes nodes that no longer receive writes.
     UnsettledSet = "unsettled-set",
-    /// A learner is added to the set once it has everything (`ring::machine::copies`).
+    /// A learner joins the set only after catching up (`ring::machine::copies`).
     ///
-    /// Without it: every write waits for a whole copy, which is given up for taking too long, again and again.
+    /// Without it: writes wait for a full sync, which repeatedly times out.
     CaughtUpFirst = "caught-up-first",
-    /// What counts of a follower is what was told after it was named, as learner or added member
-    /// (`ring::machine::copies`).
+    /// Only progress reported since a follower was last added counts (`ring::machine::copies`).
     ///
-    /// Without it: what it had counts, though it was taken out since and may have dropped it.
+    /// Without it: a follower is credited with data that it may have dropped.
     CaughtUpSince = "caught-up-since",
-    /// While suspended, what the copies confirm is asked for after the request was executed (`rpc::server`).
+    /// A suspended owner requests confirmation after executing (`rpc::server`).
     ///
-    /// Without it: a successor begins between the question and the execution, which reads what is old.
+    /// Without it: a successor starts in between, and the read is stale.
     ConfirmAfterExecution = "confirm-after-execution",
-    /// While suspended, every member of the recorded set and of the one it is being changed to confirms the epoch
-    /// (`replica::confirm`).
+    /// A suspended owner needs confirmation from all recorded and pending members (`replica::confirm`).
     ///
-    /// Without it: the one that took over is not asked.
+    /// Without it: the member that took over is not asked.
     ConfirmByAll = "confirm-by-all",
-    /// A suspended owner goes on with its copies for ten leases at most (`service::grant`).
+    /// A suspended owner serves for at most ten leases (`service::grant`).
     ///
-    /// Without it: a set that is cut off serves beside the empty partition that was started in its place.
+    /// Without it: an isolated set serves alongside its empty replacement.
     SuspendLimit = "suspend-limit",
-    /// Where nobody is left of a set that may serve among itself, its partition starts empty only eleven leases after its
-    /// owner was known to be gone (`ring::machine::recovery`).
+    /// A lost replicated partition restarts empty only after 11 leases (`ring::machine::recovery`).
     ///
-    /// Without it: the same, at once.
+    /// Without it: the empty partition starts while an isolated set still serves.
     WaitBeforeEmptyStart = "wait-before-empty-start",
-    /// After the store went back nothing is given out before all members of the last plan are there, or twelve leases have
-    /// passed (`ring::machine::former`).
+    /// After metadata loss, planning waits for all previous members or 12 leases (`ring::machine::former`).
     ///
-    /// Without it: a set that is cut off, and has not heard of it, serves beside the new owners.
+    /// Without it: an isolated set serves alongside the new owners.
     FormerSetsEnd = "former-sets-end",
-    /// The lease of a node that ended stays for as long as the plan or a claim names it (`ring::machine::stale`).
+    /// An ended lease is retained while the plan or a claim names it (`ring::machine::stale`).
     ///
-    /// Without it: nobody can tell that an owner is gone, and its partitions stay as they are.
+    /// Without it: nothing proves that the owner is dead, so no takeover happens.
     KeepWhileNamed = "keep-while-named",
-    /// After the store went back a node puts back the claims it remembers (`ring::machine::restore`).
+    /// After metadata loss, nodes restore the claims they remember (`ring::machine::restore`).
     ///
-    /// Without it: every partition begins empty, while its copies live.
+    /// Without it: every partition restarts empty although its replicas exist.
     PutBack = "put-back",
-    /// What is invalidated at the owner is so at the copies (`cache::copies`).
+    /// Invalidations are replicated (`cache::copies`).
     ///
-    /// Without it: it is there again once a copy takes over.
+    /// Without it: invalidated entries reappear after a takeover.
     InvalidateCopies = "invalidate-copies",
-    /// What a near cache keeps holds until the longest age after its owner was *asked* what was written (`cache::near`).
+    /// Near-cache staleness counts from when the poll for changes was *sent* (`cache::near`).
     ///
-    /// Without it: an answer that was late makes old values look new.
+    /// Without it: a delayed response makes stale values look fresh.
     NearSent = "near-sent",
-    /// What was read while news of its partition came is not kept (`cache::near`).
+    /// A value is not cached if its partition changed during the read (`cache::near`).
     ///
-    /// Without it: an answer from before a write is kept after that was told.
+    /// Without it: a stale value is cached after its invalidation.
     NearReading = "near-reading",
-    /// What a near cache keeps is void once another owner says what was written (`cache::near`).
+    /// A near cache drops a partition's entries when the epoch changes (`cache::near`).
     ///
-    /// Without it: what was lost with an owner is answered on and on.
+    /// Without it: values lost with the old owner are served indefinitely.
     NearEpoch = "near-epoch",
 }
 
-/// Whether the rule is kept: always, in a build that people run.
+/// Whether the rule is enforced: always true in a normal build.
 #[cfg(not(feature = "guard-switches"))]
 #[inline(always)]
 pub const fn holds(_: Guard) -> bool {
@@ -348,7 +339,7 @@ mod switches {
         static OFF: Cell<u128> = const { Cell::new(0) };
     }
 
-    /// Whether the rule is kept on this thread.
+    /// Whether the rule is enforced on this thread.
     pub fn holds(guard: Guard) -> bool {
         OFF.get() & bit(guard) == 0
     }
@@ -357,16 +348,16 @@ mod switches {
         1 << guard as u32
     }
 
-    /// Rules switched off on this thread, until it is dropped.
+    /// Keeps rules disabled on this thread until it is dropped.
     #[must_use = "the rules hold again once it is dropped"]
     #[derive(Debug)]
     pub struct Without {
         before: u128,
-        /// It belongs to its thread.
+        /// Prevents the value from moving to another thread.
         _thread: PhantomData<*const ()>,
     }
 
-    /// Switches rules off on this thread.
+    /// Disables rules on this thread.
     pub fn without(guards: &[Guard]) -> Without {
         let before = OFF.get();
         OFF.set(guards.iter().fold(before, |off, guard| off | bit(*guard)));

@@ -228,13 +228,13 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
         let seed = match entries[0].1 {
             By(seed) => format!("| {seed}: "),
             With(others, seed) => format!("| {seed}, with `{}`: ", names(others)),
-            ByMachine => in_world(*guard, MACHINES, "the machine's own world"),
-            ByCopies => in_world(*guard, COPIES, "the world of copies"),
+            ByMachine => in_world(*guard, MACHINES, "ring model"),
+            ByCopies => in_world(*guard, COPIES, "replica model"),
             ByServer => {
                 assert!(SERVERS.contains(&format!("without(&[Guard::{guard:?}])")), "{}", guard.name());
-                "| the server alone: ".to_owned()
+                "| server test: ".to_owned()
             }
-            ByTest => "| its own test | `".to_owned(),
+            ByTest => "| dedicated test | `".to_owned(),
         };
         assert!(row.contains(&seed), "docs/internals/guards.md should say {seed:?} of {}: {row}", guard.name());
     }

@@ -64,11 +64,11 @@ def routed(ground: Ground) -> Iterator[str]:
         return in_turns(lambda: ring.bench(in_flight), lambda: json.loads(output(BARE, "ask", ground.nats, in_flight, SECONDS)))
 
     ours, bare = both(1)
-    yield row("routed get, one at a time, p50", ours, "a bare NATS request", bare, "≤ 1.05", "p50_ms")
+    yield row("Library get, 1 in flight, p50", ours, "Bare NATS request", bare, "≤ 1.05", "p50_ms")
     for in_flight, aim in [(64, "≥ 0.85"), (256, "≥ 0.8")]:
         ours, bare = both(in_flight)
-        yield row(f"routed gets, {in_flight} in flight", ours, "three bare responders", bare, aim)
-    yield row("their p99", ours, "the same", bare, "≤ 1.5", "p99_ms")
+        yield row(f"Library get, {in_flight} in flight", ours, "3 bare NATS responders", bare, aim)
+    yield row("Library get, 256 in flight, p99", ours, "3 bare NATS responders", bare, "≤ 1.5", "p99_ms")
 
 
 def http(ground: Ground) -> Iterator[str]:
@@ -76,7 +76,7 @@ def http(ground: Ground) -> Iterator[str]:
     ring.fill(KEYS)
     for method, aim in [("GET", "≥ 0.85"), ("PUT", "≥ 0.75")]:
         ours, bare = in_turns(lambda: wrk(ring.ports[0], method), lambda: wrk(port, method))
-        yield row(f"HTTP {method} at the owner, one node", ours, "a bare axum handler", bare, aim)
+        yield row(f"HTTP {method} at the owner, 1 node", ours, "Bare axum handler", bare, aim)
 
 
 def writes(ground: Ground) -> Iterator[str]:
@@ -84,9 +84,9 @@ def writes(ground: Ground) -> Iterator[str]:
     reads, eventual, quorum = in_turns(
         lambda: ring.bench(64), lambda: ring.bench(64, writes=True), lambda: ring.bench(64, "--consistency", "quorum", writes=True)
     )
-    yield row("eventual writes, 64 in flight", eventual, "reads", reads, "≥ 0.75")
-    yield row("their p99", eventual, "the same", reads, "≤ 2", "p99_ms")
-    yield row("quorum writes, 64 in flight", quorum, "eventual ones", eventual, "≥ 0.8")
+    yield row("Library `eventual` write, 64 in flight", eventual, "Library get", reads, "≥ 0.75")
+    yield row("Library `eventual` write, 64 in flight, p99", eventual, "Library get", reads, "≤ 2", "p99_ms")
+    yield row("Library `quorum` write, 64 in flight", quorum, "Library `eventual` write", eventual, "≥ 0.8")
 
 
 def redis_benchmark(port: int, *load: object) -> Figures:
@@ -107,24 +107,24 @@ def peers(ground: Ground) -> Iterator[str]:
         return {"per_second": number_in(r"stats: ([\d,]+) msgs/sec", said)}
 
     one, three, kv = in_turns(lambda: single.bench(8, writes=True), lambda: ring.bench(8, writes=True), kv_put)
-    yield row("writes, 8 in flight, one copy", one, "`nats bench kv put`, in memory, one copy", kv, "≥ 1")
-    yield row("the same with three copies", three, "the same", kv, "≥ 0.7")
+    yield row("Library write, 8 in flight, 1 replica", one, "NATS KV put, in memory, 1 replica", kv, "≥ 1")
+    yield row("Library write, 8 in flight, 3 replicas", three, "NATS KV put, in memory, 1 replica", kv, "≥ 0.7")
     ours, kv = in_turns(lambda: ring.bench(1), kv_get)
-    yield row("get through the library, one at a time", ours, "`nats bench kv get`", kv)
+    yield row("Library get, 1 in flight", ours, "NATS KV get", kv)
     for method, command in [("PUT", "set"), ("GET", "get")]:
         ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, "-d", 100, "-t", command))
-        yield row(f"HTTP {method} at any node", ours, f"`{command}` at one Redis, without copies", theirs)
+        yield row(f"HTTP {method} at any node", ours, f"Redis `{command}`, 1 server, no replicas", theirs)
 
 
 def olric(ground: Ground) -> Iterator[str]:
-    for copies, called in [(3, "three copies"), (1, "one copy")]:
+    for copies, called in [(3, "3 replicas"), (1, "1 replica")]:
         ring, port = Ring(ground, 3, "--replicas", copies), ground.olric(copies)
         ring.fill(KEYS)
         output("redis-cli", "-h", "127.0.0.1", "-p", port, given="".join(f"dm.put map key-{number:012} {VALUE}vv\n" for number in range(len(KEYS))))
         for method, command, value, aim in [("GET", "dm.get", [], "≥ 3"), ("PUT", "dm.put", [f"{VALUE}vv"], "≥ 2")]:
             load = ["-n", 60_000 // copies, command, "map", "key-__rand_int__", *value]
             ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), lambda: redis_benchmark(port, *load))
-            yield row(f"HTTP {method} at any node, {called}", ours, f"Olric's `{command}`, the same", theirs, aim if copies == 3 else "")
+            yield row(f"HTTP {method} at any node, {called}", ours, f"Olric `{command}`, {called}", theirs, aim if copies == 3 else "")
 
 
 def batches(ground: Ground) -> Iterator[str]:
@@ -135,7 +135,7 @@ def batches(ground: Ground) -> Iterator[str]:
         lambda: timed(lambda: ring.ask("POST", "/v1/batch", body)),
         lambda: timed(lambda: [ring.ask("GET", f"/v1/keys/{key}") for key in KEYS[:20]]),
     )
-    yield row("a batch of 1,000 reads, from Python", batch, "20 single reads", singles, "≤ 1", "p50_ms")
+    yield row("HTTP batch of 1,000 reads, p50", batch, "20 single HTTP reads", singles, "≤ 1", "p50_ms")
 
 
 def large(ground: Ground) -> Iterator[str]:
@@ -149,9 +149,9 @@ def large(ground: Ground) -> Iterator[str]:
 
     output("redis-cli", "-h", "127.0.0.1", "-p", port, "--pipe", given="".join(f"SET {key} {VALUE}vv\r\n" for key in keys))
     ring.fill(keys)
-    yield row("memory beyond key and value, 1.2 M entries, just written", overhead(ring.pids[0]), "Redis", overhead(redis), of="bytes")
+    yield row("Overhead per entry, 1.2 M entries, just written", overhead(ring.pids[0]), "Redis", overhead(redis), of="bytes")
     time.sleep(NAMES_KEPT_SECONDS + 5)
-    yield row("the same a minute later", overhead(ring.pids[0]), "the same", overhead(redis), "≤ 0.8", "bytes")
+    yield row("Overhead per entry, a minute later", overhead(ring.pids[0]), "Redis", overhead(redis), "≤ 0.8", "bytes")
     small, numbers = Ring(ground, 1), count()
 
     def invalidate(of: Ring) -> Figures:
@@ -162,7 +162,7 @@ def large(ground: Ground) -> Iterator[str]:
         return {"p50_ms": median(took)}
 
     many, few = in_turns(lambda: invalidate(ring), lambda: invalidate(small))
-    yield row("invalidating 10 of 1.2 M", many, "10 of 10", few, "≤ 2", "p50_ms")
+    yield row("HTTP invalidation, 10 of 1.2 M entries, p50", many, "10 of 10 entries", few, "≤ 2", "p50_ms")
 
     def reads(bans: int) -> Figures:
         # Bans are looked at for what is older than they are, until the sweeper is through all entries.
@@ -173,7 +173,7 @@ def large(ground: Ground) -> Iterator[str]:
         return wrk(ring.ports[0], "GET")
 
     banned, plain = in_turns(lambda: reads(100), lambda: reads(0))
-    yield row("reads of entries older than 100 bans", banned, "of newer ones", plain, "≥ 0.9")
+    yield row("HTTP GET, 100 invalidations pending", banned, "None pending", plain, "≥ 0.9")
 
 
 def databases(ground: Ground) -> Iterator[str]:
@@ -189,7 +189,7 @@ def databases(ground: Ground) -> Iterator[str]:
 
     plain, *backed = in_turns(*map(put, ["plain", *modes]))
     for mode, runs in zip(modes, backed):
-        yield row(f"a {mode} to SQLite, from Python", runs, "a write without a database", plain, of="p50_ms")
+        yield row(f"HTTP PUT, {mode} to SQLite, p50", runs, "HTTP PUT, no database", plain, of="p50_ms")
 
 
 def plots() -> None:
@@ -199,12 +199,12 @@ def plots() -> None:
             ring = Ring(ground, nodes)
             for name, line in scaled.items():
                 line.append((nodes, ring.bench(64, writes=name == "writes")["per_second"]))
-    (ROOT / "docs/reference/performance-nodes.svg").write_text(plot("nodes, all on one machine", "requests a second, 64 in flight", scaled))
+    (ROOT / "docs/reference/performance-nodes.svg").write_text(plot("Nodes, all on one machine", "Requests per second (Rust library, 64 in flight)", scaled))
     with Ground() as ground:
         ring, rates = Ring(ground, 3), [int(scaled["reads"][2][1] * tenths / 10) for tenths in range(1, 9)]
         runs = [(rate, ring.bench(256, "--rate", rate)) for rate in rates]
     lines = {name: [(rate, run[f"{name}_ms"]) for rate, run in runs] for name in ["p50", "p99"]}
-    (ROOT / "docs/reference/performance-latency.svg").write_text(plot("reads a second that are offered", "milliseconds from when a read was due", lines))
+    (ROOT / "docs/reference/performance-latency.svg").write_text(plot("Offered load (reads per second, Rust library)", "Latency from the scheduled send time (ms)", lines))
 
 
 def cores(ground: Ground) -> Iterator[str]:
@@ -219,7 +219,7 @@ def write_page(measured: dict[str, list[str]]) -> None:
     versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in [PROGRAM, "nats-server", "redis-server"])
     machine = f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}. {ROUNDS} rounds of {SECONDS} s."
     tables = {name: measured.pop(name) for name in ["cores", "hits"]}
-    tables["table"] = [machine, "", "| what | ours | beside | theirs | ratio | aim |", "|---|---|---|---|---|---|", *chain(*measured.values())]
+    tables["table"] = [machine, "", "| Measurement | Result | Baseline | Baseline result | Ratio | Target |", "|---|---|---|---|---|---|", *chain(*measured.values())]
     page = ROOT / "docs/reference/performance.md"
     place = r"(?s)(<!-- make (\w+) -->).*?(<!-- end -->)"
     page.write_text(re.sub(place, lambda found: "\n".join([found[1], *tables[found[2]], "", found[3]]), page.read_text()))

@@ -1,8 +1,8 @@
-# A node of a ring, and nothing else: one static program, not as root.
+# A minimal image for a nats-ring node: one static binary that runs as a non-root user.
 #
 #   docker build -f deploy/Dockerfile -t nats-ring .
 #
-# docs/guides/containers.md says how it is run.
+# See docs/guides/containers.md for how to run it.
 
 FROM rust:1.90-alpine AS build
 RUN apk add --no-cache build-base
@@ -12,11 +12,11 @@ RUN cargo build --release --locked --bin nats-ring --config profile.release.stri
 
 FROM scratch
 COPY --from=build /source/target/release/nats-ring /nats-ring
-# For NATS servers with certificates of public authorities.
+# Root certificates, to verify NATS servers whose certificates come from a public CA.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 USER 65532:65532
 ENV NATS_RING_HTTP=0.0.0.0:8080
 EXPOSE 8080
-# A drain gives up after 60 s.
+# SIGTERM starts a drain, which can take up to 60 s.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/nats-ring"]

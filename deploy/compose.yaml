@@ -1,15 +1,15 @@
-# NATS and three nodes, on localhost:8081 to 8083:
+# One NATS server and three nodes, with HTTP on localhost:8081 to 8083:
 #
 #   docker compose -f deploy/compose.yaml up --build
 #   curl -H 'authorization: Bearer change-me' localhost:8081/ring
 
 x-node: &node
   image: nats-ring
-  # Made here, once, by the first of them.
+  # The image is built locally by the node-1 service and shared by all nodes.
   pull_policy: never
   depends_on: [nats]
   restart: unless-stopped
-  # Longer than a drain may take.
+  # Must exceed the 60 s drain timeout.
   stop_grace_period: 75s
   mem_limit: 512m
   read_only: true

@@ -1,5 +1,5 @@
-# Three nodes of a ring on a NATS that runs in the cluster (its official Helm chart, with JetStream). Push the image to a registry of yours, write
-# its name below, then:
+# Three nats-ring nodes. NATS must already run in the cluster with JetStream, for example from its official Helm chart.
+# Push the image to your registry, set its name below, and run:
 #
 #   kubectl create secret generic nats-ring --from-literal=http-token="$(openssl rand -hex 24)"
 #   kubectl apply -f deploy/kubernetes.yaml
@@ -37,7 +37,7 @@ spec:
   template:
     metadata: { labels: { app: nats-ring } }
     spec:
-      # Longer than the delay and a drain may take.
+      # Must exceed the drain delay plus the 60 s drain timeout.
       terminationGracePeriodSeconds: 80
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: { type: RuntimeDefault } }
       containers:
@@ -48,12 +48,12 @@ spec:
             - { name: NATS_RING_NODE, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NATS_RING_NATS, value: nats://nats:4222 }
             - { name: NATS_RING_HTTP, value: 0.0.0.0:8080 }
-            # Whoever sends requests here has time to hear that the pod ends.
+            # Keep serving after SIGTERM, so that load balancers have time to remove the pod.
             - { name: NATS_RING_DRAIN_DELAY, value: 5s }
             - { name: NATS_RING_HTTP_TOKEN, valueFrom: { secretKeyRef: { name: nats-ring, key: http-token } } }
-          # What a node may keep follows from the limit.
+          # The cache uses 1 GiB, or less if that does not fit this limit. Set NATS_RING_MEMORY to use more.
           resources: { requests: { cpu: 250m, memory: 1200Mi }, limits: { memory: 1200Mi } }
-          # It answers as soon as the process runs.
+          # /health responds as soon as the process is running.
           startupProbe: { httpGet: { path: /health, port: http }, periodSeconds: 2, failureThreshold: 60 }
           livenessProbe: { httpGet: { path: /health, port: http }, periodSeconds: 10, failureThreshold: 6 }
           readinessProbe: { httpGet: { path: /ready, port: http }, periodSeconds: 2 }

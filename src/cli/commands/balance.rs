@@ -17,8 +17,8 @@ Examples:
   nats-ring resume
   nats-ring resume --wait 1m                      # wait until the ring is balanced";
 pub(super) const MOVE_EXAMPLES: &str = "\
-The partition stays pinned to the node until you run `unpin`. While the node is unavailable, another
-node owns the partition.
+The partition stays pinned to the node until you run `unpin`. While the node is unavailable,
+another node owns the partition.
 
 Examples:
   nats-ring move 17 node-2

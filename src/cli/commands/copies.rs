@@ -11,8 +11,8 @@ use super::output::Done;
 use crate::types::{Consistency, Factor, OnLoss, ReadFrom};
 
 pub(super) const REPLICAS_EXAMPLES: &str = "\
-The count includes the owner. A partition never has more replicas than the ring has nodes. New replicas
-are synced while the ring serves requests; surplus replicas are dropped.
+The count includes the owner. A partition never has more replicas than the ring has nodes. New
+replicas are synced while the ring serves requests; surplus replicas are dropped.
 
 Examples:
   nats-ring replicas 3
@@ -39,8 +39,8 @@ Examples:
   nats-ring on-loss accept                        # also restarts partitions that are waiting now";
 
 pub(super) const DEFAULT_TTL_EXAMPLES: &str = "\
-Applies to entries that are written without a TTL from now on. Existing entries do not change. To keep
-one entry from expiring, write it and then run `nats-ring persist KEY`.
+Applies to entries that are written without a TTL from now on. Existing entries do not change. To
+keep one entry from expiring, write it and then run `nats-ring persist KEY`.
 
 Examples:
   nats-ring default-ttl                           # show the current setting

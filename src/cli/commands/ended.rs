@@ -14,9 +14,9 @@ use crate::coord::nats::NatsStore;
 use crate::types::NodeName;
 
 pub(super) const EXAMPLES: &str = "\
-Run this after a node's process has exited, so that the other nodes take over without waiting for its
-lease to expire. It does nothing if the node has already left, and exits with code 11 if the node is
-still running. The file identifies one incarnation, so a restarted node is never affected.
+Run this after a node's process has exited, so that the other nodes take over without waiting for
+its lease to expire. It does nothing if the node has already left, and exits with code 11 if the
+node is still running. The file identifies one incarnation, so a restarted node is never affected.
 
 Examples:
   nats-ring ended --life-file /run/nats-ring/life        # as ExecStopPost= in a systemd unit";

@@ -25,18 +25,19 @@ Examples:
   nats-ring uncordon node-2
   nats-ring uncordon node-2 --wait 1m             # wait until the ring is balanced";
 pub(super) const DRAIN_EXAMPLES: &str = "\
-Has the same effect as sending SIGTERM to the node: it hands off its partitions and their data to other
-nodes, then exits with code 0. This command waits until the node has left. It exits with code 8 if the
-drain fails or takes longer than --for. Ctrl-C stops waiting (code 130) but does not stop the drain.
+Has the same effect as sending SIGTERM to the node: it hands off its partitions and their data to
+other nodes, then exits with code 0. This command waits until the node has left. It exits with
+code 8 if the drain fails or takes longer than --for. Ctrl-C stops waiting (code 130) but does not
+stop the drain.
 
 Examples:
   nats-ring drain node-2
   nats-ring drain node-2 --json | jq -c '[.type, .left]'    # one line per progress update
   nats-ring drain node-2 && echo 'node-2 has left'";
 pub(super) const SAFE_EXAMPLES: &str = "\
-Exits with code 0 if the node can be stopped with SIGTERM without losing data or leaving a partition
-unserved. Otherwise exits with code 11 and prints the reasons on stderr. In a rolling restart, check
-and restart one node at a time.
+Exits with code 0 if the node can be stopped with SIGTERM without losing data or leaving a
+partition unserved. Otherwise exits with code 11 and prints the reasons on stderr. In a rolling
+restart, check and restart one node at a time.
 
 Examples:
   nats-ring safe-to-stop node-2

@@ -21,8 +21,9 @@ use crate::http::front::queries;
 use crate::types::NodeName;
 
 pub(super) const STATUS_EXAMPLES: &str = "\
-The ring is healthy when every partition has a live owner, and at rest when no partitions or replicas
-are moving. A crashed node counts as live until its lease expires; --observe detects the crash sooner.
+The ring is healthy when every partition has a live owner, and at rest when no partitions or
+replicas are moving. A crashed node counts as live until its lease expires; --observe detects the
+crash sooner.
 
 Examples:
   nats-ring status

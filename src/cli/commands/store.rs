@@ -24,7 +24,7 @@ Examples:
   nats-ring store refused --config ring.toml      # list writes that the database rejected
   nats-ring store retry --config ring.toml        # retry them after fixing the cause
   nats-ring store warm --config ring.toml --prefix user: --query 'select id from users where active'
-  nats-ring store adopt --config ring.toml        # take over a table from a ring that no longer exists";
+  nats-ring store adopt --config ring.toml        # take over a table from a retired ring";
 
 /// Keys that are asked for in one request as the cache is filled.
 const WARMED_AT_ONCE: usize = 200;

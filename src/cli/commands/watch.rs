@@ -18,8 +18,8 @@ use crate::cache::{EntryChange, EntryEvent, EntryWatch, Watched};
 use crate::types::NodeName;
 
 pub(super) const EXAMPLES: &str = "\
-Shows ring events, or changes to entries if you give a key, --prefix or --tag. Stops on Ctrl-C, after
---count events or after --for, whichever comes first, and exits with code 0.
+Shows ring events, or changes to entries if you give a key, --prefix or --tag. Stops on Ctrl-C,
+after --count events or after --for, whichever comes first, and exits with code 0.
 
 Examples:
   nats-ring watch

@@ -13,8 +13,8 @@ const AFTER_DEV: &str = "\
 Keys in the live view:
   arrows or 1-9 select a node, a add, s stop, k kill -9, r restart, f freeze or thaw,
   t show commands to try, q quit
-Without a terminal, or with --plain, dev prints one line per event. Use the subcommands from a second
-terminal to control the nodes.
+Without a terminal, or with --plain, dev prints one line per event. Use the subcommands from a
+second terminal to control the nodes.
 
 Examples:
   nats-ring dev                                     # NATS and three nodes on :8081 to :8083
@@ -38,8 +38,11 @@ Exit codes:
   2, 4, 5 and 13 have the same meaning as for other commands";
 
 const AFTER_DEMO: &str = "\
-The demo needs only a nats-server (in PATH, nats/.bin or ~/go/bin, or set NATS_SERVER). It runs its own
-ring on free ports, in a temporary directory that it removes afterwards.
+The demo needs only a nats-server (in PATH, nats/.bin or ~/go/bin, or set NATS_SERVER). It runs
+its own ring on free ports, in a temporary directory that it removes afterwards.
+
+Examples:
+  nats-ring demo
 
 Exit codes:
   0   all steps passed

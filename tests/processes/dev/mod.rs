@@ -249,7 +249,7 @@ async fn refused(dev: &Dev) -> (i32, String) {
 async fn what_keeps_it_from_starting_is_told_and_nothing_is_left() {
     let dev = Dev::start(&["--nodes", "2", "--", "--lease", "1ms"]);
     let (code, line) = refused(&dev).await;
-    assert!(code == 1 && line.contains("did not start (exit code 2: lease '1ms'"), "{code} {line}");
+    assert!(code == 1 && line.contains("did not start (exit code 2: invalid lease '1ms'"), "{code} {line}");
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();

@@ -23,7 +23,8 @@ use front::{BenchClient, FrontKind};
 use load::Workload;
 
 pub(super) const EXAMPLES: &str = "\
-Stores its own keys (prefix bench:), then reads and writes them. They expire a few minutes after the run.
+Stores its own keys (prefix bench:), then reads and writes them. They expire a few minutes after
+the run.
 
 Examples:
   nats-ring bench                                     # 64 concurrent requests, 10% writes

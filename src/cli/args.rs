@@ -6,52 +6,70 @@ use clap::{Args, Parser, Subcommand};
 
 use super::commands::ClientCommand;
 use super::dev::{DemoArgs, DevArgs};
+use super::exit::Failure;
+use super::help::{HTTP, MEMORY, NATS, OBSERVABILITY, RING};
 use super::memory;
 use super::nats_args::NatsArgs;
-use crate::config::{Added, AddedSettings, Config, ConfigError, Settings};
+use super::renamed::RenamedArgs;
+use crate::config::{Added, AddedSettings, Config, Settings};
 
 const AFTER_HELP: &str = "\
-Without a command it runs a node. Flags win over environment variables, those over the file of --config, that over the
-context, that over the defaults.
+Examples:
+  nats-ring dev                          # a local NATS server and three nodes
+  nats-ring --node node-1 --http :8081   # one node, with NATS on localhost:4222
+  nats-ring set greeting hello --ttl 5m
+  nats-ring get --help                   # every command has its own help";
+
+const AFTER_LONG_HELP: &str = "\
+Precedence: flags, then environment variables, the --config file, the NATS context and the defaults.
+Long flags also work with one dash: -node node-1.
+
+Old names:
+  --keep, NATS_RING_KEEP               same as --data-dir
+  --keep-every, NATS_RING_KEEP_EVERY   same as --snapshot-interval
+  --watched, NATS_RING_WATCHED         same as --supervise
 
 Examples:
-  nats-server -js                                     # NATS, in another terminal
-  nats-ring --node node-1 --http :8081                # a ring of one node
-  nats-ring --node node-2 --http :8082                # and a second
+  nats-server -js                          # start NATS in another terminal
+  nats-ring --node node-1 --http :8081     # start a ring with one node
+  nats-ring --node node-2 --http :8082     # add a second node
   nats-ring --config ring.toml --zone a --weight 2
-  nats-ring --context prod --node node-1              # servers, login and TLS as the nats command line has them
+  nats-ring --context prod --node node-1   # use the servers and credentials of a nats CLI context
+  nats-ring --data-dir /var/lib/nats-ring --snapshot-interval 1m
   NATS_RING_NATS=nats://a:4222,nats://b:4222 nats-ring --node node-1 --http 0.0.0.0:8080
-  nats-ring status                                    # how it goes; every command's --help has examples
+  nats-ring status                         # check the ring
+  nats-ring get --help                     # every command has its own help
 
 Signals:
-  TERM, INT or, on Linux, HUP (its terminal closed) once drains: partitions move away, entries included, then it
-  exits. Again, a second later or more, ends it at once.
+  TERM, INT and (on Linux) HUP drain the node: it hands off its partitions with their entries, then
+  exits. A second signal, at least one second later, stops the node immediately.
 
 Exit codes:
-  0    ended as asked: drained and left
-  1    something unforeseen
-  2    a flag, variable or file is wrong
-  3    no usable NATS within --wait: absent, without JetStream, too old, TLS
-  4    NATS refused the credentials, or does not permit what is needed
-  5    the HTTP address cannot be bound
-  6    a live node holds this name
-  7    the ring was created with other values
+  0    success; a node drained and left the ring
+  1    internal error
+  2    invalid flag, variable, settings file or request
+  3    NATS is unusable: unreachable within --wait, no JetStream, too old, or a TLS error
+  4    NATS rejected the credentials or denied a required permission
+  5    cannot bind the HTTP address
+  6    a running node already has this name
+  7    the settings conflict with those the ring was created with
   8    the drain did not finish
-  9    the node left by itself: a hook hung, or a task kept failing
-  10   there is no such key, node or partition
-  11   not safe now: safe-to-stop, a drain that nobody could take over, status --check of a ring that is not healthy
-  12   there is no such ring, or no node of it answers
-  13   refused for now, surely not done: try again
-  14   no answer in time: it may have been done
-  130  a signal ended it before it was done: for a node, a second one";
+  9    the node shut itself down: a hook hung or a task kept failing
+  10   key, node or partition not found
+  11   a safety or health check failed: safe-to-stop, drain or --check
+  12   the ring does not exist, or no node responds
+  13   rejected and not executed: a temporary error or a failed condition
+  14   outcome unknown: the request may have been executed
+  130  interrupted by a signal; for a node, by a second signal during the drain";
 
 /// The whole command line.
 #[derive(Parser)]
 #[command(
     name = "nats-ring",
     version,
-    about = "A node of a partitioned ring on NATS, with a distributed cache on it",
+    about = "A partitioned, replicated cache on NATS. Without a command, nats-ring runs a node.",
     after_help = AFTER_HELP,
+    after_long_help = AFTER_LONG_HELP,
     args_conflicts_with_subcommands = true
 )]
 pub(super) struct Cli {
@@ -63,15 +81,14 @@ pub(super) struct Cli {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Run a node (what happens without a command)
-    #[command(after_help = AFTER_HELP)]
+    /// Run a node (the default command)
+    #[command(after_help = AFTER_HELP, after_long_help = AFTER_LONG_HELP)]
     Serve(Box<ServeArgs>),
     #[command(flatten)]
     Client(Box<ClientCommand>),
-    /// A ring to play with: a private NATS server and some nodes, live in the terminal
+    /// Run a local NATS server and several nodes, with a live view
     Dev(Box<DevArgs>),
-    /// A story of five nodes that are joined, drained and killed, told as it happens; in under a minute
-    #[command(after_help = "Examples:\n  nats-ring demo")]
+    /// Run a one-minute demo in which nodes join, drain and fail under load
     Demo(DemoArgs),
 }
 
@@ -85,137 +102,130 @@ impl Cli {
 /// Texts throughout: they are checked where those of the file are, with the same messages.
 #[derive(Args)]
 pub(super) struct ServeArgs {
-    /// This node's name: one live process each [default: node-1]
-    #[arg(long, env = "NATS_RING_NODE", value_name = "NAME")]
-    node: Option<String>,
-    #[command(flatten)]
-    nats: NatsArgs,
-    /// :PORT binds loopback, 0.0.0.0:PORT all interfaces, :0 picks a port and logs it [default: :8080]
-    #[arg(long, env = "NATS_RING_HTTP", value_name = "ADDRESS")]
-    http: Option<String>,
-    /// What whoever asks over HTTP has to send: `Authorization: Bearer …`. /health and /ready are open to all [default: nothing]
-    #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
-    http_token: Option<String>,
-    /// Or the user of `Authorization: Basic …`, with --http-password
-    #[arg(long, env = "NATS_RING_HTTP_USER", value_name = "USER")]
-    http_user: Option<String>,
-    /// Its password; as a flag, other users of the machine can see it
-    #[arg(long, env = "NATS_RING_HTTP_PASSWORD", value_name = "PASSWORD", hide_env_values = true)]
-    http_password: Option<String>,
-    /// HTTP is encrypted, with this certificate (PEM) and --http-key [default: it is not]
-    #[arg(long, env = "NATS_RING_HTTP_CERT", value_name = "FILE")]
-    http_cert: Option<String>,
-    /// Its private key (PEM)
-    #[arg(long, env = "NATS_RING_HTTP_KEY", value_name = "FILE")]
-    http_key: Option<String>,
-    /// Fixed when the ring is created [default: 64]
-    #[arg(long, env = "NATS_RING_PARTITIONS", value_name = "COUNT", allow_negative_numbers = true)]
-    partitions: Option<String>,
-    /// xxh3 or nats; nats is what NATS servers compute in a mapping. Fixed when the ring is created [default: xxh3]
-    #[arg(long, env = "NATS_RING_KEY_HASH", value_name = "HASH")]
-    key_hash: Option<String>,
-    /// The ring's name: first token of its subjects [default: cache-platform]
-    #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME")]
-    platform: Option<String>,
-    /// Failure zone [default: none]
-    #[arg(long, env = "NATS_RING_ZONE", value_name = "ZONE")]
-    zone: Option<String>,
-    /// Share of the partitions, relative to the other nodes [default: 1]
-    #[arg(long, env = "NATS_RING_WEIGHT", value_name = "NUMBER", allow_negative_numbers = true)]
-    weight: Option<String>,
-    /// How long the others wait before they take over [default: 3s]
-    #[arg(long, env = "NATS_RING_LEASE", value_name = "DURATION")]
-    lease: Option<String>,
-    /// What the node may keep: entries, copies, and writes on their way to them. The process stays within a fifth above, or 64 MiB
-    /// [default: 1GiB, or what fits the container's limit]
-    #[arg(long, env = "NATS_RING_MEMORY", value_name = "SIZE")]
-    memory: Option<String>,
-    /// Copies of each partition, 1 to 7, the owner's included; never more are kept than there are nodes. The ring's: taken
-    /// when it is created, changed by `nats-ring replicas` [default: 3]
-    #[arg(long, env = "NATS_RING_REPLICAS", value_name = "COUNT", allow_negative_numbers = true)]
-    replicas: Option<String>,
-    /// eventual, quorum or strong, where a request does not say. The ring's, changed by `nats-ring consistency`
-    /// [default: eventual]
-    #[arg(long, env = "NATS_RING_CONSISTENCY", value_name = "LEVEL")]
-    consistency: Option<String>,
-    /// Where every copy of a partition is lost: accept (it starts empty) or wait. The ring's, changed by `nats-ring on-loss`
-    /// [default: accept]
-    #[arg(long, env = "NATS_RING_ON_LOSS", value_name = "CHOICE")]
-    on_loss: Option<String>,
-    /// Copies of partitions that this node makes for others at once, 1 to 64 [default: 4]
-    #[arg(long, env = "NATS_RING_COPY_PARALLEL", value_name = "COUNT", allow_negative_numbers = true)]
-    copy_parallel: Option<String>,
-    /// Bytes a second that all of them may take together [default: 100MB]
-    #[arg(long, env = "NATS_RING_COPY_RATE", value_name = "SIZE")]
-    copy_rate: Option<String>,
-    /// A node that comes back within this time is brought up to date by what it missed, instead of copied anew; 0s is off
-    /// [default: 30s]
-    #[arg(long, env = "NATS_RING_RETURN_DELAY", value_name = "DURATION")]
-    return_delay: Option<String>,
-    /// Once this node was evicted, its copies are not made elsewhere for so long: frozen or cut off, it comes back with them [default:
-    /// 0s, at once]
-    #[arg(long, env = "NATS_RING_EVICTED_DELAY", value_name = "DURATION")]
-    evicted_delay: Option<String>,
-    /// A folder in which a node that drains leaves its copies for its next start, at most 4 GB. They hold the entries as they are
-    /// [default: none are left]
-    #[arg(long, env = "NATS_RING_KEEP", value_name = "FOLDER")]
-    keep: Option<String>,
-    /// Also writes all copies there every so often, and each change at once: so a node that was killed, or a ring of which all nodes
-    /// were, has its entries when it starts again; 10s to 1h [default: only as the node drains]
-    #[arg(long, env = "NATS_RING_KEEP_EVERY", value_name = "DURATION")]
-    keep_every: Option<String>,
-    /// Whether a small process of its own runs the node: when that dies, the others know at once, and not once its lease has run out
-    /// [default: true]
-    #[arg(long, env = "NATS_RING_WATCHED", value_name = "BOOL")]
-    watched: Option<String>,
-    /// A file in which the node says which life it is in: `nats-ring ended` reads it once the process is gone [default: none]
-    #[arg(long, env = "NATS_RING_LIFE_FILE", value_name = "FILE")]
-    life_file: Option<String>,
-    /// Asked to end, the node goes on for so long as it is, but for /ready: load balancers that ask that leave it first [default: 0s]
-    #[arg(long, env = "NATS_RING_DRAIN_DELAY", value_name = "DURATION")]
-    drain_delay: Option<String>,
-    /// Keeps so much of what is read here over HTTP from other nodes, beside --memory: such reads are answered at once, and may be old
-    /// [default: nothing is kept]
-    #[arg(long, env = "NATS_RING_NEAR_CACHE", value_name = "BYTES")]
-    near_cache: Option<String>,
-    /// How old they may be; 100ms to 1m [default: 1s]
-    #[arg(long, env = "NATS_RING_MAX_STALENESS", value_name = "DURATION")]
-    max_staleness: Option<String>,
-    /// Writes down what happens to the node, in a JetStream stream that keeps it so long, for `nats-ring journal`; the ring's first
-    /// node that has it decides [default: nothing is written]
-    #[arg(long, env = "NATS_RING_JOURNAL", value_name = "DURATION")]
-    journal: Option<String>,
-    /// Above this share of its CPU or memory the node gets no new partitions; or never [default: 90%]
-    #[arg(long, env = "NATS_RING_DEGRADED_ABOVE", value_name = "PERCENT")]
-    degraded_above: Option<String>,
-    /// Sends traces to this OpenTelemetry collector, such as `http://localhost:4318` [default: none are recorded]
-    #[arg(long, env = "NATS_RING_OTLP", value_name = "URL")]
-    otlp: Option<String>,
-    /// Copies of the ring's bucket [default: 3 on a JetStream cluster, else 1]
-    #[arg(long, env = "NATS_RING_KV_REPLICAS", value_name = "COUNT", allow_negative_numbers = true)]
-    kv_replicas: Option<String>,
-    /// How long to wait at start for NATS [default: 30s]
-    #[arg(long, env = "NATS_RING_WAIT", value_name = "DURATION")]
-    wait: Option<String>,
-    /// text or json; what is logged says RUST_LOG [default: text]
-    #[arg(long, env = "NATS_RING_LOG_FORMAT", value_name = "FORMAT")]
-    log_format: Option<String>,
-    /// A file with these settings, by the flags' names: .toml, .yaml or .json
+    /// Settings file (.toml, .yaml or .json) with flag names as keys
     #[arg(long, env = "NATS_RING_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+    #[command(flatten)]
+    nats: NatsArgs,
+    /// How long to wait for NATS at startup [default: 30s]
+    #[arg(long, env = "NATS_RING_WAIT", value_name = "DURATION", help_heading = NATS)]
+    wait: Option<String>,
+    /// Replicas of the ring's metadata bucket: 1, 3 or 5 [default: 3 on a JetStream cluster, otherwise 1]
+    #[arg(long, env = "NATS_RING_KV_REPLICAS", value_name = "COUNT", help_heading = NATS)]
+    #[arg(allow_negative_numbers = true)]
+    kv_replicas: Option<String>,
+    /// Listen address: :PORT for loopback, 0.0.0.0:PORT for all interfaces, :0 for any free port [default: :8080]
+    #[arg(long, env = "NATS_RING_HTTP", value_name = "ADDRESS", help_heading = HTTP)]
+    http: Option<String>,
+    /// Require this bearer token, except for /health and /ready [default: no authentication]
+    #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", help_heading = HTTP, hide_env_values = true)]
+    http_token: Option<String>,
+    /// Require basic authentication as this user; requires --http-password
+    #[arg(long, env = "NATS_RING_HTTP_USER", value_name = "USER", help_heading = HTTP)]
+    http_user: Option<String>,
+    /// Password for --http-user. Prefer the variable: other users of the machine can see flags
+    #[arg(long, env = "NATS_RING_HTTP_PASSWORD", value_name = "PASSWORD", help_heading = HTTP, hide_env_values = true)]
+    http_password: Option<String>,
+    /// Serve HTTPS with this certificate (PEM); requires --http-key [default: plain HTTP]
+    #[arg(long, env = "NATS_RING_HTTP_CERT", value_name = "FILE", help_heading = HTTP)]
+    http_cert: Option<String>,
+    /// Private key (PEM) for --http-cert
+    #[arg(long, env = "NATS_RING_HTTP_KEY", value_name = "FILE", help_heading = HTTP)]
+    http_key: Option<String>,
+    /// On shutdown, fail /ready but keep serving for this long, so load balancers can remove the node [default: 0s]
+    #[arg(long, env = "NATS_RING_DRAIN_DELAY", value_name = "DURATION", help_heading = HTTP)]
+    drain_delay: Option<String>,
+    /// Node name, unique within the ring [default: node-1]
+    #[arg(long, env = "NATS_RING_NODE", value_name = "NAME", help_heading = RING)]
+    node: Option<String>,
+    /// Ring name and NATS subject prefix [default: cache-platform]
+    #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME", help_heading = RING)]
+    platform: Option<String>,
+    /// Number of partitions, fixed at ring creation [default: 64]
+    #[arg(long, env = "NATS_RING_PARTITIONS", value_name = "COUNT", help_heading = RING, allow_negative_numbers = true)]
+    partitions: Option<String>,
+    /// Key hash, fixed at ring creation: xxh3, or nats to match NATS subject mappings [default: xxh3]
+    #[arg(long, env = "NATS_RING_KEY_HASH", value_name = "HASH", help_heading = RING)]
+    key_hash: Option<String>,
+    /// Replicas per partition in a new ring, including the owner's: 1 to 7. Change later with `nats-ring replicas`
+    /// [default: 3]
+    #[arg(long, env = "NATS_RING_REPLICAS", value_name = "COUNT", help_heading = RING, allow_negative_numbers = true)]
+    replicas: Option<String>,
+    /// Default consistency of a new ring: eventual, quorum or strong. Change later with `nats-ring consistency`
+    /// [default: eventual]
+    #[arg(long, env = "NATS_RING_CONSISTENCY", value_name = "LEVEL", help_heading = RING)]
+    consistency: Option<String>,
+    /// Policy of a new ring when a partition loses all replicas: accept (restart it empty) or wait. Change later with
+    /// `nats-ring on-loss` [default: accept]
+    #[arg(long, env = "NATS_RING_ON_LOSS", value_name = "POLICY", help_heading = RING)]
+    on_loss: Option<String>,
+    /// Failure zone; replicas are spread across zones [default: none]
+    #[arg(long, env = "NATS_RING_ZONE", value_name = "ZONE", help_heading = RING)]
+    zone: Option<String>,
+    /// This node's share of the partitions, relative to other nodes [default: 1]
+    #[arg(long, env = "NATS_RING_WEIGHT", value_name = "NUMBER", help_heading = RING, allow_negative_numbers = true)]
+    weight: Option<String>,
+    /// How long other nodes wait for a heartbeat before taking over, 1s to 60s [default: 3s]
+    #[arg(long, env = "NATS_RING_LEASE", value_name = "DURATION", help_heading = RING)]
+    lease: Option<String>,
+    /// Maximum concurrent full syncs sent by this node, 1 to 64 [default: 4]
+    #[arg(long, env = "NATS_RING_COPY_PARALLEL", value_name = "COUNT", help_heading = RING)]
+    #[arg(allow_negative_numbers = true)]
+    copy_parallel: Option<String>,
+    /// Total bandwidth limit for those full syncs, in bytes per second [default: 100MB]
+    #[arg(long, env = "NATS_RING_COPY_RATE", value_name = "SIZE", help_heading = RING)]
+    copy_rate: Option<String>,
+    /// A node that returns within this time receives only the writes it missed instead of a full sync; 0s disables this
+    /// [default: 30s]
+    #[arg(long, env = "NATS_RING_RETURN_DELAY", value_name = "DURATION", help_heading = RING)]
+    return_delay: Option<String>,
+    /// If this node is evicted from the ring (frozen or partitioned), wait this long before reassigning its replicas
+    /// [default: 0s]
+    #[arg(long, env = "NATS_RING_EVICTED_DELAY", value_name = "DURATION", help_heading = RING)]
+    evicted_delay: Option<String>,
+    #[command(flatten)]
+    renamed: RenamedArgs,
+    /// File that records the node's current incarnation, for `nats-ring ended` [default: none]
+    #[arg(long, env = "NATS_RING_LIFE_FILE", value_name = "FILE", help_heading = RING)]
+    life_file: Option<String>,
+    /// Memory limit for entries and replicas; the process may use 20% or 64 MiB more [default: 1GiB, or less to fit
+    /// a container]
+    #[arg(long, env = "NATS_RING_MEMORY", value_name = "SIZE", help_heading = MEMORY)]
+    memory: Option<String>,
+    /// Size of the local cache for keys owned by other nodes, in addition to --memory. Its reads may be stale [default:
+    /// off]
+    #[arg(long, env = "NATS_RING_NEAR_CACHE", value_name = "SIZE", help_heading = MEMORY)]
+    near_cache: Option<String>,
+    /// Maximum staleness of reads from the near cache, 100ms to 1m [default: 1s]
+    #[arg(long, env = "NATS_RING_MAX_STALENESS", value_name = "DURATION", help_heading = MEMORY)]
+    max_staleness: Option<String>,
+    /// Assign no new partitions to this node while its CPU or memory use is above this percentage; `never` disables the
+    /// check [default: 90%]
+    #[arg(long, env = "NATS_RING_DEGRADED_ABOVE", value_name = "PERCENT", help_heading = MEMORY)]
+    degraded_above: Option<String>,
+    /// text or json; RUST_LOG sets the log level [default: text]
+    #[arg(long, env = "NATS_RING_LOG_FORMAT", value_name = "FORMAT", help_heading = OBSERVABILITY)]
+    log_format: Option<String>,
+    /// Record events in a JetStream stream with this retention, for `nats-ring journal`. The node that creates the
+    /// stream sets the retention [default: off]
+    #[arg(long, env = "NATS_RING_JOURNAL", value_name = "DURATION", help_heading = OBSERVABILITY)]
+    journal: Option<String>,
+    /// Send traces to this OpenTelemetry collector, such as `http://localhost:4318` [default: off]
+    #[arg(long, env = "NATS_RING_OTLP", value_name = "URL", help_heading = OBSERVABILITY)]
+    otlp: Option<String>,
 }
 
 impl ServeArgs {
     /// The settings of the node to run.
     ///
     /// # Errors
-    /// [`ConfigError`] where one of them cannot be used.
-    pub(super) fn into_config(self) -> Result<(Config, Added), ConfigError> {
+    /// [`Failure`] where one of them cannot be used.
+    pub(super) fn into_config(self) -> Result<(Config, Added), Failure> {
         let none = || Ok((Settings::default(), AddedSettings::default()));
         let (file, added_in_file) = self.config.as_deref().map_or_else(none, Settings::read_file)?;
         let added = AddedSettings {
-            keep_every: self.keep_every,
-            watched: self.watched,
+            keep_every: self.renamed.snapshot_interval?,
+            watched: self.renamed.supervise?,
             life_file: self.life_file,
             drain_delay: self.drain_delay,
             http_token: self.http_token,
@@ -248,7 +258,7 @@ impl ServeArgs {
             copy_rate: self.copy_rate,
             return_delay: self.return_delay,
             evicted_delay: self.evicted_delay,
-            keep: self.keep,
+            keep: self.renamed.data_dir?,
             kv_replicas: self.kv_replicas,
             wait: self.wait,
             log_format: self.log_format,
@@ -293,13 +303,17 @@ mod tests {
         let program = Cli::command();
         for command in std::iter::once(&program).chain(program.get_subcommands()) {
             let name = command.get_name();
-            let help = command.get_after_help().unwrap_or_else(|| panic!("{name} has no examples")).to_string();
-            let (_, examples) = help.split_once("Examples:\n").unwrap_or_else(|| panic!("{name} has no examples"));
-            let calls: Vec<_> = examples.lines().take_while(|line| !line.is_empty()).filter_map(call).collect();
+            let mut calls = Vec::new();
+            for help in command.get_after_help().into_iter().chain(command.get_after_long_help()) {
+                let help = help.to_string();
+                let (_, examples) = help.split_once("Examples:\n").unwrap_or_else(|| panic!("{name} has no examples"));
+                calls.extend(examples.lines().take_while(|line| !line.is_empty()).filter_map(call));
+            }
             assert!(!calls.is_empty(), "{name}: no example calls the program");
             for words in calls {
-                let parsed = Cli::try_parse_from(&words);
-                assert!(parsed.is_ok(), "{words:?}: {}", parsed.err().unwrap());
+                if let Err(error) = Cli::try_parse_from(&words) {
+                    assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp, "{words:?}: {error}");
+                }
                 let own = name == "nats-ring" || name == "serve" || words[1] == name;
                 assert!(own, "{name} has an example of another command: {words:?}");
                 seen += 1;

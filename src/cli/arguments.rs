@@ -1,7 +1,7 @@
 //! What people give a program, taken as they mean it: flags before a command as well as behind it, empty variables as none, and variables
 //! that are nearly a setting as a slip of the pen.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::builder::Resettable;
 use clap::{Arg, Command};
@@ -12,6 +12,33 @@ const PASSWORD: &str = "NATS_RING_NATS_PASSWORD";
 /// How alike a variable has to be to a setting to be taken for a slip, from 0 to 1. Others may be somebody else's: Kubernetes itself sets
 /// some for a service of this name.
 const ALIKE: f64 = 0.75;
+/// The only short flags: `-h` and `-V`.
+const SHORT_FLAGS: &[u8] = b"hV";
+
+/// Rewrites Go-style long flags (`-node x`, `-node=x`) with two dashes, up to `--`.
+///
+/// No argument accepts a separate value that starts with a dash and a letter, so such a word is always a flag.
+pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
+    let mut arguments = arguments.to_vec();
+    for word in arguments.iter_mut().skip(1).take_while(|word| *word != "--") {
+        if is_one_dash_long_flag(word.as_encoded_bytes()) {
+            *word = OsString::from_iter([OsStr::new("-"), word.as_os_str()]);
+        }
+    }
+    arguments
+}
+
+fn is_one_dash_long_flag(word: &[u8]) -> bool {
+    let name = word.strip_prefix(b"-").and_then(|rest| rest.split(|byte| *byte == b'=').next()).unwrap_or_default();
+    name.len() > 1 && name[0].is_ascii_lowercase() && !name.iter().all(|byte| SHORT_FLAGS.contains(byte))
+}
+
+/// Clap's error message, with each quoted one-dash flag spelled as the user typed it.
+pub(super) fn as_typed(message: &str, arguments: &[OsString]) -> String {
+    let words = arguments.iter().filter_map(|word| word.to_str()?.split('=').next());
+    let flags = words.filter(|word| is_one_dash_long_flag(word.as_bytes()));
+    flags.fold(message.to_owned(), |message, flag| message.replace(&format!("'-{flag}'"), &format!("'{flag}'")))
+}
 
 /// `nats-ring --json status` is `nats-ring status --json`.
 pub(super) fn in_order(arguments: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
@@ -27,11 +54,18 @@ pub(super) fn in_order(arguments: impl IntoIterator<Item = OsString>, program: &
 fn command_behind_flags(arguments: &[OsString], program: &Command) -> Option<usize> {
     let mut at = 1;
     while let Some(flag) = arguments.get(at)?.to_str()?.strip_prefix("--").filter(|name| !name.is_empty()) {
-        let takes_next = !flag.contains('=') && find(program, flag)?.get_action().takes_values();
+        let takes_next = !flag.contains('=') && takes_value(find(program, flag)?, arguments.get(at + 1)?, program);
         at += if takes_next { 2 } else { 1 };
     }
     // Nothing else stands alone: what is no command is told as one that is not known.
     (at > 1 && at < arguments.len() && !arguments[at].to_str()?.starts_with('-')).then_some(at)
+}
+
+/// Whether `next` is the value of `flag`. A command name is never an optional value: `--supervise serve`.
+fn takes_value(flag: &Arg, next: &OsStr, program: &Command) -> bool {
+    let is_optional = flag.get_num_args().is_some_and(|count| count.min_values() == 0);
+    let is_no_value = || next.as_encoded_bytes().starts_with(b"-") || program.find_subcommand(next).is_some();
+    flag.get_action().takes_values() && !(is_optional && is_no_value())
 }
 
 /// The flag of this name, of any command.
@@ -66,11 +100,13 @@ fn slip(name: &str, known: &[&str]) -> Option<String> {
     let own = name.strip_prefix(PREFIX).filter(|_| !known.contains(&name))?;
     let alike = |other: &&str| strsim::normalized_damerau_levenshtein(own, other.trim_start_matches(PREFIX));
     let nearest = known.iter().max_by(|a, b| alike(a).total_cmp(&alike(b))).filter(|other| alike(other) >= ALIKE)?;
-    Some(format!("variable {name} is no setting and does nothing: {nearest} is one"))
+    Some(format!("ignoring unknown variable {name}: did you mean {nearest}?"))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::ffi::OsStrExt;
+
     use clap::CommandFactory;
 
     use super::super::args::Cli;
@@ -87,6 +123,9 @@ mod tests {
             ("n --json --platform=x get key", "n get --json --platform=x key"),
             ("n --nats-tls-first ring", "n ring --nats-tls-first"),
             ("n --json sttus", "n sttus --json"),
+            ("n --supervise serve", "n serve --supervise"),
+            ("n --supervise false serve", "n serve --supervise false"),
+            ("n --supervise --node a serve", "n serve --supervise --node a"),
         ] {
             assert_eq!(ordered(given), meant);
         }
@@ -103,11 +142,52 @@ mod tests {
         }
     }
 
+    fn rewritten(line: &str) -> String {
+        let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        with_two_dashes(&words).join(OsStr::new(" ")).display().to_string()
+    }
+
+    #[test]
+    fn long_flags_with_one_dash_get_a_second() {
+        assert_eq!(rewritten("n -node a -http :1 -zone=-b -help"), "n --node a --http :1 --zone=-b --help");
+        assert_eq!(rewritten("n -json incr k -5 -new-ttl 1m"), "n --json incr k -5 --new-ttl 1m");
+        assert_eq!(rewritten("n dev -nodes 2 -- -lease 1s"), "n dev --nodes 2 -- -lease 1s");
+    }
+
+    #[test]
+    fn numbers_short_flags_and_words_after_a_double_dash_are_not_rewritten() {
+        for same in ["-n -h", "n -hV", "n -Vh", "n set k -", "n set k -1e3", "n set k -- -node", "n --zone=-node"] {
+            assert_eq!(rewritten(same), same);
+        }
+    }
+
+    #[test]
+    fn arguments_that_are_not_utf8_keep_their_bytes() {
+        let words = |all: [&[u8]; 4]| all.map(|bytes| OsStr::from_bytes(bytes).to_owned());
+        let given = words([b"n", b"-config=\xff.toml", b"\xff", b"-\xff\xfe"]);
+        assert_eq!(with_two_dashes(&given), words([b"n", b"--config=\xff.toml", b"\xff", b"-\xff\xfe"]));
+    }
+
+    /// `with_two_dashes` relies on this.
+    #[test]
+    fn no_argument_accepts_a_word_that_looks_like_a_one_dash_flag() {
+        let program = Cli::command();
+        let mut open = vec![&program];
+        while let Some(command) = open.pop() {
+            for arg in command.get_arguments() {
+                let is_free_form = arg.is_allow_hyphen_values_set() || arg.is_trailing_var_arg_set();
+                assert!(!is_free_form && arg.get_short().is_none(), "{} {}", command.get_name(), arg.get_id());
+                assert!(arg.get_long().is_none_or(|long| is_one_dash_long_flag(format!("-{long}").as_bytes())));
+            }
+            open.extend(command.get_subcommands());
+        }
+    }
+
     #[test]
     fn a_variable_that_is_nearly_a_setting_is_told_with_the_one_that_is() {
         let known = ["NATS_RING_MEMORY", "NATS_RING_NATS_USER", "NATS_RING_HTTP"];
         let told = slip("NATS_RING_MEMMORY", &known);
-        assert!(told.is_some_and(|told| told.ends_with("NATS_RING_MEMORY is one")));
+        assert!(told.is_some_and(|told| told.ends_with("did you mean NATS_RING_MEMORY?")));
         for fine in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
             assert_eq!(slip(fine, &known), None, "{fine}");
         }

@@ -63,7 +63,7 @@ impl Failure {
 
     /// Something that should not happen.
     pub fn internal(what: &str, error: impl fmt::Display) -> Self {
-        Self::new(Code::Internal, format!("{what}: {error}; the last log lines say more"))
+        Self::new(Code::Internal, format!("{what}: {error}; see the log for details"))
     }
 }
 
@@ -100,7 +100,7 @@ impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
         Self::new(
             Code::Nats,
-            format!("the ring's bucket cannot be used: {error}; check JetStream with 'nats stream ls -a'"),
+            format!("cannot use the ring's metadata bucket: {error}; check JetStream with 'nats stream ls -a'"),
         )
     }
 }
@@ -147,11 +147,11 @@ impl From<NodeError> for Failure {
             NodeError::HookHung | NodeError::GaveUp(_) => Code::GaveUp,
         };
         let hint = match &error {
-            NodeError::Meta(MetaError::Unreadable(_)) => ": upgrade nats-ring, or name another ring with --platform",
+            NodeError::Meta(MetaError::Unreadable(_)) => ": upgrade nats-ring, or choose another ring with --platform",
             NodeError::Meta(MetaError::Store(_) | MetaError::Refused(_)) => {
-                ": see whether JetStream answers, 'nats stream ls -a', and start again"
+                ": check JetStream with 'nats stream ls -a', then restart the node"
             }
-            NodeError::HookHung | NodeError::GaveUp(_) => ": the log has the first failure; start it again",
+            NodeError::HookHung | NodeError::GaveUp(_) => ": find the first failure in the log, then restart the node",
             _ => "",
         };
         Self::new(code, format!("{error}{hint}"))

@@ -66,6 +66,6 @@ impl Http {
             Ok(Answer { status, body: body.map_err(|error| error.to_string())?.to_bytes() })
         };
         let answer = tokio::time::timeout(self.limit, exchange).await;
-        answer.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.limit)))
+        answer.unwrap_or_else(|_| Err(format!("no response within {:?}", self.limit)))
     }
 }

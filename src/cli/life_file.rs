@@ -26,7 +26,7 @@ pub(super) struct WrittenLife {
 pub(super) struct LifeFile(File);
 
 fn fail(path: &Path, what: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Usage, format!("life file '{}' cannot be used: {what}; check --life-file", path.display()))
+    Failure::new(Code::Usage, format!("cannot use life file '{}': {what}; check --life-file", path.display()))
 }
 
 impl LifeFile {
@@ -42,7 +42,8 @@ impl LifeFile {
             }
             tokio::time::sleep(PAUSE).await;
         }
-        let message = format!("life file '{}' is that of another node, which runs: give each its own", path.display());
+        let message =
+            format!("life file '{}' is locked by another running node: use one file per node", path.display());
         Err(Failure::new(Code::NameLive, message))
     }
 

@@ -54,7 +54,10 @@ pub(super) fn start(format: LogFormat) -> Result<(), Failure> {
     let wanted = wanted.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), levels);
     let client = if QUIETER.contains(&wanted.trim()) { &wanted } else { CLIENT_FILTER };
     let filter = EnvFilter::try_new(format!("{ATTEMPTS_FILTER},{client},{wanted}")).map_err(|error| {
-        Failure::new(Code::Usage, format!("{VARIABLE} is not usable ({error}): give such as info, or nats_ring=debug"))
+        Failure::new(
+            Code::Usage,
+            format!("invalid {VARIABLE} ({error}): expected a filter such as info or nats_ring=debug"),
+        )
     })?;
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(colour);
@@ -64,7 +67,7 @@ pub(super) fn start(format: LogFormat) -> Result<(), Failure> {
         LogFormat::Text => lines.try_init(),
         LogFormat::Json => lines.json().flatten_event(true).try_init(),
     };
-    started.map_err(|error| Failure::internal("logging did not start", error))
+    started.map_err(|error| Failure::internal("cannot start logging", error))
 }
 
 #[cfg(test)]

@@ -44,13 +44,13 @@ fn credentials(login: &NatsLogin) -> Result<Credentials, Failure> {
 
 fn seed(file: &Path) -> Result<String, Failure> {
     let text = text_file::read(file).map_err(|error| {
-        let message = format!("nkey seed file '{}' cannot be read ({error}): check nats-nkey", file.display());
+        let message = format!("cannot read NKey seed file '{}' ({error}): check --nats-nkey", file.display());
         Failure::new(Code::Usage, message)
     })?;
     // Such files may carry comments and the lines that mark the seed's begin and end.
     let line = text.lines().map(str::trim).find(|line| line.starts_with('S') && line.len() >= SEED_CHARS_MIN);
     // Checked here: the client takes a broken one for a refusal by the server.
     line.filter(|seed| KeyPair::from_seed(seed).is_ok()).map(str::to_owned).ok_or_else(|| {
-        Failure::new(Code::Usage, format!("file '{}' holds no nkey seed: check nats-nkey", file.display()))
+        Failure::new(Code::Usage, format!("file '{}' contains no valid NKey seed: check --nats-nkey", file.display()))
     })
 }

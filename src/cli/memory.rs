@@ -25,7 +25,7 @@ pub(super) fn tell(memory_bytes: u64) {
     match misfit(memory_bytes, limit_bytes) {
         Some(what) => tracing::warn!("{what}"),
         None => {
-            tracing::info!("--memory is {} MiB, the container's limit {} MiB", memory_bytes / MIB, limit_bytes / MIB)
+            tracing::info!("--memory is {} MiB; the container's limit is {} MiB", memory_bytes / MIB, limit_bytes / MIB)
         }
     }
 }
@@ -37,10 +37,10 @@ fn misfit(memory_bytes: u64, limit_bytes: u64) -> Option<String> {
     }
     let (memory, limit, needed) = (memory_bytes / MIB, limit_bytes / MIB, needed_bytes.div_ceil(MIB));
     let fits = memory_within(limit_bytes) / MIB;
-    let instead = if fits < LEAST_MIB { String::new() } else { format!("write --memory {fits}MiB, or ") };
+    let instead = if fits < LEAST_MIB { String::new() } else { format!("use --memory {fits}MiB, or ") };
     Some(format!(
-        "--memory of {memory} MiB does not fit this container, which is ended beyond its limit of {limit} MiB: {instead}give the \
-         container {needed} MiB"
+        "--memory of {memory} MiB does not fit the container's limit of {limit} MiB and risks an out-of-memory \
+         kill: {instead}give the container {needed} MiB"
     ))
 }
 
@@ -51,8 +51,8 @@ mod tests {
     #[test]
     fn what_does_not_fit_is_told_with_what_to_write_and_what_is_not_given_fits() {
         assert_eq!(misfit(1024 * MIB, 1229 * MIB), None);
-        let told = "--memory of 1024 MiB does not fit this container, which is ended beyond its limit of 1024 MiB: write --memory \
-                    853MiB, or give the container 1229 MiB";
+        let told = "--memory of 1024 MiB does not fit the container's limit of 1024 MiB and risks an out-of-memory \
+                    kill: use --memory 853MiB, or give the container 1229 MiB";
         assert_eq!(misfit(1024 * MIB, 1024 * MIB).as_deref(), Some(told));
         assert!(misfit(16 * MIB, 70 * MIB).is_some_and(|told| told.ends_with(": give the container 80 MiB")));
         let fitting = |limit_mib: u64| fitting_within(limit_mib * MIB, 0);

@@ -1,7 +1,8 @@
 //! The program: its command line, the node it runs, and how it ends.
 //!
 //! In: arguments, environment, signals. Out: log lines on stderr, an exit code, and after a failure one last line
-//! `nats-ring: <what happened>: <what to do>`. `args` and `nats_args` are the command line, `arguments` how it is meant, `login` the way into NATS, `start` what a
+//! `nats-ring: <what happened>: <what to do>`. `args` and `nats_args` are the command line, `arguments` how it is
+//! meant, `renamed` its old flag names, `help` its help, `login` the way into NATS, `start` what a
 //! node is put together from, `serve` its life, `parent` and `life_file` how others hear of its death, `otlp` where its spans go, `exit` the codes; `commands` asks or changes a ring that runs, `dev` is a whole ring to play with.
 
 mod allocator;
@@ -10,6 +11,7 @@ mod arguments;
 mod commands;
 mod dev;
 mod exit;
+mod help;
 mod http_client;
 mod life_file;
 mod logging;
@@ -19,6 +21,7 @@ mod nats_args;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod parent;
+mod renamed;
 mod serve;
 mod signals;
 mod start;
@@ -44,10 +47,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let ended = match parse(&arguments) {
         Ok(cli) => match cli.into_command() {
-            Command::Serve(args) => {
-                let given = args.into_config().map_err(Failure::from);
-                given.and_then(|(config, added)| run_node(&arguments, config, added))
-            }
+            Command::Serve(args) => args.into_config().and_then(|(config, added)| run_node(&arguments, config, added)),
             Command::Client(command) => {
                 // It might be about another ring than the one that was meant.
                 for slip in arguments::slips(&Cli::command()) {
@@ -58,7 +58,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             Command::Dev(args) => dev::dev(*args).map(|()| ExitCode::SUCCESS),
             Command::Demo(args) => dev::demo(args).map(|()| ExitCode::SUCCESS),
         },
-        Err(said) => usage(&said).map(|()| ExitCode::SUCCESS),
+        Err(said) => usage(&said, &arguments).map(|()| ExitCode::SUCCESS),
     };
     ended.unwrap_or_else(|failure| {
         // Nobody may be left to read it.
@@ -69,14 +69,18 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
     let program = arguments::without_empty_variables(Cli::command());
-    let arguments = arguments::in_order(arguments.iter().cloned(), &program);
-    let mut matches = program.try_get_matches_from(arguments)?;
+    let arguments = arguments::in_order(arguments::with_two_dashes(arguments), &program);
+    let mut matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
+        // Help is rendered only on request. The second parse selects the command and the form.
+        ErrorKind::DisplayHelp => help::install(Cli::command()).try_get_matches_from(&arguments).err().unwrap_or(error),
+        _ => error,
+    })?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))
 }
 
 fn run_node(arguments: &[OsString], config: Config, added: Added) -> Result<ExitCode, Failure> {
     logging::start(config.log_format)?;
-    let no_runtime = |error| Failure::internal("the runtime did not start", error);
+    let no_runtime = |error| Failure::internal("cannot start the async runtime", error);
     if added.watched && !parent::is_there() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
         return runtime.block_on(parent::run(arguments, &config));
@@ -95,11 +99,11 @@ fn run_node(arguments: &[OsString], config: Config, added: Added) -> Result<Exit
 }
 
 /// Help and version are asked for; anything else is a mistake, told in one line.
-fn usage(said: &Error) -> Result<(), Failure> {
+fn usage(said: &Error, arguments: &[OsString]) -> Result<(), Failure> {
     if matches!(said.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         return match said.print() {
             // Whoever reads may have gone (`| head`), which is no failure.
-            Err(error) if error.kind() != BrokenPipe => Err(Failure::internal("the help cannot be printed", error)),
+            Err(error) if error.kind() != BrokenPipe => Err(Failure::internal("cannot print the help", error)),
             _ => Ok(()),
         };
     }
@@ -109,6 +113,6 @@ fn usage(said: &Error) -> Result<(), Failure> {
     let lines = text.lines().map(str::trim).take_while(|line| !ends(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let what = words.join(" ");
-    let what = what.strip_prefix("error: ").unwrap_or(&what);
+    let what = arguments::as_typed(what.strip_prefix("error: ").unwrap_or(&what), arguments);
     Err(Failure::new(Code::Usage, format!("{what}: see nats-ring --help")))
 }

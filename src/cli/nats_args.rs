@@ -6,6 +6,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 
 use super::exit::Failure;
+use super::help::NATS;
 use super::login;
 use crate::config::{NatsConfig, Settings};
 use crate::connect::ConnectOptions;
@@ -13,41 +14,41 @@ use crate::connect::ConnectOptions;
 // Texts: they are checked where those of the file are, with the same messages. (No doc comment: clap would show it as what each command does.)
 #[derive(Args, Clone, Default)]
 pub(super) struct NatsArgs {
-    /// Servers of one NATS, comma-separated [default: nats://localhost:4222]
-    #[arg(long, env = "NATS_RING_NATS", value_name = "URLS", hide_env_values = true)]
+    /// NATS server URLs, comma-separated [default: nats://localhost:4222]
+    #[arg(long, env = "NATS_RING_NATS", value_name = "URLS", help_heading = NATS, hide_env_values = true)]
     pub(super) nats: Option<String>,
-    /// A context of the nats command line: what no other setting says about NATS, it says
-    #[arg(long, env = "NATS_RING_CONTEXT", value_name = "NAME")]
+    /// Use this nats CLI context for connection settings not given elsewhere
+    #[arg(long, env = "NATS_RING_CONTEXT", value_name = "NAME", help_heading = NATS)]
     pub(super) context: Option<String>,
-    /// User name for NATS
-    #[arg(long, env = "NATS_RING_NATS_USER", value_name = "USER")]
+    /// User name for NATS; requires --nats-password
+    #[arg(long, env = "NATS_RING_NATS_USER", value_name = "USER", help_heading = NATS)]
     pub(super) nats_user: Option<String>,
-    /// Its password; as a flag, other users of the machine can see it
-    #[arg(long, env = "NATS_RING_NATS_PASSWORD", value_name = "PASSWORD", hide_env_values = true)]
+    /// Password for NATS. Prefer the variable: other users of the machine can see flags
+    #[arg(long, env = "NATS_RING_NATS_PASSWORD", value_name = "PASSWORD", help_heading = NATS, hide_env_values = true)]
     pub(super) nats_password: Option<String>,
-    /// Token for NATS; as a flag, other users of the machine can see it
-    #[arg(long, env = "NATS_RING_NATS_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    /// Token for NATS. Prefer the variable: other users of the machine can see flags
+    #[arg(long, env = "NATS_RING_NATS_TOKEN", value_name = "TOKEN", help_heading = NATS, hide_env_values = true)]
     pub(super) nats_token: Option<String>,
-    /// Credentials file for NATS (.creds)
-    #[arg(long, env = "NATS_RING_NATS_CREDS", value_name = "FILE")]
+    /// NATS credentials file (.creds)
+    #[arg(long, env = "NATS_RING_NATS_CREDS", value_name = "FILE", help_heading = NATS)]
     pub(super) nats_creds: Option<String>,
-    /// File with an nkey seed for NATS
-    #[arg(long, env = "NATS_RING_NATS_NKEY", value_name = "FILE")]
+    /// File containing an NKey seed
+    #[arg(long, env = "NATS_RING_NATS_NKEY", value_name = "FILE", help_heading = NATS)]
     pub(super) nats_nkey: Option<String>,
-    /// Encrypt, and trust the authorities of this PEM file in place of the system's
-    #[arg(long, env = "NATS_RING_NATS_CA", value_name = "FILE")]
+    /// Require TLS and trust the CA certificates in this PEM file instead of the system's
+    #[arg(long, env = "NATS_RING_NATS_CA", value_name = "FILE", help_heading = NATS)]
     pub(super) nats_ca: Option<String>,
-    /// Encrypt, and show this certificate (PEM), with --nats-key
-    #[arg(long, env = "NATS_RING_NATS_CERT", value_name = "FILE")]
+    /// Require TLS and present this client certificate (PEM); requires --nats-key
+    #[arg(long, env = "NATS_RING_NATS_CERT", value_name = "FILE", help_heading = NATS)]
     pub(super) nats_cert: Option<String>,
-    /// Its private key (PEM)
-    #[arg(long, env = "NATS_RING_NATS_KEY", value_name = "FILE")]
+    /// Private key (PEM) for --nats-cert
+    #[arg(long, env = "NATS_RING_NATS_KEY", value_name = "FILE", help_heading = NATS)]
     pub(super) nats_key: Option<String>,
-    /// Encrypt before the server's first word: for servers with handshake_first
-    #[arg(long, env = "NATS_RING_NATS_TLS_FIRST", value_parser = BoolishValueParser::new())]
+    /// Start with the TLS handshake, for servers configured with handshake_first
+    #[arg(long, env = "NATS_RING_NATS_TLS_FIRST", help_heading = NATS, value_parser = BoolishValueParser::new())]
     pub(super) nats_tls_first: bool,
-    /// First tokens of the subjects that answers come back on [default: _INBOX]
-    #[arg(long, env = "NATS_RING_NATS_INBOX_PREFIX", value_name = "SUBJECT")]
+    /// Prefix of reply subjects [default: _INBOX]
+    #[arg(long, env = "NATS_RING_NATS_INBOX_PREFIX", value_name = "SUBJECT", help_heading = NATS)]
     pub(super) nats_inbox_prefix: Option<String>,
 }
 

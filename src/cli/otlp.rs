@@ -36,7 +36,7 @@ pub(super) struct Export(SdkTracerProvider);
 impl Export {
     pub(super) fn start(url: &str, config: &Config, runtime: &Handle) -> Result<Self, Failure> {
         let unusable = |reason: String| {
-            Failure::new(Code::Usage, format!("traces cannot be sent: {reason}: check otlp and the variables OTEL_*"))
+            Failure::new(Code::Usage, format!("cannot export traces: {reason}: check --otlp and the OTEL_* variables"))
         };
         let client = CollectorClient::new(runtime.clone()).map_err(unusable)?;
         let exporter = SpanExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_endpoint(url);
@@ -45,7 +45,7 @@ impl Export {
             SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource(config)).build();
         opentelemetry::global::set_tracer_provider(provider.clone());
         record_spans();
-        tracing::info!(url, "spans are sent");
+        tracing::info!(url, "exporting traces");
         Ok(Self(provider))
     }
 }
@@ -114,7 +114,7 @@ impl HttpClient for CollectorClient {
         let answer = self.exchange(request).await;
         let reason = match &answer {
             Ok(response) if response.status().is_success() => return answer,
-            Ok(response) => format!("it answers {}", response.status()),
+            Ok(response) => format!("the collector returned {}", response.status()),
             Err(error) => {
                 let causes = std::iter::successors(error.source(), |cause| cause.source());
                 causes.last().map_or_else(|| error.to_string(), ToString::to_string)
@@ -123,7 +123,8 @@ impl HttpClient for CollectorClient {
         if self.warnings.pass(BootClock.now()).is_some() {
             tracing::warn!(
                 reason,
-                "the collector takes no spans; requests go on. --otlp is its HTTP address, mostly port 4318, not gRPC"
+                "cannot export traces; requests are unaffected: check that --otlp is the collector's HTTP address \
+                 (usually port 4318), not its gRPC address"
             );
         }
         answer

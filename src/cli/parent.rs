@@ -48,7 +48,7 @@ pub(super) fn is_there() -> bool {
 /// # Errors
 /// Where it cannot be started.
 pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitCode, Failure> {
-    let fail = |error: io::Error| Failure::internal("the node cannot be started in a process of its own", error);
+    let fail = |error: io::Error| Failure::internal("cannot run the node as a child process", error);
     let mut signals = Signals::listen()?;
     let (here, there) = StdStream::pair().map_err(fail)?;
     here.set_nonblocking(true).map_err(fail)?;
@@ -60,17 +60,17 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
     let (status, life) = watch(child, UnixStream::from_std(here).map_err(fail)?, &mut signals).await.map_err(fail)?;
     if let Some(life) = life {
         match timeout(TELL_LIMIT, tell_the_others(config, &life)).await {
-            Ok(Ok(true)) => tracing::warn!(node = %life.node, %status, "the node has died, and the others know"),
+            Ok(Ok(true)) => tracing::warn!(node = %life.node, %status, "node process died; other nodes were notified"),
             Ok(Ok(false)) => {}
             Ok(Err(failure)) => tracing::warn!(node = %life.node, %status, reason = failure.message, "{UNTOLD}"),
-            Err(_) => tracing::warn!(node = %life.node, %status, reason = "NATS did not answer", "{UNTOLD}"),
+            Err(_) => tracing::warn!(node = %life.node, %status, reason = "NATS did not respond", "{UNTOLD}"),
         }
     }
     let code = status.code().or_else(|| status.signal().map(|signal| BY_SIGNAL + signal)).unwrap_or(1);
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-const UNTOLD: &str = "the node has died; the others will know once its lease has run out";
+const UNTOLD: &str = "node process died; cannot notify other nodes, which will take over when its lease expires";
 
 /// Until the node has ended: how, and which life it was in, unless it had left.
 async fn watch(
@@ -164,7 +164,7 @@ impl Voice {
         if let Some((file, ring)) = &mut self.file {
             let life = life.map(|node| WrittenLife { ring: ring.clone(), node: node.clone() });
             if let Err(error) = file.write(life.as_ref()) {
-                tracing::warn!(%error, "the life file cannot be written");
+                tracing::warn!(%error, "cannot write the --life-file");
             }
         }
         if let Some(parent) = &mut self.parent {

@@ -73,13 +73,14 @@ pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
         parent.write_to(file, &config.platform).await?;
     }
     let listener = start::bind(config.http).await?;
-    let address = listener.local_addr().map_err(|error| Failure::internal("the HTTP address is not known", error))?;
+    let address =
+        listener.local_addr().map_err(|error| Failure::internal("cannot determine the HTTP address", error))?;
     tell_of_reach(address, &added);
     let door = Door::open(listener, &added)?;
     let started = tokio::select! {
         started = start::start(&config, added, address) => started?,
         signal = signals.next() => {
-            tracing::info!(signal, "ended before it had joined");
+            tracing::info!(signal, "stopped before joining the ring");
             return Ok(());
         }
         () = &mut unwatched => return Ok(()),
@@ -103,8 +104,8 @@ pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
 
 fn left_behind(writes: u64) -> String {
     format!(
-        "{writes} writes are lost: the database behind the cache did not take them before the last node that had them ended; the log has its \
-         reason. With --keep they are written once the node starts again"
+        "{writes} writes are lost: the backing database did not accept them before the last node holding them stopped; \
+         see the log for the cause, and use --data-dir to preserve pending writes across restarts"
     )
 }
 
@@ -114,16 +115,19 @@ fn tell_of_reach(address: SocketAddr, added: &Added) {
         if is_container() {
             // A container's own loopback is nobody else's.
             let port = address.port();
-            tracing::warn!(%address, "HTTP cannot be reached from outside this container: write --http 0.0.0.0:{port} if it should");
+            tracing::warn!(%address, "HTTP is unreachable from outside this container: use --http 0.0.0.0:{port}");
         }
         return;
     }
     match (&added.http_login, &added.http_tls) {
         (HttpLogin::None, _) => tracing::warn!(
             %address,
-            "whoever reaches this address can read, change and delete all entries: give --http-token, or --http-user and --http-password"
+            "HTTP has no authentication, so anyone who can reach it can read, change and delete all entries: set \
+             --http-token, or --http-user and --http-password"
         ),
-        (_, None) => tracing::warn!(%address, "logins and entries go unencrypted: give --http-cert and --http-key"),
+        (_, None) => {
+            tracing::warn!(%address, "HTTP credentials and data are unencrypted: set --http-cert and --http-key")
+        }
         _ => {}
     }
 }
@@ -141,7 +145,7 @@ fn request_limits(node: &Started) -> RequestLimits {
 fn http_tls(added: &Added) -> Result<Option<Arc<TlsFiles>>, Failure> {
     let Some((certificate, key)) = added.http_tls.clone() else { return Ok(None) };
     let wrong = |reason| {
-        Failure::new(Code::Usage, format!("TLS for HTTP is not usable: {reason}; check http-cert and http-key"))
+        Failure::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))
     };
     TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(wrong)
 }
@@ -183,7 +187,7 @@ async fn live(
     tokio::select! {
         finished = tokio::time::timeout(HTTP_STOP_LIMIT, &mut door.serving) => {
             if finished.is_err() {
-                tracing::warn!(limit = ?HTTP_STOP_LIMIT, "requests over HTTP were still under way");
+                tracing::warn!(limit = ?HTTP_STOP_LIMIT, "stopping with HTTP requests still in flight");
             }
         }
         _ = signals.next() => {}
@@ -218,11 +222,11 @@ async fn until_ended(
     let limit = tokio::select! {
         ended = ring.wait() => return Ok(ended?),
         signal = signals.next() => {
-            tracing::info!(signal, "draining; a second signal, a second from now or later, ends it at once");
+            tracing::info!(signal, "draining; to stop immediately, send another signal after one second");
             Duration::MAX
         }
         () = unwatched => {
-            tracing::warn!("the process that watched this node has ended: draining");
+            tracing::warn!("the supervising parent process exited; draining");
             UNWATCHED_LIMIT
         }
     };
@@ -242,11 +246,11 @@ async fn until_ended(
             Ok(())
         }
         signal = signals.next() => {
-            let message = format!("ended by a second {signal} before it had drained: the others take its partitions over");
+            let message = format!("drain interrupted by a second {signal}; other nodes will take over");
             Err(Failure::new(Code::Interrupted, message))
         }
         () = tokio::time::sleep(limit) => {
-            let message = format!("it did not drain within {limit:?}, and nobody watches it: the others take its partitions over");
+            let message = format!("drain timed out {limit:?} after the parent exited; other nodes will take over");
             Err(Failure::new(Code::Interrupted, message))
         }
     }
@@ -264,9 +268,9 @@ async fn until_draining(mut events: Receiver<Arc<Event>>, leaving: CancellationT
 }
 
 fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> Failure {
-    let reason = stopped.map_or_else(|error| error.to_string(), |_| "it ended".to_owned());
-    let node = if left { "the node has left" } else { "the node did not leave cleanly" };
-    Failure::internal("HTTP stopped by itself", format!("{reason}; {node}"))
+    let reason = stopped.map_or_else(|error| error.to_string(), |_| "the server task exited".to_owned());
+    let node = if left { "the node left the ring" } else { "the node did not leave cleanly" };
+    Failure::internal("the HTTP server stopped unexpectedly", format!("{reason}; {node}"))
 }
 
 /// The routes of a node that is there.
@@ -277,7 +281,7 @@ fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> App {
             tracing::info!(
                 max_bytes,
                 ?max_staleness,
-                "what is read here from other nodes is kept: reads over HTTP may be so old"
+                "near cache enabled; reads through this node may be stale by up to max_staleness"
             );
             client.with_near_cache(max_bytes, max_staleness)
         }

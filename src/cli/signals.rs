@@ -23,7 +23,7 @@ pub(super) struct Signals {
 impl Signals {
     /// From now on they end nothing by themselves.
     pub(super) fn listen() -> Result<Self, Failure> {
-        let open = |kind| signal(kind).map_err(|error| Failure::internal("signals cannot be received", error));
+        let open = |kind| signal(kind).map_err(|error| Failure::internal("cannot install signal handlers", error));
         let hang_up = if ignores_hang_up() { None } else { Some(open(SignalKind::hangup())?) };
         let (interrupt, terminate) = (open(SignalKind::interrupt())?, open(SignalKind::terminate())?);
         Ok(Self { last: None, interrupt, terminate, hang_up })

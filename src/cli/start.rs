@@ -49,7 +49,7 @@ pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
         }
     };
     bound.map_err(|error| {
-        let message = format!("{error}: choose another address with --http, or end what listens there");
+        let message = format!("{error}: choose another address with --http, or stop the process that uses this one");
         Failure::new(Code::Http, message)
     })
 }

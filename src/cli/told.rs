@@ -16,7 +16,7 @@ type Same<'a> = (WaitsFor, Vec<&'a NodeName>);
 pub(super) fn progress(learner: &LearnerStatus) -> String {
     let LearnerStatus { copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *learner;
     match total_bytes {
-        None if copied_bytes == 0 => "not begun yet".to_owned(),
+        None if copied_bytes == 0 => "not started".to_owned(),
         total_bytes => far(copied_bytes, total_bytes, bytes_per_second, remaining_seconds),
     }
 }
@@ -33,14 +33,15 @@ fn far(copied: u64, total: Option<u64>, per_second: Option<u64>, remaining_secon
     text
 }
 
-/// `14 under way: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`; nothing where there are none.
+/// `14 in progress: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`; nothing where there are none.
 pub(super) fn copies_together(copies: &CopiesUnderWay) -> Option<String> {
     let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *copies;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
     // How large the others are is not known yet.
-    let of = if copies.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " for those begun" } else { "" };
+    let of =
+        if copies.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
     let far = || format!(": {}{of}", far(copied_bytes, Some(total_bytes), rate, remaining_seconds));
-    (learners > 0).then(|| format!("{learners} under way{}", if total_bytes > 0 { far() } else { String::new() }))
+    (learners > 0).then(|| format!("{learners} in progress{}", if total_bytes > 0 { far() } else { String::new() }))
 }
 
 /// `17: node-1 -> node-3  1.2 MB of 4.5 MB, …`.
@@ -55,11 +56,11 @@ pub(super) fn copy_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<Stri
     listed.chain((more > 0 && listed_max > 0).then(|| format!("and {more} more"))).collect()
 }
 
-/// `serves with its copies, for 21 s more`.
+/// `serves requests that all replicas confirm, for another 21 s`.
 pub(super) fn while_suspended(suspended: Suspended) -> String {
     match suspended.serves_with_copies {
-        true => format!("serves what all copies confirm, for {} more", span(suspended.remaining_seconds)),
-        false => "serves nothing".to_owned(),
+        true => format!("serves requests that all replicas confirm, for another {}", span(suspended.remaining_seconds)),
+        false => "serves no requests".to_owned(),
     }
 }
 
@@ -69,14 +70,14 @@ pub(super) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String> {
     (!nodes.is_empty()).then(|| nodes.iter().map(of).collect::<Vec<_>>().join(", "))
 }
 
-/// `every copy is lost (node-1, node-2): it waits 21 s more; it starts empty by itself then; …`.
+/// `all replicas lost (node-1, node-2); waiting another 21 s; …`.
 pub(super) fn waits(waits: &Waits) -> String {
     let lost = names(&waits.lost);
     let until = match (waits.what, waits.remaining_seconds) {
-        (WaitsFor::EmptyStart, Some(seconds)) => format!("waits {} more", span(seconds)),
-        _ => "waits until the loss is accepted".to_owned(),
+        (WaitsFor::EmptyStart, Some(seconds)) => format!("waiting another {}", span(seconds)),
+        _ => "waiting until the loss is accepted".to_owned(),
     };
-    format!("every copy is lost, with {lost}: it {until}; {}", waits.hint)
+    format!("all replicas lost ({lost}); {until}; {}", waits.hint)
 }
 
 /// The first of the partitions that wait, those that wait for the same together, and how many more there are.
@@ -103,7 +104,7 @@ pub(super) fn waiting_lines(told: &Told) -> Vec<String> {
         format!("{word} {}{more}: {text}", numbers.join(" "))
     };
     let more = told.waiting_partitions.saturating_sub(told.waiting.len());
-    groups.iter().map(line).chain((more > 0).then(|| format!("and {more} partitions more"))).collect()
+    groups.iter().map(line).chain((more > 0).then(|| format!("and {more} more partitions"))).collect()
 }
 
 /// Names, between commas.
@@ -148,10 +149,10 @@ mod tests {
             CopiesUnderWay::of([copy(17, 1_200_000, Some(4_500_000)), copy(18, 0, None), copy(19, 0, None)], 64);
         assert_eq!(
             copies_together(&copies).unwrap(),
-            "3 under way: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left for those begun"
+            "3 in progress: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left (started syncs only)"
         );
         let first = "17: node-1 -> node-3  1.2 MB of 4.5 MB, 900.0 kB/s, 3.6 s left";
-        assert_eq!(copy_lines(&copies, 2), [first, "18: node-1 -> node-3  not begun yet", "and 1 more"]);
+        assert_eq!(copy_lines(&copies, 2), [first, "18: node-1 -> node-3  not started", "and 1 more"]);
         assert_eq!((copies_together(&CopiesUnderWay::default()), copy_lines(&copies, 0)), (None, Vec::new()));
     }
 
@@ -171,13 +172,15 @@ mod tests {
         };
         let lines = waiting_lines(&told);
         assert!(
-            lines[0].starts_with("partitions 1 4: every copy is lost, with a, b: it waits 21 s more; it starts empty")
+            lines[0]
+                == format!(
+                    "partitions 1 4: all replicas lost (a, b); waiting another 21 s; {}",
+                    told.waiting[0].waits.hint
+                )
         );
-        assert!(
-            lines[1].starts_with("partitions 2 3: every copy is lost, with a, b: it waits until the loss is accepted")
-        );
+        assert!(lines[1].starts_with("partitions 2 3: all replicas lost (a, b); waiting until the loss is accepted"));
         assert!(lines[1].contains("nats-ring on-loss accept"), "{lines:?}");
-        assert_eq!(lines[2], "and 2 partitions more");
+        assert_eq!(lines[2], "and 2 more partitions");
     }
 
     #[test]
@@ -187,7 +190,7 @@ mod tests {
             suspended: Suspended { serves_with_copies, remaining_seconds },
         });
         let text = suspended_nodes(&nodes).unwrap();
-        assert_eq!(text, "a (serves what all copies confirm, for 21 s more), a (serves nothing)");
+        assert_eq!(text, "a (serves requests that all replicas confirm, for another 21 s), a (serves no requests)");
         assert_eq!(suspended_nodes(&[]), None);
     }
 }

@@ -39,8 +39,8 @@ macro_rules! added {
 }
 
 added! {
-    keep_every "keep-every" "How often copies are written down whole.",
-    watched "watched" "Whether a small process watches the node.",
+    keep_every "snapshot-interval" "How often copies are written down whole.",
+    watched "supervise" "Whether a small process watches the node.",
     life_file "life-file" "Where the node says which life it is in.",
     drain_delay "drain-delay" "How long a node goes on as it is once it is asked to end.",
     http_token "http-token" "What whoever asks over HTTP has to show.",
@@ -124,10 +124,10 @@ impl AddedSettings {
     /// [`ConfigError::Invalid`] where one cannot be used.
     pub(crate) fn check(self, config: &Config) -> Result<Added, ConfigError> {
         let given = self.keep_every.clone().unwrap_or_default();
-        let keep_every = parse::optional("keep-every", self.keep_every, parse::keep_every)?;
+        let keep_every = parse::optional("snapshot-interval", self.keep_every, parse::keep_every)?;
         if keep_every.is_some() && config.keep.is_none() {
-            let limit = "give --keep as well, the folder to write to".to_owned();
-            return Err(ConfigError::Invalid { field: "keep-every", given, limit });
+            let limit = "requires --data-dir".to_owned();
+            return Err(ConfigError::Invalid { field: "snapshot-interval", given, limit });
         }
         let half = |field, limit: &str| {
             let (given, limit) = ("…".to_owned(), limit.to_owned());
@@ -143,20 +143,20 @@ impl AddedSettings {
             (Some(_), ..) => {
                 return half(
                     "http-token",
-                    "give a token of printable ASCII characters, or http-user with http-password",
+                    "expected printable ASCII characters; cannot be combined with http-user or http-password",
                 );
             }
-            _ => return half("http-user", "give http-user, without a colon, with http-password"),
+            _ => return half("http-user", "set both http-user (without a colon) and http-password"),
         };
         let http_tls = match (self.http_cert, self.http_key) {
             (None, None) => None,
             (Some(certificate), Some(key)) => Some((parse::path(&certificate), parse::path(&key))),
-            _ => return half("http-cert", "give http-cert with http-key, two PEM files"),
+            _ => return half("http-cert", "set both http-cert and http-key (PEM files)"),
         };
         if self.near_cache.is_none()
             && let Some(given) = self.max_staleness.clone()
         {
-            let limit = "give --near-cache as well, such as 64MiB: it is for what that keeps".to_owned();
+            let limit = "requires --near-cache, such as 64MiB".to_owned();
             return Err(ConfigError::Invalid { field: "max-staleness", given, limit });
         }
         let max_staleness = parse::given("max-staleness", self.max_staleness, "1s", parse::max_staleness)?;
@@ -168,7 +168,7 @@ impl AddedSettings {
             degraded_above_percent: parse::given("degraded-above", self.degraded_above, "90%", parse::degraded_above)?,
             otlp: parse::optional("otlp", self.otlp, parse::otlp)?,
             keep_every,
-            watched: parse::given("watched", self.watched, "true", parse::truth)?,
+            watched: parse::given("supervise", self.watched, "true", parse::truth)?,
             life_file: parse::optional("life-file", self.life_file, parse::file)?,
             drain_delay: parse::given("drain-delay", self.drain_delay, "0s", parse::drain_delay)?,
             http_login,

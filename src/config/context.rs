@@ -43,40 +43,41 @@ const KEPT_ELSEWHERE: [&str; 3] = ["op://", "nsc://", "env://"];
 pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
     let fail = |reason: String| ConfigError::Context { name: name.to_owned(), reason };
     let file = file(name).map_err(fail)?;
-    let text = text_file::read(&file)
-        .map_err(|error| fail(format!("{}: {error}; 'nats context ls' lists what there is", file.display())))?;
+    let text = text_file::read(&file).map_err(|error| {
+        fail(format!("{}: {error}; 'nats context ls' lists the available contexts", file.display()))
+    })?;
     // Its message has line and column; an excerpt might show a password.
     let context: Context =
         serde_json::from_str(&text).map_err(|error| fail(format!("{}: {}", file.display(), told(&error))))?;
     if let Some((field, instead)) = context.not_honoured() {
-        return Err(fail(format!("its {field} is not supported here; {instead}")));
+        return Err(fail(format!("{field} is not supported; {instead}")));
     }
     Ok(context.settings())
 }
 
 /// What is wrong with a file, without repeating what is in it.
 fn told(error: &serde_json::Error) -> String {
-    let what = if error.is_data() { "a field has another type than the nats command line gives it" } else { "no JSON" };
+    let what = if error.is_data() { "a field has the wrong type" } else { "invalid JSON" };
     format!("{what} (line {}, column {})", error.line(), error.column())
 }
 
 fn file(name: &str) -> Result<PathBuf, String> {
     if name.is_empty() || name.contains("..") || name.contains(['/', '\\']) {
-        return Err("give the name of a context, as 'nats context ls' shows it".to_owned());
+        return Err("expected a context name as listed by 'nats context ls'".to_owned());
     }
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
     let config = config.or_else(|| std::env::home_dir().map(|home| home.join(".config")));
-    let config = config.ok_or("there is neither XDG_CONFIG_HOME nor a home directory to look for it in")?;
+    let config = config.ok_or("cannot locate contexts: set XDG_CONFIG_HOME or HOME")?;
     Ok(config.join("nats/context").join(format!("{name}.json")))
 }
 
 impl Context {
     /// The first field that is set and cannot be followed, and what to do.
     fn not_honoured(&self) -> Option<(&'static str, &'static str)> {
-        let elsewhere = "give the secret in a file, with --nats-creds or --nats-nkey";
-        let server = "connect to a server of that JetStream, with --nats";
+        let elsewhere = "put the secret in a file and use --nats-creds or --nats-nkey";
+        let server = "use --nats to connect directly to a server in that JetStream domain or account";
         let refused = [
-            (!self.socks_proxy.is_empty(), "socks_proxy", "name servers that can be reached directly, with --nats"),
+            (!self.socks_proxy.is_empty(), "socks_proxy", "use --nats with directly reachable servers"),
             (!self.nsc.is_empty(), "nsc", "write the credentials to a file with 'nsc generate creds'"),
             (!self.user_jwt.is_empty(), "user_jwt", elsewhere),
             (!self.user_seed.is_empty(), "user_seed", elsewhere),
@@ -84,7 +85,11 @@ impl Context {
             (kept_elsewhere(&self.nkey), "nkey", elsewhere),
             (!self.jetstream_domain.is_empty(), "jetstream_domain", server),
             (!self.jetstream_api_prefix.is_empty(), "jetstream_api_prefix", server),
-            (!self.windows_cert_store.is_empty(), "windows_cert_store", "give files, with --nats-cert and --nats-key"),
+            (
+                !self.windows_cert_store.is_empty(),
+                "windows_cert_store",
+                "use PEM files with --nats-cert and --nats-key",
+            ),
         ];
         refused.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, instead)| (field, instead))
     }

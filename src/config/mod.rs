@@ -70,7 +70,7 @@ pub struct Config {
     pub return_delay: Duration,
     /// For so long nobody else gets this node's copies once it was evicted.
     pub evicted_delay: Duration,
-    /// The folder in which this node's copies are kept from a drain to the next start; `None`: they are not.
+    /// `--data-dir`: where this node saves its replicas for the next start; `None` disables persistence.
     pub keep: Option<PathBuf>,
     /// Copies of the ring's bucket; where not given, 3 on a JetStream cluster, else 1.
     pub kv_replicas: Option<usize>,
@@ -121,7 +121,7 @@ impl Config {
             copy_bytes_per_second: parse::given("copy-rate", settings.copy_rate, "100MB", parse::copy_rate)?,
             return_delay: parse::given("return-delay", settings.return_delay, "30s", parse::return_delay)?,
             evicted_delay: parse::given("evicted-delay", settings.evicted_delay, "0s", parse::return_delay)?,
-            keep: parse::optional("keep", settings.keep, parse::folder)?,
+            keep: parse::optional("data-dir", settings.keep, parse::folder)?,
             kv_replicas: parse::optional("kv-replicas", settings.kv_replicas, parse::kv_replicas)?,
             wait: parse::given("wait", settings.wait, "30s", parse::wait)?,
             log_format: parse::given("log-format", settings.log_format, "text", parse::log_format)?,
@@ -133,7 +133,7 @@ impl Config {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A value is outside its limits.
-    #[error("{field} '{given}' is not usable: {limit}")]
+    #[error("invalid {field} '{given}': {limit}")]
     Invalid {
         /// Name of the setting: that of its flag and of its key in the file.
         field: &'static str,
@@ -143,13 +143,13 @@ pub enum ConfigError {
         limit: String,
     },
     /// More than one way to log in, or half of one.
-    #[error("NATS credentials are not usable: {0}")]
+    #[error("invalid NATS credentials: {0}")]
     Credentials(&'static str),
     /// The certificate without its key, or the key without its certificate.
-    #[error("TLS for NATS is not usable: give both nats-cert and nats-key")]
+    #[error("incomplete NATS TLS settings: set both nats-cert and nats-key")]
     HalfCertificate,
     /// The context of `--context` cannot be used.
-    #[error("context '{}' is not usable: {reason}", name.escape_debug())]
+    #[error("cannot use context '{}': {reason}", name.escape_debug())]
     Context {
         /// Which context.
         name: String,
@@ -157,7 +157,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// The file of `--config` cannot be used.
-    #[error("config file '{}' is not usable: {reason}", file.display())]
+    #[error("cannot use config file '{}': {reason}", file.display())]
     File {
         /// Which file.
         file: PathBuf,

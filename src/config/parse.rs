@@ -74,14 +74,14 @@ fn shown(text: &str) -> String {
 /// A name that becomes one subject token.
 pub(super) fn name<T: FromStr>(text: &str) -> Parsed<T> {
     text.parse().map_err(|_| {
-        format!("give 1 to {NAME_MAX_BYTES} of the characters a-z A-Z 0-9 - _ (it becomes one token of NATS subjects)")
+        format!("expected 1 to {NAME_MAX_BYTES} of the characters a-z A-Z 0-9 - _ (the name is used in NATS subjects)")
     })
 }
 
 pub(super) fn servers(text: &str) -> Parsed<Vec<String>> {
     let servers: Vec<String> = text.split(',').map(str::trim).filter(|s| !s.is_empty()).map(str::to_owned).collect();
     if servers.is_empty() {
-        return Err("no server is named; give nats://host:port, several separated by commas".to_owned());
+        return Err("expected one or more nats://host:port URLs, separated by commas".to_owned());
     }
     Ok(servers)
 }
@@ -96,7 +96,7 @@ pub(super) fn path(text: &str) -> PathBuf {
 }
 
 pub(super) fn truth(text: &str) -> Parsed<bool> {
-    text.parse().map_err(|_| "give true or false".to_owned())
+    text.parse().map_err(|_| "expected true or false".to_owned())
 }
 
 /// One or more subject tokens, none of them a wildcard.
@@ -105,7 +105,7 @@ pub(super) fn inbox_prefix(text: &str) -> Parsed<String> {
     if text.len() <= INBOX_PREFIX_MAX_BYTES && text.split('.').all(token) {
         return Ok(text.to_owned());
     }
-    Err("give subject tokens such as _INBOX or _INBOX.ring, no wildcards".to_owned())
+    Err("expected subject tokens such as _INBOX or _INBOX.ring, without wildcards".to_owned())
 }
 
 /// `:8081` is loopback: to be reached from elsewhere is asked for, not given.
@@ -114,17 +114,17 @@ pub(super) fn http_address(text: &str) -> Parsed<SocketAddr> {
     let port_alone = text.strip_prefix(':').or_else(|| text.strip_prefix("localhost:"));
     let address = port_alone.map_or_else(|| text.parse().ok(), loopback);
     address.ok_or_else(|| {
-        "give :PORT (loopback) or ADDRESS:PORT such as 0.0.0.0:8080, ports 0 (picks one) to 65535".to_owned()
+        "expected :PORT (loopback) or ADDRESS:PORT such as 0.0.0.0:8080, port 0 (any free one) to 65535".to_owned()
     })
 }
 
 pub(super) fn partitions(text: &str) -> Parsed<PartitionCount> {
     let count = text.parse().ok().and_then(PartitionCount::new);
-    count.ok_or_else(|| format!("give a number from 1 to {}", PartitionCount::MAX))
+    count.ok_or_else(|| format!("expected a number from 1 to {}", PartitionCount::MAX))
 }
 
 pub(super) fn key_hash(text: &str) -> Parsed<KeyHash> {
-    text.parse().map_err(|_| format!("give {}", KeyHash::ALL.map(|hash| hash.to_string()).join(" or ")))
+    text.parse().map_err(|_| format!("expected {}", KeyHash::ALL.map(|hash| hash.to_string()).join(" or ")))
 }
 
 pub(super) fn zone(text: &str) -> Parsed<String> {
@@ -132,21 +132,21 @@ pub(super) fn zone(text: &str) -> Parsed<String> {
     if fits && text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
         return Ok(text.to_owned());
     }
-    Err(format!("give 1 to {ZONE_MAX_BYTES} printable ASCII characters"))
+    Err(format!("expected 1 to {ZONE_MAX_BYTES} printable ASCII characters"))
 }
 
 pub(super) fn weight(text: &str) -> Parsed<u32> {
-    let limit = || format!("give a number from {} to {}", WEIGHT.start(), WEIGHT.end());
+    let limit = || format!("expected a number from {} to {}", WEIGHT.start(), WEIGHT.end());
     text.parse().ok().filter(|weight| WEIGHT.contains(weight)).ok_or_else(limit)
 }
 
 pub(super) fn lease(text: &str) -> Parsed<Duration> {
-    let limit = format!("give {:?} to {:?}, such as 3s or 1500ms", LEASE.start(), LEASE.end());
+    let limit = format!("expected {:?} to {:?}, such as 3s or 1500ms", LEASE.start(), LEASE.end());
     duration(text, limit, |lease| LEASE.contains(lease))
 }
 
 pub(super) fn wait(text: &str) -> Parsed<Duration> {
-    duration(text, "give 0s to 24h, such as 30s or 500ms".to_owned(), |wait| *wait <= WAIT_MAX)
+    duration(text, "expected 0s to 24h, such as 30s or 500ms".to_owned(), |wait| *wait <= WAIT_MAX)
 }
 
 fn duration(text: &str, limit: impl Display, fits: impl FnOnce(&Duration) -> bool) -> Parsed<Duration> {
@@ -155,48 +155,48 @@ fn duration(text: &str, limit: impl Display, fits: impl FnOnce(&Duration) -> boo
 
 pub(super) fn memory(text: &str) -> Parsed<u64> {
     let size = text.parse::<ByteSize>().ok().filter(|size| *size >= MEMORY_MIN && size.as_u64() < u64::MAX);
-    size.map(|size| size.as_u64()).ok_or_else(|| "give at least 16MiB, such as 1GiB or 512MB".to_owned())
+    size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 16MiB, such as 1GiB or 512MB".to_owned())
 }
 
 pub(super) fn replicas(text: &str) -> Parsed<Factor> {
-    text.parse().map_err(|_| format!("give a number from 1 to {}, the owner's copy included", Factor::MAX))
+    text.parse().map_err(|_| format!("expected a number from 1 to {}, including the owner's replica", Factor::MAX))
 }
 
 pub(super) fn consistency(text: &str) -> Parsed<Consistency> {
-    text.parse().map_err(|_| "give eventual, quorum or strong".to_owned())
+    text.parse().map_err(|_| "expected eventual, quorum or strong".to_owned())
 }
 
 pub(super) fn on_loss(text: &str) -> Parsed<OnLoss> {
-    text.parse().map_err(|_| "give accept or wait".to_owned())
+    text.parse().map_err(|_| "expected accept or wait".to_owned())
 }
 
 pub(super) fn copy_parallel(text: &str) -> Parsed<usize> {
-    let limit = || format!("give a number from {} to {}", COPY_PARALLEL.start(), COPY_PARALLEL.end());
+    let limit = || format!("expected a number from {} to {}", COPY_PARALLEL.start(), COPY_PARALLEL.end());
     text.parse().ok().filter(|copies| COPY_PARALLEL.contains(copies)).ok_or_else(limit)
 }
 
 pub(super) fn copy_rate(text: &str) -> Parsed<u64> {
     let rate = text.parse::<ByteSize>().ok().filter(|rate| *rate >= COPY_RATE_MIN && rate.as_u64() < u64::MAX);
-    rate.map(|rate| rate.as_u64()).ok_or_else(|| "give bytes per second, at least 100KB, such as 100MB".to_owned())
+    rate.map(|rate| rate.as_u64()).ok_or_else(|| "expected bytes per second, at least 100KB, such as 100MB".to_owned())
 }
 
 pub(super) fn return_delay(text: &str) -> Parsed<Duration> {
-    duration(text, "give 0s (off) to 1h, such as 30s or 2m".to_owned(), |delay| *delay <= RETURN_DELAY_MAX)
+    duration(text, "expected 0s (off) to 1h, such as 30s or 2m".to_owned(), |delay| *delay <= RETURN_DELAY_MAX)
 }
 
 pub(super) fn keep_every(text: &str) -> Parsed<Duration> {
-    duration(text, "give 10s to 1h, such as 60s".to_owned(), |every| KEEP_EVERY.contains(every))
+    duration(text, "expected 10s to 1h, such as 60s".to_owned(), |every| KEEP_EVERY.contains(every))
 }
 
 pub(super) fn drain_delay(text: &str) -> Parsed<Duration> {
-    duration(text, "give 0s to 5m, such as 5s".to_owned(), |delay| *delay <= DRAIN_DELAY_MAX)
+    duration(text, "expected 0s to 5m, such as 5s".to_owned(), |delay| *delay <= DRAIN_DELAY_MAX)
 }
 
 pub(super) fn degraded_above(text: &str) -> Parsed<Option<u8>> {
     match text.trim().trim_end_matches('%').trim_end().parse() {
         Ok(percent @ 1..=100) => Ok(Some(percent)),
         _ if text.trim() == "never" => Ok(None),
-        _ => Err("give 1% to 100%, such as 90%, or never".to_owned()),
+        _ => Err("expected 1% to 100%, such as 90%, or never".to_owned()),
     }
 }
 
@@ -204,22 +204,21 @@ pub(super) fn degraded_above(text: &str) -> Parsed<Option<u8>> {
 pub(super) fn otlp(text: &str) -> Parsed<String> {
     const TRACES: &str = "/v1/traces";
     if !cfg!(feature = "otlp") {
-        return Err("give nothing: this program was built without the feature otlp".to_owned());
+        return Err("this binary was built without the otlp feature; remove the setting".to_owned());
     }
     let base = text.trim().trim_end_matches('/').trim_end_matches(TRACES);
     let is_usable =
         |url: hyper::Uri| matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#']);
     match base.parse().is_ok_and(is_usable) {
         true => Ok(format!("{base}{TRACES}")),
-        false => Err(
-            "give a collector's HTTP address, such as http://localhost:4318, and a login in OTEL_EXPORTER_OTLP_HEADERS"
-                .to_owned(),
-        ),
+        false => Err("expected a collector's HTTP URL, such as http://localhost:4318; put credentials in \
+             OTEL_EXPORTER_OTLP_HEADERS"
+            .to_owned()),
     }
 }
 
 pub(super) fn journal(text: &str) -> Parsed<Duration> {
-    duration(text, "give 1m to 3650d, such as 7d".to_owned(), |keep| {
+    duration(text, "expected 1m to 3650d, such as 7d".to_owned(), |keep| {
         (Duration::from_secs(60)..=STORE_SPAN_MAX).contains(keep)
     })
 }
@@ -227,51 +226,51 @@ pub(super) fn journal(text: &str) -> Parsed<Duration> {
 pub(super) fn near_cache(text: &str) -> Parsed<u64> {
     let fits = |size: &ByteSize| *size == ByteSize::b(0) || *size >= NEAR_CACHE_MIN && size.as_u64() < u64::MAX;
     let size = text.parse::<ByteSize>().ok().filter(fits);
-    size.map(|size| size.as_u64()).ok_or_else(|| "give at least 1MiB, such as 64MiB, or 0 for none".to_owned())
+    size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 1MiB, such as 64MiB, or 0 to disable".to_owned())
 }
 
 pub(super) fn max_staleness(text: &str) -> Parsed<Duration> {
-    duration(text, "give 100ms to 1m, such as 1s".to_owned(), |longest| MAX_STALENESS.contains(longest))
+    duration(text, "expected 100ms to 1m, such as 1s".to_owned(), |longest| MAX_STALENESS.contains(longest))
 }
 
 /// How long what was loaded is good.
 pub(super) fn store_ttl(text: &str) -> Parsed<Duration> {
-    duration(text, "give 1s to 3650d, such as 10m".to_owned(), |ttl| {
+    duration(text, "expected 1s to 3650d, such as 10m".to_owned(), |ttl| {
         (Duration::from_secs(1)..=STORE_SPAN_MAX).contains(ttl)
     })
 }
 
 pub(super) fn store_span(text: &str) -> Parsed<Duration> {
-    duration(text, "give 0s to 3650d, such as 30s".to_owned(), |span| *span <= STORE_SPAN_MAX)
+    duration(text, "expected 0s to 3650d, such as 30s".to_owned(), |span| *span <= STORE_SPAN_MAX)
 }
 
 pub(super) fn write_delay(text: &str) -> Parsed<Duration> {
-    duration(text, "give 0s to 1m, such as 200ms".to_owned(), |delay| *delay <= Duration::from_secs(60))
+    duration(text, "expected 0s to 1m, such as 200ms".to_owned(), |delay| *delay <= Duration::from_secs(60))
 }
 
 pub(super) fn store_timeout(text: &str) -> Parsed<Duration> {
     let fits = Duration::from_millis(10)..=Duration::from_secs(60);
-    duration(text, "give 10ms to 1m, such as 3s".to_owned(), |timeout| fits.contains(timeout))
+    duration(text, "expected 10ms to 1m, such as 3s".to_owned(), |timeout| fits.contains(timeout))
 }
 
 pub(super) fn folder(text: &str) -> Parsed<PathBuf> {
-    if text.is_empty() { Err("give the path of a folder".to_owned()) } else { Ok(path(text)) }
+    if text.is_empty() { Err("expected the path of a directory".to_owned()) } else { Ok(path(text)) }
 }
 
 pub(super) fn file(text: &str) -> Parsed<PathBuf> {
-    if text.is_empty() { Err("give the path of a file".to_owned()) } else { Ok(path(text)) }
+    if text.is_empty() { Err("expected the path of a file".to_owned()) } else { Ok(path(text)) }
 }
 
 pub(super) fn kv_replicas(text: &str) -> Parsed<usize> {
     let copies = text.parse().ok().filter(|copies| KV_REPLICAS.contains(copies));
-    copies.ok_or_else(|| "give 1, 3 or 5, and no more than there are JetStream servers".to_owned())
+    copies.ok_or_else(|| "expected 1, 3 or 5, and at most the number of JetStream servers".to_owned())
 }
 
 pub(super) fn log_format(text: &str) -> Parsed<LogFormat> {
     match text {
         "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
-        _ => Err("give text or json".to_owned()),
+        _ => Err("expected text or json".to_owned()),
     }
 }
 
@@ -282,7 +281,7 @@ pub(super) fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
             Some(NatsLogin::UserPassword { user: user.clone(), password: password.clone() })
         }
         (None, None) => None,
-        _ => return Err(ConfigError::Credentials("give both nats-user and nats-password")),
+        _ => return Err(ConfigError::Credentials("set both nats-user and nats-password")),
     };
     let token = settings.nats_token.clone().map(NatsLogin::Token);
     let creds = settings.nats_creds.as_ref().map(|file| NatsLogin::CredsFile(path(file)));
@@ -290,8 +289,8 @@ pub(super) fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
     let mut all = [user, token, creds, nkey].into_iter().flatten();
     match (all.next(), all.next()) {
         (one, None) => Ok(one.unwrap_or_default()),
-        _ => {
-            Err(ConfigError::Credentials("give one of nats-user with nats-password, nats-token, nats-creds, nats-nkey"))
-        }
+        _ => Err(ConfigError::Credentials(
+            "set only one of nats-user (with nats-password), nats-token, nats-creds and nats-nkey",
+        )),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use config::{File, FileFormat, Source};
+use config::{File, FileFormat, Map, Source, Value};
 use serde::Deserialize;
 
 use super::{AddedSettings, ConfigError, store, text};
@@ -21,6 +21,10 @@ const NAMES: [&str; 10] = [
     "http-user",
     "http-password",
 ];
+
+/// Keys that were renamed: the new name and the old one. Files may use either.
+const RENAMED: [(&str, &str); 3] =
+    [("data-dir", "keep"), ("snapshot-interval", "keep-every"), ("supervise", "watched")];
 
 /// Each setting as it was written, where it was. In a file they have the flags' names (`kv-replicas`).
 #[derive(Clone, Default, Deserialize)]
@@ -82,7 +86,8 @@ pub struct Settings {
     pub return_delay: Option<String>,
     /// How long one that was evicted is.
     pub evicted_delay: Option<String>,
-    /// Where copies are kept while the process is away.
+    /// The data directory: `data-dir` in files, or by its old name, `keep`.
+    #[serde(alias = "data-dir")]
     pub keep: Option<String>,
     /// Copies of the bucket.
     pub kv_replicas: Option<String>,
@@ -114,7 +119,7 @@ impl Settings {
             Some("toml") => FileFormat::Toml,
             Some("yaml" | "yml") => FileFormat::Yaml,
             Some("json") => FileFormat::Json,
-            _ => return Err(fail("its name must end in .toml, .yaml, .yml or .json".to_owned())),
+            _ => return Err(fail("the file name must end in .toml, .yaml, .yml or .json".to_owned())),
         };
         let text = text_file::read(path).map_err(&fail)?;
         let read = config::Config::builder().add_source(File::from_str(&text, format)).build();
@@ -178,6 +183,9 @@ impl Settings {
 /// What is no field is taken out first: unknown keys are refused.
 fn apart(read: config::Config, text: &str) -> Result<(Settings, AddedSettings), config::ConfigError> {
     let (mut all, mut added) = (read.collect()?, AddedSettings::default());
+    for (new, old) in RENAMED {
+        merge_old_name(&mut all, new, old)?;
+    }
     for name in NAMES {
         if let Some(value) = all.remove(name) {
             all.insert(name.to_owned(), text::as_written(text, name, value));
@@ -192,8 +200,27 @@ fn apart(read: config::Config, text: &str) -> Result<(Settings, AddedSettings), 
             added.set(name, text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))?);
         }
     }
-    let settings = Settings::deserialize(config::Value::new(None, all))?;
+    let settings = Settings::deserialize(Value::new(None, all))?;
     Ok((settings, added))
+}
+
+/// Moves the value of the key `old` to `new`. Both may be present only with the same value.
+fn merge_old_name(all: &mut Map<String, Value>, new: &str, old: &str) -> Result<(), config::ConfigError> {
+    let mut take = |name: &str| {
+        let text = all.remove(name).map_or(Ok(None), Option::<String>::deserialize);
+        text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))
+    };
+    let text = match (take(new)?, take(old)?) {
+        (Some(a), Some(b)) if a.trim() != b.trim() => {
+            let (a, b) = (a.escape_debug(), b.escape_debug());
+            return Err(config::ConfigError::Message(format!(
+                "{new} is '{a}' but {old}, the old name of the same setting, is '{b}': remove one of them"
+            )));
+        }
+        (a, b) => a.or(b),
+    };
+    all.extend(text.map(|text| (new.to_owned(), Value::new(None, text))));
+    Ok(())
 }
 
 /// What is told of an unknown key lists those that are known: all of them.

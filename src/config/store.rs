@@ -107,7 +107,7 @@ impl Stores {
 pub(super) fn checked(stores: Vec<StoreSettings>) -> Result<Vec<StoreConfig>, ConfigError> {
     let mut prefixes = BTreeSet::new();
     if let Some(twice) = stores.iter().find(|store| !prefixes.insert(store.prefix.clone())) {
-        let limit = "two stores have this prefix: give each its own".to_owned();
+        let limit = "two stores have this prefix; each needs its own".to_owned();
         return Err(ConfigError::Invalid { field: "store.prefix", given: twice.prefix.clone(), limit });
     }
     stores.into_iter().map(|store| store.check(|name| std::env::var(name).ok())).collect()
@@ -132,7 +132,8 @@ impl StoreSettings {
             (Some(table), Some(key), None) => Lookup::Table { table, key, value: self.value },
             (None, None, Some(query)) if self.value.is_none() => Lookup::Query(query),
             _ => {
-                let limit = "give table and key (and value, for one column of it), or query alone, with $1 for the key";
+                let limit =
+                    "set either table and key (optionally value, to select one column), or query with $1 for the key";
                 return Err(wrong("store", self.prefix, limit));
             }
         };
@@ -145,22 +146,26 @@ impl StoreSettings {
                 "200ms",
                 parse::write_delay,
             )?),
-            other => return Err(wrong("store.mode", other.to_owned(), "give read, write-through or write-behind")),
+            other => return Err(wrong("store.mode", other.to_owned(), "expected read, write-through or write-behind")),
         };
         if mode != StoreMode::Read && !matches!(lookup, Lookup::Table { value: Some(_), .. }) {
             return Err(wrong(
                 "store",
                 self.prefix,
-                "to write to it, give table, key and value, the column that has the value",
+                "write-through and write-behind require table, key and value (the value column)",
             ));
         }
         if self.notify.is_some() && self.url.trim_start().starts_with("sqlite:") {
-            return Err(wrong("store.notify", self.notify.unwrap_or_default(), "only PostgreSQL tells of changes"));
+            return Err(wrong(
+                "store.notify",
+                self.notify.unwrap_or_default(),
+                "change notifications require PostgreSQL",
+            ));
         }
         let span = |field, text: Option<String>, default| parse::given(field, text, default, parse::store_span);
         let connections = self.connections.unwrap_or(4);
         if !(1..=100).contains(&connections) {
-            return Err(wrong("store.connections", connections.to_string(), "give a number from 1 to 100"));
+            return Err(wrong("store.connections", connections.to_string(), "expected a number from 1 to 100"));
         }
         Ok(StoreConfig {
             url: with_variables(&self.url, variable)?,
@@ -190,7 +195,7 @@ fn with_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Resul
     while let Some((before, after)) = rest.split_once("${") {
         let (name, after) = after.split_once('}').ok_or_else(|| wrong("…", "'${' without '}'"))?;
         let value =
-            variable(name).ok_or_else(|| wrong(&format!("${{{name}}}"), "there is no such environment variable"))?;
+            variable(name).ok_or_else(|| wrong(&format!("${{{name}}}"), "the environment variable is not set"))?;
         let value = value.trim();
         out.push_str(before);
         // The path of a file is taken as it is.

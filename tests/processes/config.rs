@@ -77,7 +77,7 @@ fn a_flag_wins_over_its_variable_that_over_the_file_and_the_file_over_the_defaul
     ] {
         let (code, line) = refused(arguments, variables);
         assert_eq!(code, Some(2), "{line}");
-        assert!(line.starts_with(&format!("nats-ring: partitions '{wins}' is not usable: ")), "{line}");
+        assert!(line.starts_with(&format!("nats-ring: invalid partitions '{wins}': ")), "{line}");
     }
 }
 
@@ -94,6 +94,18 @@ fn toml_yaml_and_json_say_the_same_with_numbers_as_numbers_or_texts() {
         assert_eq!((config.node.as_str(), config.kv_replicas, config.weight), ("n-2", Some(3), 4), "{name}");
         assert_eq!(config.memory_bytes, 512_000_000, "{name}");
     }
+}
+
+#[test]
+fn the_data_directory_is_read_under_its_new_and_its_old_key() {
+    for text in ["data-dir = 'a'", "keep = 'a'", "keep = 'a'\ndata-dir = 'a'"] {
+        assert_eq!(from_toml(text).unwrap().keep, Some(PathBuf::from("a")), "{text}");
+    }
+    for json in [r#"{"data-dir": "a"}"#, r#"{"keep": "a"}"#] {
+        assert_eq!(serde_json::from_str::<Settings>(json).unwrap().keep, some("a"), "{json}");
+    }
+    let (_folder, file) = written("ring.yaml", "data-dir: ~\nkeep: a\n");
+    assert_eq!(Settings::from_file(&file).unwrap().keep, some("a"), "null is no value");
 }
 
 #[test]
@@ -170,7 +182,7 @@ fn values_outside_their_limits_are_refused_by_field_value_and_limit() {
         ("return-delay", "61m", "0s (off) to 1h"),
         ("return-delay", "30", "such as 30s"),
         ("evicted-delay", "61m", "0s (off) to 1h"),
-        ("keep", "", "a folder"),
+        ("data-dir", "", "a directory"),
         ("zone", "", "1 to 64 printable"),
         ("zone", "z\u{fc}rich", "1 to 64 printable"),
         ("zone", ZONE_TOO_LONG, "1 to 64 printable"),
@@ -210,6 +222,7 @@ fn values_at_their_limits_are_taken() {
         ("return-delay", "0s"),
         ("return-delay", "1h"),
         ("evicted-delay", "30s"),
+        ("data-dir", "/var/lib/nats-ring"),
         ("keep", "/var/lib/nats-ring"),
         ("zone", "eu west/1a"),
         ("wait", "0s"),
@@ -247,7 +260,7 @@ fn a_port_alone_is_loopback_and_an_address_is_taken_as_it_is() {
 fn servers_are_separated_by_commas_and_never_shown_where_they_are_refused() {
     assert_eq!(with("nats", "nats://a:1, b:2,").unwrap().nats.servers, ["nats://a:1", "b:2"]);
     let error = with("nats", " , ").unwrap_err().to_string();
-    assert!(error.contains("no server is named"), "{error}");
+    assert!(error.contains("one or more nats://host:port"), "{error}");
 }
 
 #[test]
@@ -300,9 +313,10 @@ fn help_lists_every_flag_with_its_variable_and_every_exit_code() {
     let output = Command::new(env!("CARGO_BIN_EXE_nats-ring")).arg("--help").output().unwrap();
     assert_eq!(output.status.code(), Some(0));
     let help = String::from_utf8(output.stdout).unwrap();
-    let (settings, commands) = (include_str!("../../docs/reference/settings.md"), include_str!("../../docs/reference/cli.md"));
+    let (settings, commands) =
+        (include_str!("../../docs/reference/settings.md"), include_str!("../../docs/reference/cli.md"));
     let documented: Vec<&str> = settings.lines().filter_map(|line| line.strip_prefix("| `--")).collect();
-    assert!(documented.len() >= 12);
+    assert_eq!(documented.len(), help.matches("[env: ").count(), "settings.md and --help list different settings");
     for line in documented {
         let mut cells = line.split('`');
         let (flag, variable) = (cells.next().unwrap(), cells.nth(1).unwrap());

@@ -35,19 +35,19 @@ const HEAD_START: Duration = Duration::from_millis(200);
 
 #[derive(Args, Clone)]
 pub(super) struct ClientArgs {
-    /// The ring's name
+    /// Ring name
     #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME", default_value = "cache-platform")]
     pub(super) platform: RingName,
-    /// JSON instead of text: one document, or one per line where there are several
+    /// Print JSON, one document per line
     #[arg(long)]
     pub(super) json: bool,
-    /// How long to wait for NATS, and then for the answer, such as 5s or 500ms [default: 5s]
+    /// Timeout for connecting and for each response, such as 500ms [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) timeout: Option<Duration>,
-    /// Colours; auto: on a terminal where NO_COLOR is not set
+    /// When to use colour; auto means on a terminal unless NO_COLOR is set
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     pub(super) color: ColorChoice,
-    #[command(flatten, next_help_heading = "NATS")]
+    #[command(flatten)]
     nats: NatsArgs,
 }
 
@@ -133,29 +133,30 @@ impl ClientArgs {
         let Ok(answer) = self.ask("stats", String::new()).await else { return failure };
         let Ok(Stats { node }) = serde_json::from_str(answer.get()) else { return failure };
         let does = node.suspended.map_or(String::new(), |suspended| format!(", {}", while_suspended(suspended)));
-        Failure::new(failure.code, format!("{}; node '{}' says: {}{does}", failure.message, node.name, node.phase))
+        Failure::new(failure.code, format!("{}; node '{}' reports: {}{does}", failure.message, node.name, node.phase))
     }
 
     fn not_answered(&self, error: &RequestError, reads: bool) -> Failure {
         match error {
             RequestError::NoResponders(_) => Failure::new(
                 Code::NoRing,
-                format!("no node of the ring '{}' answers: check --platform and --nats, or start one", self.platform),
+                format!("no node of ring '{}' responds: check --platform and --nats, or start a node", self.platform),
             ),
             RequestError::Timeout(_, waited) if reads => {
-                Failure::new(Code::Unknown, format!("no answer within {waited:?}: try again, with a longer --timeout"))
+                Failure::new(Code::Unknown, format!("no response within {waited:?}: retry with a longer --timeout"))
             }
             RequestError::Timeout(_, waited) => Failure::new(
                 Code::Unknown,
                 format!(
-                    "no answer within {waited:?}, it may have been done: look, then try again, with a longer --timeout"
+                    "no response within {waited:?}; the request may have been executed: check its effect before \
+                     retrying with a longer --timeout"
                 ),
             ),
             RequestError::NotSent(error @ BusError::TooLarge { .. }) => {
-                Failure::new(Code::Usage, format!("nothing was sent: {error}: give a smaller value"))
+                Failure::new(Code::Usage, format!("request not sent: {error}: use a smaller value"))
             }
             RequestError::NotSent(error) => {
-                Failure::new(Code::TryAgain, format!("nothing was sent: {error}: try again"))
+                Failure::new(Code::TryAgain, format!("request not sent: {error}: try again"))
             }
         }
     }
@@ -226,7 +227,7 @@ fn read_answer(answer: Message) -> Result<Box<RawValue>, Failure> {
         return Err(refused(&error));
     }
     serde_json::from_slice(&answer.payload).map_err(|error| {
-        Failure::internal("a node's answer is not JSON, is another service named like the ring?", error)
+        Failure::internal("the response is not JSON (another service may be using the ring's subjects)", error)
     })
 }
 
@@ -235,12 +236,12 @@ fn refused(ErrorText { code, message }: &ErrorText) -> Failure {
     let known = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
     let (exit, hint) = match (known, known.executed()) {
         (ErrorCode::NotFound, _) => (Code::NotFound, "check the name"),
-        (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, "not done, read the entry again"),
-        (ErrorCode::Internal, _) => (Code::Internal, "see the log of the node that answered"),
+        (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, "not executed, read the entry again"),
+        (ErrorCode::Internal, _) => (Code::Internal, "see the log of the node that responded"),
         (_, Executed::No) => (Code::Usage, "correct the request"),
-        (_, Executed::NotNow) => (Code::TryAgain, "not done, try again"),
-        (_, Executed::Before) => (Code::Unknown, "it was done: look at the entry"),
-        (_, Executed::Perhaps) => (Code::Unknown, "it may have been done: look, then try again"),
+        (_, Executed::NotNow) => (Code::TryAgain, "not executed, safe to retry"),
+        (_, Executed::Before) => (Code::Unknown, "already executed, read the entry to see the result"),
+        (_, Executed::Perhaps) => (Code::Unknown, "may have been executed, check before retrying"),
     };
     Failure::new(exit, format!("{message} ({code}): {hint}"))
 }

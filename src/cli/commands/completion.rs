@@ -16,7 +16,7 @@ Examples:
 
 #[derive(Args)]
 pub(in crate::cli) struct CompletionArgs {
-    /// Which shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -5,21 +5,19 @@
 use std::io::Read;
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, Subcommand, value_parser};
+use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value};
 
 use super::super::exit::{Code, Failure};
 use super::client::ClientArgs;
-use super::fields::{decoded, field, is, shown};
+use super::entry_args::{self, Shorthand};
+use super::fields::{decoded, field, is, known, shown};
 use super::output::{Done, Output, Table, printable};
 use crate::cache::MAX_TTL_SECONDS;
-use crate::cache::table::{COMMANDS, Spec, Takes, TakesTtl};
+use crate::cache::table::{Spec, Takes};
 use crate::types::{Consistency, Decimal};
-
-/// What Redis and others call them.
-const ALIASES: [(&str, &str); 4] = [("del", "delete"), ("rm", "delete"), ("expire", "touch"), ("ttl", "inspect")];
 
 /// More than any server's `max_payload` lets through, and no reason to fill the memory.
 const STDIN_MAX_BYTES: u64 = 64 * 1024 * 1024;
@@ -43,6 +41,7 @@ const SHOWN_FIRST: [&str; 13] = [
 /// One command about one entry.
 pub(in crate::cli) struct EntryCommand {
     spec: &'static Spec,
+    shorthand: Option<Shorthand>,
     key: String,
     value: Option<String>,
     must_be_json: bool,
@@ -80,77 +79,9 @@ struct Body<'a> {
     value: Option<Box<RawValue>>,
 }
 
-fn flag(name: &'static str, what: &'static str, help: &'static str) -> Arg {
-    Arg::new(name).long(name).value_name(what).help(help)
-}
-
-/// The command line of a row of the table.
-fn command_line(spec: &'static Spec) -> Command {
-    let mut examples = String::from("Examples:");
-    for example in spec.examples {
-        examples.push_str(&format!("\n  nats-ring {} {example}", spec.name));
-    }
-    let details = if spec.details.is_empty() { String::new() } else { format!("{}\n\n", spec.details) };
-    let others = ALIASES.iter().filter(|(_, name)| *name == spec.name).map(|(alias, _)| *alias);
-    let mut command = Command::new(spec.name).aliases(others).about(spec.about).after_help(details + &examples);
-    command = command.arg(Arg::new("key").value_name("KEY").required(true).help("The key: 1 to 1024 bytes"));
-    command = match spec.takes {
-        Takes::Nothing => command,
-        Takes::Value => command
-            .arg(
-                Arg::new("value")
-                    .value_name("VALUE")
-                    .required(true)
-                    .allow_negative_numbers(true)
-                    .help("JSON, or else text; - reads it from stdin, less one line end"),
-            )
-            .arg(
-                Arg::new("value-json")
-                    .long("value-json")
-                    .action(ArgAction::SetTrue)
-                    .help("Refuse a value that is no JSON"),
-            ),
-        Takes::Number => command.arg(
-            Arg::new("by")
-                .value_name("BY")
-                .allow_negative_numbers(true)
-                .value_parser(number)
-                .help("What to add, below 0 too [default: 1]"),
-        ),
-    };
-    if spec.ttl != TakesTtl::No {
-        let help = match spec.name {
-            "get-or-load" => "How long the permit lasts: 30s, 5m, or a number of seconds, up to 300 [default: 10s]",
-            _ => "Forget it after this time, from now on: 90s, 5m, 1h 30m, or a number of seconds",
-        };
-        command = command.arg(flag("ttl", "DURATION", help).value_parser(ttl).required(spec.ttl == TakesTtl::Needed));
-    }
-    if spec.refresh {
-        let help = "So long before an entry ends, one caller gets the permit beside the value";
-        command = command.arg(flag("refresh", "DURATION", help).value_parser(ttl));
-    }
-    if spec.new_ttl {
-        let help = "Forget it after this time, if it was not there before";
-        command = command.arg(flag("new-ttl", "DURATION", help).value_parser(ttl).conflicts_with("ttl"));
-    }
-    if spec.condition {
-        command = command.arg(flag("if-version", "VERSION", "Only if the entry has this version, such as 4.17"));
-    }
-    if spec.condition && spec.takes == Takes::Value {
-        let help = "Only if there is no entry yet";
-        command = command.arg(Arg::new("if-absent").long("if-absent").action(ArgAction::SetTrue).help(help));
-    }
-    if spec.takes == Takes::Value {
-        let help = "A tag to list and invalidate it by; may be given 16 times";
-        command = command.arg(flag("tag", "TAG", help).action(ArgAction::Append).value_delimiter(','));
-    }
-    let level = flag("consistency", "LEVEL", "eventual, quorum or strong [default: the ring's]");
-    ClientArgs::augment_args(command.arg(level.value_parser(value_parser!(Consistency))))
-}
-
 impl Subcommand for EntryCommand {
     fn augment_subcommands(program: Command) -> Command {
-        program.subcommands(COMMANDS.iter().map(command_line))
+        program.subcommands(entry_args::commands())
     }
 
     fn augment_subcommands_for_update(program: Command) -> Command {
@@ -158,7 +89,7 @@ impl Subcommand for EntryCommand {
     }
 
     fn has_subcommand(name: &str) -> bool {
-        COMMANDS.iter().any(|spec| spec.name == name)
+        entry_args::find(name).is_some()
     }
 }
 
@@ -166,18 +97,20 @@ impl FromArgMatches for EntryCommand {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let missing = || clap::Error::new(clap::error::ErrorKind::MissingSubcommand);
         let (name, given) = matches.subcommand().ok_or_else(missing)?;
-        let spec = COMMANDS.iter().find(|spec| spec.name == name).ok_or_else(missing)?;
+        let (spec, shorthand) = entry_args::find(name).ok_or_else(missing)?;
         // What a row does not take is not there.
         let text = |name: &str| given.try_get_one::<String>(name).ok().flatten().cloned();
         let span = |name: &str| given.try_get_one::<Duration>(name).ok().flatten().copied();
         let is_set = |name: &str| given.try_get_one::<bool>(name).ok().flatten().copied().unwrap_or(false);
+        let default_by = (shorthand == Some(Shorthand::Decr)).then(|| Decimal::from(-1));
         Ok(Self {
             spec,
+            shorthand,
             key: text("key").ok_or_else(missing)?,
             value: text("value"),
             must_be_json: is_set("value-json"),
-            by: given.try_get_one::<Decimal>("by").ok().flatten().copied(),
-            ttl: span("ttl"),
+            by: given.try_get_one::<Decimal>("by").ok().flatten().copied().or(default_by),
+            ttl: span("ttl").or(span("expiry")),
             new_ttl: span("new-ttl"),
             refresh: span("refresh"),
             if_version: text("if-version"),
@@ -194,22 +127,16 @@ impl FromArgMatches for EntryCommand {
     }
 }
 
-fn number(text: &str) -> Result<Decimal, String> {
-    crate::cache::json::number(text).ok_or_else(|| "it is no number, such as 5, -3 or 12.50".to_owned())
-}
-
 /// A time to live: a duration, or a number of seconds.
 pub(super) fn ttl(text: &str) -> Result<Duration, String> {
     // Capitals and years as people mean them, which the usual reader takes for months, and for a quarter of a day more.
     if text.trim_end().ends_with('M') {
-        return Err("M is a month there: write 5m for minutes, or 5months".to_owned());
+        return Err("the unit M is ambiguous: use 5m for minutes or 5months for months".to_owned());
     }
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     // On the wire 0 means none: what is to be forgotten at once would stay for ever.
     let ttl = seconds.or_else(|| humantime::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
-    let ttl = ttl.ok_or_else(|| {
-        "give such as 90s, 5m, 1h 30m, or a number of seconds above 0; leave it out for no end".to_owned()
-    })?;
+    let ttl = ttl.ok_or_else(|| "expected a duration above 0, such as 90 (seconds), 5m or 1h30m".to_owned())?;
     let longest = Duration::from_secs(MAX_TTL_SECONDS);
     Ok(if ttl > longest && ttl < longest + Duration::from_secs(3 * 24 * 3600) { longest } else { ttl })
 }
@@ -235,7 +162,7 @@ pub(super) async fn run(args: EntryCommand) -> Done {
 }
 
 fn unwritable(error: serde_json::Error) -> Failure {
-    Failure::internal("the request cannot be written", error)
+    Failure::internal("cannot encode the request", error)
 }
 
 /// Shows an answer by what is in it.
@@ -250,22 +177,26 @@ fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
         output.line(answer.get())?;
     }
     if let Some(seconds) = field(answer, "stale")?.filter(|_| !output.json) {
-        eprintln!("nats-ring: a copy answered: it may be {} s behind its owner", shown(seconds));
+        eprintln!("nats-ring: read from a replica: the value may be up to {} s stale", shown(seconds));
     }
     if let Some(permit) = field(answer, "permit")? {
         let seconds = field(answer, "permit_seconds")?.and_then(|seconds| shown(seconds).parse::<f64>().ok());
         let (permit, seconds) = (shown(permit), seconds.unwrap_or_default());
-        let yours = format!("is yours to load, for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
+        let yours =
+            format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
         if field(answer, "version")?.is_none() {
-            return Err(Failure::new(Code::NotFound, format!("key '{key}' is not there, and {yours}")).into());
+            return Err(Failure::new(Code::NotFound, format!("key '{key}' not found; {yours}")).into());
         }
-        eprintln!("nats-ring: key '{key}' is about to end, and {yours} --ttl DURATION, with its tags");
+        eprintln!("nats-ring: key '{key}' expires soon; {yours} --ttl DURATION (repeat any --tag)");
     }
     if is_absent {
-        return Err(Failure::new(Code::NotFound, format!("key '{key}' is not there")).into());
+        return Err(Failure::new(Code::NotFound, format!("key '{key}' not found")).into());
     }
     if output.json {
         return Ok(());
+    }
+    if args.shorthand == Some(Shorthand::Ttl) {
+        return output.line(&remaining(known(answer, "ttl")?));
     }
     match field(answer, "value")? {
         Some(value) if is(answer, "encoding", "\"base64\"")? => return output.bytes(&decoded(value)?),
@@ -275,30 +206,34 @@ fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
     if is(answer, "success", "true")? {
         return output.line(&format!("stored '{key}'{}", whereabouts(answer)?));
     }
-    for (name, done) in [
-        ("deleted", "deleted"),
-        ("evicted", "evicted"),
-        ("touched", "touched"),
-        ("persisted", "persisted"),
-        ("exists", "there is"),
-    ] {
+    for (name, done) in
+        [("deleted", "deleted"), ("evicted", "evicted"), ("touched", "touched"), ("persisted", "persisted")]
+    {
         if is(answer, name, "true")? {
             return output.line(&format!("{done} '{key}'"));
         }
+    }
+    if is(answer, "exists", "true")? {
+        return output.line(&format!("'{key}' exists"));
     }
     if is(answer, "evicted", "false")? {
         return output.line(&format!("'{key}' was not in the cache"));
     }
     if is(answer, "deleted", "false")? {
-        return output.line(&format!("'{key}' was not there"));
+        return output.line(&format!("'{key}' did not exist"));
     }
     if args.spec.takes == Takes::Value {
         // There was no entry before.
         return Ok(());
     }
     let fields: Map<String, Value> = serde_json::from_str(answer.get())
-        .map_err(|error| Failure::internal("a node's answer is no JSON object", error))?;
+        .map_err(|error| Failure::internal("the response is not a JSON object", error))?;
     output.table(&details(&fields))
+}
+
+/// Whole seconds, rounded up so that a key that exists never shows 0.
+fn remaining(ttl_seconds: Option<f64>) -> String {
+    ttl_seconds.map_or_else(|| "none".to_owned(), |seconds| seconds.ceil().max(1.0).to_string())
 }
 
 /// ` at node-1 version 4.17`.
@@ -323,27 +258,27 @@ pub(super) fn value(given: &str, stdin: impl Read, must_be_json: bool) -> Result
     if must_be_json {
         return Err(Failure::new(
             Code::Usage,
-            format!("the value is no JSON: {error}: correct it, or leave --value-json out"),
+            format!("the value is not valid JSON ({error}): correct it or omit --value-json"),
         ));
     }
     if text.trim_start().starts_with(['{', '[']) {
-        eprintln!("nats-ring: the value looks like JSON and is none ({error}): it is taken for text");
+        eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
     }
-    to_raw_value(text).map_err(|error| Failure::internal("the value cannot be written", error))
+    to_raw_value(text).map_err(|error| Failure::internal("cannot encode the value", error))
 }
 
 /// All of it, less one line end.
 fn read(stdin: impl Read) -> Result<String, Failure> {
-    let unreadable = |why: String| Failure::new(Code::Usage, format!("the value on stdin is not usable: {why}"));
+    let unreadable = |why: String| Failure::new(Code::Usage, format!("cannot read the value from stdin: {why}"));
     let mut bytes = Vec::new();
     let read = stdin.take(STDIN_MAX_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
     if u64::try_from(read).is_ok_and(|read| read == STDIN_MAX_BYTES) {
-        return Err(unreadable(format!("it has {STDIN_MAX_BYTES} bytes or more")));
+        return Err(unreadable(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
     }
     let mut text = String::from_utf8(bytes).map_err(|error| {
-        let known = crate::cache::json::encoding_of(error.as_bytes());
+        let encoding = crate::cache::json::encoding_of(error.as_bytes());
         unreadable(
-            known.map_or_else(|| "it is no text in UTF-8; bytes can be stored over HTTP".to_owned(), str::to_owned),
+            encoding.map_or_else(|| "the input is not UTF-8; store binary values over HTTP".to_owned(), str::to_owned),
         )
     })?;
     let line_end = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
@@ -419,6 +354,12 @@ mod tests {
         for text in ["-1", "soon", "", "inf", "0", "0s", "5M"] {
             assert!(ttl(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn the_remaining_ttl_is_rounded_up_to_whole_seconds() {
+        let shown = [Some(59.001), Some(60.0), Some(0.0), Some(315_360_000.0), None].map(remaining);
+        assert_eq!(shown, ["60", "60", "1", "315360000", "none"]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::super::exit::Failure;
 
 pub(super) fn field<'a>(answer: &'a RawValue, name: &str) -> Result<Option<&'a RawValue>, Failure> {
     let fields: std::collections::HashMap<std::borrow::Cow<'a, str>, &'a RawValue> = serde_json::from_str(answer.get())
-        .map_err(|error| Failure::internal("a node's answer is no JSON object", error))?;
+        .map_err(|error| Failure::internal("the response is not a JSON object", error))?;
     Ok(fields.get(name).copied())
 }
 
@@ -25,11 +25,11 @@ pub(super) fn shown(value: &RawValue) -> String {
 /// The bytes of a value that came as base64, as values do that are neither JSON nor text.
 pub(super) fn decoded(value: &RawValue) -> Result<Vec<u8>, Failure> {
     let bytes = BASE64_STANDARD.decode(shown(value));
-    bytes.map_err(|error| Failure::internal("a node's answer is not the base64 it says", error))
+    bytes.map_err(|error| Failure::internal("the response contains invalid base64", error))
 }
 
 /// A field that an older node does not have.
 pub(super) fn known<T: DeserializeOwned>(answer: &RawValue, name: &str) -> Result<Option<T>, Failure> {
     let value = field(answer, name)?.map_or("null", RawValue::get);
-    serde_json::from_str(value).map_err(|error| Failure::internal("a node's answer is not as it should be", error))
+    serde_json::from_str(value).map_err(|error| Failure::internal("unexpected response format", error))
 }

@@ -12,13 +12,14 @@ use super::fields::{field, is, shown};
 use super::output::{Done, Output, printable};
 
 pub(super) const GET_EXAMPLES: &str = "\
-Prints a line for each key that is there: the key, a tab, and its value.
+Prints one line per existing key: the key, a tab and the value. Exits with code 10 if any key is
+missing.
 
 Examples:
   nats-ring mget user:1 user:2 user:3
   nats-ring mget $(cat keys.txt) --json | jq .value";
 pub(super) const SET_EXAMPLES: &str = "\
-Some may be stored and others not: what was not is told.
+Not atomic: some keys may be stored while others fail. The first failure is reported.
 
 Examples:
   nats-ring mset user:1 Alice user:2 Bob
@@ -29,7 +30,7 @@ Examples:
 
 #[derive(Args)]
 pub(in crate::cli) struct KeysArgs {
-    /// The keys
+    /// One or more keys
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
     #[command(flatten)]
@@ -38,10 +39,10 @@ pub(in crate::cli) struct KeysArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct PairsArgs {
-    /// Keys, each with its value behind it: JSON, or else text
+    /// Key and value pairs; each value is JSON or plain text
     #[arg(required = true, value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
     pairs: Vec<String>,
-    /// Forget them after this time: 90s, 5m, 1h 30m, or a number of seconds
+    /// Expire the keys after this time, such as 90 (seconds), 5m or 1h30m
     #[arg(long, value_name = "DURATION", value_parser = entry::ttl)]
     ttl: Option<std::time::Duration>,
     #[command(flatten)]
@@ -56,8 +57,8 @@ struct Answers {
 /// Sends several commands in one request; their answers, in their order.
 pub(super) async fn ask(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<Vec<Box<RawValue>>, Failure> {
     let answer = client.ask("batch", json!({ "commands": commands }).to_string()).await?;
-    let answers: Answers = serde_json::from_str(answer.get())
-        .map_err(|error| Failure::internal("a node's answer is not as it should be", error))?;
+    let answers: Answers =
+        serde_json::from_str(answer.get()).map_err(|error| Failure::internal("unexpected response format", error))?;
     Ok(answers.answers)
 }
 
@@ -81,7 +82,9 @@ fn show(
             output.value(&line)?;
         }
     }
-    failed.map_or(Ok(()), |why| Err(Failure::new(Code::TryAgain, format!("not all were done: {why}")).into()))
+    failed.map_or(Ok(()), |why| {
+        Err(Failure::new(Code::TryAgain, format!("some keys failed, starting with {why}")).into())
+    })
 }
 
 pub(super) async fn get(KeysArgs { keys, client }: KeysArgs) -> Done {
@@ -93,7 +96,7 @@ pub(super) async fn get(KeysArgs { keys, client }: KeysArgs) -> Done {
     })?;
     let missing = keys.iter().zip(&answers).find(|(_, answer)| is(answer, "found", "false").unwrap_or(false));
     match missing {
-        Some((key, _)) => Err(Failure::new(Code::NotFound, format!("key '{}' is not there", printable(key))).into()),
+        Some((key, _)) => Err(Failure::new(Code::NotFound, format!("key '{}' not found", printable(key))).into()),
         None => Ok(()),
     }
 }
@@ -101,9 +104,11 @@ pub(super) async fn get(KeysArgs { keys, client }: KeysArgs) -> Done {
 pub(super) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> Done {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if let [key] = rest {
-        return Err(
-            Failure::new(Code::Usage, format!("key '{}' has no value: give one behind it", printable(key))).into()
-        );
+        return Err(Failure::new(
+            Code::Usage,
+            format!("key '{}' has no value: expected KEY VALUE pairs", printable(key)),
+        )
+        .into());
     }
     let mut commands = Vec::new();
     for [key, value] in pairs {
@@ -121,6 +126,6 @@ pub(super) async fn delete(KeysArgs { keys, client }: KeysArgs) -> Done {
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     show(&mut client.output(), (&keys, &answers), |key, answer| {
         let deleted = is(answer, "deleted", "true")?;
-        Ok(Some(if deleted { format!("deleted '{key}'") } else { format!("'{key}' was not there") }))
+        Ok(Some(if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") }))
     })
 }

@@ -12,6 +12,7 @@ mod completion;
 mod copies;
 mod ended;
 mod entry;
+mod entry_args;
 mod fields;
 mod journal;
 mod many;
@@ -33,102 +34,102 @@ use output::{Done, Stop};
 
 #[derive(Subcommand)]
 pub(super) enum ClientCommand {
-    /// How the ring is
+    /// Show the ring's health, nodes and partitions
     #[command(after_help = overview::STATUS_EXAMPLES)]
     Status(overview::StatusArgs),
-    /// Its nodes
+    /// List the nodes
     #[command(after_help = overview::NODES_EXAMPLES)]
     Nodes(overview::NodesArgs),
-    /// A picture of the partitions by owner
+    /// Show the partitions by owner
     #[command(after_help = overview::RING_EXAMPLES)]
     Ring(overview::RingArgs),
     #[command(flatten)]
     Entry(entry::EntryCommand),
-    /// The values of several keys
+    /// Get the values of several keys
     #[command(after_help = many::GET_EXAMPLES)]
     Mget(many::KeysArgs),
-    /// Store several values
+    /// Set several keys
     #[command(after_help = many::SET_EXAMPLES)]
     Mset(many::PairsArgs),
-    /// Forget several keys
+    /// Delete several keys
     #[command(after_help = many::DELETE_EXAMPLES)]
     Mdelete(many::KeysArgs),
-    /// The keys there are
+    /// List keys, optionally by prefix or tag
     #[command(after_help = selection::KEYS_EXAMPLES)]
     Keys(selection::KeysArgs),
-    /// How many keys there are
+    /// Count keys, optionally by prefix or tag
     #[command(after_help = selection::COUNT_EXAMPLES)]
     Count(selection::CountArgs),
-    /// Forget all keys with a tag or a prefix at once
+    /// Invalidate keys by prefix or tag, or all keys
     #[command(after_help = selection::INVALIDATE_EXAMPLES)]
     Invalidate(selection::InvalidateArgs),
-    /// The keys that are asked for most
+    /// List the most requested keys
     #[command(after_help = selection::TOP_EXAMPLES)]
     Top(selection::TopArgs),
-    /// How fast the ring answers
+    /// Measure throughput and latency
     #[command(after_help = bench::EXAMPLES)]
     Bench(bench::BenchArgs),
-    /// The databases behind the cache
+    /// Manage backing databases: rejected writes, cache warming, takeover
     #[command(after_help = store::EXAMPLES)]
     Store(store::StoreArgs),
-    /// Who owns a key
+    /// Show the partition, owner and replicas of a key
     #[command(after_help = owner::EXAMPLES)]
     Owner(owner::OwnerArgs),
-    /// Move everything off a node and end it
+    /// Hand off a node's partitions and stop the node
     #[command(after_help = members::DRAIN_EXAMPLES)]
     Drain(members::DrainArgs),
-    /// Give a node nothing new
+    /// Stop assigning new partitions to a node
     #[command(after_help = members::CORDON_EXAMPLES)]
     Cordon(members::CordonArgs),
-    /// Give a node its share again
+    /// Resume assigning partitions to a node
     #[command(after_help = members::UNCORDON_EXAMPLES)]
     Uncordon(members::CordonArgs),
-    /// Rebalance nothing for now
+    /// Pause rebalancing
     #[command(after_help = balance::PAUSE_EXAMPLES)]
     Pause(change::ChangeArgs),
-    /// Rebalance again
+    /// Resume rebalancing
     #[command(after_help = balance::RESUME_EXAMPLES)]
     Resume(change::ChangeArgs),
     /// Move a partition to a node and pin it there
     #[command(after_help = balance::MOVE_EXAMPLES)]
     Move(balance::MoveArgs),
-    /// Leave a partition to the planner again
+    /// Let the planner place a pinned partition again
     #[command(after_help = balance::UNPIN_EXAMPLES)]
     Unpin(balance::UnpinArgs),
-    /// How many copies of each partition are kept
+    /// Set the number of replicas per partition
     #[command(after_help = copies::REPLICAS_EXAMPLES)]
     Replicas(copies::ReplicasArgs),
-    /// What has to have a write before it is answered
+    /// Set the default consistency level
     #[command(after_help = copies::CONSISTENCY_EXAMPLES)]
     Consistency(copies::ConsistencyArgs),
-    /// What becomes of a partition whose copies are all gone
+    /// Set the policy for partitions that lose all replicas
     #[command(after_help = copies::ON_LOSS_EXAMPLES)]
     OnLoss(copies::OnLossArgs),
-    /// How long entries live that are stored without a time to live
+    /// Show or set the TTL for entries stored without one
     #[command(after_help = copies::DEFAULT_TTL_EXAMPLES)]
     DefaultTtl(copies::DefaultTtlArgs),
-    /// Who answers reads that may be old
+    /// Show or set the default read preference
     #[command(after_help = copies::READ_FROM_EXAMPLES)]
     ReadFrom(copies::ReadFromArgs),
-    /// What would move if a node went or came
+    /// Preview which partitions would move if a node joined or left
     #[command(after_help = plan::EXAMPLES)]
     Plan(plan::PlanArgs),
-    /// Whether a node can be stopped now
+    /// Check whether a node can be stopped safely
     #[command(after_help = members::SAFE_EXAMPLES)]
     SafeToStop(members::NodeArgs),
-    /// Tell the others that a node's process has died
+    /// Report that a node's process has died, for immediate failover
     #[command(after_help = ended::EXAMPLES)]
     Ended(ended::EndedArgs),
-    /// What happens, live
+    /// Stream ring events
     #[command(after_help = watch::EXAMPLES)]
     Watch(watch::WatchArgs),
-    /// What needs an operator
+    /// List current and recent alerts
     #[command(after_help = alerts::EXAMPLES)]
     Alerts(alerts::AlertsArgs),
-    /// What happened, and why
+    /// Show past events and their causes
     #[command(after_help = journal::EXAMPLES)]
     Journal(journal::JournalArgs),
-    /// A script for a shell to complete commands and flags
+    /// Print a shell completion script
     #[command(after_help = completion::EXAMPLES)]
     Completion(completion::CompletionArgs),
 }
@@ -142,7 +143,7 @@ pub(super) fn run(command: ClientCommand) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::internal("the runtime did not start", error))?;
+        .map_err(|error| Failure::internal("cannot start the async runtime", error))?;
     let ended = runtime.block_on(dispatch(command));
     runtime.shutdown_background();
     match ended {

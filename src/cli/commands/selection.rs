@@ -12,7 +12,8 @@ use super::fields::{field, known, shown};
 use super::output::{Cell, Done, Table, in_line};
 
 pub(super) const KEYS_EXAMPLES: &str = "\
-One key a line, in no order that means anything. A key that is there throughout comes at least once, whatever moves meanwhile.
+Prints one key per line, in no particular order. A key that exists throughout the listing appears
+at least once, even if partitions move.
 
 Examples:
   nats-ring keys
@@ -23,15 +24,17 @@ Examples:
   nats-ring count
   nats-ring count --prefix session:";
 pub(super) const INVALIDATE_EXAMPLES: &str = "\
-What was written before it is gone at once, at its copies as well, however much that is.
+Invalidates all matching entries written before the command, on owners and replicas. It takes
+effect immediately, regardless of how many entries match.
 
 Examples:
   nats-ring invalidate --tag product:42
-  nats-ring invalidate --prefix page: --dry-run   # says how many they are
+  nats-ring invalidate --prefix page: --dry-run   # only count the matching keys
   nats-ring invalidate --all";
 
 pub(super) const TOP_EXAMPLES: &str = "\
-Requests a second as of the last seconds, of those that reach the owner: what near caches answer is not among them.
+Shows requests per second over the last few seconds, measured at each key's owner. Reads served by
+near caches are not counted.
 
 Examples:
   nats-ring top
@@ -41,10 +44,10 @@ Examples:
 /// Which entries.
 #[derive(Args)]
 struct SelectionArgs {
-    /// Those whose keys begin so
+    /// Select keys with this prefix
     #[arg(long, value_name = "TEXT", conflicts_with = "tag")]
     prefix: Option<String>,
-    /// Those with this tag
+    /// Select keys with this tag
     #[arg(long, value_name = "TAG")]
     tag: Option<String>,
 }
@@ -53,7 +56,7 @@ struct SelectionArgs {
 pub(in crate::cli) struct KeysArgs {
     #[command(flatten)]
     of: SelectionArgs,
-    /// At most so many keys [default: all]
+    /// Maximum number of keys [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
     #[command(flatten)]
@@ -72,10 +75,10 @@ pub(in crate::cli) struct CountArgs {
 pub(in crate::cli) struct InvalidateArgs {
     #[command(flatten)]
     of: SelectionArgs,
-    /// All there are
+    /// Select all keys
     #[arg(long, conflicts_with_all = ["prefix", "tag"])]
     all: bool,
-    /// Say how many they are, and do nothing
+    /// Count the matching keys without invalidating them
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -84,7 +87,7 @@ pub(in crate::cli) struct InvalidateArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct TopArgs {
-    /// At most so many keys [default: 20]
+    /// Maximum number of keys [default: 20]
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
     #[command(flatten)]
@@ -107,7 +110,7 @@ pub(super) async fn top(TopArgs { limit, client }: TopArgs) -> Done {
     }
     let keys = known::<Vec<HotRow>>(&answer, "keys")?.unwrap_or_default();
     if keys.is_empty() {
-        return output.line("no key is asked for often");
+        return output.line("no hot keys");
     }
     let mut table = Table::titled(&["requests/s", "key", "owner"]);
     for HotRow { key, per_second, node } in keys {
@@ -151,15 +154,16 @@ pub(super) async fn count(CountArgs { of, client }: CountArgs) -> Done {
 
 pub(super) async fn invalidate(InvalidateArgs { of, all, dry_run, client }: InvalidateArgs) -> Done {
     if !all && of.prefix.is_none() && of.tag.is_none() {
-        return Err(Failure::new(Code::Usage, "nothing is selected: give --prefix, --tag or --all".to_owned()).into());
+        return Err(Failure::new(Code::Usage, "no keys selected: use --prefix, --tag or --all".to_owned()).into());
     }
     let mut output = client.output();
     if dry_run {
         let answer = client.ask("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
         let count = field(&answer, "count")?.map_or_else(|| "?".to_owned(), shown);
-        return if output.json { output.line(answer.get()) } else { output.line(&format!("{count} would be gone")) };
+        let text = format!("would invalidate {count} {}", if count == "1" { "key" } else { "keys" });
+        return output.line(if output.json { answer.get() } else { &text });
     }
     let body = json!({ "prefix": of.prefix, "tag": of.tag, "all": all });
     let answer = client.ask("invalidate", body.to_string()).await?;
-    if output.json { output.line(answer.get()) } else { output.line("they are gone") }
+    if output.json { output.line(answer.get()) } else { output.line("invalidated") }
 }

@@ -103,8 +103,8 @@ fn report(here: &Stores, there: &Told) {
         tracing::warn!(
             other = %there.node,
             prefix,
-            "that node has not the same databases behind the cache as this one: start all nodes with the same [store], or what either owns is \
-             neither read nor written as at the other"
+            "another node has different database settings, so keys are loaded and written differently depending on \
+             their owner: use the same [store] settings on all nodes"
         );
     }
 }

@@ -39,7 +39,7 @@ impl NamedStore {
 }
 
 fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Usage, format!("store '{prefix}' is not usable: {reason}"))
+    Failure::new(Code::Usage, format!("cannot use store '{prefix}': {reason}"))
 }
 
 /// What the settings name.
@@ -76,12 +76,12 @@ async fn one(store: &StoreConfig) -> Result<BackingStore, Failure> {
     };
     let NamedStore { database, prefix, .. } = &place;
     match tokio::time::timeout(CHECK_TIMEOUT, checked).await {
-        Ok(Ok(())) => tracing::info!(%database, prefix, "what the cache does not have is read from this database"),
-        Ok(Err(CheckError::Wrong(reason))) => return Err(not_usable(prefix, format!("{database} says: {reason}"))),
+        Ok(Ok(())) => tracing::info!(%database, prefix, "cache misses are loaded from this database"),
+        Ok(Err(CheckError::Wrong(reason))) => return Err(not_usable(prefix, format!("{database} reports: {reason}"))),
         Ok(Err(CheckError::Away(reason))) => {
-            tracing::warn!(%database, prefix, reason, "the database behind the cache is away")
+            tracing::warn!(%database, prefix, reason, "the backing database is unavailable; starting anyway")
         }
-        Err(_) => tracing::warn!(%database, prefix, "the database behind the cache does not answer"),
+        Err(_) => tracing::warn!(%database, prefix, "the backing database is not responding; starting anyway"),
     }
     let backing = BackingStore::new(loader);
     let backing = match (store.mode, writer) {

@@ -1,0 +1,267 @@
+//! Command-line usage: grouped help, renamed settings, one-dash flags and the Redis-style commands.
+
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+struct Run {
+    code: Option<i32>,
+    out: String,
+    err: String,
+}
+
+impl Run {
+    #[track_caller]
+    fn success(self) -> String {
+        assert_eq!((self.code, self.err.as_str()), (Some(0), ""), "{self:?}");
+        self.out.trim_end().to_owned()
+    }
+
+    #[track_caller]
+    fn assert_failure(&self, code: i32, fragments: &[&str]) {
+        assert_eq!(self.code, Some(code), "{self:?}");
+        assert!(fragments.iter().all(|fragment| self.err.contains(fragment)), "{fragments:?}: {self:?}");
+    }
+}
+
+/// The program for a line such as `NATS_RING_ZONE=a --node b`, without settings from the test's environment.
+fn program(line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    command.env_remove("RUST_LOG").env_remove("CLICOLOR_FORCE");
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NATS_RING_")) {
+        command.env_remove(name);
+    }
+    for word in line.split_whitespace() {
+        match word.split_once('=').filter(|_| word.starts_with("NATS_RING_")) {
+            Some((name, value)) => command.env(name, value),
+            None => command.arg(word),
+        };
+    }
+    command
+}
+
+fn finish(command: &mut Command) -> Run {
+    let output = command.output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    Run { code: output.status.code(), out: text(output.stdout), err: text(output.stderr) }
+}
+
+fn run(line: &str) -> Run {
+    finish(&mut program(line))
+}
+
+fn run_with_file(line: &str, toml: &str) -> Run {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("ring.toml");
+    std::fs::write(&file, toml).unwrap();
+    finish(program(line).env("NATS_RING_CONFIG", file))
+}
+
+/// A ring with one node.
+struct Ring {
+    node: NodeProcess,
+    server: NatsServer,
+}
+
+impl Ring {
+    async fn start(line: &str) -> Self {
+        let server = NatsServer::start();
+        let node = NodeProcess::spawn_command("node", program(&format!("-nats {} -http :0 {line}", server.url())));
+        node.wait_ready(LIMIT).await;
+        Self { node, server }
+    }
+
+    fn run(&self, line: &str) -> Run {
+        finish(program(line).env("NATS_RING_NATS", self.server.url()))
+    }
+
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{line} --json")).success()).unwrap()
+    }
+}
+
+#[test]
+fn short_help_fits_in_60_lines_of_100_columns_and_names_every_command() {
+    let (short, long) = (run("-h").success(), run("--help").success());
+    assert!(short.lines().count() <= 60, "{short}");
+    assert!(short.lines().chain(long.lines()).all(|line| line.chars().count() <= 100), "{short}\n{long}");
+    let sections = long.split("\n\n").filter(|section| section.lines().next().unwrap().ends_with(" commands:"));
+    let rows = sections.flat_map(|section| section.lines().skip(1)).filter(|row| !row.starts_with("   "));
+    let commands: Vec<&str> = rows.map(|row| row.trim_start().split([' ', ',']).next().unwrap()).collect();
+    assert!(commands.len() > 50, "{commands:?}");
+    for command in commands {
+        assert!(short.split([' ', ',', '\n']).any(|word| word == command), "{command}:\n{short}");
+    }
+}
+
+#[test]
+fn long_help_groups_commands_and_flags() {
+    let help = run("--help").success();
+    for (heading, member) in [
+        ("Data commands:", "\n  decr "),
+        ("Cluster commands:", "\n  status "),
+        ("Operations commands:", "\n  drain "),
+        ("Development commands:", "\n  dev "),
+        ("NATS options:", "[env: NATS_RING_NATS_CREDS]"),
+        ("HTTP options:", "[default: :8080]"),
+        ("Ring options:", "\n  --supervise "),
+        ("Memory options:", "\n  --near-cache "),
+        ("Persistence options:", "\n  --data-dir "),
+        ("Observability options:", "\n  --otlp "),
+        ("Signals:", "TERM"),
+        ("Exit codes:", "\n  130 "),
+    ] {
+        let section = help.split("\n\n").find(|section| section.starts_with(heading));
+        assert!(section.is_some_and(|section| section.contains(member)), "{heading} {member}:\n{help}");
+    }
+}
+
+#[test]
+fn a_command_lists_its_nats_flags_under_their_own_heading() {
+    let help = run("NATS_RING_NATS_TOKEN=secret get --help").success();
+    let section = help.split("\n\n").find(|section| section.starts_with("NATS options:")).unwrap();
+    assert!(section.contains("[env: NATS_RING_NATS_TOKEN]") && !section.contains("--json"), "{help}");
+    assert!(!help.contains("secret"), "{help}");
+}
+
+/// Every value is invalid, so the error shows which one was used.
+#[test]
+fn a_flag_overrides_a_variable_and_a_variable_the_file_under_either_name() {
+    let variable = |name: &str| format!("NATS_RING_{}", name.to_uppercase().replace('-', "_"));
+    for names in [["snapshot-interval", "keep-every"], ["supervise", "watched"]] {
+        for (upper, lower) in names.into_iter().flat_map(|upper| names.map(|lower| (upper, lower))) {
+            let file = format!("{lower} = 'file'");
+            for (line, used) in [
+                (format!("{}=variable --{upper} flag", variable(lower)), "flag"),
+                (format!("{}=variable serve", variable(upper)), "variable"),
+                (format!("{}=", variable(upper)), "file"),
+            ] {
+                run_with_file(&line, &file).assert_failure(2, &[&format!("invalid {} '{used}'", names[0])]);
+            }
+        }
+    }
+}
+
+#[test]
+fn different_values_under_both_names_are_an_error_that_names_both() {
+    for (new, old) in [("data-dir", "keep"), ("snapshot-interval", "keep-every"), ("supervise", "watched")] {
+        // The invalid weight keeps a node from starting if the conflict goes unnoticed.
+        let flags = run(&format!("--weight 0 --{new} a --{old} b"));
+        flags.assert_failure(2, &[&format!("--{new} is 'a' but --{old},"), "'b'"]);
+        let file = run_with_file("--weight 0", &format!("{new} = 'a'\n{old} = 'b'"));
+        file.assert_failure(2, &["ring.toml", &format!("{new} is 'a' but {old},"), "'b'"]);
+        let [new, old] = [new, old].map(|name| format!("NATS_RING_{}", name.to_uppercase().replace('-', "_")));
+        run(&format!("{new}=a {old}=b --weight 0")).assert_failure(2, &[&format!("{new} is 'a' but {old},"), "'b'"]);
+    }
+}
+
+#[test]
+fn the_same_value_under_both_names_is_accepted() {
+    let variables = "NATS_RING_DATA_DIR=b NATS_RING_KEEP=b";
+    let flags = "--data-dir a --keep a --supervise --watched true --weight 0";
+    run_with_file(&format!("{variables} {flags}"), "supervise = true\nwatched = 'true'")
+        .assert_failure(2, &["invalid weight"]);
+}
+
+#[test]
+fn both_names_of_a_variable_are_known_and_a_misspelling_is_reported() {
+    for name in ["DATA_DIR", "KEEP", "SNAPSHOT_INTERVAL", "KEEP_EVERY", "SUPERVISE", "WATCHED"] {
+        run(&format!("NATS_RING_{name}=x completion bash")).success();
+    }
+    let misspelled = run("NATS_RING_DATADIR=x completion bash");
+    assert!(misspelled.err.contains("did you mean NATS_RING_DATA_DIR?"), "{}", misspelled.err);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_supervised_node_uses_the_new_flags_in_preference_to_the_old_variables() {
+    let folder = tempfile::tempdir().unwrap();
+    let (used, unused) = (folder.path().join("used"), folder.path().join("unused"));
+    let variables = format!("NATS_RING_WATCHED=false NATS_RING_KEEP={}", unused.display());
+    let flags = format!("--data-dir {} --snapshot-interval 1m --supervise", used.display());
+    let ring = Ring::start(&format!("{variables} {flags}")).await;
+    if cfg!(target_os = "linux") {
+        let children = format!("/proc/{0}/task/{0}/children", ring.node.pid());
+        // Not every kernel provides this file.
+        assert!(std::fs::read_to_string(children).ok().is_none_or(|pids| !pids.is_empty()), "no child process");
+    }
+    ring.run("set k v").success();
+    ring.node.sigterm();
+    assert_eq!(ring.node.wait_exit(LIMIT).await, Some(0), "{}", ring.node.log());
+    assert!(std::fs::read_dir(used).unwrap().count() > 0 && !unused.exists());
+}
+
+#[test]
+fn help_and_version_work_with_one_dash() {
+    for line in ["-help", "-version", "get -help", "dev kill -help"] {
+        assert_eq!(run(line).success(), run(&line.replace('-', "--")).success(), "{line}");
+    }
+    assert_eq!(run("-V").success(), run("--version").success());
+    assert_eq!(run("-hV").success(), run("-h").success());
+}
+
+#[test]
+fn an_unknown_one_dash_flag_is_reported_as_typed() {
+    run("-htp :8081").assert_failure(2, &["'-htp'", "--help"]);
+    run("set k -node").assert_failure(2, &["'-node'"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_dash_flags_work_for_nodes_and_commands_and_values_keep_their_dash() {
+    let ring = Ring::start("-node first -partitions=8 -platform cache-platform").await;
+    assert!(ring.run("set k -5 -ttl 1m").success().starts_with("stored 'k' at first"));
+    assert_eq!(ring.run("-timeout 9s incr k -5").success(), "-10");
+    assert!(ring.run("-json get k -consistency=eventual").success().contains(r#""value":-10"#));
+    ring.run("set k -tag=-tagged -- -json").success();
+    assert_eq!(ring.run("get k").success(), "-json");
+    assert_eq!(ring.run("keys --tag=-tagged").success(), "k");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expire_sets_the_ttl_that_ttl_prints_and_del_deletes() {
+    let ring = Ring::start("").await;
+    ring.run("set k v").success();
+    assert_eq!(ring.run("ttl k").success(), "none");
+    assert_eq!(ring.json("ttl k").get("ttl"), Some(&Value::Null));
+    for (line, seconds) in [("expire k 600", 600), ("expire k 2h", 7200), ("expire k --ttl 5m", 300)] {
+        ring.run(line).success();
+        let remaining: u32 = ring.run("ttl k").success().parse().unwrap();
+        assert!((seconds - 60..=seconds).contains(&remaining), "{line}: {remaining}");
+    }
+    for line in ["expire k", "expire k 0", "expire k -1", "expire k soon", "expire k 5 --ttl 5"] {
+        ring.run(line).assert_failure(2, &["TTL"]);
+    }
+    assert!((200.0..=300.0).contains(&ring.json("ttl k")["ttl"].as_f64().unwrap()));
+    assert_eq!(ring.run("del k").success(), "deleted 'k'");
+    for line in ["ttl k", "ttl k --json", "expire k 60", "get k"] {
+        ring.run(line).assert_failure(10, &["key 'k' not found"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn decr_subtracts_exactly_up_to_the_limits_of_64_bits() {
+    let ring = Ring::start("").await;
+    for (line, value) in [
+        ("decr n", "-1"),
+        ("decr n 4", "-5"),
+        ("decr n -5.3", "0.3"),
+        ("decr n 0.1", "0.2"),
+        ("decr low 9223372036854775807", "-9223372036854775807"),
+        ("decr low", "-9223372036854775808"),
+        ("decr lowest 9223372036854775808", "-9223372036854775808"),
+        ("decr high -9223372036854775807", "9223372036854775807"),
+    ] {
+        assert_eq!(ring.run(line).success(), value, "{line}");
+    }
+    ring.run("decr low").assert_failure(2, &["bad_request"]);
+    ring.run("decr n -9223372036854775808").assert_failure(2, &["must be from -9223372036854775807"]);
+    assert_eq!(ring.run("mget low n").success(), "low\t-9223372036854775808\nn\t0.2");
+    assert_eq!(ring.json("decr quota 2 --new-ttl 1h")["value"], -2);
+    assert_ne!(ring.run("ttl quota").success(), "none");
+}

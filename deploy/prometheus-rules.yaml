@@ -1,4 +1,4 @@
-# Made from docs/reference/metrics.md by `make monitoring`.
+# Generated from docs/reference/metrics.md by `make monitoring`.
 groups:
   - name: nats-ring
     rules:
@@ -8,165 +8,165 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "a node cannot be scraped"
-          description: "start it; nats-ring journal --type node says what happened"
+          summary: "A node cannot be scraped"
+          description: "Restart the node; find the cause with nats-ring journal --type node"
       - alert: NatsRingPartitionsNotServed
         expr: "max by (job) (nats_ring_partitions_by_state{state=~\"unowned|orphaned\"}) > 0"
         for: 30s
         labels:
           severity: critical
         annotations:
-          summary: "nobody serves these keys"
-          description: "nats-ring status, nats-ring nodes; start a node"
+          summary: "Some partitions have no serving owner"
+          description: "Check nats-ring status and nats-ring nodes; start a node"
       - alert: NatsRingPartitionsLost
         expr: "max by (job) (nats_ring_waiting_partitions) > 0"
         for: 0s
         labels:
           severity: critical
         annotations:
-          summary: "every node with a copy of these is gone"
-          description: "nats-ring status says whom they lost, and what they wait for"
+          summary: "Some partitions lost all replicas"
+          description: "Run nats-ring status to see the lost nodes and the next step"
       - alert: NatsRingSuspended
         expr: "nats_ring_suspended == 1"
         for: 15s
         labels:
           severity: critical
         annotations:
-          summary: "JetStream is away; after ten leases the node serves nothing"
-          description: "bring the NATS servers back"
+          summary: "The node cannot renew its lease and stops serving within 10 leases"
+          description: "Restore JetStream on the NATS servers"
       - alert: NatsRingNotReady
         expr: "nats_ring_ready == 0"
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "the node cannot serve"
-          description: "/ready has the reason; mostly NATS"
+          summary: "The node cannot serve requests"
+          description: "Read the reason from /ready; the usual cause is NATS"
       - alert: NatsRingClusterUnhealthy
         expr: "max by (job) (nats_ring_alert_active{alert=\"cluster-unhealthy\"}) == 1"
         for: 0s
         labels:
           severity: critical
         annotations:
-          summary: "under half of the nodes are active"
-          description: "nats-ring nodes --all; start them again"
+          summary: "Fewer than half of the nodes are active"
+          description: "Restart the unreachable nodes in nats-ring nodes --all"
       - alert: NatsRingSplitBrainRisk
         expr: "max by (job) (nats_ring_alert_active{alert=\"split-brain-risk\"}) == 1"
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "several zones have under three nodes together"
-          description: "add a node in a third zone"
+          summary: "The ring spans several zones with fewer than three nodes"
+          description: "Add a node in a third zone"
       - alert: NatsRingUnderReplicated
         expr: "max by (job) (nats_ring_alert_active{alert=\"under-replicated\"}) == 1"
         for: 0s
         labels:
           severity: warning
         annotations:
-          summary: "the next crash may lose entries"
-          description: "nats-ring ring --partitions; start a node, or nats-ring replicas with fewer"
+          summary: "Partitions lack replicas; another crash may lose entries"
+          description: "Check nats-ring ring --partitions; start a node or lower nats-ring replicas"
       - alert: NatsRingMoveStuck
         expr: "nats_ring_alert_active{alert=\"move-stuck\"} == 1"
         for: 0s
         labels:
           severity: warning
         annotations:
-          summary: "planned moves do not come about"
-          description: "the log of the node names the reason"
+          summary: "Planned moves are making no progress"
+          description: "Find the reason in the node's log"
       - alert: NatsRingLeaseMarginLow
         expr: "nats_ring_alert_active{alert=\"lease-margin-low\"} == 1"
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "heartbeats are acknowledged late"
-          description: "look at the disks of the NATS servers and the load of the machine; a longer --lease"
+          summary: "Heartbeats are acknowledged late"
+          description: "Check NATS disks and machine load, or set a longer --lease"
       - alert: NatsRingMemoryShort
         expr: "nats_ring_alert_active{alert=\"memory-short\"} == 1"
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "the node is near its limit, or evicts much"
-          description: "--memory and the limit, or more nodes"
+          summary: "The node is near its memory limit or is evicting heavily"
+          description: "Increase --memory and the container's limit, or add nodes"
       - alert: NatsRingHotKey
         expr: "nats_ring_alert_active{alert=\"hot-key\"} == 1"
         for: 5m
         labels:
           severity: info
         annotations:
-          summary: "one key takes much of its owner"
-          description: "nats-ring top; --near-cache"
+          summary: "One key causes much of its owner's load"
+          description: "Find the key with nats-ring top; consider --near-cache"
       - alert: NatsRingDatabaseBehind
         expr: "nats_ring_alert_active{alert=\"database-behind\"} == 1"
         for: 0s
         labels:
           severity: critical
         annotations:
-          summary: "a database behind the cache fails, or does not keep up"
-          description: "nats-ring alerts has what it says"
+          summary: "A backing database is failing or cannot keep up"
+          description: "Read the cause from nats-ring alerts"
       - alert: NatsRingKeepFailing
         expr: "nats_ring_alert_active{alert=\"keep-failing\"} == 1"
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: "the node cannot write its copies to the disk"
-          description: "nats-ring alerts has folder and reason"
+          summary: "The node cannot write to its data directory"
+          description: "Read the path and the error from nats-ring alerts"
       - alert: NatsRingNodeDegraded
         expr: "nats_ring_alert_active{alert=\"node-degraded\"} == 1"
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "the node is overloaded, or meets error after error"
-          description: "nats-ring alerts; more nodes"
+          summary: "The node is overloaded or has repeated errors"
+          description: "Read the cause from nats-ring alerts; add nodes if overloaded"
       - alert: NatsRingTooFewCopies
         expr: "sum by (job) (rate(nats_ring_requests_total{outcome=\"not_enough_replicas\"}[2m])) > 0"
         for: 3m
         labels:
           severity: warning
         annotations:
-          summary: "requests want more copies in sync than there are"
-          description: "start a node, or nats-ring replicas with fewer"
+          summary: "Requests need more in-sync replicas than are available"
+          description: "Start a node or lower nats-ring replicas"
       - alert: NatsRingNodeEvicted
         expr: "sum by (job) (increase(nats_ring_evictions_seen_total[10m])) > 0"
         for: 0s
         labels:
           severity: info
         annotations:
-          summary: "a node died, or was silent for longer than its lease"
-          description: "the log of that node"
+          summary: "A node crashed or did not renew its lease"
+          description: "Check the log of the evicted node"
       - alert: NatsRingFaults
         expr: "increase(nats_ring_hook_failures_total[10m]) > 0 or increase(nats_ring_task_restarts_total[10m]) > 0"
         for: 0s
         labels:
           severity: warning
         annotations:
-          summary: "the service, or the program, has a fault"
-          description: "the log of that node"
+          summary: "A service hook or background task failed"
+          description: "Check the node's log"
       - alert: NatsRingOwnersSlow
         expr: "rate(nats_ring_router_resends_total[5m]) > 1"
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "owners, or the way to them, do not answer within 250 ms"
-          description: "nats-ring nodes; the servers' slow consumers"
+          summary: "Requests are retried because owners do not respond within 250 ms"
+          description: "Check nats-ring nodes, and the NATS servers for slow consumers"
       - alert: NatsRingMessagesDropped
         expr: "increase(nats_ring_dropped_messages_total[5m]) > 0"
         for: 0s
         labels:
           severity: warning
         annotations:
-          summary: "requests are lost before they are read"
-          description: "more nodes"
+          summary: "The node drops requests because it cannot keep up"
+          description: "Add nodes"
       - alert: NatsRingRowsRefused
         expr: "increase(nats_ring_cache_refused_writes_total[10m]) > 0"
         for: 0s
         labels:
           severity: warning
         annotations:
-          summary: "the database refused writes"
-          description: "nats-ring store refused --config FILE"
+          summary: "The database rejected writes"
+          description: "List them with nats-ring store refused --config FILE"

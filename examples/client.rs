@@ -40,7 +40,7 @@ async fn start_node(nats: &Connections) -> Result<Ring, BoxError> {
     let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
     let ring = NodeBuilder::new(nats, RingName::new(RING)?, node).start(cache).await?;
     ring.ready().await?;
-    println!("nobody serves '{RING}' here: started a node");
+    println!("no node is serving '{RING}': started a node");
     Ok(ring)
 }
 
@@ -63,7 +63,7 @@ async fn main() -> Result<(), BoxError> {
         let value = Bytes::from(format!("\"value of {key}\""));
         let stored = cache.set(Bytes::from(key), value, Some(Duration::from_secs(60))).await?;
         let read = cache.get(Bytes::from(key)).await?;
-        let value = read.found.ok_or("what was just set is not there")?.value;
+        let value = read.found.ok_or("the key that was just set was not found")?.value;
         let partition = client.partition_for(key);
         println!("{key}: partition {partition}, {} has {}", stored.node, String::from_utf8_lossy(&value));
     }

@@ -51,7 +51,7 @@ impl Service for Counters {
         let step = match request.operation.as_str() {
             "add" => 1,
             "get" => 0,
-            other => return Err(ServiceError::new("bad_request", format!("there is no operation '{other}'"))),
+            other => return Err(ServiceError::new("bad_request", format!("unknown operation '{other}'"))),
         };
         let key = String::from_utf8_lossy(&request.key).into_owned();
         let count = self.with(grant.partition, |counts| {
@@ -87,7 +87,7 @@ async fn start(nats: &Connections, name: &str) -> Result<Ring, BoxError> {
     let builder = NodeBuilder::new(nats, RingName::new("counters")?, NodeName::new(name)?);
     let ring = builder.start(Arc::new(Counters::default())).await?;
     ring.ready().await?;
-    println!("{name} takes part");
+    println!("{name} joined the ring");
     Ok(ring)
 }
 
@@ -129,7 +129,7 @@ async fn main() -> Result<(), BoxError> {
     let (left, from_two, from_three) = tokio::join!(one.shutdown(), increment(&two, 10), increment(&three, 10));
     left?;
     acknowledged += from_two? + from_three?;
-    println!("node-3 came, node-1 left; {} partitions are node-3's now", three.owned_partitions().len());
+    println!("node-3 joined, node-1 left; node-3 now owns {} partitions", three.owned_partitions().len());
 
     let counted = sum(&three).await? - before;
     println!("{acknowledged} increments acknowledged, {counted} counted");

@@ -104,7 +104,7 @@ impl Service for Accounts {
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         for Grant { partition, token, .. } in grants {
             if !self.store.fenced(*partition, token, |_| Ok(()))? {
-                return Err(format!("the store has seen a later owner of partition {partition}").into());
+                return Err(format!("the store has seen a newer owner of partition {partition}").into());
             }
         }
         Ok(())
@@ -117,7 +117,7 @@ impl Service for Accounts {
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
         let failed = |error: BoxError| ServiceError::new("store_failed", error.to_string());
         if !grant.is_current() {
-            return Err(ServiceError::new("not_owner", "the partition is not owned here any more"));
+            return Err(ServiceError::new("not_owner", "this node no longer owns the partition"));
         }
         if let (Some(freeze), "set-slowly") = (&self.freeze, request.operation.as_str()) {
             // Blocks the only thread of this node's runtime: nothing of it turns, no heartbeat is sent.
@@ -128,7 +128,7 @@ impl Service for Accounts {
         let epoch = i64::try_from(grant.epoch().get()).map_err(|error| failed(error.into()))?;
         let write = |database: &Connection| database.execute(WRITE, params![key, balance, epoch]).map(drop);
         let admitted = self.store.fenced(grant.partition, &grant.token, write).map_err(failed)?;
-        let verdict = if admitted { "written" } else { "REFUSED by the store" };
+        let verdict = if admitted { "written" } else { "REJECTED by the store" };
         let outcome = format!("balance {balance} at epoch {epoch}: {verdict}");
         let _ = self.outcomes.send(outcome.clone()).await;
         if admitted { Ok(outcome.into()) } else { Err(ServiceError::new("fenced", outcome)) }
@@ -206,11 +206,11 @@ async fn main() -> Result<(), BoxError> {
     println!("node-2 took over: {}", written.recv().await.unwrap_or_default());
     wake_up.send(())?;
     let stale = written.recv().await.unwrap_or_default();
-    println!("node-1 woke up and went on: {stale}");
+    println!("node-1 resumed: {stale}");
     let balance = store.balance(&key)?.unwrap_or_default();
     println!("the balance is {balance}");
 
     one.shutdown().await?;
     two.shutdown().await?;
-    if balance == "200" && stale.contains("REFUSED") { Ok(()) } else { Err("a stale write got through".into()) }
+    if balance == "200" && stale.contains("REJECTED") { Ok(()) } else { Err("a stale write was accepted".into()) }
 }

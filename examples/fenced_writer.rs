@@ -47,7 +47,7 @@ struct FencedWriter {
 }
 
 fn failed(error: impl std::fmt::Display) -> ServiceError {
-    ServiceError::new("sink_failed", format!("the sink: {error}"))
+    ServiceError::new("sink_failed", format!("sink failed: {error}"))
 }
 
 impl FencedWriter {
@@ -55,12 +55,12 @@ impl FencedWriter {
     async fn write(&self, grant: &Grant, value: &Value) -> Result<bool, ServiceError> {
         let mut sink = BufReader::new(TcpStream::connect(&self.sink).await.map_err(failed)?);
         if !grant.is_current() {
-            return Err(ServiceError::new("not_owner", "the partition is not owned here any more"));
+            return Err(ServiceError::new("not_owner", "this node no longer owns the partition"));
         }
         say(&mut sink, &json!({ "ask": value })).await?;
         let go = hear(&mut sink).await?;
         if go != "go" {
-            return Err(failed(format!("said '{go}'")));
+            return Err(failed(format!("unexpected response '{go}'")));
         }
         say(&mut sink, &json!({ "partition": grant.partition, "token": grant.token, "value": value })).await?;
         let verdict: Value = serde_json::from_str(&hear(&mut sink).await?).map_err(failed)?;
@@ -92,9 +92,9 @@ impl Service for FencedWriter {
         let body: Value = serde_json::from_slice(&request.payload)
             .map_err(|error| ServiceError::new("bad_request", format!("write: expected JSON: {error}")))?;
         let written = tokio::time::timeout(SINK_TIMEOUT, self.write(grant, &body["value"])).await;
-        match written.map_err(|_| failed(format!("no answer within {SINK_TIMEOUT:?}")))?? {
+        match written.map_err(|_| failed(format!("no response within {SINK_TIMEOUT:?}")))?? {
             true => Ok(json!({ "written": true, "epoch": grant.epoch() }).to_string().into()),
-            false => Err(ServiceError::new("fenced", format!("the sink refused token {}", grant.token))),
+            false => Err(ServiceError::new("fenced", format!("the sink rejected token {}", grant.token))),
         }
     }
 

@@ -30,12 +30,13 @@ async fn limited(State(cache): State<CacheClient>, request: Request, next: Next)
     let counted = cache.add(Bytes::from(format!("calls:{caller}")), Decimal::from(1), Some(WINDOW)).await;
     match counted {
         Ok(calls) if calls.value > Decimal::from(MOST) => {
-            (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, WINDOW.as_secs().to_string())], "too many\n").into_response()
+            (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, WINDOW.as_secs().to_string())], "too many requests\n")
+                .into_response()
         }
         Ok(_) => next.run(request).await,
         // Better let some through than nobody.
         Err(error) => {
-            println!("not counted: {error}");
+            println!("could not count the request: {error}");
             next.run(request).await
         }
     }

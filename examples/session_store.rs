@@ -70,6 +70,6 @@ async fn main() -> Result<(), BoxError> {
     };
     axum::serve(listener, app).with_graceful_shutdown(ended).await?;
     node.shutdown().await?;
-    println!("handed over");
+    println!("drained");
     Ok(())
 }

@@ -129,7 +129,7 @@ impl Service for Worker {
         let queue = self.queue(grant.partition);
         let mut jobs = locked(&queue.jobs);
         if jobs.len() >= QUEUE_MAX {
-            return Err(ServiceError::new("overloaded", format!("{QUEUE_MAX} jobs are waiting already")));
+            return Err(ServiceError::new("overloaded", format!("the queue is full ({QUEUE_MAX} jobs)")));
         }
         jobs.push_back(String::from_utf8_lossy(&request.payload).into_owned());
         queue.more.notify_one();
@@ -157,10 +157,10 @@ async fn start(nats: &Connections, name: &str, ledger: &Arc<Ledger>) -> Result<R
     let (queues, running) = (Mutex::default(), Mutex::default());
     let worker = Worker { node: node.clone(), ledger: Arc::clone(ledger), queues, running };
     let builder = NodeBuilder::new(nats, RingName::new("sharded-worker")?, node);
-    let builder = builder.partitions(PartitionCount::new(16).ok_or("16 partitions are allowed")?);
+    let builder = builder.partitions(PartitionCount::new(16).ok_or("invalid partition count")?);
     let ring = builder.start(Arc::new(worker)).await?;
     ring.ready().await?;
-    println!("{name} takes part");
+    println!("{name} joined the ring");
     Ok(ring)
 }
 

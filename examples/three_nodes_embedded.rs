@@ -51,7 +51,7 @@ async fn evenly_shared(ring: &Ring, nodes: usize) -> Result<String, BoxError> {
     };
     Ok(tokio::time::timeout(SHARE_LIMIT, even)
         .await
-        .map_err(|_| format!("not shared by {nodes} within {SHARE_LIMIT:?}"))?)
+        .map_err(|_| format!("partitions were not balanced across {nodes} nodes within {SHARE_LIMIT:?}"))?)
 }
 
 #[tokio::main]

@@ -89,18 +89,24 @@ impl AlertKind {
 
     const fn hint(self) -> &'static str {
         match self {
-            Self::ClusterUnhealthy => "'nats-ring nodes --all' names those that are gone: start them again",
-            Self::SplitBrainRisk => "add a node in a third zone: either side of a cut has no quorum now",
-            Self::UnderReplicated => {
-                "'nats-ring status' shows the copies under way; look at --copy-rate and the nodes' load"
+            Self::ClusterUnhealthy => "find the unreachable nodes with 'nats-ring nodes --all' and restart them",
+            Self::SplitBrainRisk => {
+                "add a node in a third zone; if the two zones are disconnected, neither has a quorum"
             }
-            Self::MoveStuck => "the node's log has the reason, as 'move abandoned' or 'copy given up'",
-            Self::LeaseMarginLow => "look at NATS, its disks and the way there, or give a longer --lease",
-            Self::MemoryShort => "give the node more --memory and its container a limit to match, or add nodes",
-            Self::HotKey => "--near-cache or 'nats-ring read-from any' spread its reads",
-            Self::DatabaseBehind => "look at the database: writes wait in memory, missing keys fail",
-            Self::NodeDegraded => "it gets no new partitions meanwhile: give it more room, add nodes, or read its log",
-            Self::KeepFailing => "give the folder of --keep room and rights; restart a node that began without them",
+            Self::UnderReplicated => {
+                "check sync progress with 'nats-ring status'; if it is slow, check --copy-rate and the nodes' load"
+            }
+            Self::MoveStuck => "search the node's log for 'move abandoned' or 'full sync abandoned' to find the reason",
+            Self::LeaseMarginLow => "check the NATS servers, their disks and the network, or set a longer --lease",
+            Self::MemoryShort => "increase --memory together with the container's memory limit, or add nodes",
+            Self::HotKey => "spread reads of the key with --near-cache or 'nats-ring read-from any'",
+            Self::DatabaseBehind => {
+                "check the database; until it recovers, writes queue in memory and uncached keys may fail to load"
+            }
+            Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
+            Self::KeepFailing => {
+                "check free space and permissions of --data-dir; restart the node if it failed at startup"
+            }
         }
     }
 }

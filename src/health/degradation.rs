@@ -46,9 +46,9 @@ impl Degradation {
             self.troubled_at = now;
         }
         if let Some(error) = error.filter(|_| self.errors.len() >= ERRORS_MAX) {
-            self.reason = Some(format!("{} errors within a minute, the last: {error}", self.errors.len()));
+            self.reason = Some(format!("{} errors in the last minute, most recently: {error}", self.errors.len()));
         } else if used > above {
-            self.reason = Some(format!("it used {:.0} % of its {what} for {READINGS} s", used * 100.0));
+            self.reason = Some(format!("the node used {:.0} % of its {what} limit over {READINGS} s", used * 100.0));
         } else if now.since(self.troubled_at) >= CALM_FOR {
             self.reason = None;
         }

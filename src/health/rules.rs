@@ -94,7 +94,7 @@ impl AlertRules {
             }
             AlertKind::SplitBrainRisk => (zones > 1 && active < 3).then(|| format!("{active} nodes in {zones} zones")),
             AlertKind::UnderReplicated => {
-                (under_replicated > 0).then(|| format!("{under_replicated} partitions have too few copies in sync"))
+                (under_replicated > 0).then(|| format!("{under_replicated} partitions have too few in-sync replicas"))
             }
             AlertKind::MoveStuck => self.move_stuck(ring),
             AlertKind::LeaseMarginLow => self.margin_low(ring),
@@ -109,30 +109,30 @@ impl AlertRules {
 
     fn move_stuck(&self, RingSigns { moves_due, copied_bytes, .. }: &RingSigns) -> Option<String> {
         let stands = *moves_due > 0 && self.past.get(1)?.move_progress == (*moves_due, *copied_bytes);
-        stands.then(|| format!("{moves_due} partitions are planned for other nodes, and none gets there"))
+        stands.then(|| format!("{moves_due} partitions are waiting to move to other nodes, with no progress"))
     }
 
     fn margin_low(&self, ring: &RingSigns) -> Option<String> {
         let low = self.past.iter().take(MARGIN_WINDOW).filter(|second| second.is_margin_low).count();
         (low >= LOW_MARGINS_MAX).then(|| match ring.lease_margin {
-            Some(Duration::ZERO) => "it is suspended: no heartbeat gets through to JetStream".to_owned(),
-            _ => format!("heartbeats are late: again and again under {:?} of its lease were left", ring.lease / 4),
+            Some(Duration::ZERO) => "the node is suspended: JetStream is not acknowledging its heartbeats".to_owned(),
+            _ => format!("heartbeats are late: the remaining lease repeatedly fell below {:?}", ring.lease / 4),
         })
     }
 
     fn memory_short(&self, vitals: &Vitals, load: &NodeLoad) -> Option<String> {
         if load.memory > MEMORY_SHORT_ABOVE {
-            return Some(format!("the process has {:.0} % of the memory that it may have", load.memory * 100.0));
+            return Some(format!("the process uses {:.0} % of its memory limit", load.memory * 100.0));
         }
         let (evicted, entries) = (vitals.evicted.saturating_sub(self.past.back()?.evicted), vitals.entries);
         (evicted > entries / EVICTED_PART)
-            .then(|| format!("{evicted} live entries had to make room within a minute; it holds {entries}"))
+            .then(|| format!("{evicted} live entries were evicted in the last minute; the node holds {entries}"))
     }
 
     fn hot_key(&self, vitals: &Vitals) -> Option<String> {
         let (key, per_second) = vitals.hottest.as_ref()?;
         let reads = self.past.front()?.reads.saturating_sub(self.past.get(1)?.reads);
         (*per_second >= HOT_PER_SECOND.max(reads / HOT_PART))
-            .then(|| format!("{per_second} requests a second for '{key}'"))
+            .then(|| format!("{per_second} requests per second for '{key}'"))
     }
 }

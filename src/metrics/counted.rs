@@ -115,14 +115,14 @@ impl Metrics {
     }
 }
 
-const EPOCHS_HELP: &str = "How often this node became a partition's owner, at a new epoch";
-const MOVES_HELP: &str = "Planned moves of partitions away from this node, by how they ended";
-const MOVE_DURATION_HELP: &str = "Time of a planned move, from its first step to the target's claim";
-const PAUSE_HELP: &str = "How long a partition's requests were parked during a planned move";
-const HOOKS_HELP: &str = "Hooks of the service that failed or did not end in time";
-const EVICTIONS_HELP: &str = "Evictions of members seen by this node";
-const CONFIRMED_HELP: &str = "Requests answered while the lease was suspended, with what all copies had confirmed";
-const RESTARTS_HELP: &str = "Background tasks that failed and were started again";
+const EPOCHS_HELP: &str = "Times this node became the owner of a partition at a new epoch";
+const MOVES_HELP: &str = "Planned partition moves from this node, by result";
+const MOVE_DURATION_HELP: &str = "Duration of a planned move, from its start until the target claims the partition";
+const PAUSE_HELP: &str = "Time that a partition's requests were paused during a handoff";
+const HOOKS_HELP: &str = "Service hook calls that failed or timed out";
+const EVICTIONS_HELP: &str = "Evictions of nodes from the ring, as seen by this node";
+const CONFIRMED_HELP: &str = "Requests served with confirmation from all replicas while this node was suspended";
+const RESTARTS_HELP: &str = "Background tasks that failed and were restarted";
 
 /// One counter per label value, each shown from the start, at zero.
 fn register_family<const N: usize>(
@@ -235,8 +235,8 @@ mod tests {
             resends: 6,
             cache: vec![
                 Figure::counter("hits", "Reads that found a live entry", 12),
-                Figure::gauge("bytes", "What the entries weigh", 4096.0),
-                Figure::gauges_by("held_bytes", "What the entries weigh", "held_as", vec![("copied", 96.0)]),
+                Figure::gauge("bytes", "Memory used by entries", 4096.0),
+                Figure::gauges_by("held_bytes", "Memory used by entries", "held_as", vec![("copied", 96.0)]),
             ],
         };
         let text = Metrics::new(&[]).encode(&gauges);

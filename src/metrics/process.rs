@@ -24,7 +24,7 @@ pub(super) fn registry() -> Registry {
         registry.register_with_unit("process_start_time", help, Unit::Seconds, start);
     }
     let build = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
-    registry.sub_registry_with_prefix(PREFIX).register("build", "The release that runs", build);
+    registry.sub_registry_with_prefix(PREFIX).register("build", "Version of nats-ring", build);
     registry
 }
 

@@ -20,7 +20,7 @@ const TICKS_PER_SECOND: f64 = 1e7;
 const BUCKETS_SECONDS: [f64; 16] =
     [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, f64::INFINITY];
 const REQUESTS_HELP: &str = "Requests by operation and outcome; the outcome is ok or the error code.";
-const LATENCY_HELP: &str = "Time from a request's arrival to its answer, by operation.";
+const LATENCY_HELP: &str = "Time from a request's arrival to its response, by operation.";
 
 #[derive(Debug, Default)]
 struct RequestCounts {

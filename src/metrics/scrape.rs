@@ -109,38 +109,37 @@ impl Gauges {
     pub(super) fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
         let to = &mut registry;
-        count(to, "partitions", "Partitions of the ring", self.partitions);
+        count(to, "partitions", "Partitions in the ring", self.partitions);
         count(to, "owned_partitions", "Partitions this node owns", self.owned_partitions);
         let seen = "Partitions by state, as this node sees them";
         counts_by(to, ("partitions_by_state", "state"), seen, &self.partitions_by_state);
         counts_by(to, ("members", "state"), "Members of the ring by state", &self.members_by_state);
-        let waiting = "Partitions of which every copy is lost, by what they wait for";
+        let waiting = "Partitions that lost all replicas, by the event they are waiting for";
         counts_by(to, ("waiting_partitions", "waits_for"), waiting, &self.waiting_partitions);
-        count(to, "moves_under_way", "Planned moves that this node has under way", self.moves_under_way);
-        let under = "Partitions owned here with fewer copies in sync than asked for, and than there are nodes for";
+        count(to, "moves_under_way", "Planned moves in progress from this node", self.moves_under_way);
+        let under = "Partitions owned by this node with fewer in-sync replicas than configured and possible";
         count(to, "under_replicated_partitions", under, self.under_replicated);
-        count(to, "learners", "Copies at other nodes that this node brings up to date", self.learners);
-        let copied = "Copies of partitions made for other nodes, as acknowledged";
+        count(to, "learners", "Replicas on other nodes that are catching up from this node", self.learners);
+        let copied = "Bytes sent to other nodes in full syncs and acknowledged";
         to.register_with_unit("copied", copied, Unit::Bytes, ConstCounter::new(self.copied_bytes));
-        let missed =
-            "Writes sent to nodes that had missed them: what bringing them up to date took beside whole copies";
+        let missed = "Bytes of missed writes sent to replicas to catch them up, excluding full syncs";
         to.register_with_unit("difference", missed, Unit::Bytes, ConstCounter::new(self.difference_bytes));
-        count(to, "plan_version", "Version of the plan this node follows", self.plan_version);
+        count(to, "plan_version", "Version of the partition assignment plan that this node follows", self.plan_version);
         let margin = ConstGauge::new(self.lease_margin.as_secs_f64());
         to.register_with_unit(
             "lease_margin",
-            "Time this node may act without a further heartbeat",
+            "Time until this node is suspended unless another heartbeat is acknowledged",
             Unit::Seconds,
             margin,
         );
-        count(to, "suspended", "1 where the lease of this node ran out for now", u8::from(self.suspended));
+        count(to, "suspended", "1 while this node cannot renew its lease", u8::from(self.suspended));
         let margin = ConstGauge::new(self.suspension_margin);
-        let with_copies = "Time this node, suspended, goes on with what its copies confirm; 0 where it does not";
+        let with_copies = "Time left for this suspended node to serve with confirmation from replicas, otherwise 0";
         to.register_with_unit("suspension_margin", with_copies, Unit::Seconds, margin);
-        count(to, "ready", "1 where this node is ready", u8::from(self.ready));
-        let dropped = "Messages dropped because their reader in this process was too slow";
+        count(to, "ready", "1 while this node is ready", u8::from(self.ready));
+        let dropped = "NATS messages dropped because this process read them too slowly";
         to.register("dropped_messages", dropped, ConstCounter::new(self.dropped_messages));
-        let resends = "Requests sent to their owner again because no answer came";
+        let resends = "Requests retried because the owner did not respond in time";
         to.register("router_resends", resends, ConstCounter::new(self.resends));
         let cache = to.sub_registry_with_prefix("cache");
         self.cache.iter().for_each(|figure| figure.register(cache));

@@ -186,7 +186,7 @@ async fn memory_short_holds_near_the_limit_and_while_much_is_evicted() {
     all.until(AlertKind::MemoryShort, false).await;
     all.fill(2000).await;
     let again = all.until(AlertKind::MemoryShort, true).await;
-    assert!(again.times == 2 && again.detail.contains("had to make room"), "{again:?}");
+    assert!(again.times == 2 && again.detail.contains("live entries were evicted"), "{again:?}");
     all.until(AlertKind::MemoryShort, false).await;
 }
 

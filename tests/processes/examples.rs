@@ -49,7 +49,7 @@ async fn counter_counts_every_increment_through_a_join_and_a_leave() {
     let server = NatsServer::start();
     let counted = "3300 increments acknowledged, 3300 counted";
     let output = run("counter", &server, counted).await;
-    assert_shows(&output, &["300 increments from node-1", "node-3 came, node-1 left; "]);
+    assert_shows(&output, &["300 increments from node-1", "node-3 joined, node-1 left; "]);
     // The header's command can be given again: what the nodes left behind is in nobody's way.
     run("counter", &server, counted).await;
 }
@@ -79,11 +79,8 @@ async fn external_store_shows_the_stale_write_that_the_database_refused() {
     let server = NatsServer::start();
     let output = run("external_store", &server, "the balance is 200").await;
     assert_shows(&output, &["node-1: balance 100 at epoch ", ": written", "node-1 froze", "outcome unknown"]);
-    assert_shows(
-        &output,
-        &["node-2 took over: balance 200 at epoch ", "node-1 woke up and went on: balance 50 at epoch "],
-    );
-    assert_shows(&output, &[": REFUSED by the store"]);
+    assert_shows(&output, &["node-2 took over: balance 200 at epoch ", "node-1 resumed: balance 50 at epoch "]);
+    assert_shows(&output, &[": REJECTED by the store"]);
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ impl Metric {
             _ if name == "process_start_time_seconds" => {
                 ("uptime".to_owned(), format!("time() - {name}{selector}"), unit)
             }
-            "counter" => (format!("{title} a second"), format!("sum by ({by}) ({}){seen}", rate("")), unit),
+            "counter" => (format!("{title} per second"), format!("sum by ({by}) ({}){seen}", rate("")), unit),
             "histogram" => (
                 format!("{title}, p99"),
                 format!("histogram_quantile(0.99, sum by (le, {by}) ({})) > 0", rate("_bucket")),
@@ -115,7 +115,8 @@ fn board() -> Value {
 
 fn rules() -> String {
     let mut text =
-        "# Made from docs/reference/metrics.md by `make monitoring`.\ngroups:\n  - name: nats-ring\n    rules:\n".to_owned();
+        "# Generated from docs/reference/metrics.md by `make monitoring`.\ngroups:\n  - name: nats-ring\n    rules:\n"
+            .to_owned();
     for (_, [name, expr, lasting, severity, because, advice]) in rows("rule") {
         let [expr, because, advice] = [expr, because, advice].map(Value::from);
         text += &format!("      - alert: NatsRing{name}\n        expr: {expr}\n        for: {lasting}\n");
@@ -147,10 +148,8 @@ fn rules_and_board_are_those_of_the_page() {
 fn promtool_loads_the_rules_and_the_queries_of_the_board() {
     let fetched = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools/bin/promtool");
     let runs = |program: &&Path| Command::new(program).arg("--version").output().is_ok();
-    let Some(promtool) = [&fetched, Path::new("promtool")].into_iter().find(runs) else {
-        assert!(std::env::var_os("NATS_RING_REQUIRE_PROMTOOL").is_none(), "no promtool: run scripts/promtool.sh");
-        return eprintln!("\n**** SKIPPED: the rules are not loaded: no promtool (scripts/promtool.sh) ****\n");
-    };
+    let promtool = [&fetched, Path::new("promtool")].into_iter().find(runs);
+    let promtool = promtool.unwrap_or_else(|| crate::common::skip::skip("promtool"));
     let (board, file) = (board(), tempfile::NamedTempFile::new().unwrap());
     let as_rule = |panel: &Value| {
         let expr = panel["targets"][0]["expr"].as_str()?.replace("$__rate_interval", "1m");

@@ -136,7 +136,8 @@ pub(super) fn ttl(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     // On the wire 0 means none: what is to be forgotten at once would stay for ever.
     let ttl = seconds.or_else(|| humantime::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
-    let ttl = ttl.ok_or_else(|| "expected a duration above 0, such as 90 (seconds), 5m or 1h30m".to_owned())?;
+    let ttl =
+        ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
     let longest = Duration::from_secs(MAX_TTL_SECONDS);
     Ok(if ttl > longest && ttl < longest + Duration::from_secs(3 * 24 * 3600) { longest } else { ttl })
 }

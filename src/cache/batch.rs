@@ -103,20 +103,14 @@ impl CacheClient {
 
     /// Those that can be made; the others keep their places.
     async fn ask_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
-        let mut outcomes: Vec<Result<Option<Reply>, CallError>> = Vec::with_capacity(calls.len());
-        let mut possible = Vec::with_capacity(calls.len());
-        for call in calls {
-            outcomes.push(call.map(|call| {
-                possible.push(call);
-                None
-            }));
-        }
-        let mut replies = self.call_many(possible).await.into_iter();
-        let filled = outcomes.into_iter().map(|outcome| match outcome {
-            Ok(_) => replies.next().unwrap_or_else(|| Err(without_outcome())),
-            Err(error) => Err(error),
-        });
-        filled.collect()
+        let (count, mut rejected) = (calls.len(), BTreeMap::new());
+        // Collecting reuses the allocation of `calls`, which is megabytes for a large batch.
+        let valid = calls.into_iter().enumerate();
+        let valid =
+            valid.filter_map(|(index, call)| call.map_err(|error| rejected.insert(index, error)).ok()).collect();
+        let mut replies = self.call_many(valid).await.into_iter();
+        let outcome = |index| rejected.remove(&index).map(Err).or_else(|| replies.next());
+        (0..count).map(outcome).map(|outcome| outcome.unwrap_or_else(|| Err(without_outcome()))).collect()
     }
 }
 
@@ -124,8 +118,9 @@ fn without_outcome() -> CallError {
     CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a batched call returned no result"))
 }
 
-/// A command of a batch, who asks for it, and its key.
-type Item<'a> = Result<(Command<'a>, Cow<'a, CacheClient>, Bytes), ServiceError>;
+/// A command of a batch, and its key. Few commands have a consistency level or request ID of their own, and with it
+/// their own client, so that is boxed.
+type Item<'a> = Result<(Command<'a>, Option<Box<CacheClient>>, Bytes), ServiceError>;
 
 /// What the headers of a message say of all its commands.
 pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> Result<CacheClient, ServiceError> {
@@ -154,15 +149,20 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
     let items = fields.iter().enumerate().map(|(place, fields)| read(client.for_place(place)?, fields));
     let items: Vec<Item<'_>> = items.collect();
     let mut calls = Vec::with_capacity(items.len());
-    calls.extend(items.iter().flatten().map(|(command, client, key)| client.one_call(key.clone(), command)));
+    calls.extend(
+        items
+            .iter()
+            .flatten()
+            .map(|(command, own, key)| own.as_deref().unwrap_or(client).one_call(key.clone(), command)),
+    );
     let mut replies = client.call_all(calls).await.into_iter();
     let mut answers = Vec::from(&br#"{"answers":["#[..]);
     for (number, item) in items.into_iter().enumerate() {
         let answer = match item {
-            Ok((command, client, key)) => match replies.next() {
+            Ok((command, own, key)) => match replies.next() {
                 // Its owner is of a release before: by itself it is asked in that one's words.
                 Some(Err(CallError::Service(error))) if is_unknown(&error) => {
-                    shown(&command, client.run(key, &command).await)
+                    shown(&command, own.as_deref().unwrap_or(client).run(key, &command).await)
                 }
                 Some(reply) => shown(&command, reply),
                 None => Bytes::new(),
@@ -226,7 +226,8 @@ fn read<'a>(mut client: Cow<'a, CacheClient>, fields: &'a Result<Fields<'a>, Ser
     if let Some(name) = asked.name {
         client = Cow::Owned(client.into_owned().with_request_id(name));
     }
-    Ok((asked.command, client, key))
+    let own = if let Cow::Owned(client) = client { Some(Box::new(client)) } else { None };
+    Ok((asked.command, own, key))
 }
 
 fn shown(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {

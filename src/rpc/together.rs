@@ -59,23 +59,24 @@ impl Router {
         }
         let answered_bytes = AtomicUsize::new(0);
         let mut outcomes: Vec<Option<Result<Reply, CallError>>> = Vec::with_capacity(calls.len());
-        let mut left = Vec::new();
-        for (place, (call, tried)) in calls.into_iter().zip(tried).enumerate() {
-            outcomes.push(match tried {
+        for tried in &mut tried {
+            outcomes.push(match tried.take() {
                 Some(Try::Done(result)) => {
                     count(&answered_bytes, &result);
                     Some(result)
                 }
-                tried => {
-                    left.push((place, call, tried));
+                unfinished => {
+                    *tried = unfinished;
                     None
                 }
             });
         }
-        // A call's future takes kilobytes: it is made only once it is its turn.
-        let (mut left, mut running) = (left.into_iter(), FuturesUnordered::new());
+        // The unfinished calls stay in place, and each gets its future, which takes kilobytes, only when it starts.
+        // A large batch would otherwise hold every call twice.
+        let (mut left, mut running) = (calls.into_iter().zip(tried).enumerate(), FuturesUnordered::new());
         loop {
-            for (place, call, tried) in left.by_ref().take(ALONE_AT_ONCE - running.len()) {
+            let unfinished = left.by_ref().filter(|(place, _)| outcomes[*place].is_none());
+            for (place, (call, tried)) in unfinished.take(ALONE_AT_ONCE - running.len()) {
                 running.push(self.end(call, tried, &answered_bytes).map(move |result| (place, result)));
             }
             let Some((place, result)) = running.next().await else { break };

@@ -40,10 +40,7 @@ pub enum AdminError {
         reason: String,
     },
     /// Others kept changing the same key.
-    #[error(
-        "could not confirm the update of key '{key}' in {tries} attempts (concurrent changes or timeouts): retry \
-         the command"
-    )]
+    #[error("not applied: other clients changed key '{key}' during all {tries} attempts; retry the command")]
     Contended {
         /// Which.
         key: String,

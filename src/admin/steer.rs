@@ -124,6 +124,11 @@ impl Admin {
             let config = ConfigView::from(&wanted);
             return Ok(Change { changed, config, notes: wish.notes(&state, &wanted) });
         }
+        if tried {
+            // A write without a response may have been applied, which `Contended` would deny.
+            let what = "the update of the ring's settings, which may have been applied,".to_owned();
+            return Err(AdminError::Timeout { what, limit: self.timeout });
+        }
         Err(AdminError::Contended { key: Key::Config.text(), tries: TRIES })
     }
 }

@@ -10,6 +10,7 @@ use super::client::ClientArgs;
 use super::entry;
 use super::fields::{field, is, shown};
 use super::output::{Done, Output, printable};
+use crate::types::{ErrorCode, Executed};
 
 pub(super) const GET_EXAMPLES: &str = "\
 Prints one line per existing key: the key, a tab and the value. Exits with code 10 if any key is
@@ -68,23 +69,32 @@ fn show(
     (keys, answers): (&[&str], &[Box<RawValue>]),
     line: impl Fn(&str, &RawValue) -> Result<Option<String>, Failure>,
 ) -> Done {
-    let mut failed: Option<String> = None;
     for (key, answer) in keys.iter().zip(answers) {
-        let error = field(answer, "error")?.map(|error| field(error, "message")).transpose()?.flatten().map(shown);
-        if let Some(error) = &error {
-            failed.get_or_insert(format!("'{}': {error}", printable(key)));
-        }
         if output.json {
             output.line(answer.get())?;
-        } else if error.is_none()
+        } else if field(answer, "error")?.is_none()
             && let Some(line) = line(key, answer)?
         {
             output.value(&line)?;
         }
     }
-    failed.map_or(Ok(()), |why| {
-        Err(Failure::new(Code::TryAgain, format!("some keys failed, starting with {why}")).into())
-    })
+    failure(keys, answers)?.map_or(Ok(()), |failure| Err(failure.into()))
+}
+
+/// The error to exit with. An unknown outcome takes precedence, because scripts retry after [`Code::TryAgain`].
+fn failure(keys: &[&str], answers: &[Box<RawValue>]) -> Result<Option<Failure>, Failure> {
+    let mut first = None;
+    for (key, answer) in keys.iter().zip(answers) {
+        let Some(error) = field(answer, "error")? else { continue };
+        let text = |name| field(error, name).map(|value| value.map(shown).unwrap_or_default());
+        let message = format!("some keys failed, including '{}': {}", printable(key), text("message")?);
+        let executed = ErrorCode::named(&text("code")?).map_or(Executed::Perhaps, ErrorCode::executed);
+        if matches!(executed, Executed::Perhaps | Executed::Before) {
+            return Ok(Some(Failure::new(Code::Unknown, message)));
+        }
+        first.get_or_insert(Failure::new(Code::TryAgain, message));
+    }
+    Ok(first)
 }
 
 pub(super) async fn get(KeysArgs { keys, client }: KeysArgs) -> Done {
@@ -128,4 +138,22 @@ pub(super) async fn delete(KeysArgs { keys, client }: KeysArgs) -> Done {
         let deleted = is(answer, "deleted", "true")?;
         Ok(Some(if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") }))
     })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_of_any_key_decides_the_exit_code() {
+        let exit_code = |codes: [Option<&str>; 2]| {
+            let answer = |code: Option<&str>| code.map_or(json!({}), |code| json!({"error": {"code": code}}));
+            let answers = codes.map(|code| serde_json::value::to_raw_value(&answer(code)).unwrap());
+            failure(&["a", "b"], &answers).unwrap().map(|failure| failure.code)
+        };
+        assert_eq!(exit_code([None, None]), None);
+        assert_eq!(exit_code([None, Some("unavailable")]), Some(Code::TryAgain));
+        assert_eq!(exit_code([Some("unavailable"), Some("unknown")]), Some(Code::Unknown));
+    }
 }

@@ -49,6 +49,10 @@ cp Cargo.lock "$into/source/Cargo.lock"
 mkdir -p "$into/source/today/src"
 echo '//! Nothing.' >"$into/source/today/src/lib.rs"
 sed -e '/^\[\[/,/^$/d' -e '/^default-run/d' Cargo.toml >"$into/source/today/Cargo.toml"
+# Today's profiles replace the release's: with other settings, every dependency would be compiled a second time.
+sed '/^\[profile\./,/^$/d' "$into/source/Cargo.toml" >"$into/source/manifest"
+sed -n '/^\[profile\./,/^$/p' Cargo.toml >>"$into/source/manifest"
+mv "$into/source/manifest" "$into/source/Cargo.toml"
 cat >>"$into/source/Cargo.toml" <<END
 
 [dev-dependencies.today]

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The steps of `make verify`, each a target of the Makefile, and how long each took.
+# The steps of `make checks`, each a target of the Makefile, and how long each took.
 #
 # Tests on real servers wait most of the time. What only computes runs beside them, and gives way to them: so both cores are
 # busy, and no lease ends for want of one. What measures runs alone.
@@ -25,10 +25,10 @@ steps() {
     for step in "$@"; do
         begin=$SECONDS
         if ! $make --no-print-directory "$step"; then
-            echo "make verify: failed at $step"
+            echo "make checks: failed at $step"
             return 1
         fi
-        echo "make verify: $step took $((SECONDS - begin)) s"
+        echo "make checks: $step took $((SECONDS - begin)) s"
     done
 }
 
@@ -53,9 +53,7 @@ beside() {
     return "$failed"
 }
 
-steps format-check deny build &&
-    make="$make --old-file=build" &&
-    beside "test-waiting faults-short" "build-optimised clippy" &&
-    beside "test-alone" "sim-short test-computing docs light" &&
-    steps bench-short bench-check busy-short || exit 1
-echo "make verify: all passed in $SECONDS s"
+steps format-check deny build-checks build-optimised &&
+    beside "faults-short" "sim-short" &&
+    steps clippy docs light bench-short bench-check busy-short || exit 1
+echo "make checks: all passed in $SECONDS s"

@@ -73,15 +73,15 @@
 //! 3. Every node and client sees the claim in its watch ([`coord::Follower`]), and routes there from then on.
 
 // What all fronts share is there for those that are left out, too.
-#![cfg_attr(not(feature = "program"), allow(dead_code, unused_imports))]
+#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
 
 pub mod admin;
 pub mod cache;
 mod cache_node;
-#[cfg(feature = "program")]
+#[cfg(feature = "cli")]
 pub mod cli;
 pub mod client;
-#[cfg(feature = "program")]
+#[cfg(feature = "cli")]
 pub mod config;
 pub mod connect;
 mod container;
@@ -102,7 +102,7 @@ pub mod service;
 pub mod sql;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(any(feature = "nkeys", feature = "program"))]
+#[cfg(any(feature = "nkeys", feature = "cli"))]
 mod text_file;
 pub mod types;
 
@@ -119,7 +119,12 @@ pub use rpc::{CallError, Caller, Reply, RoutedCall};
 pub use service::{BoxError, Chunks, Form, Grant, Release, Request, Service, ServiceError, json};
 pub use types::{Epoch, ErrorCode, FencingToken, NodeId, NodeName, PartitionCount, PartitionId, RingName};
 
-/// The code of that page, compiled as it stands.
+/// Compiles the README's Rust example.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
+
+/// Compiles the examples of the library guide.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/guides/own-service.md")]
 struct Embedding;

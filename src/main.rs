@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 /// Resident memory stays near what the node holds: see docs/internals/decisions/0002-memory.md for what was measured.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

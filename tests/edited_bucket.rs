@@ -43,7 +43,7 @@ async fn whole(nodes: &[NodeProcess]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_outlive_an_edit_of_the_bucket_between_two_restarts_of_nats() {
-    let Some(program) = other_creation_server("an edited bucket under a ring") else { return };
+    let program = other_creation_server();
     let mut server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let spawn = |name| NodeProcess::spawn(name, &server.url(), &["--lease", "3s"]);
     let nodes = ["node-1", "node-2", "node-3"].map(spawn);
@@ -74,6 +74,6 @@ async fn entries_outlive_an_edit_of_the_bucket_between_two_restarts_of_nats() {
         assert_eq!((answer.status, &answer.json()["value"]), (200, &json!(key)), "key-{key}");
     }
     for node in &nodes {
-        assert!(!node.log().contains("the store is not what it was"), "{}", node.log());
+        assert!(!node.log().contains("lost or rolled back; resuming"), "{}", node.log());
     }
 }

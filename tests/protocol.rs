@@ -2,9 +2,15 @@
 //! the documents leads somewhere.
 #![allow(clippy::unwrap_used)]
 
+#[allow(unreachable_pub)]
+#[path = "common/documents.rs"]
+mod documents;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use documents::documents;
 
 /// What shortens a path in the failure tables, and what it stands for; other files are below `tests/`.
 const SHORT: [(&str, &str); 3] = [("m/", "src/ring/machine/tests/"), ("c/", "src/replica/tests/"), ("n/", "src/node/")];
@@ -103,7 +109,7 @@ fn a_test_that_is_not_there_or_is_not_one_alone_is_noticed() {
     assert!(missing("nowhere.rs", "a").unwrap().contains("no file nowhere.rs"));
     assert!(missing("main.rs", "a").unwrap().contains("main.rs may be tests/"));
     assert!(missing("protocol.rs", "no_such").unwrap().contains("has 0 tests"));
-    assert!(missing("protocol.rs", "").unwrap().contains("has 4 tests"));
+    assert!(missing("protocol.rs", "").unwrap().contains("has 6 tests"));
     assert!(missing("protocol.rs", "root").is_some(), "no test");
     assert_eq!(missing("protocol.rs", "a_test_that_is_not_there"), None);
     assert_eq!(named_tests("| `on_own` | `m/moves.rs::a_claim` |"), [("m/moves.rs", "a_claim")]);
@@ -117,17 +123,6 @@ fn anchors(page: &str) -> BTreeSet<String> {
         kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
     };
     headings.map(anchor).collect()
-}
-
-fn documents() -> Vec<String> {
-    let mut found = vec!["README.md".to_owned(), "CONTRIBUTING.md".to_owned(), "CHANGELOG.md".to_owned()];
-    for folder in ["docs", "docs/internals/decisions"] {
-        let names = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
-        let pages =
-            names.map(|name| format!("{folder}/{}", name.to_string_lossy())).filter(|name| name.ends_with(".md"));
-        found.extend(pages);
-    }
-    found
 }
 
 #[test]
@@ -152,4 +147,29 @@ fn every_link_between_the_documents_leads_somewhere() {
         }
     }
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+}
+
+#[test]
+fn the_index_links_to_every_page_of_the_manual() {
+    let indexes = text("docs/README.md") + &text("docs/internals/decisions/README.md");
+    let link =
+        |page: &str| format!("]({}", page.trim_start_matches("docs/").trim_start_matches("internals/decisions/"));
+    let pages = documents().into_iter().filter(|page| page.starts_with("docs/") && !page.ends_with("README.md"));
+    assert_eq!(pages.filter(|page| !indexes.contains(&link(page))).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+/// Table rows and lines of code cannot be wrapped.
+#[test]
+fn prose_is_wrapped_at_120_columns() {
+    let mut too_long = Vec::new();
+    for page in documents() {
+        let mut in_code = false;
+        for (index, line) in text(&page).lines().enumerate() {
+            in_code ^= line.starts_with("```");
+            if !in_code && !line.starts_with('|') && line.chars().count() > 120 {
+                too_long.push(format!("{page}:{}", index + 1));
+            }
+        }
+    }
+    assert_eq!(too_long, Vec::<String>::new());
 }

@@ -1,8 +1,7 @@
 //! A rolling upgrade from the program of an earlier commit to today's, and back down again, under traffic: no request
 //! fails, no entry is lost, and either program coordinates a ring in which the other one takes part.
 //!
-//! `scripts/previous.sh` builds the earlier program. Where it is not there the test is skipped, and says so loudly; where
-//! `NATS_RING_REQUIRE_PREVIOUS=1` is set (the checks of every change set it), that is a failure.
+//! `scripts/previous.sh` builds the earlier program. Without it these tests are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 mod common;
@@ -38,20 +37,16 @@ enum Program {
     New,
 }
 
-/// The earlier program, or `None` after saying that it is not there.
-fn previous() -> Option<PathBuf> {
+/// The earlier program. Skips the test if it has not been built.
+fn previous() -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("previous");
     let commit = std::fs::read_to_string(folder.join("commit")).unwrap_or_default();
     let program = folder.join("nats-ring");
-    if program.is_file() && !commit.is_empty() {
-        eprintln!("the earlier program is that of commit {}", commit.trim());
-        return Some(program);
+    if !program.is_file() || commit.is_empty() {
+        common::skip::skip("the previous release of nats-ring");
     }
-    let required = std::env::var("NATS_RING_REQUIRE_PREVIOUS").is_ok_and(|v| v == "1");
-    let program = program.display();
-    assert!(!required, "NATS_RING_REQUIRE_PREVIOUS=1, and there is no {program}: run scripts/previous.sh");
-    eprintln!("\n**** SKIPPED: the rolling upgrade: there is no {program} (scripts/previous.sh builds it) ****\n");
-    None
+    eprintln!("the earlier program is that of commit {}", commit.trim());
+    program
 }
 
 /// A ring of three whose nodes are replaced one by one.
@@ -263,7 +258,7 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
 /// Eviction and takeover over the border between the two, in both directions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_program_evicts_the_other_one_that_was_killed_and_takes_over_from_it() {
-    let Some(previous) = previous() else { return };
+    let previous = previous();
     let mut cluster = Cluster::new(previous);
     cluster.join(Program::Old, "node-1").await;
     cluster.join(Program::New, "node-2").await;
@@ -283,7 +278,7 @@ async fn either_program_evicts_the_other_one_that_was_killed_and_takes_over_from
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_and_loses_no_entry() {
-    let Some(previous) = previous() else { return };
+    let previous = previous();
     let mut cluster = Cluster::new(previous);
     let front = Arc::clone(&cluster.front);
     for name in ["node-1", "node-2", "node-3"] {
@@ -331,7 +326,7 @@ async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_an
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_earlier_program_left_in_files_is_there_once_todays_starts() {
     const KEPT: usize = 200;
-    let Some(previous) = previous() else { return };
+    let previous = previous();
     let (server, folders, http) = (NatsServer::start(), tempfile::tempdir().unwrap(), Http::new());
     let start = |program: &Path| {
         ["node-1", "node-2", "node-3"].map(|name| {

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from ground import Ground, Ring, output, wrk
 
 # The tasks of which a node has one, by their functions.
-SINGLE_TASKS = {"the reader of its subject": r"Entrance>?::read_own::\{\{closure\}\}", "its connection to NATS": r"ProcessFut as .*::poll"}
+SINGLE_TASKS = {"Request reader task": r"Entrance>?::read_own::\{\{closure\}\}", "NATS connection task": r"ProcessFut as .*::poll"}
 CORES = [8, 32]
 
 
@@ -26,6 +26,6 @@ def scaling(ground: Ground, keys: list[str]) -> str:
         gains = [100 / max(100 / cores, *shares) for cores in CORES]
         return " | ".join([f"| {what}", *(f"{share:.0f} %" for share in shares), *(f"{gain:.1f} ×" for gain in gains)]) + " |"
 
-    head = " | ".join(["| reads", *SINGLE_TASKS, *(f"{cores} cores" for cores in CORES)]) + " |\n|---|---|---|---|---|"
-    over_http = row("over HTTP, at the owner", lambda: wrk(ring.ports[0], "GET"), False)
-    return "\n".join([head, over_http, row("routed, 256 in flight", lambda: ring.bench(256, keys=100), True)])
+    head = " | ".join(["| Reads", *SINGLE_TASKS, *(f"{cores} cores" for cores in CORES)]) + " |\n|---|---|---|---|---|"
+    over_http = row("HTTP at the owner", lambda: wrk(ring.ports[0], "GET"), False)
+    return "\n".join([head, over_http, row("Library, 256 in flight", lambda: ring.bench(256, keys=100), True)])

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+#[cfg(feature = "jemalloc")]
 use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
 
 use crate::container::resident_bytes;
 
 /// What becomes of freed pages: by default they stay with the process for ten seconds, and then for as long as nobody needs them.
+#[cfg(feature = "jemalloc")]
 const DECAYS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
 /// How long they stay where there is room: given back at once, they were two fifths of what a batch of reads cost.
 const KEPT_MS: isize = 1000;
@@ -44,6 +46,13 @@ pub(super) async fn keep_freed_memory_while_there_is_room(memory_bytes: u64, ent
     }
 }
 
+/// The system allocator has no such settings.
+#[cfg(not(feature = "jemalloc"))]
+fn set_decays(_dirty_ms: isize) -> Result<(), std::convert::Infallible> {
+    Ok(())
+}
+
+#[cfg(feature = "jemalloc")]
 fn set_decays(dirty_ms: isize) -> Result<()> {
     let set = |name: String| name.name().write(if name.contains("dirty") { dirty_ms } else { 0 });
     // Of the arenas to come, then of those that are there; not all of them are yet.

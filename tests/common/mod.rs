@@ -2,14 +2,18 @@
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 pub mod bulk;
+pub mod cli;
+pub mod documents;
 pub mod eventually;
 pub mod http;
 pub mod identity;
 pub mod nats_server;
 pub mod node;
+pub mod ports;
 pub mod postgres;
 pub mod proxy;
 pub mod recorder;
 pub mod routes;
 pub mod sink;
+pub mod skip;
 pub mod traffic;

@@ -1,11 +1,8 @@
 //! Real NATS servers for tests: started on free ports with a store of their own, stopped, killed, frozen, restarted
 //! with their files, and gone when dropped.
 
-#![allow(clippy::print_stderr)] // a test that is skipped says so
-
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
@@ -14,6 +11,10 @@ use std::time::{Duration, Instant};
 use nats_ring::connect::{ConnectOptions, Connection};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::TempDir;
+
+use super::cli::{nats_server, root};
+use super::ports::free_ports;
+use super::skip::skip;
 
 /// How long a server may take to say that it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -165,7 +166,7 @@ impl NatsServer {
             self.name, self.options.extra
         );
         std::fs::write(&config, text).unwrap();
-        let mut child = Command::new(self.options.program.clone().unwrap_or_else(binary))
+        let mut child = Command::new(self.options.program.clone().unwrap_or_else(nats_server))
             .arg("-c")
             .arg(&config)
             .stdin(Stdio::null())
@@ -299,42 +300,17 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Ports that were free a moment ago, outside the range from which the system takes ports for outgoing connections.
-pub fn free_ports(count: usize) -> Vec<u16> {
-    let mut held: Vec<TcpListener> = Vec::new();
-    while held.len() < count {
-        held.extend(TcpListener::bind(("127.0.0.1", rand::random_range(10_000..32_000))).ok());
+/// Another version of the server, from `nats/install.sh --old-servers`. Skips the test if it is not installed.
+pub fn old_server(version: &str) -> PathBuf {
+    let file = root().join("nats/.bin").join(version).join("nats-server");
+    if !file.is_file() {
+        skip(&format!("nats-server {version}"));
     }
-    held.iter().map(|listener| listener.local_addr().unwrap().port()).collect()
+    file
 }
 
-/// Another version of the server, as `nats/install.sh --old-servers` brings it, or `None` after saying that `what` is
-/// skipped. The checks of every change set `NATS_RING_REQUIRE_OLD_SERVERS=1`: there it must be there.
-pub fn old_server(version: &str, what: &str) -> Option<PathBuf> {
-    let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("nats/.bin").join(version).join("nats-server");
-    if file.is_file() {
-        return Some(file);
-    }
-    let required = std::env::var("NATS_RING_REQUIRE_OLD_SERVERS").is_ok_and(|v| v == "1");
-    assert!(!required, "{what}: no nats-server {version}, and NATS_RING_REQUIRE_OLD_SERVERS=1");
-    eprintln!("\n**** SKIPPED: {what}: no nats-server {version} (nats/install.sh --old-servers brings it) ****\n");
-    None
-}
-
-/// A server that tells another time of creation once a stream was edited between two restarts: the one that the
-/// environment names, or the oldest accepted line, which does so.
-pub fn other_creation_server(what: &str) -> Option<PathBuf> {
-    std::env::var_os("NATS_RING_NATS_SERVER").map(PathBuf::from).or_else(|| old_server("2.11.11", what))
-}
-
-/// The server's program: named by the environment, fetched by the install script, or on PATH.
-fn binary() -> PathBuf {
-    if let Some(named) = std::env::var_os("NATS_RING_NATS_SERVER") {
-        return named.into();
-    }
-    let fetched = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("nats/.bin/nats-server");
-    let on_path =
-        std::env::var_os("PATH").into_iter().flat_map(|path| std::env::split_paths(&path).collect::<Vec<_>>());
-    let mut candidates = std::iter::once(fetched).chain(on_path.map(|dir| dir.join("nats-server")));
-    candidates.find(|file| file.is_file()).expect("no nats-server found: run nats/install.sh")
+/// A server that reports a different creation time for a stream that was edited between two restarts: the one named
+/// by `NATS_RING_NATS_SERVER`, or the oldest supported release line.
+pub fn other_creation_server() -> PathBuf {
+    std::env::var_os("NATS_RING_NATS_SERVER").map_or_else(|| old_server("2.11.11"), PathBuf::from)
 }

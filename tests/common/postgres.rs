@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::nats_server::free_ports;
+use super::ports::free_ports;
+use super::skip::skip;
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 /// As whom it runs where the tests run as root, which it refuses: "nobody".
@@ -23,7 +24,7 @@ pub struct PostgresServer {
     process: Option<Child>,
 }
 
-/// Where its programs are; `None` where there are none, which is a failure where `NATS_RING_REQUIRE_POSTGRES=1`.
+/// The folder of the server programs, if they are installed.
 fn programs() -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut found: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
@@ -37,13 +38,9 @@ fn is_root() -> bool {
 }
 
 impl PostgresServer {
-    pub fn start() -> Option<Self> {
-        let Some(programs) = programs() else {
-            let required = std::env::var("NATS_RING_REQUIRE_POSTGRES").is_ok_and(|value| value == "1");
-            assert!(!required, "there is no PostgreSQL: apt-get install postgresql");
-            eprintln!("**** SKIPPED: there is no PostgreSQL: apt-get install postgresql ****");
-            return None;
-        };
+    /// Skips the test if PostgreSQL is not installed.
+    pub fn start() -> Self {
+        let programs = programs().unwrap_or_else(|| skip("PostgreSQL"));
         let folder = tempfile::tempdir().unwrap();
         std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         if is_root() {
@@ -55,7 +52,7 @@ impl PostgresServer {
         let made = initdb.args(["--locale", "C"]).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         server.start_again();
-        Some(server)
+        server
     }
 
     fn program(&self, name: &str) -> Command {

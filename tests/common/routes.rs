@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use super::nats_server::{NatsCluster, free_ports};
+use super::nats_server::NatsCluster;
+use super::ports::free_ports;
 use super::proxy::{Link, Proxy};
 
 /// The routes: each on the way from one server to another, by their numbers.

@@ -9,12 +9,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::cli::{free_ports, nats_server, root};
+use super::cli::{nats_server, root};
+use super::common::ports::free_ports;
 use super::eventually::eventually;
 
 /// The ports that the documentation and the configurations name.
-const DOCUMENTED_PORTS: [u16; 16] =
-    [4222, 4223, 4224, 4322, 6222, 6223, 6224, 8080, 8081, 8082, 8083, 8084, 8222, 8223, 8224, 8322];
+const DOCUMENTED_PORTS: [u16; 21] = [
+    4222, 4223, 4224, 4322, 6222, 6223, 6224, 8080, 8081, 8082, 8083, 8084, 8085, 8086, 8087, 8088, 8089, 8222, 8223,
+    8224, 8322,
+];
 
 /// Free ports in place of the documented ones, the same for the same.
 #[derive(Debug, Clone)]

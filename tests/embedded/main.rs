@@ -10,14 +10,12 @@
     unreachable_pub
 )]
 
-#[path = "../common/cli.rs"]
-mod cli;
 #[path = "../common/mod.rs"]
 mod common;
 #[path = "../common/server_conf.rs"]
 mod server_conf;
 
-use common::eventually;
+use common::{cli, eventually};
 
 mod bundles;
 mod bus_conformance;

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_nats_cli_lists_two_instances_and_shows_their_figures() {
-    let Some(cli) = cli::nats_cli("discovery as the nats CLI sees it") else { return };
+    let cli = cli::nats_cli();
     let server = NatsServer::start();
     let shutdown = CancellationToken::new();
     let mut running = Vec::new();

@@ -7,8 +7,9 @@ use nats_ring::coord::{Key, Lease, LeaseState, Record};
 use nats_ring::types::NodeName;
 
 use crate::common::eventually::eventually;
-use crate::common::nats_server::{NatsCluster, free_ports};
+use crate::common::nats_server::NatsCluster;
 use crate::common::node::NodeProcess;
+use crate::common::ports::free_ports;
 use crate::common::proxy::{Link, Proxy};
 use crate::common::routes::Routes;
 use crate::world::{BUCKET, Bucket, DEFAULT_LEASE, SETTLE_LIMIT, STREAM, all, all_read, set, settled, start};
@@ -92,7 +93,7 @@ async fn was_left() -> bool {
     assert_eq!(settled(&everybody, ELECTION_LIMIT).await, table, "same owners, same epochs");
     let log_of_any = |what: &str| nodes.iter().any(|node| node.log().contains(what));
     assert!(!log_of_any("lease lost"), "a lease was lost");
-    log_of_any("trying another one")
+    log_of_any("trying another server")
 }
 
 /// Three servers that tell nobody of each other's addresses: who is given one of them knows one of them.
@@ -121,7 +122,7 @@ async fn a_node_that_knows_only_the_leader_and_that_is_cut_off_says_that_all_ser
     let nodes = start(&cluster.server(0).url(), &["node-1"], &["--lease", "2s"]).await;
     lead(&mut cluster, 0).await;
     [1, 2].into_iter().for_each(|other| cluster.server(other).kill9());
-    nodes[0].wait_log("name all servers of the cluster", DEFAULT_LEASE * 2).await;
+    nodes[0].wait_log("list all servers of the cluster", DEFAULT_LEASE * 2).await;
 }
 
 /// The number of the server that creates streams and consumers, by what the servers last said of it.

@@ -132,7 +132,7 @@ async fn a_restart_under_the_same_name_right_after_kill_9_waits_for_the_old_leas
     nodes.remove(1).kill9();
     let killed = Instant::now();
     let again = NodeProcess::spawn("node-2", &server.url(), &[]);
-    again.wait_log("waiting for its lease to run out", DEFAULT_LEASE).await;
+    again.wait_log("waiting for its lease to expire", DEFAULT_LEASE).await;
     again.wait_ready(SETTLE_LIMIT).await;
     // Its heartbeat went out at most a sixth of a lease before the kill.
     assert!(killed.elapsed() >= DEFAULT_LEASE * 5 / 6, "ready after {:?}: it did not wait", killed.elapsed());

@@ -56,7 +56,7 @@ async fn keep_adding(urls: Vec<String>, (first, added): (usize, Added), stop: Ar
 }
 
 async fn counted_in(mode: &str) {
-    let Some(mut database) = PostgresServer::start() else { return };
+    let mut database = PostgresServer::start();
     database.query("create table counts(id int primary key, n bigint)");
     let folder = tempfile::tempdir().unwrap();
     let settings = database.settings(folder.path(), &STORE.replace("MODE", mode));

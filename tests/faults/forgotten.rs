@@ -135,7 +135,7 @@ async fn all_entries_are_there_after_all_nodes_were_killed_and_what_was_deleted_
         nodes = start(&server.url(), &["node-3", "node-1", "node-2"], &flags).await;
         // Killed sooner, a node may still have been writing down what it had received.
         for node in nodes.iter().filter(|_| round == 1) {
-            assert!(!node.log().contains("but not all of them"), "{round}: {}", node.log());
+            assert!(!node.log().contains("some replicas or recent writes are missing"), "{round}: {}", node.log());
         }
         let read = read_all(&nodes[0], stay).await;
         assert!(read.iter().all(|read| *read == Read::Value(value.clone())), "{round}: {read:?}");

@@ -32,18 +32,19 @@ async fn requests_for_partitions_whose_copies_are_all_lost_are_refused_at_once_w
     while (refused.is_empty() || served == 0) && began.elapsed() < SETTLE_LIMIT {
         let answers = join_all(keys().iter().map(ask)).await;
         served = answers.iter().filter(|(_, answer, _)| answer.status == 200).count();
-        refused = answers.into_iter().filter(|(_, answer, _)| answer.text().contains("every copy is lost")).collect();
+        refused =
+            answers.into_iter().filter(|(_, answer, _)| answer.text().contains("all replicas are lost")).collect();
     }
     assert!(!refused.is_empty() && served > 0, "{} refused, {served} served", refused.len());
     // That one may have been asked before the loss was known.
     let (key, answer, took) = ask(refused[0].0).await;
     assert!(took < AT_ONCE, "{took:?}");
     assert_eq!(answer.status, 503, "{}", answer.text());
-    assert!(answer.text().contains("it starts empty in "), "{}", answer.text());
+    assert!(answer.text().contains("the partition starts empty in "), "{}", answer.text());
     let request = client.request(format!("cache-platform.key.get.{key}"), "".into());
     let told = tokio::time::timeout(AT_ONCE, request).await.expect("an answer at once").unwrap();
     let told: Value = serde_json::from_slice(&told.payload).unwrap();
     assert_eq!(told["error"]["code"], "unavailable", "{told}");
-    assert!(told["error"]["message"].as_str().unwrap().contains("every copy is lost"), "{told}");
+    assert!(told["error"]["message"].as_str().unwrap().contains("all replicas are lost"), "{told}");
     assert_eq!(http.get(&last.url("/ready").await).await.unwrap().status, 200, "it serves others");
 }

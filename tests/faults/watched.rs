@@ -74,7 +74,11 @@ async fn a_killed_node_is_taken_over_long_before_its_lease_is_over_and_comes_bac
         .await;
         eprintln!("{name} killed: all partitions written after {:?}", began.elapsed());
         assert_eq!(nodes[killed].wait_exit(SOON).await, Some(137), "{}", nodes[killed].log());
-        assert!(nodes[killed].log().contains("the node has died, and the others know"), "{}", nodes[killed].log());
+        assert!(
+            nodes[killed].log().contains("node process died; other nodes were notified"),
+            "{}",
+            nodes[killed].log()
+        );
         nodes[killed] = spawn(&server, name);
         nodes[killed].wait_ready(SOON).await;
         copied(&nodes).await;
@@ -121,9 +125,13 @@ async fn a_supervisor_ends_the_life_that_a_killed_node_was_in_and_no_other() {
     settled(&[&node, &other], SETTLE_LIMIT).await;
     assert_eq!(ended(&server, &file).await.0, Some(11), "it lives");
     node.kill9();
-    assert_eq!(ended(&server, &file).await, (Some(0), "node-1 has died, and the others know\n".to_owned()));
+    let revoked = "revoked the lease of node-1; the other nodes will take over its partitions\n";
+    assert_eq!(ended(&server, &file).await, (Some(0), revoked.to_owned()));
     settled(&[&other], SOON).await;
-    assert_eq!(ended(&server, &file).await, (Some(0), "the others knew of node-1 already\n".to_owned()));
+    assert_eq!(
+        ended(&server, &file).await,
+        (Some(0), "nothing to do: the lease of node-1 has already ended\n".to_owned())
+    );
     let again = start();
     again.wait_ready(SOON).await;
     assert_eq!(ended(&server, &file).await.0, Some(11), "another life, which goes on");
@@ -131,6 +139,6 @@ async fn a_supervisor_ends_the_life_that_a_killed_node_was_in_and_no_other() {
     assert_eq!(again.wait_exit(SOON).await, Some(0), "{}", again.log());
     assert_eq!(
         ended(&server, &file).await,
-        (Some(0), "no node to speak of: it had left, or never was in the ring\n".to_owned())
+        (Some(0), "nothing to do: the node has already left the ring, or never joined it\n".to_owned())
     );
 }

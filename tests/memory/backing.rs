@@ -178,7 +178,7 @@ async fn a_store_that_fails_hangs_or_panics_is_named_and_the_next_one_who_asks_l
     refused("the table is away").await;
     world.table.is_away.store(false, Ordering::SeqCst);
     world.table.takes_ms.store(100_000, Ordering::SeqCst);
-    refused("no answer within 1s").await;
+    refused("no response within 1s").await;
     world.table.takes_ms.store(0, Ordering::SeqCst);
     world.table.panics.store(true, Ordering::SeqCst);
     refused("panicked").await;

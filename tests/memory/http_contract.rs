@@ -188,7 +188,7 @@ async fn a_body_over_the_limit_is_refused_announced_or_in_pieces() {
 
     let pieces = (0..size / 1000).map(|_| Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 1000])));
     let pieces = Body::from_stream(futures::stream::iter(pieces));
-    set(&fake, pieces).await.refused(413, "too_large", "in pieces");
+    set(&fake, pieces).await.refused(413, "too_large", "in chunks");
 }
 
 #[tokio::test]
@@ -212,8 +212,8 @@ async fn a_missing_repeated_empty_long_or_undecodable_key_is_refused() {
     for endpoint in ["GET /get", "DELETE /delete", "GET /owner"] {
         ask(&fake, endpoint).await.refused(400, "bad_request", "\"key\" is missing");
         ask(&fake, &format!("{endpoint}?kex=1")).await.refused(400, "bad_request", "\"key\" is missing");
-        ask(&fake, &format!("{endpoint}?key=")).await.refused(400, "bad_request", "it is empty");
-        ask(&fake, &format!("{endpoint}?key")).await.refused(400, "bad_request", "it is empty");
+        ask(&fake, &format!("{endpoint}?key=")).await.refused(400, "bad_request", "\"key\" is empty");
+        ask(&fake, &format!("{endpoint}?key")).await.refused(400, "bad_request", "\"key\" is empty");
         ask(&fake, &format!("{endpoint}?key=a&key=b")).await.refused(400, "bad_request", "more than once");
         ask(&fake, &format!("{endpoint}?key=%ff")).await.refused(400, "bad_request", "UTF-8");
         ask(&fake, &format!("{endpoint}?key={long}")).await.refused(413, "too_large", "1025 bytes");
@@ -347,7 +347,7 @@ async fn the_process_is_healthy_whatever_the_ring_is() {
     for line in ["GET /health", "GET /health?scope=node", "HEAD /health"] {
         assert_eq!(ask(&fake, line).await.status, StatusCode::OK, "{line}");
     }
-    ask(&fake, "GET /health?scope=galaxy").await.refused(400, "bad_request", "'galaxy'; 'node' and 'ring'");
+    ask(&fake, "GET /health?scope=galaxy").await.refused(400, "bad_request", "'node' or 'ring', got 'galaxy'");
 }
 
 #[tokio::test]

@@ -77,7 +77,10 @@ async fn a_partition_all_copies_of_which_are_lost_says_what_it_waits_for_and_wha
     let fake = Fake::new().await;
     let partition = fake.partition(b"k").index();
     for (waits, expected) in [
-        (Waits::until_empty_start(vec![name("node-3")], 12.5), ("empty_start", json!(12.5), "starts empty by itself")),
+        (
+            Waits::until_empty_start(vec![name("node-3")], 12.5),
+            ("empty_start", json!(12.5), "starts empty automatically"),
+        ),
         (Waits::until_accepted(vec![name("node-3")]), ("acceptance", Value::Null, "nats-ring on-loss accept")),
     ] {
         fake.set_status(|s| s.partitions[partition].waits = Some(waits));

@@ -107,7 +107,7 @@ async fn bytes_come_back_with_type_tag_age_and_the_time_they_have() {
     ask(&fake, "GET /v1/keys/logo", &[], "").await.is(200, &expected, b"plain");
     ask(&fake, "DELETE /v1/keys/logo", &[], "").await.is(204, &[], b"");
     for line in ["GET /v1/keys/logo", "DELETE /v1/keys/logo", "POST /v1/keys/logo/persist"] {
-        ask(&fake, line, &[], "").await.refused(404, "not_found", "no entry");
+        ask(&fake, line, &[], "").await.refused(404, "not_found", "key not found");
     }
     ask(&fake, "HEAD /v1/keys/logo", &[], "").await.is(404, &[], b"");
 }
@@ -152,7 +152,7 @@ async fn an_increment_answers_with_the_sum_and_refuses_what_it_cannot_add() {
     }
     ask(&fake, "POST /v1/keys/n/incr", &["if-match: *"], "").await.refused(400, "bad_request", "if-match");
     let most = format!("POST /v1/keys/n/incr?by={}", i64::MAX);
-    ask(&fake, &most, &[], "").await.refused(400, "bad_request", "beyond");
+    ask(&fake, &most, &[], "").await.refused(400, "bad_request", "out of range");
     ask(&fake, "PUT /v1/keys/n", &["content-type: text/plain"], "7").await.status_is(204);
     let text = ("content-type", Some("text/plain"));
     ask(&fake, "POST /v1/keys/n/incr", &[], "").await.is(200, &[json], b"8");
@@ -189,7 +189,7 @@ async fn an_entry_is_appended_to_merged_replaced_read_longer_and_taken() {
         "version",
     );
     ask(&fake, "POST /v1/keys/log/take", &[], "").await.is(200, &[], br#"{"b":2}"#);
-    ask(&fake, "POST /v1/keys/log/take", &[], "").await.refused(404, "not_found", "no entry");
+    ask(&fake, "POST /v1/keys/log/take", &[], "").await.refused(404, "not_found", "key not found");
 }
 
 #[tokio::test]
@@ -207,7 +207,7 @@ async fn what_looks_like_a_time_to_live_is_taken_or_refused_with_its_right_place
         ask(&fake, line, headers, "w").await.refused(400, "bad_request", says);
     }
     clock.advance(Duration::from_secs(60));
-    ask(&fake, "GET /v1/keys/k", &[], "").await.refused(404, "not_found", "no entry");
+    ask(&fake, "GET /v1/keys/k", &[], "").await.refused(404, "not_found", "key not found");
 }
 
 #[tokio::test]
@@ -288,7 +288,7 @@ async fn bad_input_is_refused_saying_what_is_wrong_and_stores_nothing() {
     let many = format!("if-match: {}", vec!["\"4.1\""; 65].join(","));
     let put = "PUT /v1/keys/k";
     for (line, header, status, code, says) in [
-        ("PUT /v1/keys/", "", 400, "bad_request", "it is empty"),
+        ("PUT /v1/keys/", "", 400, "bad_request", "\"key\" is empty"),
         ("PUT /v1/keys/a%zz", "", 400, "bad_request", "'%zz'"),
         ("PUT /v1/keys/a%4", "", 400, "bad_request", "'%4'"),
         ("GET /v1/keys/a%", "", 400, "bad_request", "'%'"),
@@ -309,7 +309,7 @@ async fn bad_input_is_refused_saying_what_is_wrong_and_stores_nothing() {
         ("POST /v1/keys/k/touch", "", 400, "bad_request", "max-age=<seconds>"),
         ("POST /v1/keys/k", "", 405, "method_not_allowed", "/touch"),
         ("POST /v1/keys/touch", "", 405, "method_not_allowed", "/touch"),
-        ("POST /v1/keys//touch", "", 400, "bad_request", "it is empty"),
+        ("POST /v1/keys//touch", "", 400, "bad_request", "\"key\" is empty"),
         ("OPTIONS /v1/keys/k", "", 405, "method_not_allowed", "PUT /v1/keys/{key}"),
     ] {
         let headers: &[&str] = if header.is_empty() { &[] } else { &[header] };
@@ -360,10 +360,10 @@ async fn a_body_that_does_not_arrive_and_a_call_that_does_not_end_are_given_up()
     let put = |body: Body| Request::put("/v1/keys/k").body(body).unwrap();
     let never = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
     let slow = Answer::of(app.clone().oneshot(put(never)).await.unwrap()).await;
-    slow.refused(408, "timeout", "nothing was executed");
+    slow.refused(408, "timeout", "not executed: ");
     let pieces = (0..30).map(|_| Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 1000])));
     let pieces = Body::from_stream(futures::stream::iter(pieces));
-    Answer::of(app.clone().oneshot(put(pieces)).await.unwrap()).await.refused(413, "too_large", "in pieces");
+    Answer::of(app.clone().oneshot(put(pieces)).await.unwrap()).await.refused(413, "too_large", "in chunks");
     fake.becomes(Mood::Hangs);
     let hung = Answer::of(app.clone().oneshot(put("v".into())).await.unwrap()).await;
     hung.refused(504, "unknown", "may have been executed");
@@ -392,7 +392,7 @@ async fn a_reader_that_has_the_value_gets_no_body_and_writers_are_refused_with_4
         ("DELETE /v1/keys/k", "if-match: \"3.0\""),
         ("POST /v1/keys/k/persist", "if-match: \"3.0\""),
     ] {
-        ask(&fake, line, &[header], "v").await.refused(412, "precondition_failed", "nothing was executed");
+        ask(&fake, line, &[header], "v").await.refused(412, "precondition_failed", "not executed: ");
     }
     // Where there is nothing, nothing can be protected.
     ask(&fake, "DELETE /v1/keys/new", &["if-match: \"3.0\""], "").await.refused(404, "not_found", "");

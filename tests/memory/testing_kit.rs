@@ -186,7 +186,7 @@ async fn a_hook_that_hangs_ends_the_node_after_its_limit() {
 }
 
 #[tokio::test]
-#[should_panic(expected = "node node-1 runs already")]
+#[should_panic(expected = "node node-1 is already running")]
 async fn a_name_that_is_taken_is_refused() {
     let history = History::new();
     let ring = ring_of(&["node-1"], &history).await;
@@ -351,7 +351,7 @@ async fn nothing_is_left_when_the_ring_is_dropped() {
         tokio::task::yield_now().await;
     }
     assert_eq!(tasks(), before);
-    assert_eq!(handle.wait().await, Err(NodeError::GaveUp("the node's task is gone".to_owned())));
+    assert_eq!(handle.wait().await, Err(NodeError::GaveUp("the node's task has stopped".to_owned())));
     drop(handle);
     assert_eq!(Arc::strong_count(&history), 1, "services are let go of");
 }
@@ -370,7 +370,7 @@ async fn what_does_not_settle_says_why() {
 }
 
 #[tokio::test]
-#[should_panic(expected = "no node node-2 runs; there are: node-1")]
+#[should_panic(expected = "node node-2 is not running; running nodes: node-1")]
 async fn a_node_that_is_not_there_is_named_with_those_that_are() {
     ring_of(&["node-1"], &History::new()).await.pause("node-2");
 }

@@ -88,10 +88,10 @@ async fn user_and_password_work_as_flags_and_in_the_url_and_a_wrong_password_end
     accepted(home.path(), &["--nats", &in_url]).await;
     let wrong = format!("{SECRET}-not");
     let arguments = ["--nats", &plain, "--nats-user", "ring", "--nats-password", &wrong];
-    refused(home.path(), &arguments, 4, &["refused the credentials (user and password)"]).await;
+    refused(home.path(), &arguments, 4, &["rejected the credentials (user and password)"]).await;
     let wrong = format!("nats://ring:{SECRET}-not@{}", host(&server));
-    refused(home.path(), &["--nats", &wrong], 4, &["refused the credentials", &host(&server)]).await;
-    refused(home.path(), &["--nats", &plain], 4, &["refused the credentials (none)"]).await;
+    refused(home.path(), &["--nats", &wrong], 4, &["rejected the credentials", &host(&server)]).await;
+    refused(home.path(), &["--nats", &plain], 4, &["rejected the credentials (none)"]).await;
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn an_nkey_seed_works_and_another_users_or_a_broken_one_is_refused() {
         .await;
     let broken_seed = seed.replace('A', "B");
     let broken = written(&home, "broken.nk", &broken_seed);
-    for (file, says) in [(broken, "holds no nkey seed"), (home.path().join("absent.nk"), "cannot be read")] {
+    for (file, says) in [(broken, "no valid NKey seed"), (home.path().join("absent.nk"), "cannot read")] {
         let line = refused(home.path(), &["--nats", &server.url(), "--nats-nkey", text(&file)], 2, &[says]).await;
         assert!(line.contains(text(&file)) && !line.contains(&broken_seed[..20]), "{line}");
     }
@@ -140,7 +140,7 @@ async fn a_creds_file_works_in_operator_mode_and_a_strangers_or_unreadable_one_i
     let broken = written(&home, "broken.creds", &format!("{SECRET}\n"));
     for file in [broken, home.path().join("absent.creds"), home.path().to_owned()] {
         let arguments = ["--nats", &server.url(), "--nats-creds", text(&file)];
-        refused(home.path(), &arguments, 2, &["credentials file", text(&file), "cannot be used"]).await;
+        refused(home.path(), &arguments, 2, &["cannot use credentials file", text(&file)]).await;
     }
 }
 
@@ -213,30 +213,27 @@ async fn files_for_tls_that_cannot_be_used_are_named() {
     let (certificate, key) = (text(&own.certificate), text(&own.key));
     for (arguments, says) in [
         (vec!["--nats-ca", text(&absent)], text(&absent)),
-        (vec!["--nats-ca", text(&empty)], "holds no certificate"),
+        (vec!["--nats-ca", text(&empty)], "contains no certificate"),
         (vec!["--nats-cert", certificate, "--nats-key", text(&absent)], text(&absent)),
-        (vec!["--nats-cert", certificate, "--nats-key", certificate], "holds no private key"),
-        (vec!["--nats-cert", key, "--nats-key", key], "holds no certificate"),
-        (vec!["--nats-cert", certificate], "give both nats-cert and nats-key"),
-        (vec!["--nats-inbox-prefix", "_INBOX.>"], "no wildcards"),
+        (vec!["--nats-cert", certificate, "--nats-key", certificate], "contains no private key"),
+        (vec!["--nats-cert", key, "--nats-key", key], "contains no certificate"),
+        (vec!["--nats-cert", certificate], "set both nats-cert and nats-key"),
+        (vec!["--nats-inbox-prefix", "_INBOX.>"], "without wildcards"),
     ] {
         refused(home.path(), &arguments, 2, &[says]).await;
     }
 }
 
-/// Writes a context with the `nats` command line, `None` where there is none.
-fn add_context(home: &Path, what: &str, arguments: &[&str]) -> Option<()> {
-    let nats = nats_programs::nats_cli(what)?;
-    let mut command = Command::new(nats);
+/// Writes a context with the `nats` CLI.
+fn add_context(home: &Path, arguments: &[&str]) {
+    let mut command = Command::new(nats_programs::nats_cli());
     command.args(["context", "add"]).args(arguments).env("XDG_CONFIG_HOME", home).env("HOME", home);
     let output = command.output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Some(())
 }
 
 #[tokio::test]
 async fn a_context_of_the_nats_command_line_says_server_login_and_tls() {
-    let what = "contexts written by the nats command line";
     let home = nowhere();
     let authority = Authority::new("ours");
     let lines = format!("authorization {{ user: ring, password: {SECRET:?} }}\n");
@@ -245,10 +242,7 @@ async fn a_context_of_the_nats_command_line_says_server_login_and_tls() {
     let (url, file) = (server.url(), home.path().join("ca.pem"));
     let ca = text(&file);
     let all = ["--server", &url, "--user", "ring", "--password", SECRET, "--tlsca", ca, "--tlsfirst"];
-    let Some(()) = add_context(home.path(), what, &[&["prod", "--inbox-prefix", "_INBOX.ring"], &all[..]].concat())
-    else {
-        return;
-    };
+    add_context(home.path(), &[&["prod", "--inbox-prefix", "_INBOX.ring"], &all[..]].concat());
     accepted(home.path(), &["--context", "prod"]).await;
     // As a person might have edited it.
     let file = home.path().join("nats/context/prod.json");
@@ -257,7 +251,7 @@ async fn a_context_of_the_nats_command_line_says_server_login_and_tls() {
     accepted(home.path(), &["--context", "prod"]).await;
     // A flag wins over the context, and a login as a whole.
     let arguments = ["--context", "prod", "--nats-token", "wrong"];
-    refused(home.path(), &arguments, 4, &["refused the credentials (token)"]).await;
+    refused(home.path(), &arguments, 4, &["rejected the credentials (token)"]).await;
     let arguments = ["--context", "prod", "--nats", "nats://127.0.0.1:9", "--wait", "0s"];
     refused(home.path(), &arguments, 3, &["127.0.0.1:9"]).await;
 }
@@ -267,9 +261,7 @@ async fn the_selected_context_is_not_used_unless_it_is_named() {
     let home = nowhere();
     let server = server("");
     let arguments = ["other", "--server", "nats://127.0.0.1:9", "--select"];
-    if add_context(home.path(), "the selected context", &arguments).is_none() {
-        return;
-    }
+    add_context(home.path(), &arguments);
     accepted(home.path(), &["--nats", &server.url()]).await;
     refused(home.path(), &["--context", "other", "--wait", "0s"], 3, &["127.0.0.1:9"]).await;
 }
@@ -283,13 +275,13 @@ async fn contexts_that_cannot_be_followed_are_refused_by_the_field() {
         ("nsc", r#"{"nsc": "nsc://o/a/u"}"#, "nsc generate creds"),
         ("op", r#"{"creds": "op://vault/item"}"#, "--nats-creds"),
         ("domain", r#"{"jetstream_domain": "hub"}"#, "jetstream_domain is not supported"),
-        ("broken", &format!(r#"{{"password": "{SECRET}", "url": }}"#), "no JSON (line 1"),
-        ("number", &format!(r#"{{"password": "{SECRET}", "url": 7}}"#), "another type"),
-        ("half", r#"{"cert": "a.pem"}"#, "give both nats-cert and nats-key"),
+        ("broken", &format!(r#"{{"password": "{SECRET}", "url": }}"#), "invalid JSON (line 1"),
+        ("number", &format!(r#"{{"password": "{SECRET}", "url": 7}}"#), "wrong type"),
+        ("half", r#"{"cert": "a.pem"}"#, "set both nats-cert and nats-key"),
     ] {
         context(name, content);
         refused(home.path(), &["--context", name], 2, &[says]).await;
     }
     refused(home.path(), &["--context", "absent"], 2, &["'absent'", "absent.json", "nats context ls"]).await;
-    refused(home.path(), &["--context", "../socks"], 2, &["give the name of a context"]).await;
+    refused(home.path(), &["--context", "../socks"], 2, &["expected a context name"]).await;
 }

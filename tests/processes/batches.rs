@@ -85,11 +85,11 @@ async fn what_belongs_into_a_command_is_never_dropped_where_it_stands_beside_its
     node.wait_ready(READY).await;
     let (http, set) = (Http::new(), json!({"command": "set", "key": "k", "value": 1}));
     for (path, body, says) in [
-        ("/set?ttl=60", set.clone(), "of a command"),
+        ("/set?ttl=60", set.clone(), "in the command"),
         ("/set?nx=true", set.clone(), "if_absent"),
         ("/set?consistency=strong", set.clone(), "not_enough_replicas"),
         ("/v1/batch?ex=60", json!([set]), "ttl"),
-        ("/v1/batch", json!({"consistency": "strong", "commands": [set]}), "of a command"),
+        ("/v1/batch", json!({"consistency": "strong", "commands": [set]}), "in the command"),
     ] {
         let answer = http.post(&node.url(path).await, &body).await.unwrap().text();
         assert!(answer.contains("error") && answer.contains(says), "{path}: {answer}");

@@ -1,8 +1,7 @@
 //! The programs of `docs/guides/clients.md`, taken from the page as they stand and run against a real server and two nodes, with the
 //! mapping of `nats/mapping.conf` and without it: each prints what the page says.
 //!
-//! `scripts/client_deps.sh` brings their NATS clients. A language that is not there is skipped, and said so loudly; where
-//! `NATS_RING_REQUIRE_CLIENTS=1` is set (the checks of every change set it), that is a failure.
+//! `scripts/client_deps.sh` brings their NATS clients. The tests of a missing language are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 use crate::cli;
@@ -48,18 +47,14 @@ fn blocks(page: &str, heading: &str, fence: &str) -> Vec<String> {
     starts.map(|at| section[at..].split_once("```").unwrap().0.to_owned()).collect()
 }
 
-/// Where the clients of a language are, or `None` after saying that it is skipped.
-fn clients(language: &Language) -> Option<PathBuf> {
+/// The folder of a language's client. Skips the test if it is not installed.
+fn clients(language: &Language) -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let folder = target.join("clients").join(language.folder);
-    if folder.join(".client").is_file() {
-        return Some(folder);
+    if !folder.join(".client").is_file() {
+        crate::common::skip::skip(&format!("the NATS client for {}", language.folder));
     }
-    let required = std::env::var("NATS_RING_REQUIRE_CLIENTS").is_ok_and(|v| v == "1");
-    let folder = folder.display();
-    assert!(!required, "NATS_RING_REQUIRE_CLIENTS=1, and no client in {folder}: run scripts/client_deps.sh");
-    eprintln!("\n**** SKIPPED: the {} program: no client in {folder} (scripts/client_deps.sh) ****\n", language.folder);
-    None
+    folder
 }
 
 /// What the program prints. It stands in a folder below its client's, where each language finds it.
@@ -93,7 +88,8 @@ impl Drop for Running {
     }
 }
 
-async fn each_prints_what_the_page_says(conf: &str) {
+async fn assert_prints_what_the_page_shows(language: &Language, conf: &str) {
+    let clients = clients(language);
     let server = NatsServer::start_with(ServerOptions { extra: conf.to_owned(), ..ServerOptions::default() });
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &["--key-hash", "nats"]));
     for node in &nodes {
@@ -108,28 +104,34 @@ async fn each_prints_what_the_page_says(conf: &str) {
     let page = page();
     let expected = blocks(&page, "## Programs", "```text").remove(0);
     assert_eq!(expected.lines().count(), 6);
-    for language in &LANGUAGES {
-        let programs = blocks(&page, "## Programs", language.fence);
-        assert_eq!(programs.len(), 1, "{} programs in {}", programs.len(), language.folder);
-        if let Some(clients) = clients(language) {
-            assert_eq!(output(language, &clients, &programs[0], &server.url()).await, expected, "{}", language.folder);
-        }
-    }
+    let programs = blocks(&page, "## Programs", language.fence);
+    assert_eq!(programs.len(), 1, "{} programs in {}", programs.len(), language.folder);
+    assert_eq!(output(language, &clients, &programs[0], &server.url()).await, expected);
+}
+
+async fn assert_works_with_and_without_a_subject_mapping(language: &Language) {
+    assert_prints_what_the_page_shows(language, include_str!("../../nats/mapping.conf")).await;
+    assert_prints_what_the_page_shows(language, "").await;
 }
 
 #[tokio::test]
-async fn the_programs_print_what_the_page_says_where_the_server_maps_keys_to_owners() {
-    each_prints_what_the_page_says(include_str!("../../nats/mapping.conf")).await;
+async fn the_python_program_prints_what_the_page_shows() {
+    assert_works_with_and_without_a_subject_mapping(&LANGUAGES[0]).await;
 }
 
 #[tokio::test]
-async fn the_programs_print_the_same_without_a_mapping() {
-    each_prints_what_the_page_says("").await;
+async fn the_go_program_prints_what_the_page_shows() {
+    assert_works_with_and_without_a_subject_mapping(&LANGUAGES[1]).await;
+}
+
+#[tokio::test]
+async fn the_javascript_program_prints_what_the_page_shows() {
+    assert_works_with_and_without_a_subject_mapping(&LANGUAGES[2]).await;
 }
 
 #[test]
 fn every_program_of_the_page_is_run() {
-    // Commands are run by `readme`.
+    // Commands are run by `manual`.
     let known = ["```text", "```sh", "```"].into_iter().chain(LANGUAGES.map(|language| language.fence));
     let known: Vec<_> = known.collect();
     for line in page().lines().filter(|line| line.starts_with("```")) {

@@ -52,15 +52,19 @@ async fn who_creates_the_ring_says_what_it_keeps_to_and_who_comes_later_is_told_
     let others = ["--replicas", "3", "--consistency", "quorum"];
     let second = NodeProcess::spawn("node-2", &server.url(), &others);
     second.wait_ready(LIMIT).await;
-    let words = ["replicas is the ring's", "keeps to 2", "started with 3", "nats-ring replicas 3"];
+    let words = ["replicas is a ring-wide setting", "ring uses 2", "value 3 is ignored", "nats-ring replicas 3"];
     eventually(LIMIT, "the second node is told", || async {
         let log = second.log();
         if words.iter().all(|word| log.contains(word)) { Ok(()) } else { Err(log) }
     })
     .await;
     let (log, first_log) = (second.log(), first.log());
-    assert_eq!(log.matches("is the ring's").count(), 1, "one line for what differs, none for the rest:\n{log}");
-    assert!(!first_log.contains("is the ring's"), "{first_log}");
+    assert_eq!(
+        log.matches("is a ring-wide setting").count(),
+        1,
+        "one line for what differs, none for the rest:\n{log}"
+    );
+    assert!(!first_log.contains("is a ring-wide setting"), "{first_log}");
     for node in [&first, &second] {
         assert_eq!(rules(node).await, [json!(2), json!("quorum"), json!("wait")]);
         all_have(node, 2).await;
@@ -193,7 +197,7 @@ async fn what_is_stored_without_a_time_to_live_gets_the_rings_and_what_is_there_
         String::from_utf8(output.stdout).unwrap()
     };
     ask(Method::PUT, "/v1/keys/before").await;
-    assert_eq!(command("1h"), "entries stored without a time to live end after 1h\n");
+    assert_eq!(command("1h"), "entries written without a TTL expire after 1h\n");
     eventually(LIMIT, "the node goes by it", || async {
         ask(Method::PUT, "/v1/keys/new").await;
         let header = ask(Method::HEAD, "/v1/keys/new").await.headers["cache-control"].clone();
@@ -214,5 +218,5 @@ async fn what_is_stored_without_a_time_to_live_gets_the_rings_and_what_is_there_
         let entry = path.split('?').next().unwrap().split('/').take(4).collect::<Vec<_>>().join("/");
         assert_eq!(ask(Method::HEAD, &entry).await.headers["cache-control"], lives, "{line}");
     }
-    assert_eq!(command("none"), "entries stored without a time to live stay for ever\n");
+    assert_eq!(command("none"), "entries written without a TTL never expire\n");
 }

@@ -58,9 +58,8 @@ struct Ring {
 }
 
 impl Ring {
-    /// `None`: there is no PostgreSQL here, which was told.
-    async fn start() -> Option<Self> {
-        let database = PostgresServer::start()?;
+    async fn start() -> Self {
+        let database = PostgresServer::start();
         database.query(TABLES);
         let folder = tempfile::tempdir().unwrap();
         let settings = database.settings(folder.path(), STORES);
@@ -71,9 +70,9 @@ impl Ring {
         }
         for node in &ring.nodes {
             node.wait_ready(READY).await;
-            node.wait_log("what the cache does not have is read from this database", READY).await;
+            node.wait_log("cache misses are loaded from this database", READY).await;
         }
-        Some(ring)
+        ring
     }
 
     fn program(&self) -> Command {
@@ -115,7 +114,7 @@ impl Ring {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_are_read_changed_ones_are_told_and_keys_that_can_be_no_row_are_missing() {
-    let Some(ring) = Ring::start().await else { return };
+    let ring = Ring::start().await;
     for node in [0, 1] {
         let (status, row) = ring.get(node, "user:7").await;
         let row: serde_json::Value = serde_json::from_str(&row).unwrap();
@@ -135,7 +134,7 @@ async fn rows_are_read_changed_ones_are_told_and_keys_that_can_be_no_row_are_mis
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_stored_is_written_at_once_or_later_and_what_is_refused_can_be_written_again() {
-    let Some(ring) = Ring::start().await else { return };
+    let ring = Ring::start().await;
     assert_eq!(ring.says(&["set", "note:1", "short"]).split(" at ").next().unwrap(), "stored 'note:1'");
     assert_eq!(ring.database.query("select * from notes"), "1|short");
     let refused = ring.cli(&["set", "note:1", "much too long"]);
@@ -144,9 +143,9 @@ async fn what_is_stored_is_written_at_once_or_later_and_what_is_refused_can_be_w
     assert_eq!(ring.says(&["get", "note:1"]), "short");
     assert!(ring.says(&["store", "refused"]).contains("much too long"));
     ring.database.query("alter table notes drop constraint notes_body_check");
-    assert!(ring.says(&["store", "retry"]).contains("1 stored anew, 0 refused again"));
+    assert!(ring.says(&["store", "retry"]).contains("1 written, 0 failed again"));
     assert_eq!(ring.database.query("select * from notes"), "1|much too long");
-    assert!(ring.says(&["store", "refused"]).contains("refused nothing"));
+    assert!(ring.says(&["store", "refused"]).contains("no rejected writes"));
     ring.says(&["delete", "note:1"]);
     assert_eq!(ring.database.query("select count(*) from notes"), "0");
 
@@ -174,7 +173,7 @@ async fn what_is_stored_is_written_at_once_or_later_and_what_is_refused_can_be_w
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_the_table_over() {
-    let Some(mut ring) = Ring::start().await else { return };
+    let mut ring = Ring::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
     ring.nodes.clear();
@@ -200,7 +199,7 @@ async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_t
     assert!(log.contains("store adopt") && log.contains("1 writes are lost"), "{log}");
     ring.nodes = vec![ring.node("node-1")];
     ring.nodes[0].wait_ready(READY).await;
-    assert!(ring.says(&["store", "adopt"]).contains("is this ring's from now on"));
+    assert!(ring.says(&["store", "adopt"]).contains("adopted by this ring"));
     ring.says(&["set", cart, "[]"]);
     ring.nodes[0].sigterm();
     assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0));
@@ -210,7 +209,7 @@ async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_t
 /// Each has copies of what the others own, and all of them end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_all_end_at_the_same_time_write_out_what_waits() {
-    let Some(mut ring) = Ring::start().await else { return };
+    let mut ring = Ring::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
     ring.nodes.clear();
@@ -233,10 +232,10 @@ async fn nodes_that_all_end_at_the_same_time_write_out_what_waits() {
 /// What it owns would be read from no database, and written to none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_the_databases_of_the_others_is_told_of_at_both() {
-    let Some(mut ring) = Ring::start().await else { return };
+    let mut ring = Ring::start().await;
     let third = NodeProcess::spawn("node-3", &ring.server.url(), &[]);
-    third.wait_log("not the same databases behind the cache", READY).await;
-    let line = ring.nodes[0].wait_log("not the same databases behind the cache", READY).await;
+    third.wait_log("different database settings", READY).await;
+    let line = ring.nodes[0].wait_log("different database settings", READY).await;
     assert!(line.contains("other=node-3"), "{line}");
     let log = ring.nodes.remove(0).log();
     assert!(!log.contains("other=node-2"), "{log}");
@@ -248,14 +247,11 @@ async fn settings_that_cannot_be_right_are_refused_by_name() {
     let file = folder.path().join("ring.toml");
     for (store, says) in [
         ("url = \"mysql://db/shop\"\ntable = \"t\"\nkey = \"k\"", "sqlite:FILE"),
-        ("url = \"sqlite:shop.db\"\ntable = \"t\"", "give table and key"),
-        ("url = \"sqlite:shop.db\"\ntable = \"t; drop\"\nkey = \"k\"", "no name of a table"),
-        (
-            "url = \"sqlite:shop.db\"\ntable = \"t\"\nkey = \"k\"\nmode = \"write-through\"",
-            "the column that has the value",
-        ),
+        ("url = \"sqlite:shop.db\"\ntable = \"t\"", "set either table and key"),
+        ("url = \"sqlite:shop.db\"\ntable = \"t; drop\"\nkey = \"k\"", "not a valid table or column name"),
+        ("url = \"sqlite:shop.db\"\ntable = \"t\"\nkey = \"k\"\nmode = \"write-through\"", "the value column"),
         ("url = \"sqlite:shop.db\"\ntable = \"t\"\nkey = \"k\"\ntll = \"5m\"", "tll"),
-        ("url = \"${NO_SUCH}\"\ntable = \"t\"\nkey = \"k\"", "no such environment variable"),
+        ("url = \"${NO_SUCH}\"\ntable = \"t\"\nkey = \"k\"", "environment variable is not set"),
     ] {
         std::fs::write(&file, format!("[store]\n{store}\n")).unwrap();
         let server = NatsServer::start();

@@ -170,7 +170,12 @@ fn todays_records_are_written_and_read_as_the_golden_lines_have_them() {
         .map(|(key, record)| format!("{} {}", key.text(), String::from_utf8(record.encode().to_vec()).unwrap()))
         .collect();
     let golden: Vec<_> = lines(RECORDS, "today").iter().map(|(key, json)| format!("{key} {json}")).collect();
-    assert_eq!(written, golden, "what is written changed: see the rules in docs/internals/formats.md\n{}", written.join("\n"));
+    assert_eq!(
+        written,
+        golden,
+        "what is written changed: see the rules in docs/internals/formats.md\n{}",
+        written.join("\n")
+    );
     for ((key, record), (_, json)) in records().into_iter().zip(lines(RECORDS, "today")) {
         assert_eq!(Record::decode(&key, json.as_bytes()).unwrap(), record);
     }
@@ -253,7 +258,12 @@ fn a_record_that_would_be_misread_is_refused_by_key_and_by_both_formats() {
 fn todays_messages_are_written_and_read_as_the_golden_lines_have_them() {
     let written: Vec<_> = heads().iter().map(|head| format!("{} {}", head.name, hex(&head.sealed))).collect();
     let golden: Vec<_> = lines(MESSAGES, "today").iter().map(|(name, bytes)| format!("{name} {bytes}")).collect();
-    assert_eq!(written, golden, "what is written changed: see the rules in docs/internals/formats.md\n{}", written.join("\n"));
+    assert_eq!(
+        written,
+        golden,
+        "what is written changed: see the rules in docs/internals/formats.md\n{}",
+        written.join("\n")
+    );
     for (head, (_, bytes)) in heads().iter().zip(lines(MESSAGES, "today")) {
         assert_eq!((head.read)(&unhex(bytes)).unwrap(), head.shown);
     }
@@ -277,7 +287,7 @@ fn a_message_that_would_be_misread_is_refused_and_names_both_formats() {
         match unhex(bytes)[0] {
             1 => assert!(matches!(refused, EnvelopeError::Malformed(_)), "{name}: {refused}"),
             other => assert!(
-                refused.to_string().contains(&format!("message of format {other}, this release reads format 1")),
+                refused.to_string().contains(&format!("message has format {other}, but this release reads format 1")),
                 "{name}: {refused}"
             ),
         }
@@ -301,7 +311,7 @@ fn an_operator_reads_the_answer_of_a_later_release_and_refuses_what_is_none() {
     let answer = DrainAnswer { node: node(1).node, start: 1 };
     assert_eq!(&answer.encode()[..], br#"{"node":"node-1","start":1}"#);
     assert_eq!(DrainAnswer::decode(br#"{"node":"node-1","start":1,"later":{"x":2}}"#), Ok(answer));
-    assert!(DrainAnswer::decode(br#"{"node":"node-1"}"#).unwrap_err().contains("cannot be read"));
+    assert!(DrainAnswer::decode(br#"{"node":"node-1"}"#).unwrap_err().contains("cannot decode"));
 }
 
 fn raised_meta() -> Bytes {
@@ -372,7 +382,7 @@ async fn a_request_in_another_format_is_answered_as_not_executed_and_names_both(
             },
             _ => open::<Verdict>(&answer.payload).unwrap().0.unwrap_err(),
         };
-        assert!(reason.contains("message of format 2, this release reads format 1"), "{intent}: {reason}");
+        assert!(reason.contains("message has format 2, but this release reads format 1"), "{intent}: {reason}");
     }
     // One that may have been executed, and whose name does not follow: executed, it might be so twice.
     let head = CallHead {

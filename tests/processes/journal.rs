@@ -129,7 +129,7 @@ async fn a_journal_that_is_full_harms_nobody_and_is_written_once_it_has_room() {
     let roomy = stream::Config { name, subjects, discard: stream::DiscardPolicy::New, ..Default::default() };
     jetstream.create_stream(stream::Config { max_messages: 1, ..roomy.clone() }).await.unwrap();
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
-    node.wait_log("the journal cannot be written", LIMIT).await;
+    node.wait_log("cannot write the journal", LIMIT).await;
     let stored = Http::new().post(&node.url("/set").await, &json!({ "key": "k", "value": 1 })).await.unwrap();
     assert_eq!(stored.status, 200);
     jetstream.update_stream(roomy).await.unwrap();

@@ -109,7 +109,7 @@ async fn a_node_frozen_past_its_lease_is_sent_what_it_missed() {
     let mut bed = Bed::start(&[]).await;
     let before = bed.sent().await;
     bed.nodes[1].sigstop();
-    bed.nodes[0].wait_log("evicted a silent node", LIMIT).await;
+    bed.nodes[0].wait_log("evicted an unresponsive node", LIMIT).await;
     bed.write(AGAIN, 1, Consistency::Eventual).await;
     bed.nodes[1].sigcont();
     bed.two_copies().await;

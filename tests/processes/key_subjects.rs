@@ -150,9 +150,9 @@ async fn what_a_set_stores_is_said_by_payload_and_headers_and_what_is_wrong_is_r
     refused(&ring.message(set, &[("Nats-Ring-Ttl", "soon")], "x").await, "400", "Nats-Ring-Ttl");
     refused(&ring.message(set, &[("Nats-Ring-Timeout-Ms", "abc")], "x").await, "400", "Nats-Ring-Timeout-Ms");
     refused(&ring.message(set, &[("Content-Type", "application/json")], "Alice").await, "400", "not JSON");
-    refused(&ring.message("cache-platform.key.frobnicate.k", &[], "").await, "400", "known: get, set, delete");
-    refused(&ring.message("cache-platform.p.3.frobnicate.k", &[], "").await, "400", "known: get, set, delete");
-    refused(&ring.message("cache-platform.key.get", &[], "").await, "400", "no key");
+    refused(&ring.message("cache-platform.key.frobnicate.k", &[], "").await, "400", "one of: get, set, delete");
+    refused(&ring.message("cache-platform.p.3.frobnicate.k", &[], "").await, "400", "one of: get, set, delete");
+    refused(&ring.message("cache-platform.key.get", &[], "").await, "400", "missing key");
     let long = format!("cache-platform.key.get.{}", "k".repeat(1025));
     refused(&ring.message(&long, &[], "").await, "413", "1025 bytes");
     assert_eq!(ring.ask("cache-platform.key.get.k", "").await["found"], false);

@@ -37,10 +37,10 @@ async fn lines_while_cut(rust_log: &str) -> String {
     node.wait_log("connection to NATS lost", LIMIT).await;
     tokio::time::sleep(CUT).await;
     proxy.set(Link::Open);
-    node.wait_log("connection to NATS is back", LIMIT).await;
+    node.wait_log("connection to NATS restored", LIMIT).await;
     node.wait_ready(LIMIT).await;
     // The other connection may be back a moment later.
-    let back = |log: &str| lines_with(log, "connection to NATS is back").len();
+    let back = |log: &str| lines_with(log, "connection to NATS restored").len();
     eventually(LIMIT, "both connections are back", || async {
         let log = node.log();
         if back(&log) == 2 { Ok(()) } else { Err(log) }
@@ -81,9 +81,9 @@ async fn garbage_from_whoever_may_publish_to_a_node_costs_a_line_now_and_then() 
     // Read in order: once this is answered, all of it has been read.
     client.request(format!("{own}.chunk"), "last".into()).await.unwrap();
     // What was logged reaches this process a moment later.
-    node.wait_log("not understood", LIMIT).await;
+    node.wait_log("cannot decode a message", LIMIT).await;
     let log = node.log();
-    let told = lines_with(&log, "not understood").len();
+    let told = lines_with(&log, "cannot decode a message").len();
     let most = 1 + usize::try_from(started.elapsed().as_secs() / 10).unwrap();
     assert!((1..=most).contains(&told), "{told} lines\n{log}");
 }

@@ -1,6 +1,6 @@
 //! The program as people run it: processes on real NATS servers, asked over HTTP, NATS and the command line.
 //!
-//! One program, so that the crate is linked once. `cargo test --test processes readme::` runs one module.
+//! One program, so that the crate is linked once. `cargo test --test processes manual::` runs one module.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -10,16 +10,12 @@
     unreachable_pub
 )]
 
-#[path = "../common/cli.rs"]
-mod cli;
 #[path = "../common/mod.rs"]
 mod common;
-#[path = "../common/sandbox.rs"]
-mod sandbox;
 #[path = "../common/server_conf.rs"]
 mod server_conf;
 
-use common::{eventually, http};
+use common::{cli, eventually, http};
 
 mod admin;
 mod auth;
@@ -39,6 +35,7 @@ mod journal;
 mod keeping;
 mod key_subjects;
 mod logging;
+mod manual;
 mod monitoring;
 mod once;
 mod openapi;
@@ -47,12 +44,13 @@ mod places;
 mod plain_replies;
 mod program;
 mod reading;
-mod readme;
 mod rest_nodes;
+mod runner;
 mod selection;
 mod servers;
 mod slips;
 mod streams;
 mod traces;
 mod unreadable;
+mod usage;
 mod watching;

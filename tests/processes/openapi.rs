@@ -1,7 +1,6 @@
 //! `/openapi.json` says what HTTP does: a program that makes requests of it, and judges the answers by it, finds nothing.
 //!
-//! That program is schemathesis, which `scripts/client_deps.sh` brings. Where it is missing the test says so loudly, and with
-//! `NATS_RING_REQUIRE_CLIENTS=1` fails.
+//! That program is schemathesis, which `scripts/client_deps.sh` installs. Without it the test is skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 use std::path::Path;
@@ -24,10 +23,7 @@ const EXAMPLES: &str = "3";
 async fn requests_made_of_the_document_are_answered_as_it_says() {
     let checker = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("clients/openapi");
     if !checker.join(".client").is_file() {
-        let required = std::env::var("NATS_RING_REQUIRE_CLIENTS").is_ok_and(|v| v == "1");
-        assert!(!required, "NATS_RING_REQUIRE_CLIENTS=1, and no schemathesis: run scripts/client_deps.sh");
-        eprintln!("\n**** SKIPPED: /openapi.json is not checked: no schemathesis (scripts/client_deps.sh) ****\n");
-        return;
+        crate::common::skip::skip("schemathesis");
     }
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &[]));

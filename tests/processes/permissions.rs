@@ -131,7 +131,7 @@ async fn with_the_documented_permissions_nodes_join_serve_move_and_take_over_and
     whole(&nodes).await;
     set_and_get("second").await;
     for node in nodes.iter().chain([&leaving]) {
-        assert!(!node.log().contains("NATS refuses"), "{}", node.log());
+        assert!(!node.log().contains("NATS reported an error"), "{}", node.log());
     }
     assert_eq!(*refusals.lock().unwrap(), Vec::<String>::new());
 }
@@ -213,7 +213,7 @@ async fn an_operator_steers_and_drains_and_can_write_nothing_else_of_the_bucket(
     let steps: Vec<_> = admin.drain(&node, DrainOptions::default()).await.unwrap().collect().await;
     assert_eq!(steps.last(), Some(&Ok(DrainStep::Left { node })));
     assert_eq!(nodes[0].wait_exit(LIMIT).await, Some(0), "{}", nodes[0].log());
-    assert!(!nodes[0].log().contains("NATS refuses"), "{}", nodes[0].log());
+    assert!(!nodes[0].log().contains("NATS reported an error"), "{}", nodes[0].log());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -223,7 +223,7 @@ async fn a_node_that_logs_in_as_a_client_ends_with_code_4_and_says_what_it_may_n
     let node = NodeProcess::spawn("node-1", &server.url(), &login);
     assert_eq!(node.wait_exit(LIMIT).await, Some(4), "{}", node.log());
     let line = node.wait_log("nats-ring: ", LIMIT).await;
-    assert!(line.contains("does not permit") && line.contains("$JS.API.INFO"), "{line}");
+    assert!(line.contains("denied a required permission") && line.contains("$JS.API.INFO"), "{line}");
 }
 
 /// The server leaves what it refuses unanswered, as one does that is cut off from its cluster.
@@ -238,9 +238,10 @@ async fn a_node_that_may_not_write_its_lease_is_told_so_and_does_not_go_from_ser
     // It is said every five seconds, and tried six times a second.
     eventually(LIMIT, "the refusal is told twice", || async {
         let log = node.log();
-        let told = log.lines().filter(|line| line.contains("NATS refuses") && line.contains("lease.node-2")).count();
+        let told =
+            log.lines().filter(|line| line.contains("NATS reported an error") && line.contains("lease.node-2")).count();
         if told > 1 { Ok(()) } else { Err(log) }
     })
     .await;
-    assert!(!node.log().contains("trying another one"), "{}", node.log());
+    assert!(!node.log().contains("trying another server"), "{}", node.log());
 }

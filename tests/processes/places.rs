@@ -167,7 +167,7 @@ async fn where_a_node_does_not_come_back_copies_are_made_once_the_delay_is_over(
     bed.stop_last().await;
     assert_eq!(bed.ring().await["places_kept"][0]["node"], "node-4");
     assert_eq!(bed.sent(&bed.nodes[..3]).await.0, before.0);
-    bed.nodes[0].wait_log("kept no longer", LIMIT).await;
+    bed.nodes[0].wait_log("no longer reserved", LIMIT).await;
     bed.at_rest(3).await;
     let copied = bed.sent(&bed.nodes[..3]).await.0 - before.0;
     println!("not back: {copied} bytes of copies, of {} in all", ENTRIES * VALUE_BYTES);

@@ -9,8 +9,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::common::nats_server::{NatsCluster, NatsServer, ServerOptions, free_ports};
+use crate::common::nats_server::{NatsCluster, NatsServer, ServerOptions};
 use crate::common::node::NodeProcess;
+use crate::common::ports::free_ports;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const ACCOUNTS: &str = r#"
@@ -85,7 +86,7 @@ async fn two_rings_of_one_name_that_a_leaf_connection_joins_are_told_of_at_both_
         node.wait_ready(LIMIT).await;
     }
     for node in &nodes {
-        node.wait_log("another ring of this name", LIMIT).await;
+        node.wait_log("another ring with the same name", LIMIT).await;
     }
 }
 

@@ -107,10 +107,10 @@ fn greet(mut client: &TcpStream, info: &str) {
 #[tokio::test]
 async fn names_that_are_not_one_subject_token_and_no_partitions_are_refused_before_anything_is_tried() {
     for (flag, value, hint) in [
-        ("--node", "a.b", "one token"),
-        ("--node", "*", "one token"),
-        ("--platform", "my ring", "one token"),
-        ("--platform", "", "one token"),
+        ("--node", "a.b", "used in NATS subjects"),
+        ("--node", "*", "used in NATS subjects"),
+        ("--platform", "my ring", "used in NATS subjects"),
+        ("--platform", "", "used in NATS subjects"),
         ("--partitions", "0", "1 to 4096"),
     ] {
         let node = program(&[flag, value]);
@@ -187,8 +187,8 @@ async fn wrong_credentials_are_refused_and_right_ones_from_flag_or_variable_take
     let extra = "authorization { user: ring, password: right }".to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     let wrong = NodeProcess::spawn("node-1", &server.url(), &["--nats-user", "ring", "--nats-password", "wrong"]);
-    assert_refused(&wrong, 4, &["refused the credentials", "check user"]).await;
-    assert_refused(&NodeProcess::spawn("node-1", &server.url(), &[]), 4, &["refused the credentials"]).await;
+    assert_refused(&wrong, 4, &["rejected the credentials", "check user"]).await;
+    assert_refused(&NodeProcess::spawn("node-1", &server.url(), &[]), 4, &["rejected the credentials"]).await;
 
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--nats", &server.url(), "--http", ":0", "--nats-user", "ring"]);
@@ -296,13 +296,13 @@ async fn a_second_signal_ends_a_drain_at_once_with_code_130_unless_it_is_the_fir
     // Without NATS nothing can be given back: the drain goes on until it is cut short.
     server.stop();
     node.sigterm();
-    node.wait_log("draining; a second signal", REFUSAL_LIMIT).await;
+    node.wait_log("draining; to stop immediately", REFUSAL_LIMIT).await;
     // What comes within a second of the first is the same one, which a wrapper has passed on as well.
     node.sigterm();
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert!(node.is_running(), "{}", node.log());
     node.sigterm();
-    assert_refused(&node, 130, &["second TERM", "the others take"]).await;
+    assert_refused(&node, 130, &["second TERM", "other nodes will take over"]).await;
 }
 
 /// A load balancer that asks `/ready` every second or two has left it by the time it drains.
@@ -316,7 +316,7 @@ async fn with_a_drain_delay_a_node_is_not_ready_at_once_and_serves_on_until_it_d
     let (ready, set) = (node.url("/ready").await, node.url("/set").await);
     crate::common::eventually::eventually(Duration::from_secs(2), "it is not ready", || async {
         let answer = http.get(&ready).await?;
-        if answer.status == 503 && answer.text().contains("about to leave") { Ok(()) } else { Err(answer.text()) }
+        if answer.status == 503 && answer.text().contains("shutting down") { Ok(()) } else { Err(answer.text()) }
     })
     .await;
     let stored = http.post(&set, &serde_json::json!({"key": "k", "value": 1})).await.unwrap();
@@ -329,7 +329,7 @@ async fn with_a_drain_delay_a_node_is_not_ready_at_once_and_serves_on_until_it_d
 async fn a_node_that_waits_for_nats_says_that_it_lives_and_answers_the_rest_once_it_has_joined() {
     let mut server = NatsServer::start();
     server.stop();
-    let port = crate::cli::free_ports(1)[0];
+    let port = crate::common::ports::free_ports(1)[0];
     let at = format!("127.0.0.1:{port}");
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--node", "node-1", "--nats", &server.url(), "--http", &at]);
@@ -341,7 +341,7 @@ async fn a_node_that_waits_for_nats_says_that_it_lives_and_answers_the_rest_once
     })
     .await;
     let ready = http.get(&format!("http://{at}/ready")).await.unwrap();
-    assert!(ready.status == 503 && ready.text().contains("waits for NATS"), "{}", ready.text());
+    assert!(ready.status == 503 && ready.text().contains("waiting for NATS"), "{}", ready.text());
     let body = serde_json::json!({"key": "k", "value": 1});
     let url = format!("http://{at}/set");
     let set = http.post(&url, &body);

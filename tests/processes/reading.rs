@@ -156,7 +156,7 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
     assert_eq!(answers, vec!["loaded"; 20]);
 
     let unnamed = ring.ask("give-up", json!({"key": "other"})).await.0;
-    assert!(unnamed["error"]["message"].as_str().unwrap().contains("which permit"), "{unnamed}");
+    assert!(unnamed["error"]["message"].as_str().unwrap().contains("permit is missing"), "{unnamed}");
     // Over NATS, where the loader gives up.
     let (first, _) = ring.ask("get-or-load", json!({"key": "other", "ttl": 30})).await;
     assert_eq!((&first["found"], &first["permit_seconds"]), (&json!(false), &json!(30.0)), "{first}");

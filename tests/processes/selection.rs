@@ -63,7 +63,7 @@ async fn tagged_entries_are_listed_counted_and_invalidated_and_stay_gone_when_th
         assert_eq!(http.get(&survivor.url(&format!("/get?key=item-{n}")).await).await.unwrap().status, 404, "item-{n}");
     }
     let refused = http.request_with(hyper::Method::DELETE, &survivor.url("/v1/keys").await, &[], None).await.unwrap();
-    assert!(refused.status == 400 && refused.text().contains("say what"), "{}", refused.text());
+    assert!(refused.status == 400 && refused.text().contains("invalidate: specify"), "{}", refused.text());
     let all = survivor.url("/v1/keys?all=true").await;
     assert_eq!(http.request_with(hyper::Method::DELETE, &all, &[], None).await.unwrap().status, 200);
     assert_eq!(count(&http, survivor, "").await, 0);

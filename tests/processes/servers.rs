@@ -141,7 +141,7 @@ async fn scenario(options: ServerOptions) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_ring_works_on_the_oldest_accepted_server() {
-    let Some(program) = old_server(OLDEST_ACCEPTED, "the ring on the oldest accepted server") else { return };
+    let program = old_server(OLDEST_ACCEPTED);
     scenario(ServerOptions { program: Some(program), ..ServerOptions::default() }).await;
 }
 
@@ -152,12 +152,12 @@ async fn the_ring_works_on_the_newest_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_of_the_line_before_is_refused_by_its_version() {
-    let Some(program) = old_server(TOO_OLD, "a server that is too old") else { return };
+    let program = old_server(TOO_OLD);
     let server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     assert_eq!(node.wait_exit(LIMIT).await, Some(3), "{}", node.log());
     let line = node.wait_log("nats-ring: ", LIMIT).await;
-    assert!(line.contains(TOO_OLD) && line.contains("at least 2.11.0 is needed"), "{line}");
+    assert!(line.contains(TOO_OLD) && line.contains("upgrade it to 2.11.0 or later"), "{line}");
 }
 
 /// The bucket as a ring has left it, on a server that was put there since.
@@ -180,7 +180,7 @@ async fn begin_ring(server: &NatsServer) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_loses_keys_gets_no_new_ring_and_one_that_is_there_goes_on_with_a_warning() {
-    let Some(program) = old_server(LOSES_KEYS, "a server that loses keys") else { return };
+    let program = old_server(LOSES_KEYS);
     let server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     assert_eq!(node.wait_exit(LIMIT).await, Some(3), "{}", node.log());

@@ -49,8 +49,8 @@ async fn what_matters_and_is_not_known_is_refused_by_name_and_changes_nothing() 
     assert_eq!(node.ask("PUT /v1/keys/kept", &[], "one").await.status, 201);
     for (line, headers, body, names) in [
         ("DELETE /v1/keys?prefix=", &[][..], "", "empty"),
-        ("DELETE /v1/keys?all=no", &[], "", "neither true nor false"),
-        ("DELETE /v1/keys?all", &[], "", "neither true nor false"),
+        ("DELETE /v1/keys?all=no", &[], "", "expected true or false"),
+        ("DELETE /v1/keys?all", &[], "", "expected true or false"),
         ("DELETE /v1/keys?prefix=k&limit=1", &[], "", "limit"),
         ("DELETE /v1/keys?prefix=k", &[("if-match", "\"9.9\"")], "", "if-match"),
         ("DELETE /delete?key=kept", &[("if-match", "\"9.9\"")], "", "if-match"),
@@ -68,7 +68,7 @@ async fn what_matters_and_is_not_known_is_refused_by_name_and_changes_nothing() 
         ("POST /v1/keys/rl/incr?ttl=5&new_ttl=60", &[], "", "not both"),
         ("POST /v1/keys/rl/incr", &[("cache-tag", "a")], "", "cache-tag"),
         ("POST /v1/keys/kept/touch?ttl=0", &[], "", "?ttl="),
-        ("POST /v1/keys/kept/merge", &[], "[1]", "no JSON object"),
+        ("POST /v1/keys/kept/merge", &[], "[1]", "must be a JSON object"),
         ("GET /v1/keys?limit=0", &[], "", "1 to 10000"),
         ("GET /v1/keys?consistency=most", &[], "", "consistency"),
     ] {

@@ -146,7 +146,7 @@ async fn a_collector_that_never_answers_holds_up_neither_requests_nor_the_end() 
     for _ in 0..1500 {
         assert_eq!(http.get(&url).await.unwrap().status, 404);
     }
-    node.wait_log("the collector takes no spans", LIMIT).await;
+    node.wait_log("cannot export traces; requests are unaffected", LIMIT).await;
     node.sigterm();
     assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
 }

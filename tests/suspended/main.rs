@@ -186,7 +186,7 @@ async fn the_jetstream_leader_killed_under_load_fails_nothing_but_what_was_in_fl
         confirmed.iter().all(|count| *count > 0),
         "each node has served while its lease was suspended: {confirmed:?}"
     );
-    let suspended = "is suspended: it serves what all copies confirm, for ";
+    let suspended = "is suspended: it serves requests that all replicas confirm, for ";
     let owners: Vec<_> = heard.iter().filter_map(|heard| heard.owner.as_ref()).collect();
     assert!(owners.iter().any(|text| text.contains(suspended)), "{owners:#?}");
     for (node, heard) in nodes.iter().zip(&heard) {

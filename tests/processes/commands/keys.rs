@@ -91,16 +91,16 @@ async fn an_entry_is_inspected(ring: &Ground) {
     assert!((0.0..60.0).contains(&age) && (3540.0..=3600.0).contains(&ttl), "{seen}");
     ring.run(&["inspect", "looked:at"]).await.assert_says(&["node", "version", "ttl", " s\n", "application/json"]);
     let missing = ring.run(&["inspect", "nothing", "--json"]).await;
-    missing.assert_failed(10, &["'nothing' is not there"]);
+    missing.assert_failed(10, &["'nothing' not found"]);
     assert_eq!(missing.documents()[0]["found"], false);
 }
 
 async fn what_is_not_there_has_a_code_of_its_own(ring: &Ground) {
     assert_eq!(ring.json(&["delete", "user:1"]).await["deleted"], true);
     assert_eq!(ring.json(&["delete", "user:1"]).await["deleted"], false);
-    ring.run(&["delete", "user:1"]).await.assert_says(&["was not there"]);
+    ring.run(&["delete", "user:1"]).await.assert_says(&["did not exist"]);
     let missing = ring.run(&["get", "user:1"]).await;
-    missing.assert_failed(10, &["'user:1' is not there"]);
+    missing.assert_failed(10, &["'user:1' not found"]);
     assert_eq!(missing.out, "");
     let missing = ring.run(&["get", "user:1", "--json"]).await;
     missing.assert_failed(10, &["'user:1'"]);
@@ -125,8 +125,8 @@ async fn numbers_are_added_to(ring: &Ground) {
     assert_eq!(sum["value"], 42, "{sum}");
     assert!(ring.json(&["inspect", "n"]).await["ttl"].as_f64().unwrap() > 3000.0);
     ring.run(&["set", "word", "hello"]).await.assert_says(&["stored"]);
-    ring.run(&["incr", "word"]).await.assert_failed(2, &["no number", "hello"]);
-    ring.run(&["incr", "n", "9223372036854775807"]).await.assert_failed(2, &["beyond"]);
+    ring.run(&["incr", "word"]).await.assert_failed(2, &["needs a number", "hello"]);
+    ring.run(&["incr", "n", "9223372036854775807"]).await.assert_failed(2, &["out of range"]);
     ring.run(&["incr", "n", "1e3"]).await.assert_failed(2, &["1e3", "such as"]);
     assert_eq!(ring.run(&["incr", "balance", "-12.50"]).await.out, "-12.5\n");
 }
@@ -142,7 +142,7 @@ async fn entries_are_changed_in_every_way_of_the_table(ring: &Ground) {
         (&["touch", "list", "--ttl", "2h"], "touched 'list'\n"),
         (&["expire", "list", "--ttl", "2h"], "touched 'list'\n"),
         (&["persist", "list"], "persisted 'list'\n"),
-        (&["exists", "list"], "there is 'list'\n"),
+        (&["exists", "list"], "'list' exists\n"),
         (&["take", "list"], "{\"a\":1,\"b\":2}\n"),
         (&["get-and-set", "list", "1"], ""),
     ] {
@@ -158,11 +158,11 @@ async fn entries_are_changed_in_every_way_of_the_table(ring: &Ground) {
         &["touch", "nothing", "--ttl", "1h"],
         &["persist", "nothing"],
     ] {
-        ring.run(arguments).await.assert_failed(10, &["'nothing' is not there"]);
+        ring.run(arguments).await.assert_failed(10, &["'nothing' not found"]);
     }
     let set = ring.run(&["set", "k", "[1,]"]).await;
-    assert!(set.code == Some(0) && set.err.contains("taken for text"), "{set:?}");
-    ring.run(&["set", "k", "[1,]", "--value-json"]).await.assert_failed(2, &["no JSON", "column 4"]);
+    assert!(set.code == Some(0) && set.err.contains("treating it as text"), "{set:?}");
+    ring.run(&["set", "k", "[1,]", "--value-json"]).await.assert_failed(2, &["not valid JSON", "column 4"]);
     ring.run(&["set", "k", "1", "--ttl", "5M"]).await.assert_failed(2, &["5m for minutes"]);
 }
 
@@ -180,9 +180,11 @@ async fn several_keys_are_asked_for_at_once(ring: &Ground) {
     let got = ring.run(&["mget", "many:1", "many:2"]).await;
     assert_eq!((got.code, got.out.as_str()), (Some(0), "many:1\tone\nmany:2\t[2]\n"), "{got:?}");
     let got = ring.run(&["mget", "many:1", "many:3", "--json"]).await;
-    got.assert_failed(10, &["'many:3' is not there"]);
+    got.assert_failed(10, &["'many:3' not found"]);
     assert_eq!((got.documents().len(), &got.documents()[1]["found"]), (2, &json!(false)));
-    ring.run(&["mdelete", "many:1", "many:2", "many:3"]).await.assert_says(&["deleted 'many:1'", "'many:3' was not"]);
+    ring.run(&["mdelete", "many:1", "many:2", "many:3"])
+        .await
+        .assert_says(&["deleted 'many:1'", "'many:3' did not exist"]);
     ring.run(&["mset", "many:1"]).await.assert_failed(2, &["'many:1' has no value"]);
 }
 
@@ -198,11 +200,11 @@ async fn keys_are_listed_counted_and_invalidated(ring: &Ground) {
     assert_eq!(ring.run(&["keys", "--tag", "pages", "--limit", "2"]).await.out.lines().count(), 2);
     assert_eq!(ring.run(&["count", "--tag", "pages"]).await.out, "3\n");
     assert_eq!(ring.json(&["inspect", "page:1"]).await["tags"], json!(["pages", "n:1"]));
-    ring.run(&["invalidate", "--tag", "pages", "--dry-run"]).await.assert_says(&["3 would be gone"]);
+    ring.run(&["invalidate", "--tag", "pages", "--dry-run"]).await.assert_says(&["would invalidate 3 keys"]);
     ring.run(&["invalidate"]).await.assert_failed(2, &["--prefix, --tag or --all"]);
-    ring.run(&["invalidate", "--tag", "n:1"]).await.assert_says(&["gone"]);
+    ring.run(&["invalidate", "--tag", "n:1"]).await.assert_says(&["invalidated"]);
     assert_eq!(ring.run(&["count", "--prefix", "page:"]).await.out, "2\n");
-    ring.run(&["get", "page:1"]).await.assert_failed(10, &["not there"]);
+    ring.run(&["get", "page:1"]).await.assert_failed(10, &["not found"]);
 }
 
 async fn a_request_may_name_its_consistency(ring: &Ground) {
@@ -218,7 +220,7 @@ async fn what_the_ring_refuses_is_a_usage_error(ring: &Ground) {
     ring.run(&["get", ""]).await.assert_failed(2, &["bad_request", "key"]);
     ring.run(&["set", "k", "1", "--ttl", "11y"]).await.assert_failed(2, &["ttl", "10 years"]);
     let over_max_payload = finish(ring.command(&["set", "k", "-"]), &"v".repeat(2_000_000)).await;
-    over_max_payload.assert_failed(2, &["nothing was sent", "max_payload", "smaller"]);
-    ring.run(&["set", "k", "1", "--ttl", "0"]).await.assert_failed(2, &["ttl", "no end"]);
+    over_max_payload.assert_failed(2, &["request not sent", "max_payload", "smaller"]);
+    ring.run(&["set", "k", "1", "--ttl", "0"]).await.assert_failed(2, &["ttl", "above 0"]);
     ring.run(&["get", &"k".repeat(1025)]).await.assert_failed(2, &["too_large", "1024"]);
 }

@@ -55,9 +55,9 @@ async fn wrong_credentials_have_the_code_they_have_for_a_node() {
     let extra = "authorization { user: ring, password: right }".to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     let wrong = ["get", "k", "--nats", &server.url(), "--nats-user", "ring", "--nats-password", "wrong"];
-    finish(program(&wrong), "").await.assert_failed(4, &["refused the credentials"]);
+    finish(program(&wrong), "").await.assert_failed(4, &["rejected the credentials"]);
     let right = ["get", "k", "--nats", &server.url(), "--nats-user", "ring", "--nats-password", "right"];
-    finish(program(&right), "").await.assert_failed(12, &["no node of the ring"]);
+    finish(program(&right), "").await.assert_failed(12, &["no node of ring"]);
 }
 
 #[tokio::test]

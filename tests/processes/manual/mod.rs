@@ -1,0 +1,180 @@
+//! Runs every `sh` block of the README and the manual as written, against real servers and the built program, and
+//! compares the output with the `text` block that follows. CONTRIBUTING.md has the rules for writing examples.
+
+mod page;
+mod reader;
+mod sandbox;
+
+use std::net::TcpStream;
+use std::process::Command;
+
+use page::{Example, Step, examples};
+use reader::{Reader, number_after};
+use sandbox::{STATUS_MARKER, STEP_LIMIT, Sandbox, TERMINAL};
+
+use crate::cli::root;
+use crate::common::documents::documents;
+use crate::common::skip::skip;
+use crate::eventually::eventually;
+
+/// Declares one test per page.
+macro_rules! pages {
+    ($($name:ident: $path:literal,)*) => {
+        const PAGES: &[&str] = &[$($path),*];
+
+        mod examples_run_as_shown {
+            $(#[tokio::test]
+            async fn $name() {
+                super::follow_page($path).await;
+            })*
+        }
+    };
+}
+
+pages! {
+    readme: "README.md",
+    concepts: "docs/concepts.md",
+    getting_started: "docs/getting-started.md",
+    databases: "docs/guides/databases.md",
+    deploying: "docs/guides/deploying.md",
+    hot_keys: "docs/guides/hot-keys.md",
+    invalidation: "docs/guides/invalidation.md",
+    journal: "docs/guides/journal.md",
+    locks: "docs/guides/locks.md",
+    memory: "docs/guides/memory.md",
+    monitoring: "docs/guides/monitoring.md",
+    operating: "docs/guides/operating.md",
+    own_service: "docs/guides/own-service.md",
+    persistence: "docs/guides/persistence.md",
+    rate_limits: "docs/guides/rate-limits.md",
+    security: "docs/guides/security.md",
+    sessions: "docs/guides/sessions.md",
+    stampede_protection: "docs/guides/stampede-protection.md",
+    tracing: "docs/guides/tracing.md",
+    troubleshooting: "docs/guides/troubleshooting.md",
+    upgrading: "docs/guides/upgrading.md",
+    watching: "docs/guides/watching.md",
+    alerts: "docs/reference/alerts.md",
+    batches: "docs/reference/batches.md",
+    cli: "docs/reference/cli.md",
+    commands: "docs/reference/commands.md",
+    consistency: "docs/reference/consistency.md",
+    errors: "docs/reference/errors.md",
+    expiry: "docs/reference/expiry.md",
+    http: "docs/reference/http.md",
+    metrics: "docs/reference/metrics.md",
+    nats: "docs/reference/nats.md",
+    retries: "docs/reference/retries.md",
+    settings: "docs/reference/settings.md",
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(root().join(path)).unwrap()
+}
+
+fn text_of(step: &Step) -> &str {
+    let (Step::Script(text) | Step::Background(text)) = step;
+    text
+}
+
+fn runs(example: &Example, program: &str) -> bool {
+    let lines = example.steps.iter().flat_map(|step| text_of(step).lines());
+    lines
+        .flat_map(|line| line.split(['|', ';', '(', '&']))
+        .any(|command| command.split_whitespace().next() == Some(program))
+}
+
+/// Follows a page from top to bottom. A page that starts no NATS server gets the three nodes of the README.
+async fn follow_page(path: &str) {
+    // The README's `make` commands have their own tests below.
+    let mut examples: Vec<Example> = examples(&read(path)).into_iter().filter(|e| !runs(e, "make")).collect();
+    assert!(!examples.is_empty(), "{path} has no examples");
+    let ring = page::examples(&read("README.md")).into_iter().find(|example| runs(example, "nats-server")).unwrap();
+    examples.retain(|example| *example != ring);
+    if !examples.iter().any(|example| runs(example, "nats-server")) {
+        examples.insert(0, ring);
+    }
+    let mut reader = Reader::new();
+    if examples.iter().any(|example| runs(example, "nats")) {
+        reader.sandbox.add_nats_cli();
+    }
+    if examples.iter().any(|e| runs(e, "sqlite3")) && Command::new("sqlite3").arg("--version").output().is_err() {
+        skip("sqlite3");
+    }
+    for example in &examples {
+        reader.follow(example).await;
+    }
+}
+
+#[test]
+fn every_page_with_commands_has_a_test() {
+    let mut with_commands = Vec::new();
+    for path in documents() {
+        let page = read(&path);
+        for other in ["```bash", "```shell", "```console", "    $ ", " ```sh"] {
+            assert!(!page.contains(other), "{path}: only ```sh blocks at the left margin are run; found {other:?}");
+        }
+        let examples = examples(&page);
+        let untested = examples.iter().filter(|example| runs(example, "make")).flat_map(|example| &example.steps);
+        for line in untested.flat_map(|step| text_of(step).lines()) {
+            assert!(path == "README.md" && ["make run ", "make test "].iter().any(|c| line.starts_with(c)), "{line}");
+        }
+        if !examples.is_empty() {
+            with_commands.push(path);
+        }
+    }
+    let mut tested = PAGES.to_vec();
+    tested.sort_unstable();
+    assert_eq!(with_commands, tested);
+}
+
+#[tokio::test]
+async fn make_run_starts_three_nodes_prints_commands_that_work_and_stops_on_ctrl_c() {
+    let mut sandbox = Sandbox::new();
+    let nats = sandbox.ports().get(4222);
+    let mut make = Command::new("make");
+    make.arg("run").current_dir(root()).env("BINARY", env!("CARGO_BIN_EXE_nats-ring"));
+    make.env("DEV_FLAGS", format!("--nats-port {nats} --http-from 0")).env("RUN_DIR", sandbox.path().join("run"));
+    // The installer links to the server on PATH, which here is a shim that is removed when the test ends.
+    let installed = sandbox.path().join("installed");
+    make.arg(format!("INSTALL=nats/install.sh --into '{}'", installed.display()));
+    sandbox.start_command("make run", make, "make");
+    let log = eventually(STEP_LIMIT, "make run prints commands to try", || async {
+        let log = sandbox.log("make");
+        if log.contains("Press Ctrl-C to stop the ring") { Ok(log) } else { Err(log) }
+    })
+    .await;
+    assert!(!installed.join("nats").exists(), "the optional nats CLI must not delay the start:\n{log}");
+    for line in log.lines().map(str::trim).filter(|line| line.starts_with("curl ")) {
+        sandbox.run(line).await;
+    }
+    let output = sandbox.log(TERMINAL);
+    assert_eq!(output.matches(&format!("{STATUS_MARKER}200]")).count(), 4, "{output}");
+    assert!(output.contains("\"found\":true") && output.contains("\"Alice\""), "{output}");
+    let http: Vec<u16> = log.lines().filter_map(|line| number_after(line, "ready on http://127.0.0.1:")).collect();
+    assert_eq!(http.len(), 3, "{log}");
+
+    sandbox.interrupt("make run");
+    sandbox.wait_for_exit("make run").await;
+    assert!(sandbox.log("make").contains("ring stopped"));
+    for port in http.into_iter().chain([nats]) {
+        assert!(TcpStream::connect(("127.0.0.1", port)).is_err(), "port {port} is still open");
+    }
+}
+
+/// `make test` runs this test, so only its plan can be checked.
+#[test]
+fn make_test_installs_its_tools_and_shares_the_profile_of_make_run() {
+    let plan = |target: &str| {
+        let output = Command::new("make").args(["-n", target, "CARGO=cargo"]).current_dir(root()).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let (run, test) = (plan("run"), plan("test"));
+    for step in ["nats/install.sh", "scripts/client_deps.sh", "cargo test --locked --test runner"] {
+        assert!(test.contains(step), "make test does not run {step}:\n{test}");
+    }
+    for plan in [run, test] {
+        assert!(!plan.contains("--release") && !plan.contains("--profile"), "{plan}");
+    }
+    assert!(read(".ci/run").lines().any(|line| line.starts_with("make test")));
+}

@@ -1,0 +1,51 @@
+//! The runner of `make test` tells passed, failed and skipped tests apart.
+
+#[path = "../runner/execution.rs"]
+mod execution;
+#[path = "../runner/report.rs"]
+mod report;
+
+use std::process::Command;
+use std::time::Duration;
+
+use execution::{Outcome, execute};
+use report::Report;
+
+use crate::common::skip;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn shell(script: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", script]);
+    command
+}
+
+#[test]
+fn a_test_that_lacks_its_tool_is_skipped_and_the_tool_is_named() {
+    let message = *std::panic::catch_unwind(|| skip::skip("a tool")).unwrap_err().downcast::<String>().unwrap();
+    let mut test = shell("echo 'thread panicked:'; echo \"$MESSAGE\" >&2; exit 101");
+    test.env("MESSAGE", message);
+    assert_eq!(execute(test, LIMIT), Outcome::Skipped { missing_tool: "a tool".to_owned() });
+}
+
+#[test]
+fn a_test_that_fails_or_hangs_is_reported_with_its_output() {
+    assert_eq!(execute(shell("true"), LIMIT), Outcome::Passed);
+    assert_eq!(execute(shell("echo no; exit 101"), LIMIT), Outcome::Failed { output: "no\n\nexit status: 101".into() });
+    let hung = execute(shell("exec sleep 60"), Duration::from_millis(50));
+    assert_eq!(hung, Outcome::Failed { output: "\nkilled after 50ms".into() });
+}
+
+#[test]
+fn a_failure_fails_the_run_and_a_skip_does_so_only_if_skips_are_forbidden() {
+    let succeeds = |outcome: Outcome, allows_skips: bool| {
+        let report = Report::new(2);
+        report.record("first", Outcome::Passed, Duration::ZERO);
+        report.record("second", outcome, Duration::ZERO);
+        report.finish(allows_skips)
+    };
+    let skipped = || Outcome::Skipped { missing_tool: "a tool".to_owned() };
+    assert!(succeeds(Outcome::Passed, false) && succeeds(skipped(), true));
+    assert!(!succeeds(skipped(), false) && !succeeds(Outcome::Failed { output: String::new() }, true));
+}

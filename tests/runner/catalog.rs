@@ -1,0 +1,89 @@
+//! Builds the test programs, lists their tests, and decides which tests may share the machine.
+
+use std::ffi::OsString;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Class {
+    /// Needs no server. Runs at the lowest priority, so that it cannot make a lease expire in another test.
+    Computing,
+    /// Waits for servers and leases most of the time. Several run at once.
+    Waiting,
+    /// Measures or loads the machine. Runs beside no other test that uses servers.
+    Exclusive,
+}
+
+/// A program that is not listed is exclusive, which is slow but always safe.
+fn class_of(program: &str) -> Class {
+    match program {
+        "lib" | "doc" | "allocations" | "architecture" | "cache_memory" | "memory" | "protocol" | "released"
+        | "sim" => Class::Computing,
+        "embedded" | "faults" | "plain_clients" | "processes" => Class::Waiting,
+        _ => Class::Exclusive,
+    }
+}
+
+pub struct Test {
+    /// The program and the test, such as `processes::admin::a_drain_ends`.
+    pub name: String,
+    pub class: Class,
+    arguments: Vec<OsString>,
+}
+
+impl Test {
+    fn new(program: &str, test: &str, executable: OsString, arguments: &[&str]) -> Self {
+        let arguments = std::iter::once(executable).chain(arguments.iter().map(OsString::from)).collect();
+        Self { name: format!("{program}::{test}"), class: class_of(program), arguments }
+    }
+
+    pub fn command(&self) -> Command {
+        let mut command = without_package_variables("nice");
+        command.args(["-n", if self.class == Class::Computing { "19" } else { "0" }]).args(&self.arguments);
+        command
+    }
+}
+
+/// Everything that `cargo test` runs. The documentation tests count as one test.
+pub fn discover() -> Vec<Test> {
+    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut build = without_package_variables(&cargo);
+    build.args(["test", "--locked", "--no-run", "--message-format", "json-render-diagnostics"]);
+    let mut programs: Vec<(String, String)> = stdout_of(build).lines().filter_map(test_program).collect();
+    programs.sort();
+    let mut tests = vec![Test::new("doc", "examples", cargo, &["test", "--locked", "--doc"])];
+    for (program, executable) in programs {
+        let mut list = Command::new(&executable);
+        list.args(["--list", "--format", "terse"]);
+        for test in stdout_of(list).lines().filter_map(|line| line.strip_suffix(": test")) {
+            tests.push(Test::new(&program, test, executable.clone().into(), &["--exact", test]));
+        }
+    }
+    tests
+}
+
+/// The name and the path of a test program, from one of cargo's build messages.
+fn test_program(message: &str) -> Option<(String, String)> {
+    let message: Value = serde_json::from_str(message).ok()?;
+    let (target, executable) = (&message["target"], message["executable"].as_str()?);
+    let name = if target["kind"][0] == "lib" { "lib" } else { target["name"].as_str()? };
+    (message["profile"]["test"] == true).then(|| (name.to_owned(), executable.to_owned()))
+}
+
+/// Cargo sets these variables for the runner. Some build scripts watch them, so a nested cargo would rebuild.
+fn without_package_variables(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+fn stdout_of(mut command: Command) -> String {
+    let output = command.stderr(Stdio::inherit()).output().unwrap();
+    assert!(output.status.success(), "{command:?} failed: {}", output.status);
+    String::from_utf8(output.stdout).unwrap()
+}

@@ -1,0 +1,55 @@
+//! Prints a line for each finished test, and the summary.
+
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use super::execution::Outcome;
+
+pub struct Report {
+    total: usize,
+    started: Instant,
+    finished: Mutex<Vec<(String, Outcome)>>,
+}
+
+impl Report {
+    pub fn new(total: usize) -> Self {
+        println!("running {total} tests");
+        Self { total, started: Instant::now(), finished: Mutex::default() }
+    }
+
+    pub fn record(&self, name: &str, outcome: Outcome, duration: Duration) {
+        // Held while printing, so that the output of two failures is not interleaved.
+        let mut finished = self.finished.lock().unwrap();
+        let progress = format!("[{:4}/{}] {:6.1}s", finished.len() + 1, self.total, duration.as_secs_f64());
+        match &outcome {
+            Outcome::Passed => println!("{progress} ok      {name}"),
+            Outcome::Skipped { missing_tool } => println!("{progress} SKIPPED {name}: needs {missing_tool}"),
+            Outcome::Failed { output } => println!("{progress} FAILED  {name}\n{output}\n"),
+        }
+        finished.push((name.to_owned(), outcome));
+    }
+
+    /// Prints the summary and returns whether the run succeeded.
+    pub fn finish(self, allows_skips: bool) -> bool {
+        let (mut passed, mut failed, mut skipped) = (0, 0, 0);
+        println!("\nfinished in {} s", self.started.elapsed().as_secs());
+        for (name, outcome) in self.finished.into_inner().unwrap() {
+            match outcome {
+                Outcome::Passed => passed += 1,
+                Outcome::Skipped { missing_tool } => {
+                    skipped += 1;
+                    println!("skipped: {name}: needs {missing_tool}");
+                }
+                Outcome::Failed { .. } => {
+                    failed += 1;
+                    println!("failed: {name}");
+                }
+            }
+        }
+        if skipped > 0 {
+            println!("`make test-tools` installs the missing tools");
+        }
+        println!("{passed} passed, {failed} failed, {skipped} skipped");
+        failed == 0 && (allows_skips || skipped == 0)
+    }
+}

@@ -54,7 +54,7 @@ pub(super) fn encode<T: Serialize>(what: &T, size_hint: usize) -> Result<Bytes, 
 fn encode_after<T: Serialize>(format: &[u8], what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
     let mut out = Vec::with_capacity(size_hint + 64);
     out.extend_from_slice(format);
-    let out = postcard::to_extend(what, out)
+    let out = postcard::to_io(what, out)
         .map_err(|e| ServiceError::new(ErrorCode::Internal, format!("cannot encode a cache message: {e}")))?;
     Ok(out.into())
 }

@@ -84,7 +84,7 @@ fn encode_body<T: Serialize>(what: &T, changes: &[Change], now: Time) -> Result<
     let age = |change: &Change| u32::try_from(now.since(change.made).as_millis()).unwrap_or(u32::MAX);
     let body = Body { what, ages_ms: changes.iter().map(age).collect() };
     let bytes: usize = changes.iter().map(|change| change.body.len() + USUAL_BYTES_AROUND).sum();
-    postcard::to_extend(&body, Vec::with_capacity(USUAL_BYTES_AROUND + bytes)).map_err(malformed)
+    postcard::to_io(&body, Vec::with_capacity(USUAL_BYTES_AROUND + bytes)).map_err(malformed)
 }
 
 fn malformed(error: postcard::Error) -> EnvelopeError {

@@ -258,7 +258,7 @@ impl DiskLog {
 
     fn put(&self, log: &mut Log, record: &Record<&[Change]>) {
         let Some(file) = &mut log.file else { return };
-        let written = postcard::to_extend(record, vec![0; RECORD_HEAD_BYTES]).map_err(std::io::Error::other);
+        let written = postcard::to_io(record, vec![0; RECORD_HEAD_BYTES]).map_err(std::io::Error::other);
         let written = written.and_then(|mut bytes| {
             let (head, body) = bytes.split_at_mut(RECORD_HEAD_BYTES);
             head[..4].copy_from_slice(&u32::try_from(body.len()).map_err(std::io::Error::other)?.to_le_bytes());

@@ -29,8 +29,10 @@ run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nod
 	$(CARGO) build --locked --bin nats-ring $(RUN_FEATURES)
 	@exec $(BINARY) dev --logs '$(RUN_DIR)' $(DEV_FLAGS)
 
-test: install clients previous ## run all tests, with real NATS servers; ONLY='http lib::cache' selects by name
-	$(CARGO) test --locked --no-run
+# The tools are installed during the build, which often uses only one core.
+test: ## run all tests, with real NATS servers; ONLY='http lib::cache' selects by name
+	{ $(INSTALL) && scripts/client_deps.sh; } & $(CARGO) test --locked --no-run; built=$$?; wait $$! && exit $$built
+	@scripts/previous.sh
 	$(CARGO) test --locked --test runner -- $(ONLY)
 
 test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL

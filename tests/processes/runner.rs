@@ -24,9 +24,14 @@ fn shell(script: &str) -> Command {
 #[test]
 fn a_test_that_lacks_its_tool_is_skipped_and_the_tool_is_named() {
     let message = *std::panic::catch_unwind(|| skip::skip("a tool")).unwrap_err().downcast::<String>().unwrap();
-    let mut test = shell("echo 'thread panicked:'; echo \"$MESSAGE\" >&2; exit 101");
-    test.env("MESSAGE", message);
-    assert_eq!(execute(test, LIMIT), Outcome::Skipped { missing_tool: "a tool".to_owned() });
+    let after_skipping = |script: &str, limit: Duration| {
+        let mut test = shell(&format!("echo 'thread panicked at skip.rs'; echo \"$MESSAGE\" >&2; {script}"));
+        test.env("MESSAGE", &message);
+        execute(test, limit)
+    };
+    assert_eq!(after_skipping("exit 101", LIMIT), Outcome::Skipped { missing_tool: "a tool".to_owned() });
+    assert!(matches!(after_skipping("echo 'thread panicked at a.rs'; exit 101", LIMIT), Outcome::Failed { .. }));
+    assert!(matches!(after_skipping("exec sleep 60", Duration::from_millis(300)), Outcome::Failed { .. }));
 }
 
 #[test]

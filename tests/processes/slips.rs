@@ -162,15 +162,19 @@ async fn while_an_owner_is_frozen_reads_takes_and_commands_are_answered_by_who_t
         node.wait_ready(READY).await;
     }
     let http = Http::new();
+    // A served ring is not enough: a partition that has just moved to node-2 has no replica on node-1 yet.
+    for node in &nodes {
+        eventually(READY, "the ring is balanced and replicated", || async {
+            let ring = http.get(&node.url("/stats").await).await?.json()["ring"].take();
+            if ring["owned"] == 32 && ring["under_replicated"] == 0 { Ok(()) } else { Err(ring.to_string()) }
+        })
+        .await;
+    }
     let keys: Vec<String> = (0..20).map(|n| format!("key-{n}")).collect();
     for key in &keys {
-        http.post(&nodes[0].url("/set").await, &json!({"key": key, "value": 1})).await.unwrap();
+        let entry = json!({"key": key, "value": 1, "consistency": "quorum"});
+        assert_eq!(http.post(&nodes[0].url("/set").await, &entry).await.unwrap().status, 200);
     }
-    eventually(READY, "copies are in sync", || async {
-        let health = http.get(&nodes[0].url("/health?scope=ring").await).await?;
-        if health.status == 200 { Ok(()) } else { Err(health.text()) }
-    })
-    .await;
     let mut owned = Vec::new();
     for key in &keys {
         let owner = http.get(&nodes[0].url(&format!("/owner?key={key}")).await).await.unwrap().json();

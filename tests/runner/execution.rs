@@ -19,13 +19,13 @@ pub fn execute(mut command: Command, limit: Duration) -> Outcome {
     let mut log = tempfile::tempfile().unwrap();
     command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log.try_clone().unwrap());
     let (mut child, started) = (command.spawn().unwrap(), Instant::now());
-    let ending = loop {
+    let (ending, timed_out) = loop {
         match child.try_wait().unwrap() {
             Some(status) if status.success() => return Outcome::Passed,
-            Some(status) => break status.to_string(),
+            Some(status) => break (status.to_string(), false),
             None if started.elapsed() > limit => {
                 child.kill().and_then(|()| child.wait()).unwrap();
-                break format!("killed after {limit:?}");
+                break (format!("killed after {limit:?}"), true);
             }
             // Most tests take milliseconds, and some take minutes.
             None => {
@@ -36,7 +36,9 @@ pub fn execute(mut command: Command, limit: Duration) -> Outcome {
     let mut output = Vec::new();
     log.rewind().and_then(|()| log.read_to_end(&mut output)).unwrap();
     let output = String::from_utf8_lossy(&output);
-    match output.lines().find_map(|line| line.strip_prefix(MARKER)) {
+    // A second panic or a hang is a failure, whatever came before it.
+    let only_skipped = !timed_out && output.matches(" panicked at ").count() == 1;
+    match output.lines().find_map(|line| line.strip_prefix(MARKER)).filter(|_| only_skipped) {
         Some(tool) => Outcome::Skipped { missing_tool: tool.to_owned() },
         None => Outcome::Failed { output: format!("{output}\n{ending}") },
     }

@@ -145,11 +145,13 @@ async fn make_run_starts_three_nodes_prints_commands_that_work_and_stops_on_ctrl
     })
     .await;
     assert!(!installed.join("nats").exists(), "the optional nats CLI must not delay the start:\n{log}");
-    for line in log.lines().map(str::trim).filter(|line| line.starts_with("curl ")) {
+    for line in log.lines().map(str::trim).filter(|line| line.starts_with("curl ") || line.contains("nats-ring status"))
+    {
         sandbox.run(line).await;
     }
     let output = sandbox.log(TERMINAL);
-    assert_eq!(output.matches(&format!("{STATUS_MARKER}200]")).count(), 4, "{output}");
+    assert_eq!(output.matches(&format!("{STATUS_MARKER}200]")).count(), 3, "{output}");
+    assert!(output.contains("64 of 64"), "{output}");
     assert!(output.contains("\"found\":true") && output.contains("\"Alice\""), "{output}");
     let http: Vec<u16> = log.lines().filter_map(|line| number_after(line, "ready on http://127.0.0.1:")).collect();
     assert_eq!(http.len(), 3, "{log}");

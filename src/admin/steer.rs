@@ -99,6 +99,23 @@ impl Admin {
     /// Carries a wish out.
     pub(super) async fn wish(&self, wish: Wish<'_>) -> Result<Change, AdminError> {
         let mut tried = false;
+        let result = self.write_config(wish, &mut tried).await;
+        result.map_err(|error| {
+            if !tried {
+                return error;
+            }
+            // A write without a response may have been applied, whatever failed after it.
+            let later = match error {
+                AdminError::Contended { .. } | AdminError::Timeout { .. } => String::new(),
+                error => format!(" (the retry failed: {error})"),
+            };
+            let what = format!("outcome unknown: the ring's settings may have been changed{later}; the update");
+            AdminError::Timeout { what, limit: self.timeout }
+        })
+    }
+
+    /// Sets `tried` once a write has had no response.
+    async fn write_config(&self, wish: Wish<'_>, tried: &mut bool) -> Result<Change, AdminError> {
         for _ in 0..TRIES {
             let state = self.read().await?;
             let current = editable(&state)?;
@@ -106,14 +123,14 @@ impl Admin {
             let mut wanted = current.clone();
             wish.apply(&mut wanted);
             // Where it is so already after a write without an answer, that write has landed.
-            let mut changed = tried;
+            let mut changed = *tried;
             if wanted != current {
                 let value = Record::Config(Ok(wanted.clone())).encode();
                 match self.store.cas(&Key::Config.text(), state.config_revision, value, self.timeout).await {
                     Ok(_) => changed = true,
                     Err(CasError::Conflict) => continue,
                     Err(CasError::Unknown(_)) => {
-                        tried = true;
+                        *tried = true;
                         continue;
                     }
                     Err(error @ (CasError::Refused(_) | CasError::NotSent(_))) => {
@@ -123,11 +140,6 @@ impl Admin {
             }
             let config = ConfigView::from(&wanted);
             return Ok(Change { changed, config, notes: wish.notes(&state, &wanted) });
-        }
-        if tried {
-            // A write without a response may have been applied, which `Contended` would deny.
-            let what = "the update of the ring's settings, which may have been applied,".to_owned();
-            return Err(AdminError::Timeout { what, limit: self.timeout });
         }
         Err(AdminError::Contended { key: Key::Config.text(), tries: TRIES })
     }
@@ -167,5 +179,40 @@ fn editable(state: &State) -> Result<RingConfig, AdminError> {
             ),
         }),
         None => Ok(state.config_in_force()),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::coord::mem::{Fault, Faults, MemStore};
+    use crate::coord::{Meta, Revision, Store};
+    use crate::rpc::mem::MemSwitch;
+    use crate::types::{Generation, KeyHash, PartitionCount, RingName};
+
+    /// The error code of `pause` if its first write meets the fault `first` and all others `later`.
+    async fn code_after(first: Fault, later: Fault) -> &'static str {
+        let store = MemStore::new(1);
+        let (partitions, key_hash) = (PartitionCount::DEFAULT, KeyHash::default());
+        let meta =
+            Record::Meta(Meta { nonce: uuid::Uuid::nil(), generation: Generation::new(1), partitions, key_hash });
+        store.cas(&Key::Meta.text(), Revision::NONE, meta.encode(), Duration::from_secs(1)).await.unwrap();
+        let bus = Arc::new(MemSwitch::new(1).bus());
+        let admin = Admin::over(RingName::new("ring").unwrap(), Arc::new(store.clone()), bus).await.unwrap();
+        store.script(Some(first));
+        store.set_faults(Faults { cas: vec![(later, 1.0)], ..Faults::default() });
+        admin.pause().await.unwrap_err().code()
+    }
+
+    #[tokio::test]
+    async fn every_failure_after_a_write_without_a_response_is_an_unknown_outcome() {
+        for later in [Fault::NotSent, Fault::Conflict, Fault::TimeoutLost] {
+            assert_eq!(code_after(Fault::TimeoutLate, later).await, "timeout", "{later:?}");
+        }
+        assert_eq!(code_after(Fault::Conflict, Fault::NotSent).await, "store");
+        assert_eq!(code_after(Fault::Conflict, Fault::Conflict).await, "contended");
     }
 }

@@ -363,7 +363,7 @@ pub(crate) struct Place<'a> {
     pub(crate) copies: Copies,
 }
 
-/// The answer to a command, as docs/reference.md has it.
+/// The answer to a command, as docs/reference/commands.md has it.
 pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'_>) -> Bytes {
     let node = place.node;
     let text = match (command, answer) {

@@ -111,15 +111,16 @@ pub fn ttl_from_seconds(seconds: f64) -> Result<Option<Duration>, ServiceError> 
 /// `bad_request` where it is zero or longer than [`MAX_TTL_SECONDS`].
 pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
     if ttl.is_zero() || ttl > Duration::from_secs(MAX_TTL_SECONDS) {
-        return Err(ttl_refused(ttl.as_secs_f64()));
+        let given = ttl.as_secs_f64();
+        return Err(bad_request(format!(
+            "field \"ttl\": {given:?} s must be above 0 and at most {MAX_TTL_SECONDS} s (10 years)"
+        )));
     }
     Ok(())
 }
 
 fn ttl_refused(given: f64) -> ServiceError {
-    bad_request(format!(
-        "field \"ttl\": {given:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years); use 0 or omit it for no TTL"
-    ))
+    bad_request(format!("field \"ttl\": {given:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years)"))
 }
 
 #[cfg(test)]

@@ -290,7 +290,7 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
             false => expected_number(std::str::from_utf8(item.value).unwrap_or_default().trim_ascii()),
         };
         bad_request(format!(
-            "not executed: incr needs {expected}, but the entry is {} bytes of {}{shown}",
+            "not executed: incrementing or decrementing needs {expected}, but the entry is {} bytes of {}{shown}",
             item.value.len(),
             content_type::as_str(item.content_type)
         ))

@@ -15,9 +15,9 @@ use super::client::{CacheClient, answer_of, unexpected};
 use super::command::{Answer, Command, Position};
 use super::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
 use super::tags;
-use crate::rpc::{CallError, OneCall, Reply};
+use crate::rpc::{CallError, OneCall, Reply, cause};
 use crate::service::ServiceError;
-use crate::types::{Consistency, NodeName, PartitionId, Version};
+use crate::types::{Consistency, ErrorCode, Executed, NodeName, PartitionId, Version};
 
 /// Keys of a page where nothing is said, and at most.
 const PAGE_DEFAULT: usize = 1000;
@@ -152,7 +152,8 @@ impl CacheClient {
     /// not be asked it is an error, and may be done again.
     ///
     /// # Errors
-    /// As [`CacheClient::keys`]; `unavailable` while a node is of a release that does not know it.
+    /// As [`CacheClient::keys`]; `unavailable` while a node is of a release that does not know it. If other partitions may have
+    /// applied the invalidation, the error has the code of the first failure and is [`CallError::Service`] or [`CallError::Unknown`].
     pub async fn invalidate(&self, of: &Selection) -> Result<(), CallError> {
         of.check()?;
         if matches!(of, Selection::Prefix(prefix) if prefix.is_empty()) {
@@ -162,7 +163,9 @@ impl CacheClient {
         let partitions = self.partitions()?;
         let _writing = self.begin_writing(&Bytes::new());
         let invalidate = |partition| (partition, Command::Invalidate(of.selector()));
-        self.ask_partitions((0..partitions).map(invalidate)).await.map(drop)
+        invalidation_result(
+            self.ask_each((0..partitions).map(invalidate)).await?.into_values().map(|reply| reply.map(drop)),
+        )
     }
 
     /// The keys that are asked for most, the first ones first, up to 1,000: as of the last seconds, by a sample of the requests that reached their
@@ -206,6 +209,14 @@ impl CacheClient {
         &self,
         asked: impl Iterator<Item = (u16, Command<'_>)>,
     ) -> Result<BTreeMap<u16, Reply>, CallError> {
+        self.ask_each(asked).await?.into_iter().map(|(partition, reply)| Ok((partition, reply?))).collect()
+    }
+
+    /// The result of each partition. Fails only if nothing was sent.
+    async fn ask_each(
+        &self,
+        asked: impl Iterator<Item = (u16, Command<'_>)>,
+    ) -> Result<BTreeMap<u16, Result<Reply, CallError>>, CallError> {
         let (mut partitions, mut calls) = (Vec::new(), Vec::new());
         for (partition, command) in asked {
             let (payload, resend) = self.prepared(&[], &command)?;
@@ -215,7 +226,28 @@ impl CacheClient {
         }
         let replies = self.call_many(calls).await.into_iter();
         let replies = partitions.into_iter().zip(replies);
-        replies.map(|(partition, reply)| Ok((partition, reply.map_err(|error| explained(error, partition))?))).collect()
+        Ok(replies.map(|(partition, reply)| (partition, reply.map_err(|error| explained(error, partition)))).collect())
+    }
+}
+
+/// Combines the results of all partitions. One partition's "not executed" does not hold for the whole invalidation.
+fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> Result<(), CallError> {
+    const PARTLY: &str = "the invalidation may have been applied to some partitions and should be repeated";
+    let is_rejection = |error: &CallError| {
+        ErrorCode::named(error.code()).is_some_and(|code| matches!(code.executed(), Executed::No | Executed::NotNow))
+    };
+    let (mut first, mut may_be_applied) = (None, false);
+    for result in results {
+        may_be_applied |= !result.as_ref().is_err_and(is_rejection);
+        first = first.or(result.err());
+    }
+    match first {
+        None => Ok(()),
+        Some(error) if !may_be_applied => Err(error),
+        Some(CallError::Unknown { partition, reason }) => {
+            Err(CallError::Unknown { partition, reason: format!("{PARTLY}: {reason}") })
+        }
+        Some(error) => Err(ServiceError::new(error.code(), format!("{PARTLY}: {}", cause(&error.to_string()))).into()),
     }
 }
 
@@ -321,5 +353,39 @@ impl Wanted {
         // Keys that are no text come from programs that use the library.
         let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
         Ok(json!({ "keys": keys, "cursor": cursor }))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partly_applied_invalidation_keeps_its_code_and_does_not_say_not_executed() {
+        let (partition, reason) = (PartitionId::new(3), "no owner".to_owned());
+        let unknown = CallError::Unknown { partition, reason: reason.clone() };
+        let rejections = [
+            CallError::Unavailable { partition, waited: std::time::Duration::from_secs(1), reason },
+            ServiceError::new(ErrorCode::Overloaded, "not executed: no owner; retry in a few seconds").into(),
+            ServiceError::new(ErrorCode::NotEnoughReplicas, "no owner; nothing was executed").into(),
+        ];
+        for rejection in rejections {
+            for other in [Ok(()), Err(unknown.clone())] {
+                let error = invalidation_result([Err(rejection.clone()), other].into_iter()).unwrap_err();
+                let text = error.to_string();
+                assert_eq!(error.code(), rejection.code());
+                assert!(
+                    text.contains("some partitions and should be repeated") && text.ends_with("no owner"),
+                    "{text}"
+                );
+                assert!(!text.contains("executed"), "{text}");
+            }
+            let everywhere = [Err(rejection.clone()), Err(rejection.clone())];
+            assert_eq!(invalidation_result(everywhere.into_iter()), Err(rejection));
+        }
+        let error = invalidation_result([Ok(()), Err(unknown)].into_iter()).unwrap_err();
+        assert!(matches!(&error, CallError::Unknown { reason, .. } if reason.contains("should be repeated")));
+        assert_eq!(invalidation_result([Ok(()), Ok(())].into_iter()), Ok(()));
     }
 }

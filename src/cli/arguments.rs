@@ -40,6 +40,28 @@ pub(super) fn as_typed(message: &str, arguments: &[OsString]) -> String {
     flags.fold(message.to_owned(), |message, flag| message.replace(&format!("'-{flag}'"), &format!("'{flag}'")))
 }
 
+/// A better message if clap took a word such as `-5s` for the short flag `-5`.
+pub(super) fn negative_value(message: &str, arguments: &[OsString]) -> Option<String> {
+    let (flag, _) = message.strip_prefix("unexpected argument '")?.split_once('\'')?;
+    flag.strip_prefix('-')?.parse::<u8>().ok()?;
+    let mut words = arguments.iter().filter_map(|word| word.to_str());
+    let word = words.find(|word| word.starts_with(flag) && word.parse::<f64>().is_err())?;
+    let duration =
+        if humantime::parse_duration(&word[1..]).is_ok() { "a TTL or duration cannot be negative; " } else { "" };
+    Some(format!("invalid value '{word}': {duration}put -- before a key or value that starts with a dash"))
+}
+
+/// The command that the arguments name, such as `nats-ring dev kill`.
+pub(super) fn command_path(arguments: &[OsString], program: &Command) -> String {
+    let (mut command, mut path) = (program, program.get_name().to_owned());
+    for word in in_order(with_two_dashes(arguments), program).iter().skip(1) {
+        let Some(subcommand) = command.find_subcommand(word) else { break };
+        command = subcommand;
+        path = format!("{path} {}", command.get_name());
+    }
+    path
+}
+
 /// `nats-ring --json status` is `nats-ring status --json`.
 pub(super) fn in_order(arguments: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
@@ -65,7 +87,7 @@ fn command_behind_flags(arguments: &[OsString], program: &Command) -> Option<usi
 fn takes_value(flag: &Arg, next: &OsStr, program: &Command) -> bool {
     let is_optional = flag.get_num_args().is_some_and(|count| count.min_values() == 0);
     let is_no_value = || next.as_encoded_bytes().starts_with(b"-") || program.find_subcommand(next).is_some();
-    flag.get_action().takes_values() && !(is_optional && is_no_value())
+    flag.get_action().takes_values() && !flag.is_require_equals_set() && !(is_optional && is_no_value())
 }
 
 /// The flag of this name, of any command.

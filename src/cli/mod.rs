@@ -114,5 +114,7 @@ fn usage(said: &Error, arguments: &[OsString]) -> Result<(), Failure> {
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let what = words.join(" ");
     let what = arguments::as_typed(what.strip_prefix("error: ").unwrap_or(&what), arguments);
-    Err(Failure::new(Code::Usage, format!("{what}: see nats-ring --help")))
+    let what = arguments::negative_value(&what, arguments).unwrap_or(what);
+    let command = arguments::command_path(arguments, &Cli::command());
+    Err(Failure::new(Code::Usage, format!("{what}: see {command} --help")))
 }

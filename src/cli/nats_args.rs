@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::BoolishValueParser;
 
 use super::exit::Failure;
 use super::help::NATS;
@@ -45,8 +44,10 @@ pub(super) struct NatsArgs {
     #[arg(long, env = "NATS_RING_NATS_KEY", value_name = "FILE", help_heading = NATS)]
     pub(super) nats_key: Option<String>,
     /// Start with the TLS handshake, for servers configured with handshake_first
-    #[arg(long, env = "NATS_RING_NATS_TLS_FIRST", help_heading = NATS, value_parser = BoolishValueParser::new())]
-    pub(super) nats_tls_first: bool,
+    #[arg(long, env = "NATS_RING_NATS_TLS_FIRST", value_name = "BOOL", help_heading = NATS)]
+    // Without the `=`, the flag would take the key in `get --nats-tls-first KEY` as its value.
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) nats_tls_first: Option<String>,
     /// Prefix of reply subjects [default: _INBOX]
     #[arg(long, env = "NATS_RING_NATS_INBOX_PREFIX", value_name = "SUBJECT", help_heading = NATS)]
     pub(super) nats_inbox_prefix: Option<String>,
@@ -66,7 +67,7 @@ impl NatsArgs {
             nats_ca: self.nats_ca,
             nats_cert: self.nats_cert,
             nats_key: self.nats_key,
-            nats_tls_first: self.nats_tls_first.then(|| "true".to_owned()),
+            nats_tls_first: self.nats_tls_first,
             nats_inbox_prefix: self.nats_inbox_prefix,
             ..Settings::default()
         }
@@ -111,6 +112,15 @@ mod tests {
     fn what_cannot_be_used_is_a_usage_failure() {
         for wrong in [&["--nats-key", "a.key"][..], &["--context", "a/b"], &["--nats-user", "a"]] {
             assert_eq!(options(wrong).unwrap_err().code, Code::Usage, "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn an_explicit_false_overrides_the_settings_file() {
+        let file = Settings { nats_tls_first: Some("true".to_owned()), ..Settings::default() };
+        for (value, first) in [("false", false), ("0", false), ("No", false), ("OFF", false), ("1", true)] {
+            let flags = Any::try_parse_from(["any", &format!("--nats-tls-first={value}")]).unwrap().nats.settings();
+            assert_eq!(NatsConfig::new(flags.or(file.clone())).unwrap().tls.first, first, "{value}");
         }
     }
 }

@@ -8,6 +8,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use super::exit::{Code, Failure};
 use super::help;
+use crate::config::is_same_value;
 
 struct Name {
     flag: &'static str,
@@ -73,23 +74,30 @@ impl Renamed {
         };
         let variable = |name: &Name| std::env::var(name.variable).ok().filter(|value| !value.is_empty());
         let (new, old) = (&self.new, &self.old);
-        let from_flags = agreed(&format!("--{}", new.flag), flag(new), &format!("--{}", old.flag), flag(old))?;
-        let from_variables = agreed(new.variable, variable(new), old.variable, variable(old))?;
+        let from_flags = self.agreed(&format!("--{}", new.flag), flag(new), &format!("--{}", old.flag), flag(old))?;
+        let from_variables = self.agreed(new.variable, variable(new), old.variable, variable(old))?;
         Ok(from_flags.or(from_variables))
     }
-}
 
-/// The value given under either name, or under both alike.
-fn agreed(new_name: &str, new: Option<String>, old_name: &str, old: Option<String>) -> Result<Option<String>, Failure> {
-    match (new, old) {
-        (Some(new), Some(old)) if new.trim() != old.trim() => {
-            let (new, old) = (new.escape_debug(), old.escape_debug());
-            let message = format!(
-                "{new_name} is '{new}' but {old_name}, the old name of the same setting, is '{old}': remove one of them"
-            );
-            Err(Failure::new(Code::Usage, message))
+    /// The value given under either name, or under both alike.
+    fn agreed(
+        &self,
+        new_name: &str,
+        new: Option<String>,
+        old_name: &str,
+        old: Option<String>,
+    ) -> Result<Option<String>, Failure> {
+        match (new, old) {
+            (Some(new), Some(old)) if !is_same_value(self.new.flag, &new, &old) => {
+                let (new, old) = (new.escape_debug(), old.escape_debug());
+                let message = format!(
+                    "{new_name} is '{new}' but {old_name}, the old name of the same setting, is '{old}': remove one of \
+                     them"
+                );
+                Err(Failure::new(Code::Usage, message))
+            }
+            (new, old) => Ok(new.or(old)),
         }
-        (new, old) => Ok(new.or(old)),
     }
 }
 

@@ -124,10 +124,10 @@ impl AddedSettings {
     /// [`ConfigError::Invalid`] where one cannot be used.
     pub(crate) fn check(self, config: &Config) -> Result<Added, ConfigError> {
         let given = self.keep_every.clone().unwrap_or_default();
-        let keep_every = parse::optional("snapshot-interval", self.keep_every, parse::keep_every)?;
+        let keep_every = parse::optional("keep-every", self.keep_every, parse::keep_every)?;
         if keep_every.is_some() && config.keep.is_none() {
             let limit = "requires --data-dir".to_owned();
-            return Err(ConfigError::Invalid { field: "snapshot-interval", given, limit });
+            return Err(ConfigError::Invalid { field: "keep-every", given, limit });
         }
         let half = |field, limit: &str| {
             let (given, limit) = ("…".to_owned(), limit.to_owned());
@@ -168,7 +168,7 @@ impl AddedSettings {
             degraded_above_percent: parse::given("degraded-above", self.degraded_above, "90%", parse::degraded_above)?,
             otlp: parse::optional("otlp", self.otlp, parse::otlp)?,
             keep_every,
-            watched: parse::given("supervise", self.watched, "true", parse::truth)?,
+            watched: parse::given("watched", self.watched, "true", parse::truth)?,
             life_file: parse::optional("life-file", self.life_file, parse::file)?,
             drain_delay: parse::given("drain-delay", self.drain_delay, "0s", parse::drain_delay)?,
             http_login,

@@ -121,7 +121,7 @@ impl Config {
             copy_bytes_per_second: parse::given("copy-rate", settings.copy_rate, "100MB", parse::copy_rate)?,
             return_delay: parse::given("return-delay", settings.return_delay, "30s", parse::return_delay)?,
             evicted_delay: parse::given("evicted-delay", settings.evicted_delay, "0s", parse::return_delay)?,
-            keep: parse::optional("data-dir", settings.keep, parse::folder)?,
+            keep: parse::optional("keep", settings.keep, parse::folder)?,
             kv_replicas: parse::optional("kv-replicas", settings.kv_replicas, parse::kv_replicas)?,
             wait: parse::given("wait", settings.wait, "30s", parse::wait)?,
             log_format: parse::given("log-format", settings.log_format, "text", parse::log_format)?,
@@ -129,13 +129,32 @@ impl Config {
     }
 }
 
+/// The message of [`ConfigError::Invalid`]. It has both names of a renamed setting.
+fn invalid(field: &str, given: &str, limit: &str) -> String {
+    let renamed = settings::RENAMED.iter().find(|(_, old)| *old == field);
+    let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
+    // The value itself is valid if only another setting is missing.
+    if limit.starts_with("requires ") {
+        format!("{name} {limit}")
+    } else {
+        format!("invalid {name} '{given}': {limit}")
+    }
+}
+
+/// Whether the values under the new name `setting` and under its old name mean the same.
+pub(crate) fn is_same_value(setting: &str, a: &str, b: &str) -> bool {
+    let (a, b) = (a.trim(), b.trim());
+    a == b || setting == "supervise" && parse::truth(a).is_ok_and(|a| parse::truth(b) == Ok(a))
+}
+
 /// Why the settings cannot be used: one line that names what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A value is outside its limits.
-    #[error("invalid {field} '{given}': {limit}")]
+    #[error("{}", invalid(field, given, limit))]
     Invalid {
-        /// Name of the setting: that of its flag and of its key in the file.
+        /// Name of the setting: that of its flag and of its key in the file. Renamed settings keep their original
+        /// names here: `keep`, `keep-every` and `watched`.
         field: &'static str,
         /// The text that was refused.
         given: String,

@@ -96,7 +96,11 @@ pub(super) fn path(text: &str) -> PathBuf {
 }
 
 pub(super) fn truth(text: &str) -> Parsed<bool> {
-    text.parse().map_err(|_| "expected true or false".to_owned())
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
+        "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
+        _ => Err("expected true or false (or yes/no, on/off, 1/0)".to_owned()),
+    }
 }
 
 /// One or more subject tokens, none of them a wildcard.
@@ -150,7 +154,10 @@ pub(super) fn wait(text: &str) -> Parsed<Duration> {
 }
 
 fn duration(text: &str, limit: impl Display, fits: impl FnOnce(&Duration) -> bool) -> Parsed<Duration> {
-    humantime::parse_duration(text).ok().filter(fits).ok_or_else(|| limit.to_string())
+    match humantime::parse_duration(text) {
+        Err(_) if text.parse::<f64>().is_ok_and(f64::is_finite) => Err(format!("the unit is missing; {limit}")),
+        parsed => parsed.ok().filter(fits).ok_or_else(|| limit.to_string()),
+    }
 }
 
 pub(super) fn memory(text: &str) -> Parsed<u64> {

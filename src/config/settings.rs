@@ -5,7 +5,7 @@ use std::path::Path;
 use config::{File, FileFormat, Map, Source, Value};
 use serde::Deserialize;
 
-use super::{AddedSettings, ConfigError, store, text};
+use super::{AddedSettings, ConfigError, is_same_value, store, text};
 use crate::text_file;
 
 /// Settings that name something, whatever it looks like.
@@ -23,7 +23,7 @@ const NAMES: [&str; 10] = [
 ];
 
 /// Keys that were renamed: the new name and the old one. Files may use either.
-const RENAMED: [(&str, &str); 3] =
+pub(super) const RENAMED: [(&str, &str); 3] =
     [("data-dir", "keep"), ("snapshot-interval", "keep-every"), ("supervise", "watched")];
 
 /// Each setting as it was written, where it was. In a file they have the flags' names (`kv-replicas`).
@@ -123,7 +123,7 @@ impl Settings {
         };
         let text = text_file::read(path).map_err(&fail)?;
         let read = config::Config::builder().add_source(File::from_str(&text, format)).build();
-        read.and_then(|read| apart(read, &text)).map_err(|error| fail(with_all_names(one_line(&error.to_string()))))
+        read.and_then(|read| apart(read, &text)).map_err(|error| fail(with_all_names(&one_line(&error.to_string()))))
     }
 
     /// These settings, and those of `lower` where there is none here.
@@ -211,7 +211,7 @@ fn merge_old_name(all: &mut Map<String, Value>, new: &str, old: &str) -> Result<
         text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))
     };
     let text = match (take(new)?, take(old)?) {
-        (Some(a), Some(b)) if a.trim() != b.trim() => {
+        (Some(a), Some(b)) if !is_same_value(new, &a, &b) => {
             let (a, b) = (a.escape_debug(), b.escape_debug());
             return Err(config::ConfigError::Message(format!(
                 "{new} is '{a}' but {old}, the old name of the same setting, is '{b}': remove one of them"
@@ -223,10 +223,10 @@ fn merge_old_name(all: &mut Map<String, Value>, new: &str, old: &str) -> Result<
     Ok(())
 }
 
-/// What is told of an unknown key lists those that are known: all of them.
-fn with_all_names(text: String) -> String {
-    let lists = text.contains("expected one of");
-    if lists { format!("{text}, or one of `{}`", AddedSettings::NAMES.join("`, `")) } else { text }
+/// Serde's list of known keys has only the fields of [`Settings`]. Adds the other keys and drops the old name `keep`.
+fn with_all_names(text: &str) -> String {
+    let rest = format!(", `log-format`, `{}`, `store`", AddedSettings::NAMES.join("`, `"));
+    text.replace(", `keep`,", ",").replace(", `log-format`", &rest)
 }
 
 /// Parsers of files explain themselves over several lines, some with an excerpt behind a bar: it might show a password.

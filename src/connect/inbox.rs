@@ -89,7 +89,7 @@ impl Inbox {
                     deliver(message, &waiting, &bundler, &told);
                     std::future::ready(())
                 };
-                while panics("reader of answers", replies.by_ref().for_each(each)).await {}
+                while panics("response reader", replies.by_ref().for_each(each)).await {}
             }
         });
         let (asked, answered, busy_until) = Default::default();

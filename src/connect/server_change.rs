@@ -41,7 +41,7 @@ pub(super) fn watch_over(heartbeat: &Connection, data: &Connection, patience: Du
         let (silence, heard_at) = (Silence::default(), Instant::now());
         let mut watch = Watch { silence, patience, tries: 0, heard_at, unheard: 0 };
         while let Some((heartbeat, data)) = both(&heartbeat, &data) {
-            panics("choice of server", watch.look(&heartbeat, &data)).await;
+            panics("server selection", watch.look(&heartbeat, &data)).await;
             drop((heartbeat, data));
             tokio::time::sleep(LOOK_EVERY).await;
         }

@@ -16,8 +16,17 @@ const TRIES: u32 = 8;
 /// # Errors
 /// [`StoreError`] where the store does not answer, or refuses: then the lease runs out by itself.
 pub async fn end_lease(store: &dyn Store, node: &NodeId, timeout: Duration) -> Result<bool, StoreError> {
+    revoke_lease(store, node, timeout, &mut false).await
+}
+
+/// [`end_lease`], which also sets `tried` once a write has had no response: after an error the outcome is then unknown.
+pub(crate) async fn revoke_lease(
+    store: &dyn Store,
+    node: &NodeId,
+    timeout: Duration,
+    tried: &mut bool,
+) -> Result<bool, StoreError> {
     let key = Key::Lease(node.node.clone());
-    let mut tried = false;
     for _ in 0..TRIES {
         let Some(entry) = store.get_latest(&key.text()).await? else { return Ok(false) };
         let Some(Ok(Record::Lease(lease))) = entry.value.map(|value| Record::decode(&key, &value)) else {
@@ -25,13 +34,13 @@ pub async fn end_lease(store: &dyn Store, node: &NodeId, timeout: Duration) -> R
         };
         if lease.incarnation != node.incarnation || lease.state != LeaseState::Live {
             // A write before that had no answer may have landed.
-            return Ok(tried && lease.incarnation == node.incarnation && lease.state == LeaseState::Evicted);
+            return Ok(*tried && lease.incarnation == node.incarnation && lease.state == LeaseState::Evicted);
         }
         let ended = Record::Lease(Lease { state: LeaseState::Evicted, ..lease }).encode();
         match store.cas(&key.text(), entry.revision, ended, timeout).await {
             Ok(_) => return Ok(true),
             Err(CasError::Conflict) => {}
-            Err(CasError::Unknown(_)) => tried = true,
+            Err(CasError::Unknown(_)) => *tried = true,
             Err(error) => return Err(StoreError(error.to_string())),
         }
     }

@@ -21,6 +21,8 @@ use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
 pub use ended::end_lease;
+#[cfg(feature = "cli")]
+pub(crate) use ended::revoke_lease;
 pub use follow::{Followed, Follower, ReadMetaError, Update, read_meta};
 pub(crate) use follow::{read_entry, read_leases, read_records};
 pub use records::{

@@ -99,7 +99,7 @@ fn log(node: &NodeName, event: &Event) {
             let cordoned: Vec<&str> = cordoned.iter().map(NodeName::as_str).collect();
             tracing::info!(
                 %node, paused, cordoned = cordoned.join(","), pins = pins.len(),
-                "ring configuration changed"
+                "ring configuration in effect"
             );
         }
         Event::ConfigRefused { reason } => {

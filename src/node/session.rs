@@ -358,7 +358,7 @@ impl Drive {
             let (copies, parts, shape) = (Arc::clone(&copies), Arc::clone(parts), session.shape.clone());
             let synced = (Arc::clone(&disk_log), Arc::clone(&parts));
             self.supervisor.keep("disk", move || copies::sync(Arc::clone(&synced.0), Arc::clone(&synced.1)));
-            self.supervisor.keep("copies on the disk", move || {
+            self.supervisor.keep("snapshot writer", move || {
                 let of = (Arc::clone(&parts), shape.clone());
                 copies::write_bases(Arc::clone(&disk_log), Arc::clone(&copies), of, every)
             });

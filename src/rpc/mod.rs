@@ -33,6 +33,7 @@ pub(crate) use call::REQUEST_ID_HEADER;
 pub use call::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use copies::{CopyAnswer, Holders, OF_COPY, ReadCopies, stale_seconds, with_stale};
 pub(crate) use frames::TOGETHER;
+pub(crate) use resend::cause;
 pub use routed::RoutedCall;
 pub use router::{Router, RouterParts};
 pub(crate) use table::Loss;

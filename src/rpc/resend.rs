@@ -154,7 +154,7 @@ impl Sendings {
 
 /// The cause in an error message, without its verdict and advice. Those hold for one attempt and may be wrong for the
 /// whole call: a retry is "not executed" even if the first attempt was.
-fn cause(message: &str) -> &str {
+pub(crate) fn cause(message: &str) -> &str {
     const PREFIXES: [&str; 2] = ["not executed: ", "outcome unknown: "];
     // Nodes of earlier releases say "nothing was executed".
     const SUFFIXES: [&str; 4] =

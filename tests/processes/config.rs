@@ -182,7 +182,7 @@ fn values_outside_their_limits_are_refused_by_field_value_and_limit() {
         ("return-delay", "61m", "0s (off) to 1h"),
         ("return-delay", "30", "such as 30s"),
         ("evicted-delay", "61m", "0s (off) to 1h"),
-        ("data-dir", "", "a directory"),
+        ("keep", "", "a directory"),
         ("zone", "", "1 to 64 printable"),
         ("zone", "z\u{fc}rich", "1 to 64 printable"),
         ("zone", ZONE_TOO_LONG, "1 to 64 printable"),
@@ -320,7 +320,8 @@ fn help_lists_every_flag_with_its_variable_and_every_exit_code() {
     for line in documented {
         let mut cells = line.split('`');
         let (flag, variable) = (cells.next().unwrap(), cells.nth(1).unwrap());
-        assert!(help.contains(&format!("--{flag} ")) && help.contains(variable), "--{flag} is not in --help:\n{help}");
+        let is_listed = [" ", "[="].iter().any(|next| help.contains(&format!("--{flag}{next}")));
+        assert!(is_listed && help.contains(variable), "--{flag} is not in --help:\n{help}");
     }
     let (_, codes) = commands.split_once("| exit code |").unwrap();
     for line in codes.lines().skip(2).take_while(|line| line.starts_with('|')) {

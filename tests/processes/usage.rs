@@ -143,7 +143,8 @@ fn a_flag_overrides_a_variable_and_a_variable_the_file_under_either_name() {
                 (format!("{}=variable serve", variable(upper)), "variable"),
                 (format!("{}=", variable(upper)), "file"),
             ] {
-                run_with_file(&line, &file).assert_failure(2, &[&format!("invalid {} '{used}'", names[0])]);
+                run_with_file(&line, &file)
+                    .assert_failure(2, &[&format!("invalid {} (or {}) '{used}'", names[0], names[1])]);
             }
         }
     }
@@ -259,9 +260,61 @@ async fn decr_subtracts_exactly_up_to_the_limits_of_64_bits() {
     ] {
         assert_eq!(ring.run(line).success(), value, "{line}");
     }
+    ring.run("set text abc").success();
+    ring.run("decr text").assert_failure(2, &["decrementing needs"]);
     ring.run("decr low").assert_failure(2, &["bad_request"]);
     ring.run("decr n -9223372036854775808").assert_failure(2, &["must be from -9223372036854775807"]);
     assert_eq!(ring.run("mget low n").success(), "low\t-9223372036854775808\nn\t0.2");
     assert_eq!(ring.json("decr quota 2 --new-ttl 1h")["value"], -2);
     assert_ne!(ring.run("ttl quota").success(), "none");
+}
+
+#[test]
+fn setting_errors_name_the_actual_problem() {
+    let alone = run("--snapshot-interval 10s");
+    alone.assert_failure(2, &["nats-ring: snapshot-interval (or keep-every) requires --data-dir"]);
+    run("--snapshot-interval 60").assert_failure(2, &["'60': the unit is missing"]);
+    let unknown = run_with_file("", "nope = 1");
+    unknown.assert_failure(2, &["`data-dir`", "`log-format`, `snapshot-interval`", "`store`"]);
+    assert!(!unknown.err.contains("`keep`") && !unknown.err.contains("or one of"), "{unknown:?}");
+}
+
+#[test]
+fn boolean_settings_accept_the_same_values_and_false_overrides_the_file() {
+    // `drain-delay` is checked after both booleans, and keeps the node from starting.
+    let file = "nats-tls-first = 'file'\nsupervise = 'file'\ndrain-delay = 'never'";
+    for value in ["1", "0", "no", "FALSE", "false", "on"] {
+        for line in [
+            format!("NATS_RING_NATS_TLS_FIRST={value} NATS_RING_SUPERVISE={value}"),
+            format!("--nats-tls-first={value} --supervise={value}"),
+        ] {
+            run_with_file(&line, file).assert_failure(2, &["invalid drain-delay"]);
+        }
+    }
+    run("--supervise 1 --watched true --weight 0").assert_failure(2, &["invalid weight"]);
+    run("get --nats-tls-first k --nats-user a").assert_failure(2, &["nats-password"]);
+}
+
+#[test]
+fn usage_errors_name_the_value_and_the_help_of_the_command() {
+    run("expire k").assert_failure(2, &["provided: <TTL>: see nats-ring expire --help"]);
+    run("expire k -5s").assert_failure(2, &["'-5s'", "cannot be negative"]);
+    run("set k -5 --ttl -5s").assert_failure(2, &["'-5s'", "cannot be negative"]);
+    run("expire k 36500d").assert_failure(2, &["at most 10 years"]);
+    run("-json get").assert_failure(2, &["see nats-ring get --help"]);
+    run("store warm --nope").assert_failure(2, &["see nats-ring store warm --help"]);
+    let help = run("expire --help").success();
+    assert!(help.contains("<KEY> <TTL>") && !help.contains("[TTL]"), "{help}");
+}
+
+#[test]
+fn bash_completes_the_flags_of_commands() {
+    let script = r#"eval "$("$0" completion bash)"
+        COMP_WORDS=(nats-ring "$@" --pl); COMP_CWORD=$(($# + 1))
+        _nats__ring nats-ring --pl "${COMP_WORDS[$#]}"; echo "${COMPREPLY[@]}""#;
+    for command in ["", "ttl", "ring", "del", "safe-to-stop", "get-or-set", "store warm"] {
+        let mut bash = Command::new("bash");
+        bash.args(["-c", script, env!("CARGO_BIN_EXE_nats-ring")]).args(command.split_whitespace());
+        assert_eq!(finish(&mut bash).out.trim(), "--platform", "{command}");
+    }
 }

@@ -19,7 +19,7 @@ use crate::cache::table::find;
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
-use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, subject};
+use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, cause, subject};
 use crate::types::{Chance, ErrorCode, Executed, NodeName, RequestId, RingName};
 
 /// How long to wait where nothing is said.
@@ -111,8 +111,9 @@ impl ClientArgs {
             };
             let _ = tokio::time::timeout(timeout, loaded).await;
         }
-        let reads = find(operation).is_ok_and(|spec| spec.reads);
-        read_answer(answer.map_err(|error| self.not_answered(&error, reads))?)
+        let reads =
+            matches!(operation, "keys" | "count" | "hot" | "stats") || find(operation).is_ok_and(|spec| spec.reads);
+        read_answer(operation, answer.map_err(|error| self.not_answered(&error, reads))?)
     }
 
     /// Why the ring's bucket cannot be read, with what a node says of itself: JetStream may be away while the nodes serve on.
@@ -145,11 +146,12 @@ impl ClientArgs {
             RequestError::Timeout(_, waited) if reads => {
                 Failure::new(Code::Unknown, format!("no response within {waited:?}: retry with a longer --timeout"))
             }
+            // A frozen node forwards the request when it resumes, so reading the key now proves nothing.
             RequestError::Timeout(_, waited) => Failure::new(
                 Code::Unknown,
                 format!(
-                    "no response within {waited:?}; the request may have been executed: check its effect before \
-                     retrying with a longer --timeout"
+                    "no response within {waited:?}; the request may have been executed or may still be executed \
+                     later: retry (with a longer --timeout) only if executing it twice is harmless"
                 ),
             ),
             RequestError::NotSent(error @ BusError::TooLarge { .. }) => {
@@ -222,28 +224,43 @@ struct ErrorText {
 }
 
 /// The JSON of an answer, or the error it tells.
-fn read_answer(answer: Message) -> Result<Box<RawValue>, Failure> {
+fn read_answer(operation: &str, answer: Message) -> Result<Box<RawValue>, Failure> {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&answer.payload) {
-        return Err(refused(&error));
+        return Err(refused(operation, &error));
     }
     serde_json::from_slice(&answer.payload).map_err(|error| {
         Failure::internal("the response is not JSON (another service may be using the ring's subjects)", error)
     })
 }
 
-/// An error's code decides what a script can do about it.
-fn refused(ErrorText { code, message }: &ErrorText) -> Failure {
+/// The error's code decides the exit code. A verdict and advice are added only if the message has none.
+fn refused(operation: &str, ErrorText { code, message }: &ErrorText) -> Failure {
     let known = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
-    let (exit, hint) = match (known, known.executed()) {
-        (ErrorCode::NotFound, _) => (Code::NotFound, "check the name"),
-        (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, "not executed, read the entry again"),
-        (ErrorCode::Internal, _) => (Code::Internal, "see the log of the node that responded"),
-        (_, Executed::No) => (Code::Usage, "correct the request"),
-        (_, Executed::NotNow) => (Code::TryAgain, "not executed, safe to retry"),
-        (_, Executed::Before) => (Code::Unknown, "already executed, read the entry to see the result"),
-        (_, Executed::Perhaps) => (Code::Unknown, "may have been executed, check before retrying"),
+    let (exit, verdict, advice) = match (known, known.executed()) {
+        (ErrorCode::NotFound, _) => (Code::NotFound, None, "check the name"),
+        (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, Some("not executed"), "read the entry again"),
+        (ErrorCode::Internal, _) => (Code::Internal, None, "see the log of the node that responded"),
+        (_, Executed::No) => (Code::Usage, None, "correct the request"),
+        (_, Executed::NotNow) => (Code::TryAgain, Some("not executed"), "safe to retry"),
+        (_, Executed::Before) => (Code::Unknown, Some("already executed"), "read the entry to see the result"),
+        (_, Executed::Perhaps) => {
+            (Code::Unknown, Some("may have been executed"), "retry only if executing it twice is harmless")
+        }
     };
-    Failure::new(exit, format!("{message} ({code}): {hint}"))
+    let is_verdict =
+        |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
+    let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
+        || message.split("; ").skip(1).any(|clause| !is_verdict(clause));
+    let is_current = message.starts_with("not executed: ") || message.contains("been applied");
+    if operation == "invalidate" && exit == Code::TryAgain && !is_current {
+        // Earlier releases report the verdict of one partition as that of the whole invalidation.
+        let hint = "the invalidation may have been applied to some partitions and should be repeated";
+        return Failure::new(exit, format!("{} ({code}): {hint}", cause(message)));
+    }
+    let hints = [verdict.filter(|_| !is_verdict(message)), Some(advice).filter(|_| !has_advice)];
+    let hint = hints.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let separator = if hint.is_empty() { "" } else { ": " };
+    Failure::new(exit, format!("{message} ({code}){separator}{hint}"))
 }
 
 #[cfg(test)]
@@ -252,7 +269,7 @@ mod tests {
     use super::*;
 
     fn read(payload: &'static str) -> Result<Box<RawValue>, Failure> {
-        read_answer(Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
+        read_answer("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
     }
 
     #[test]
@@ -280,5 +297,30 @@ mod tests {
             assert_eq!(failure.to_string().lines().count(), 1, "{failure}");
         }
         assert_eq!(read("hello").unwrap_err().code, Code::Internal);
+    }
+
+    #[test]
+    fn the_verdict_and_the_advice_appear_once() {
+        for (code, message, hint) in [
+            ("precondition_failed", "not executed: the key exists", ": read the entry again"),
+            ("precondition_failed", "the key exists; nothing was executed", ": read the entry again"),
+            ("unavailable", "not executed: no owner; safe to retry", ""),
+            ("unavailable", "no owner", ": not executed, safe to retry"),
+            ("unknown", "outcome unknown: no response; read the key before retrying", ""),
+            ("unknown", "no response", ": may have been executed, retry only if executing it twice is harmless"),
+            ("bad_request", "the prefix is empty; use all", ""),
+        ] {
+            let failure = refused("set", &ErrorText { code: code.to_owned(), message: message.to_owned() });
+            assert_eq!(failure.message, format!("{message} ({code}){hint}"));
+        }
+    }
+
+    #[test]
+    fn a_partly_applied_invalidation_is_never_reported_as_not_executed() {
+        let partly = "the invalidation may have been applied to some partitions and should be repeated";
+        for message in [format!("{partly}: no owner"), "no owner; nothing was executed".to_owned()] {
+            let text = refused("invalidate", &ErrorText { code: "unavailable".to_owned(), message }).message;
+            assert!(text.matches(partly).count() == 1 && !text.contains("executed"), "{text}");
+        }
     }
 }

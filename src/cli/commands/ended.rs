@@ -9,8 +9,8 @@ use super::super::exit::{Code, Failure};
 use super::super::life_file::LifeFile;
 use super::client::ClientArgs;
 use super::output::Done;
-use crate::coord::end_lease;
 use crate::coord::nats::NatsStore;
+use crate::coord::revoke_lease;
 use crate::types::NodeName;
 
 pub(super) const EXAMPLES: &str = "\
@@ -58,7 +58,15 @@ pub(super) async fn ended(args: EndedArgs) -> Done {
     if let Some(life) = life {
         let store = NatsStore::find(&args.client.connect().await?, &life.ring).await.map_err(Failure::from)?;
         if let Some(store) = store {
-            told.ended = end_lease(&store, &life.node, args.client.timeout()).await.map_err(Failure::from)?;
+            let mut tried = false;
+            let revoked = revoke_lease(&store, &life.node, args.client.timeout(), &mut tried).await;
+            told.ended = revoked.map_err(|error| match tried {
+                true => Failure::new(
+                    Code::Unknown,
+                    format!("outcome unknown: the lease may have been revoked ({error}); safe to retry"),
+                ),
+                false => error.into(),
+            })?;
         }
         told.node = Some(life.node.node);
     }

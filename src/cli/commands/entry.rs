@@ -139,7 +139,10 @@ pub(super) fn ttl(text: &str) -> Result<Duration, String> {
     let ttl =
         ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
     let longest = Duration::from_secs(MAX_TTL_SECONDS);
-    Ok(if ttl > longest && ttl < longest + Duration::from_secs(3 * 24 * 3600) { longest } else { ttl })
+    if ttl >= longest + Duration::from_secs(3 * 24 * 3600) {
+        return Err("expected at most 10 years (3650d)".to_owned());
+    }
+    Ok(ttl.min(longest))
 }
 
 pub(super) async fn run(args: EntryCommand) -> Done {
@@ -352,7 +355,7 @@ mod tests {
         {
             assert_eq!(ttl(text).unwrap(), Duration::from_secs_f64(seconds), "{text}");
         }
-        for text in ["-1", "soon", "", "inf", "0", "0s", "5M"] {
+        for text in ["-1", "soon", "", "inf", "0", "0s", "5M", "36500d"] {
             assert!(ttl(text).is_err(), "{text}");
         }
     }

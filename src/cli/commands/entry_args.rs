@@ -1,7 +1,7 @@
 //! The arguments and help of the single-key commands: one per row of the cache's command table, plus Redis-style
 //! shorthands.
 
-use clap::{Arg, ArgAction, ArgGroup, Args, Command, value_parser};
+use clap::{Arg, ArgAction, Args, Command, value_parser};
 
 use super::client::ClientArgs;
 use super::entry::ttl;
@@ -67,13 +67,13 @@ fn adapt(shorthand: Shorthand, command: Command) -> Command {
         }),
         Shorthand::Expire => {
             let expiry = Arg::new("expiry").value_name("TTL").allow_negative_numbers(true).value_parser(ttl);
+            // A conflict takes precedence over `required`, so `--ttl` alone is accepted.
+            let expiry = expiry.required(true).conflicts_with("ttl");
             command
                 .about("Set the TTL of an existing key")
-                .override_usage("nats-ring expire [OPTIONS] <KEY> <TTL>")
                 .after_help(EXPIRE_HELP)
                 .arg(expiry.help("Time until the key expires, such as 90 (seconds), 5m or 1h30m"))
                 .mut_arg("ttl", |flag| flag.required(false).help("Alternative to the TTL argument"))
-                .group(ArgGroup::new("ttl-given").args(["expiry", "ttl"]).required(true))
         }
         Shorthand::Ttl => command.about("Print the remaining TTL of a key in seconds").after_help(TTL_HELP),
     }

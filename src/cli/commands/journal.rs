@@ -129,10 +129,28 @@ fn failure(ServiceError { code, message }: ServiceError) -> Failure {
 }
 
 fn line(JournalEntry { at, kind, node, fields }: &JournalEntry) -> String {
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let more: Vec<String> =
-        fields.iter().map(|(name, value)| format!("{} {}", name.replace('_', " "), text(value))).collect();
+    let more: Vec<String> = fields.iter().map(|(name, value)| field(kind, name, value)).collect();
     format!("{at}  {kind:<20}  {node}  {}", more.join(", ")).trim_end().to_owned()
+}
+
+/// One field as text. The stored values are a stable format, so they are reworded only here.
+fn field(kind: &str, name: &str, value: &Value) -> String {
+    let stored = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = match (name, stored.as_str()) {
+        ("why", "nobody had it") => "the partition had no owner",
+        ("why", "its owner is gone") => "the previous owner left or failed",
+        ("why", "handed over") => "handoff",
+        ("why", "a move was given up") => "a handoff was aborted",
+        ("why", "lost") if kind == "partition.released" => "ownership was lost",
+        ("why", "it is gone") => "the replica's node left or failed",
+        ("why", "it does not answer") => "the replica did not respond",
+        ("why", "it is planned elsewhere") => "the replica was reassigned",
+        ("why", "its process died") => "the node's process died",
+        ("why", "no heartbeat got through") => "the node could not renew its lease",
+        ("detected_by", "its supervisor") => "the node's supervisor",
+        (_, other) => other,
+    };
+    if name == "why" { format!("reason: {text}") } else { format!("{} {text}", name.replace('_', " ")) }
 }
 
 #[cfg(test)]
@@ -147,5 +165,15 @@ mod tests {
             json!({ "at": "then", "type": "node.failed", "node": "b", "detected_by": "a", "silent_seconds": 3.1 });
         let line = line(&serde_json::from_value(entry).unwrap());
         assert_eq!(line, "then  node.failed           b  detected by a, silent seconds 3.1");
+    }
+
+    #[test]
+    fn stored_reasons_are_reworded_and_other_values_are_not() {
+        assert_eq!(
+            field("copy.removed", "why", &json!("it is planned elsewhere")),
+            "reason: the replica was reassigned"
+        );
+        assert_eq!(field("alert.raised", "why", &json!("CPU at 95%")), "reason: CPU at 95%");
+        assert_eq!(field("key.deleted", "key", &json!("handed over")), "key handed over");
     }
 }

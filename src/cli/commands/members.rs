@@ -36,8 +36,11 @@ Examples:
   nats-ring drain node-2 && echo 'node-2 has left'";
 pub(super) const SAFE_EXAMPLES: &str = "\
 Exits with code 0 if the node can be stopped with SIGTERM without losing data or leaving a
-partition unserved. Otherwise exits with code 11 and prints the reasons on stderr. In a rolling
-restart, check and restart one node at a time.
+partition without an owner. Otherwise exits with code 11 and prints the reasons on stderr. In a
+rolling restart, check and restart one node at a time.
+
+The check ignores consistency levels: quorum and strong requests are rejected if too few replicas
+remain.
 
 Examples:
   nats-ring safe-to-stop node-2

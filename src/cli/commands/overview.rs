@@ -269,7 +269,9 @@ fn copies(summary: &Summary<'_>) -> String {
     if summary.copies_wanted < replicas.get() {
         text.push_str(&format!(" ({replicas} configured, too few nodes)"));
     }
-    for (count, what) in [(summary.under_replicated, "under-replicated"), (summary.copying, "syncing")] {
+    // Without a live node, replicas are only planned.
+    let syncing = if summary.nodes.iter().any(|node| node.state.is_live()) { summary.copying } else { 0 };
+    for (count, what) in [(summary.under_replicated, "under-replicated"), (syncing, "syncing")] {
         if count > 0 {
             text.push_str(&format!(", {count} {what}"));
         }

@@ -155,7 +155,7 @@ impl BundleSender {
         while woken.recv().await.is_some() {
             // A task that is woken runs next, before the others that have something to add.
             tokio::task::yield_now().await;
-            while panics("sender of bundles", self.send_queued()).await {}
+            while panics("bundle sender", self.send_queued()).await {}
         }
     }
 

@@ -53,6 +53,8 @@ async fn the_last_one_is_not_safe_to_stop(ring: &Ground) {
     assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0));
     let status = ring.json(&["status"]).await;
     assert_eq!((&status["healthy"], &status["unowned"]), (&false.into(), &64.into()), "{status}");
-    ring.run(&["status"]).await.assert_says(&["not healthy", "0 of 64", "none alive"]);
+    let text = ring.run(&["status"]).await;
+    text.assert_says(&["not healthy", "0 of 64", "none alive"]);
+    assert!(!text.out.contains("syncing"), "{text:?}");
     ring.run(&["status", "--check"]).await.assert_failed(11, &["not healthy", "64 without an owner"]);
 }

@@ -49,6 +49,8 @@ pub(super) enum Effect<'a> {
     /// What this selects, and was written before, is gone. Releases up to 0.1 do not know it: it is not done while a member is of one.
     Ban(#[serde(borrow)] Selector<'a>),
     /// What was written up to there to keys with this prefix is in the database behind them. Only where all members know it.
+    /// If the prefix length follows, the write at `upto` was rejected instead. Release 0.2 ignores the length, and drops
+    /// the pending write all the same.
     Arrived {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],

@@ -194,11 +194,14 @@ impl Store {
     }
 }
 
-/// A write that the database behind the cache is to have, whoever owns the partition by then.
+/// A write that the database behind the cache is to have, whoever owns the partition by then; or its rejection.
 fn due(outbox: &mut Outbox, effect: &Effect<'_>, (prefix_len, version): (usize, Version)) {
     let (key, entry) = match *effect {
         Effect::Set { key, value, content_type, .. } => (key, Some((value, content_type))),
         Effect::Delete { key } => (key, None),
+        Effect::Arrived { prefix, upto } => {
+            return outbox.refused(prefix, upto, "the reason was reported to the partition's previous owner");
+        }
         _ => return,
     };
     if let Some(prefix) = key.get(..prefix_len) {

@@ -2,6 +2,7 @@
 //! until they are there.
 //!
 //! Of a key the last write alone is kept. What is known to be in the database is told as a version, up to which everything is.
+//! A rejected write is covered by that version too, so that no later owner sends it again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -123,13 +124,25 @@ pub(super) struct DueWrite {
     pub(super) entry: Option<Value>,
 }
 
+/// A pending write that the database has rejected.
+#[derive(Debug)]
+pub(super) struct Rejection {
+    pub(super) prefix: Box<[u8]>,
+    pub(super) key: Box<[u8]>,
+    pub(super) version: Version,
+    pub(super) reason: String,
+}
+
 /// Those of one partition to one database: the keys with one prefix.
 #[derive(Debug, Default)]
 struct Queue {
     pending: BTreeMap<Version, QueuedWrite>,
     by_key: BTreeMap<Box<[u8]>, Version>,
-    /// Up to here everything is in the database.
+    /// Up to here everything is in the database, or was rejected by it.
     arrived: Version,
+    /// The database has rejected this write, the oldest pending one, for this reason. It stays pending until the owner
+    /// has logged the rejection.
+    rejected: Option<(Version, String)>,
     refused: VecDeque<(Box<[u8]>, Version, Version, String)>,
     /// What all of them take with this prefix at this node.
     share: Arc<AtomicU64>,
@@ -151,7 +164,9 @@ impl Outbox {
     }
 
     /// What is here is this node's to write from now on.
-    pub(super) fn begin(&self) {
+    pub(super) fn begin(&mut self) {
+        // Another owner may have written it since.
+        self.queues.values_mut().for_each(|queue| queue.rejected = None);
         if !self.is_empty() {
             self.all.look_at(self.partition);
         }
@@ -243,6 +258,27 @@ impl Outbox {
         }
         self.all.gone((&queue.share, bytes));
         self.settled.notify_waiters();
+    }
+
+    /// Notes that the database has rejected a write and has all writes before it.
+    pub(super) fn note_rejection(&mut self, prefix: &[u8], version: Version, reason: &str) {
+        let Some(queue) = self.queues.get_mut(prefix) else { return };
+        queue.rejected = Some((version, reason.to_owned()));
+        self.settled.notify_waiters();
+    }
+
+    /// The rejections that the owner has yet to log, except of writes that a later write has replaced.
+    pub(super) fn rejections(&self) -> impl Iterator<Item = Rejection> {
+        self.queues.iter().filter_map(|(prefix, queue)| {
+            let (version, reason) = queue.rejected.as_ref()?;
+            let key = queue.pending.get(version)?.key.clone();
+            Some(Rejection { prefix: prefix.clone(), key, version: *version, reason: reason.clone() })
+        })
+    }
+
+    /// The versions of the writes that were rejected recently.
+    pub(super) fn refused_versions(&self) -> BTreeSet<Version> {
+        self.queues.values().flat_map(|queue| queue.refused.iter().map(|(_, _, version, _)| *version)).collect()
     }
 
     /// The database will not have that write.

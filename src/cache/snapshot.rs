@@ -234,7 +234,9 @@ impl SnapshotWriter {
         let (mut left, forgotten_until) = self.names.take().unwrap_or_else(|| {
             let held = self.partition.read();
             let (newest, forgotten_until) = held.memory.newest(if self.of_copy { usize::MAX } else { fit });
-            (newest.copied().collect(), forgotten_until)
+            // The receiver does not learn of past rejections, and would acknowledge a retry without executing it.
+            let refused = held.outbox.refused_versions();
+            (newest.filter(|one| !refused.contains(&one.version)).copied().collect(), forgotten_until)
         });
         let told = left.drain(..left.len().min(fit.max(1)));
         let told = told.map(|one| (one.version, nanos(now.since(one.at)), one.executed));

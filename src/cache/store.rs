@@ -215,13 +215,17 @@ impl Store {
         if let Some((version, outcome)) = write.executed_before(&held)? {
             return Ok((outcome == Outcome::Deleted { existed: true }, version));
         }
-        if let Some(version) = live_version(&held, key, now) {
+        let rejection = write.rejection(&held, condition);
+        if let Some(version) = live_version(&held, key, now).filter(|_| rejection.is_none()) {
             judge(&held, condition, Some(version))?;
         }
         let version = held.next_version(grant.epoch());
         let removed = held.map.remove(key, now);
         let existed = removed == Some(Liveness::Live);
         write.done(&mut held, version, now, Outcome::Deleted { existed }, &Effect::Delete { key });
+        if let Some(rejection) = rejection {
+            write.log_rejection(&mut held, now, &rejection);
+        }
         held.permits.end(key);
         if existed {
             self.feed.tell("delete", write, version, b"");

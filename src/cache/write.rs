@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::change::Effect;
+use super::condition::Condition;
 use super::once::{Executed, Named, Outcome, Remembered};
+use super::outbox::Rejection;
 use super::partition::Held;
 use super::store::ensure_serving;
 use crate::replica::Change;
@@ -79,6 +81,26 @@ impl Write<'_> {
         let version = held.next_version(self.grant.epoch());
         self.done(held, version, at, Outcome::Nothing { entry }, &Effect::NOTHING);
         Some(version)
+    }
+
+    /// The rejection that this delete completes, if it is the eviction of a write that the database has rejected. The
+    /// entry is then removed whatever its version: it may have been touched, or reloaded from the pending write.
+    pub(super) fn rejection(&self, held: &Held, condition: &Condition) -> Option<Rejection> {
+        let is_meant = |one: &Rejection| *one.key == *self.key && *condition == Condition::if_version(one.version);
+        held.outbox.rejections().find(is_meant).filter(|_| self.behind.is_none())
+    }
+
+    /// Drops a rejected write from the outbox, here and, through the log, on the replicas and on disk.
+    pub(super) fn log_rejection(&self, held: &mut Held, at: Time, rejection: &Rejection) {
+        let (prefix, upto) = (&*rejection.prefix, rejection.version);
+        held.outbox.refused(prefix, upto, &rejection.reason);
+        held.outbox.arrived(prefix, upto);
+        if let Some(log) = self.grant.log() {
+            let version = held.next_version(self.grant.epoch());
+            held.wrote(version);
+            let body = Effect::Arrived { prefix, upto }.encode(None, u16::try_from(prefix.len()).ok());
+            log.append(Change { version, made: at, body });
+        }
     }
 
     /// A write that was done: see [`Write::changed`].

@@ -37,6 +37,8 @@ struct Database {
 struct Table {
     database: Arc<Mutex<Database>>,
     is_away: Arc<AtomicBool>,
+    /// Rejects every write and delete.
+    is_closed: Arc<AtomicBool>,
     panics_once_written: Arc<AtomicBool>,
     takes_ms: Arc<AtomicU64>,
 }
@@ -85,7 +87,7 @@ impl Writer for Table {
             return Err(WriteError::Over);
         }
         let is_bad = |write: &Written| write.entry.as_ref().is_some_and(|(value, _)| value == "\"bad\"");
-        if let Some(number) = writes.iter().position(is_bad) {
+        if let Some(number) = writes.iter().position(|write| is_bad(write) || self.is_closed.load(Ordering::SeqCst)) {
             return Err(WriteError::Refused { number, reason: "it is bad".to_owned() });
         }
         for Written { key, entry, version } in writes {
@@ -381,4 +383,76 @@ async fn after_a_writer_has_panicked_its_node_writes_and_loads_as_before_and_not
     assert_eq!(world.table.database.lock().unwrap().history.len(), 2);
     world.table.database.lock().unwrap().rows.insert(value("row:2"), value("9"));
     assert_eq!(cache.get(value("row:2")).await.unwrap().found.unwrap().value, "9");
+}
+
+/// The table rejects writes and deletes, and would accept them by the time their partitions have other owners.
+#[tokio::test(start_paused = true)]
+async fn a_rejected_write_is_neither_written_nor_served_by_a_later_owner() {
+    for (delay, crashes) in [(None, true), (None, false), (Some(SECOND), true), (Some(SECOND), false)] {
+        let mut world = World::new(1, &["a", "b", "c"], delay).await;
+        let (cache, keys) = (world.cache(), (0..24).map(|number| Bytes::from(format!("row:{number}"))));
+        world.table.database.lock().unwrap().rows.extend(keys.clone().map(|key| (key, value("10"))));
+        world.table.is_closed.store(true, Ordering::SeqCst);
+        for (number, key) in keys.clone().enumerate() {
+            let result = match number % 3 {
+                0 => cache.delete(key.clone()).await.map(drop),
+                _ => cache.increment(key.clone(), -1, None).await.map(drop),
+            };
+            assert_eq!(result.is_err_and(|error| error.code() == "write_refused"), delay.is_none());
+            if number % 3 == 1 {
+                // With write-behind, this reloads the pending value under another version.
+                cache.evict(key.clone()).await.unwrap();
+                cache.get(key).await.unwrap();
+            }
+        }
+        if delay.is_some() {
+            world.ring.advance(30 * SECOND).await;
+        }
+        world.table.is_closed.store(false, Ordering::SeqCst);
+        if crashes {
+            world.crash("c").await;
+        } else {
+            world.add("d").await;
+            world.ring.leave("c").await.unwrap();
+        }
+        world.ring.settled().await;
+        world.ring.advance(10 * SECOND).await;
+        assert_eq!(world.table.database.lock().unwrap().history, [], "{delay:?}, {crashes}");
+        for key in keys {
+            assert_eq!(cache.get(key).await.unwrap().found.unwrap().value, "10", "{delay:?}, {crashes}");
+        }
+        world.written().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_writes_around_a_rejected_one_reach_the_table_also_while_the_last_node_leaves() {
+    let world = World::new(1, &["a"], Some(60 * SECOND)).await;
+    let cache = world.cache().with_consistency(Consistency::Eventual);
+    for number in 0..60 {
+        let text = if number % 3 == 1 { "\"bad\"" } else { "1" };
+        cache.set(format!("row:{number}").into(), value(text), None).await.unwrap();
+    }
+    world.ring.leave("a").await.unwrap();
+    let database = world.table.database.lock().unwrap();
+    assert_eq!((database.history.len(), database.refused.len()), (40, 20));
+}
+
+/// The first new owner followed the rejection as a replica; the second one got the partition by a full sync.
+#[tokio::test(start_paused = true)]
+async fn a_retry_of_a_rejected_write_is_not_acknowledged_by_a_later_owner() {
+    let mut world = World::new(1, &["a", "b", "c"], None).await;
+    for round in 0..3 {
+        for number in 0..24 {
+            let cache = world.cache().with_request_id(format!("request-{number}"));
+            let result = cache.set(format!("row:{number}").into(), value("\"bad\""), None).await;
+            assert_eq!(result.unwrap_err().code(), "write_refused", "round {round}, row {number}");
+        }
+        match round {
+            0 => world.crash("c").await,
+            1 => world.add("d").await,
+            _ => {}
+        }
+        world.ring.settled().await;
+    }
 }

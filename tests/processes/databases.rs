@@ -1,4 +1,4 @@
-//! Databases behind the cache, by the program and its settings alone: a real PostgreSQL server, asked by `psql`.
+//! Databases behind the cache, by the program and its settings alone: a real PostgreSQL server, asked by `psql`, or SQLite.
 #![allow(clippy::unwrap_used)]
 
 use std::process::{Command, Output};
@@ -260,5 +260,67 @@ async fn settings_that_cannot_be_right_are_refused_by_name() {
         let output = command.env("NATS_RING_WATCHED", "false").output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.code() == Some(2) && text.contains(says), "{store}: {:?} {text}", output.status);
+    }
+}
+
+const STOCK: &str = "
+create table stock(id integer primary key, n integer);
+with recursive ids(id) as (select 10 union all select id + 1 from ids where id < 21)
+    insert into stock select id, 10 from ids;
+create table closed(x);
+insert into closed values (1);
+create trigger sale before update on stock when exists(select 1 from closed)
+    begin select raise(abort, 'sales closed'); end;";
+
+/// Nodes are killed right after the rejections: one of three, then all of them, to restart from disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
+    let (folder, server, http) = (tempfile::tempdir().unwrap(), NatsServer::start(), Http::new());
+    let database = rusqlite::Connection::open(folder.path().join("shop.db")).unwrap();
+    database.execute_batch(STOCK).unwrap();
+    let store = "[store]\nurl = 'sqlite:shop.db'\nprefix = 'stock:'\ntable = 'stock'\nkey = 'id'\nvalue = 'n'\n\
+                 mode = 'write-through'";
+    std::fs::write(folder.path().join("ring.toml"), store).unwrap();
+    let start = |name: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        command.current_dir(folder.path()).args(["--node", name, "--nats", &server.url(), "--http", ":0"]);
+        command.args(["--config", "ring.toml", "--partitions", "6", "--data-dir", name, "--snapshot-interval", "1m"]);
+        NodeProcess::spawn_command(name, command)
+    };
+    let names = ["node-1", "node-2", "node-3"];
+    let mut nodes = names.map(start);
+    for killed in [2..3, 0..3] {
+        let url = nodes[0].url("").await;
+        eventually(READY * 2, "every partition has three replicas", || async {
+            let ring = http.get(&format!("{url}/ring")).await?.json();
+            let is_whole = |one: &serde_json::Value| one["replicas"].as_array().is_some_and(|all| all.len() == 3);
+            let whole = ring["partitions"].as_array().map_or(0, |all| all.iter().filter(|one| is_whole(one)).count());
+            if whole == 6 { Ok(()) } else { Err(ring.to_string()) }
+        })
+        .await;
+        database.execute_batch("insert into closed values (1)").unwrap();
+        for id in 10..22 {
+            eventually(READY, "the write is rejected", || async {
+                let key = format!("{url}/v1/keys/stock:{id}");
+                let text = http.request(Method::PUT, &key, Some("9".to_owned().into())).await?.text();
+                if text.contains("write_refused") { Ok(()) } else { Err(text) }
+            })
+            .await;
+        }
+        database.execute_batch("delete from closed").unwrap();
+        nodes[killed.clone()].iter().for_each(NodeProcess::kill9);
+        killed.for_each(|number| nodes[number] = start(names[number]));
+        let url = nodes[0].url("").await;
+        for id in 10..22 {
+            // A read waits for a pending write of its key.
+            let read = eventually(READY * 2, "the key is served", || async {
+                let answer = http.get(&format!("{url}/v1/keys/stock:{id}")).await?;
+                if answer.status == 200 { Ok(answer.text()) } else { Err(answer.text()) }
+            });
+            assert_eq!(read.await, "10", "stock:{id}");
+        }
+        let count = |query| database.query_row(query, [], |row| row.get::<_, i64>(0)).unwrap();
+        assert_eq!(count("select count(*) from stock where n = 10"), 12);
+        assert_eq!(count("select count(*) from nats_ring_refused"), 12);
     }
 }

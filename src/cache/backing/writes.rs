@@ -22,15 +22,16 @@ use crate::cache::command::Command;
 use crate::cache::condition::Condition;
 use crate::cache::content_type::ContentType;
 use crate::cache::levels;
-use crate::cache::outbox::{DueWrite, WriteFate};
+use crate::cache::outbox::{DueWrite, Rejection, WriteFate};
+use crate::cache::partition::Partition;
 use crate::cache::repair::ask;
 use crate::cache::service::CacheService;
 use crate::cache::stats::{add, read};
 use crate::cache::tags::type_of;
-use crate::rpc::CallError;
+use crate::cache::write::Write;
 use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, ServiceError, UNKNOWN};
-use crate::types::{Epoch, ErrorCode, PartitionId, Version};
+use crate::types::{Consistency, Epoch, ErrorCode, PartitionId, Version};
 
 /// Writes in one transaction, at most, and about how many bytes.
 const BATCH: (usize, u64) = (500, 4 << 20);
@@ -227,6 +228,10 @@ impl CacheService {
                 Err(error) => return (Tried::Failed(error.to_string()), None),
             }
         }
+        // A rejected write is never sent again: its eviction may be executed at any moment.
+        if let Some(tried) = evict_rejected(client, &partition, prefix).await {
+            return (tried, Some(turn.epoch));
+        }
         let due: Vec<Written> = partition.read().outbox.due(prefix, BATCH).into_iter().map(Written::from).collect();
         let Some(upto) = due.last().map(|last| last.version) else { return (Tried::Done, Some(turn.epoch)) };
         // A database that has more than the next owner's copy would be newer than its entries.
@@ -236,50 +241,57 @@ impl CacheService {
         {
             return (Tried::Done, None);
         }
-        match write_traced(writer, turn, &due).await {
-            Ok(()) => {
-                partition.write().outbox.arrived(prefix, upto);
-                // Without that, the next owner asks the database.
-                let client = client.clone().with_timeouts(TELL_COPIES, TELL_COPIES);
-                let _ = ask(&client, *id, &Command::Arrived { prefix, upto }).await;
-                (Tried::More, Some(turn.epoch))
+        let (mut batch, mut rejected) = (&due[..], None);
+        while let Some(upto) = batch.last().map(|last| last.version) {
+            match write_traced(writer, turn, batch).await {
+                Ok(()) => {
+                    partition.write().outbox.arrived(prefix, upto);
+                    break;
+                }
+                Err(WriteError::NotYet { reason, .. }) if !is_last_try => {
+                    return (Tried::Waits(reason), Some(turn.epoch));
+                }
+                Err(WriteError::Refused { number, reason } | WriteError::NotYet { number, reason }) => {
+                    let Some(refused) = batch.get(number) else { return (Tried::Failed(reason), Some(turn.epoch)) };
+                    // The writes before it go first: the replicas drop everything up to the rejected version.
+                    (batch, rejected) = (&batch[..number], Some((refused, reason)));
+                }
+                Err(error) => return (Tried::Failed(error.to_string()), None),
             }
-            Err(WriteError::NotYet { reason, .. }) if !is_last_try => (Tried::Waits(reason), Some(turn.epoch)),
-            Err(WriteError::Refused { number, reason } | WriteError::NotYet { number, reason }) => {
-                let Some(refused) = due.get(number) else { return (Tried::Failed(reason), Some(turn.epoch)) };
-                self.refuse(client, (turn, prefix), writer, refused, &reason).await
-            }
-            Err(error) => (Tried::Failed(error.to_string()), None),
         }
+        if let Some((refused, reason)) = rejected {
+            return (self.refuse(client, (&partition, turn, prefix), writer, refused, &reason).await, Some(turn.epoch));
+        }
+        // Without that, the next owner asks the database.
+        let client = client.clone().with_timeouts(TELL_COPIES, TELL_COPIES);
+        let _ = ask(&client, *id, &Command::Arrived { prefix, upto }).await;
+        (Tried::More, Some(turn.epoch))
     }
 
     /// What the database will not have is in the cache no longer than it takes to find that out.
     async fn refuse(
         &self,
         client: &CacheClient,
-        (turn, prefix): (Turn, &[u8]),
+        (partition, turn, prefix): (&Partition, Turn, &[u8]),
         writer: &dyn Writer,
         refused: &Written,
         reason: &str,
-    ) -> (Tried, Option<Epoch>) {
+    ) -> Tried {
         add(&self.loads.refused, 1);
         if let Some(held_back) = self.loads.writer_of(prefix).and_then(|(source, ..)| source.told[1].pass(self.now())) {
             let (key, version) = (String::from_utf8_lossy(&refused.key), refused.version);
             tracing::warn!(%key, %version, reason, held_back, "the backing database rejected a write");
         }
         if let Err(error) = writer.keep_refused(turn, refused, reason).await {
-            return (Tried::Failed(error.to_string()), Some(turn.epoch));
+            return Tried::Failed(error.to_string());
         }
-        let gone = Command::Evict { condition: Condition::if_version(refused.version) };
-        match client.run(refused.key.clone(), &gone).await {
-            // Written anew since, or gone already.
-            Ok(_) | Err(CallError::Service(_)) => {}
-            Err(error) => return (Tried::Failed(error.to_string()), Some(turn.epoch)),
+        {
+            let mut held = partition.write();
+            if held.serves(turn.epoch) {
+                held.outbox.note_rejection(prefix, refused.version, reason);
+            }
         }
-        if let Some(partition) = self.store().partition(turn.partition) {
-            partition.write().outbox.refused(prefix, refused.version, reason);
-        }
-        (Tried::More, Some(turn.epoch))
+        evict_rejected(client, partition, prefix).await.unwrap_or(Tried::More)
     }
 
     /// What a write to these keys has to wait for: room among those that are on their way, or a database that is there.
@@ -334,6 +346,12 @@ impl CacheService {
                 let settled = Arc::clone(&partition.read().outbox.settled);
                 let mut settled = std::pin::pin!(settled.notified());
                 settled.as_mut().enable();
+                // Requests are no longer executed, so the writer cannot evict a rejected write itself.
+                let rejections: Vec<_> = partition.read().outbox.rejections().collect();
+                for Rejection { key, version, .. } in rejections {
+                    let write = Write { grant, key: &key, named: None, behind: None, is_backed: false };
+                    let _ = self.store().delete(&write, &Condition::if_version(version));
+                }
                 if partition.read().outbox.is_empty() {
                     return;
                 }
@@ -378,9 +396,16 @@ impl CacheService {
                 let mut settled = std::pin::pin!(settled.notified());
                 // From here on nothing is missed.
                 settled.as_mut().enable();
-                match partition.read().outbox.fate(&key[..prefix_len], &key, version) {
+                let fate = partition.read().outbox.fate(&key[..prefix_len], &key, version);
+                match fate {
                     WriteFate::Arrived => return Ok(()),
                     WriteFate::Refused(reason) => {
+                        // A replica that lacks the rejection would send the write again as the next owner.
+                        let last = partition.read().last_version();
+                        let copied = partition.read().copied(last);
+                        if let Some(copied) = copied {
+                            copied.await.map_err(|_| lost())?;
+                        }
                         let message = format!("not executed: the backing database rejected the write: {reason}");
                         return Err(ServiceError::new(ErrorCode::WriteRefused, message));
                     }
@@ -391,6 +416,33 @@ impl CacheService {
             }
         }))
     }
+}
+
+/// Evicts the write that the database has rejected, if there is one, which also logs the rejection. That takes a
+/// request, so that it cannot overlap a handoff.
+async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u8]) -> Option<Tried> {
+    let rejection = || partition.read().outbox.rejections().find(|one| *one.prefix == *prefix);
+    let Rejection { key, version, .. } = rejection()?;
+    let client = client.clone().with_consistency(Consistency::Eventual);
+    let evict = Command::Evict { condition: Condition::if_version(version) };
+    // A partition that is being released does it without the request.
+    let is_done = async {
+        loop {
+            let settled = Arc::clone(&partition.read().outbox.settled);
+            let mut settled = std::pin::pin!(settled.notified());
+            settled.as_mut().enable();
+            if rejection().is_none() {
+                return;
+            }
+            settled.await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = client.run(key.into(), &evict) => {}
+        () = is_done => {}
+    }
+    Some(rejection().map_or(Tried::More, |_| Tried::Waits("a rejected write could not be evicted yet".to_owned())))
 }
 
 /// A transaction is for many requests, which may have been answered long ago: it is a trace of its own.

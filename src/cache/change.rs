@@ -86,7 +86,7 @@ impl<'a> Effect<'a> {
         let changed_nothing = executed.filter(|executed| matches!(executed.outcome, Outcome::Nothing { .. }));
         let known_before = executed.filter(|_| changed_nothing.is_none());
         // Plain bytes and numbers into memory: cannot fail; were it to, the reader would refuse it.
-        let told = postcard::to_extend(&(self, known_before), out);
+        let told = postcard::to_io(&(self, known_before), out);
         let told = match self {
             Self::Set { age_ns, .. } if *age_ns > 0 || behind.is_some() => {
                 told.and_then(|out| postcard::to_extend(age_ns, out))

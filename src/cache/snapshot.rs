@@ -297,7 +297,7 @@ fn begin(tag: u8, head: &impl Serialize) -> Vec<u8> {
 
 fn append(out: Vec<u8>, what: &impl Serialize) -> Vec<u8> {
     // Writing plain numbers and bytes to memory cannot fail; were it to, the reader would find the chunk damaged.
-    postcard::to_extend(what, out).unwrap_or_default()
+    postcard::to_io(what, out).unwrap_or_default()
 }
 
 fn nanos(span: Duration) -> u64 {

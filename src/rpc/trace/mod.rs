@@ -28,6 +28,7 @@ const CARRIED_MAX_BYTES: usize = 1024;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SpanRole {
     /// A request from outside.
+    #[cfg(feature = "opentelemetry")]
     Answers,
     /// A request to a database.
     Asks,

@@ -79,11 +79,11 @@ impl<'a> Modification<'a> {
             }
             Self::Merge(patch) => {
                 let target = item.map(json_of).transpose()?;
-                // What was JSON under another name is it under its own from now on.
-                let content_type = item.filter(|item| content_type::is_json(item.content_type)).map_or_else(
-                    || [b"", &patch.content_type[type_of(patch.content_type).len()..]].concat(),
-                    |item| item.content_type.to_vec(),
-                );
+                // JSON that was stored with another content type becomes JSON. An existing entry keeps its tags.
+                let tagged = item.map_or(patch.content_type, |item| item.content_type);
+                let content_type = item
+                    .filter(|item| content_type::is_json(item.content_type))
+                    .map_or_else(|| tagged[type_of(tagged).len()..].to_vec(), |item| item.content_type.to_vec());
                 let value = merged(target, patch.bytes)?.into();
                 Next { value, content_type: content_type.into(), ttl: remaining(patch.ttl) }
             }

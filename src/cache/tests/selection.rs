@@ -162,3 +162,13 @@ async fn nothing_is_tagged_or_invalidated_while_a_member_would_lose_it() {
     node.set(&grant, b"k", b"1", None).await;
     assert_eq!(node.count(&grant, Selector::All).await, 1);
 }
+
+#[tokio::test]
+async fn merge_keeps_the_tags_of_json_that_was_stored_as_a_form() {
+    let (node, grant) = (node(), grant(0, 1));
+    node.own(&grant).await;
+    node.native(&grant, b"cart", &tagged(br#"{"a":1}"#, b"application/x-www-form-urlencoded\x1fshop")).await.unwrap();
+    let merge = Command::Merge { value: br#"{"b":2}"#, content_type: b"", ttl_ms: None, condition: Condition::NONE };
+    node.native(&grant, b"cart", &merge).await.unwrap();
+    assert_eq!(node.count(&grant, Selector::Tag(b"shop")).await, 1);
+}

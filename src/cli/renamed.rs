@@ -10,14 +10,14 @@ use super::exit::{Code, Failure};
 use super::help;
 use crate::config::is_same_value;
 
-struct Name {
+struct Spelling {
     flag: &'static str,
     variable: &'static str,
 }
 
 struct Renamed {
-    new: Name,
-    old: Name,
+    new: Spelling,
+    old: Spelling,
     value_name: &'static str,
     /// The value of the flag when it is given without one.
     implied: Option<&'static str>,
@@ -26,8 +26,8 @@ struct Renamed {
 }
 
 const DATA_DIR: Renamed = Renamed {
-    new: Name { flag: "data-dir", variable: "NATS_RING_DATA_DIR" },
-    old: Name { flag: "keep", variable: "NATS_RING_KEEP" },
+    new: Spelling { flag: "data-dir", variable: "NATS_RING_DATA_DIR" },
+    old: Spelling { flag: "keep", variable: "NATS_RING_KEEP" },
     value_name: "DIR",
     implied: None,
     heading: help::PERSISTENCE,
@@ -36,8 +36,8 @@ const DATA_DIR: Renamed = Renamed {
 };
 
 const SNAPSHOT_INTERVAL: Renamed = Renamed {
-    new: Name { flag: "snapshot-interval", variable: "NATS_RING_SNAPSHOT_INTERVAL" },
-    old: Name { flag: "keep-every", variable: "NATS_RING_KEEP_EVERY" },
+    new: Spelling { flag: "snapshot-interval", variable: "NATS_RING_SNAPSHOT_INTERVAL" },
+    old: Spelling { flag: "keep-every", variable: "NATS_RING_KEEP_EVERY" },
     value_name: "DURATION",
     implied: None,
     heading: help::PERSISTENCE,
@@ -46,8 +46,8 @@ const SNAPSHOT_INTERVAL: Renamed = Renamed {
 };
 
 const SUPERVISE: Renamed = Renamed {
-    new: Name { flag: "supervise", variable: "NATS_RING_SUPERVISE" },
-    old: Name { flag: "watched", variable: "NATS_RING_WATCHED" },
+    new: Spelling { flag: "supervise", variable: "NATS_RING_SUPERVISE" },
+    old: Spelling { flag: "watched", variable: "NATS_RING_WATCHED" },
     value_name: "BOOL",
     implied: Some("true"),
     heading: help::RING,
@@ -57,7 +57,7 @@ const SUPERVISE: Renamed = Renamed {
 
 impl Renamed {
     fn args(&self) -> [Arg; 2] {
-        let arg = |name: &Name| {
+        let arg = |name: &Spelling| {
             let arg = Arg::new(name.flag).long(name.flag).env(name.variable).value_name(self.value_name);
             match self.implied {
                 Some(value) => arg.num_args(0..=1).default_missing_value(value),
@@ -68,11 +68,11 @@ impl Renamed {
     }
 
     fn value(&self, matches: &ArgMatches) -> Result<Option<String>, Failure> {
-        let flag = |name: &Name| {
+        let flag = |name: &Spelling| {
             let is_flag = matches.value_source(name.flag) == Some(ValueSource::CommandLine);
             matches.get_one::<String>(name.flag).filter(|_| is_flag).cloned()
         };
-        let variable = |name: &Name| std::env::var(name.variable).ok().filter(|value| !value.is_empty());
+        let variable = |name: &Spelling| std::env::var(name.variable).ok().filter(|value| !value.is_empty());
         let (new, old) = (&self.new, &self.old);
         let from_flags = self.agreed(&format!("--{}", new.flag), flag(new), &format!("--{}", old.flag), flag(old))?;
         let from_variables = self.agreed(new.variable, variable(new), old.variable, variable(old))?;

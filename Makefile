@@ -10,16 +10,16 @@ DEV_FLAGS ?=
 # `make run` leaves out jemalloc and the trace exporter, which would delay the first request by a minute.
 RUN_FEATURES := --no-default-features --features cli,nkeys,postgres
 RELEASE := --release --locked
-# For the checks that compute for a long time; see .cargo/config.toml.
-OPTIMISED := --profile checks --locked
-# These benchmarks assert limits, so they are optimised in their short form too. `large_rings` takes minutes.
+# Cargo for the tests and checks: the dependencies of `make run`, and an optimised library.
+TEST_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
+# These benchmarks assert limits, so that script optimises them too. `large_rings` takes minutes.
 BENCHES_CHECKED := instructions routed_get simulation
 BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%,$(wildcard benches/*.rs)))
 
 .DEFAULT_GOAL := help
 .PHONY: help run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: openapi monitoring explore install clients previous faults busy sim sim-guards deny-version
-.PHONY: format-check clippy docs light deny build-checks build-optimised bench-short sim-short faults-short busy-short
+.PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -31,9 +31,10 @@ run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nod
 
 # The tools are installed during the build, which often uses only one core.
 test: ## run all tests, with real NATS servers; ONLY='http lib::cache' selects by name
-	{ $(INSTALL) && scripts/client_deps.sh; } & $(CARGO) test --locked --no-run; built=$$?; wait $$! && exit $$built
+	{ $(INSTALL) && scripts/client_deps.sh; } & $(TEST_CARGO) test --locked --no-run; built=$$?; \
+		wait $$! && exit $$built
 	@scripts/previous.sh
-	$(CARGO) test --locked --test runner -- $(ONLY)
+	$(TEST_CARGO) test --locked --test runner -- $(ONLY)
 
 test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL
 	@$(INSTALL) --old-servers
@@ -56,19 +57,19 @@ fix: ## format the code and apply clippy's fixes
 memory: install ## resident memory of release nodes under write load; MEMORY_MIB=1024 FILL_SECONDS=20
 	$(CARGO) build --release --locked --bin nats-ring
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' MEMORY_MIB='$(or $(MEMORY_MIB),1024)' FILL_SECONDS='$(or $(FILL_SECONDS),20)' \
-		$(CARGO) test --locked --test node_memory -- --nocapture
+		$(TEST_CARGO) test --locked --test node_memory -- --nocapture
 
 rules: ## all seeds of the ring and replication model tests, optimised; `make test` runs a tenth
 	$(CARGO) test --release --locked --lib -- ring::machine:: replica::
 
 openapi: install clients ## check responses against /openapi.json with generated requests, for several minutes
-	OPENAPI_EXAMPLES='$(or $(OPENAPI_EXAMPLES),100)' $(CARGO) test --locked --test processes openapi
+	OPENAPI_EXAMPLES='$(or $(OPENAPI_EXAMPLES),100)' $(TEST_CARGO) test --locked --test processes openapi
 
 monitoring: ## generate the Prometheus rules and Grafana dashboard in deploy/ from docs/reference/metrics.md
-	NATS_RING_WRITE_MONITORING=1 $(CARGO) test --locked --test processes rules_and_board
+	NATS_RING_WRITE_MONITORING=1 $(TEST_CARGO) test --locked --test processes rules_and_board
 
 guards-table: ## generate the table in docs/internals/guards.md from src/types/guard.rs
-	NATS_RING_WRITE_GUARDS=1 $(CARGO) test --locked --test architecture table_of_guards
+	NATS_RING_WRITE_GUARDS=1 $(TEST_CARGO) test --locked --test architecture table_of_guards
 
 explore: ## model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default
 	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib as_far_as_is_asked -- --nocapture
@@ -77,9 +78,9 @@ bench: table ## `make table`, then all other benchmarks
 	$(CARGO) bench --benches
 
 bench-check: install ## fail if requests need more allocations, messages or instructions than recorded
-	$(CARGO) test --locked --test allocations
-	$(CARGO) test --locked --test memory costs::
-	NATS_RING_BENCH_SHORT=1 $(CARGO) bench $(OPTIMISED) $(BENCHES_CHECKED:%=--bench %)
+	$(TEST_CARGO) test --locked --test allocations
+	$(TEST_CARGO) test --locked --test memory costs::
+	NATS_RING_BENCH_SHORT=1 $(TEST_CARGO) bench --profile test --locked $(BENCHES_CHECKED:%=--bench %)
 
 table: install ## benchmark against baselines and peers, into docs/reference/performance.md; ONLY='http writes' ROUNDS=5 SECONDS_EACH=2
 	$(CARGO) build $(RELEASE) --features baselines --bins
@@ -137,30 +138,30 @@ deny:
 		{ echo "cargo-deny is missing: cargo install --debug --locked cargo-deny --version $(DENY_VERSION)"; exit 1; }
 	$(CARGO) deny --log-level error check bans licenses sources
 
+build-tests:
+	$(TEST_CARGO) test --locked --no-run
+
 # Built beforehand, so that the steps that measure do not wait for a compiler.
 build-checks:
-	$(CARGO) test --locked --no-run --test campaign $(BENCHES:%=--bench %)
-	$(CARGO) build --locked --examples
-
-build-optimised:
-	$(CARGO) test $(OPTIMISED) --no-run --test sim $(BENCHES_CHECKED:%=--bench %)
+	$(TEST_CARGO) test --locked --no-run --test campaign $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
+	$(TEST_CARGO) build --locked --examples
 
 # Every regression seed and guard seed, then 500 others. Seeds below 501 never read from replicas.
 sim-short:
-	SIM_KNOWN=all $(CARGO) test $(OPTIMISED) --test sim
-	SIM_SEEDS=501..1001 $(CARGO) test $(OPTIMISED) --test sim campaign -- --exact --nocapture
+	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
+	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.
 bench-short: install
-	NATS_RING_BENCH_SHORT=1 $(CARGO) bench --profile test --locked $(BENCHES:%=--bench %)
+	NATS_RING_BENCH_SHORT=1 $(TEST_CARGO) bench --profile test --locked $(BENCHES:%=--bench %)
 
 # Two minutes of real faults, one minute on each topology.
 faults-short: install
-	MINUTES=2 SEED='$(or $(SEED),1)' $(CARGO) test --locked --test campaign -- faults
+	MINUTES=2 SEED='$(or $(SEED),1)' $(TEST_CARGO) test --locked --test campaign -- faults
 
 # Half a minute under full CPU load.
 busy-short: install
-	MINUTES=0.5 $(CARGO) test --locked --test campaign -- busy
+	MINUTES=0.5 $(TEST_CARGO) test --locked --test campaign -- busy
 
 # For .ci/run, so that the version is written down once.
 deny-version:

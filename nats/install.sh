@@ -122,6 +122,7 @@ link() {
 go_build() {
     local module=$1 version=$2 package=$3 output=$4
     have go || return 1
+    export GOGC=${GOGC:-400} # the compiler otherwise spends much of its time collecting garbage
     if quietly env GOBIN="$work/gobin" go install "$package@v$version"; then
         mv "$work/gobin/$(basename "$output")" "$output"
         return

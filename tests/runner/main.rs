@@ -36,7 +36,7 @@ fn main() -> ExitCode {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let waiting_jobs = match std::env::var("TEST_JOBS") {
         Ok(text) => text.parse::<std::num::NonZeroUsize>().expect("TEST_JOBS must be a positive number").get(),
-        Err(_) => (2 * cores).min(12),
+        Err(_) => (3 * cores).min(12),
     };
     let report = Report::new(tests.len());
     let run_class = |class: Class, jobs: usize| {

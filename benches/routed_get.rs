@@ -26,7 +26,7 @@ use nats_ring::types::{BootClock, NodeName, RingName};
 
 /// The median of a routed get may take this much of a bare request-reply's.
 const LIMIT: f64 = 1.5;
-/// The same in a short run of the checks' build, and the least share of the bare rate in any.
+/// The same in a short run of the test build, and the least share of the bare rate in any.
 const SHORT_LIMIT: f64 = 2.0;
 const RATE_LEAST: f64 = 0.5;
 /// What a hit of a near cache should take beside that of a bare map.

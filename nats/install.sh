@@ -121,9 +121,10 @@ link() {
 # our own that requires the version does the same.
 go_build() {
     local module=$1 version=$2 package=$3 output=$4
+    shift 4 # the rest are build flags
     have go || return 1
     export GOGC=${GOGC:-400} # the compiler otherwise spends much of its time collecting garbage
-    if quietly env GOBIN="$work/gobin" go install "$package@v$version"; then
+    if quietly env GOBIN="$work/gobin" go install "$@" "$package@v$version"; then
         mv "$work/gobin/$(basename "$output")" "$output"
         return
     fi
@@ -133,7 +134,7 @@ go_build() {
         rm -f go.mod go.sum
         quietly go mod init install.local &&
             quietly go get "$module@v$version" &&
-            quietly env GOFLAGS="-mod=mod -buildvcs=false" go build -o "$output" "$package"
+            quietly env GOFLAGS="-mod=mod -buildvcs=false" go build "$@" -o "$output" "$package"
     )
 }
 
@@ -225,7 +226,8 @@ install_cli() {
         link "$found" nats
         say "nats command line: the one on PATH, $found"
     elif have go && say "building the nats command line $CLI_VERSION with Go (a minute or two)" &&
-        go_build github.com/nats-io/natscli "$CLI_VERSION" github.com/nats-io/natscli/nats "$work/nats" &&
+        go_build github.com/nats-io/natscli "$CLI_VERSION" github.com/nats-io/natscli/nats "$work/nats" \
+            -gcflags='github.com/...=-N -l -dwarf=false' -ldflags=-w && # unoptimised, which compiles faster
         cli_runs "$work/nats"; then
         place "$work/nats" nats
         say "nats command line $CLI_VERSION installed: $into/nats (built with Go)"

@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
-use crate::common::nats_server::NatsServer;
+use crate::common::nats_server::{NatsServer, ServerOptions};
 use crate::common::node::NodeProcess;
+use crate::common::ports::free_ports;
 
 const READY: Duration = Duration::from_secs(40);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
@@ -21,13 +22,16 @@ struct Ring {
     nodes: Vec<NodeProcess>,
     http: Http,
     nats: async_nats::Client,
+    monitoring_port: u16,
     _server: NatsServer,
 }
 
 impl Ring {
     /// Three nodes with all copies, whose death nobody tells of: a lease has to run out.
     async fn start() -> Self {
-        let server = NatsServer::start();
+        let monitoring_port = free_ports(1)[0];
+        let extra = format!("http: 127.0.0.1:{monitoring_port}\n");
+        let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
         let more = ["--watched", "false"];
         let nodes: Vec<_> = NODES.iter().map(|name| NodeProcess::spawn(name, &server.url(), &more)).collect();
         for node in &nodes {
@@ -40,7 +44,13 @@ impl Ring {
         })
         .await;
         let nats = async_nats::connect(server.url()).await.unwrap();
-        Self { nodes, http, nats, _server: server }
+        Self { nodes, http, nats, monitoring_port, _server: server }
+    }
+
+    /// Whether the NATS server still counts the node as connected, and so may deliver requests to it.
+    async fn is_connected(&self, node: &str) -> bool {
+        let connections = self.http.get(&format!("http://127.0.0.1:{}/connz", self.monitoring_port)).await.unwrap();
+        connections.text().contains(&format!("cache-platform {node} "))
     }
 
     async fn ask(&self, operation: &str, body: Value) -> (Value, bool) {
@@ -60,7 +70,13 @@ async fn no_read_fails_while_a_node_is_killed_and_copies_say_so() {
         assert_eq!(stored["success"], true, "{stored}");
     }
     let urls = [ring.nodes[1].url("").await, ring.nodes[2].url("").await];
+    assert!(ring.is_connected(NODES[0]).await);
     ring.nodes[0].kill9();
+    // Core NATS loses a request that it delivers to a closed connection, and no node can see that request.
+    eventually(READY, "NATS notices the closed connections", || async {
+        if ring.is_connected(NODES[0]).await { Err("still connected") } else { Ok(()) }
+    })
+    .await;
     let (began, mut took, mut stale) = (Instant::now(), Vec::new(), [0, 0]);
     while began.elapsed() < WATCHED_FOR {
         for number in 0..KEYS {

@@ -29,10 +29,10 @@ run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nod
 	$(CARGO) build --locked --bin nats-ring $(RUN_FEATURES)
 	@exec $(BINARY) dev --logs '$(RUN_DIR)' $(DEV_FLAGS)
 
-# The tools are installed during the build, which often uses only one core.
+# The tools are installed at low priority during the build, which often uses only one core.
 test: ## run all tests, with real NATS servers; ONLY='http lib::cache' selects by name
-	{ $(INSTALL) && scripts/client_deps.sh; } & $(TEST_CARGO) test --locked --no-run; built=$$?; \
-		wait $$! && exit $$built
+	{ nice -n 10 $(INSTALL) && nice -n 10 scripts/client_deps.sh; } & \
+		$(TEST_CARGO) test --locked --no-run; built=$$?; wait $$! && exit $$built
 	@scripts/previous.sh
 	$(TEST_CARGO) test --locked --test runner -- $(ONLY)
 

@@ -11,7 +11,7 @@ DEV_FLAGS ?=
 RUN_FEATURES := --no-default-features --features cli,nkeys,postgres
 RELEASE := --release --locked
 # Cargo for the tests and checks: the dependencies of `make run`, and an optimised library.
-TEST_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
+TEST_CARGO := CARGO_INCREMENTAL=1 RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
 # These benchmarks assert limits, so that script optimises them too. `large_rings` takes minutes.
 BENCHES_CHECKED := instructions routed_get simulation
 BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%,$(wildcard benches/*.rs)))

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # A RUSTC_WORKSPACE_WRAPPER for the tests and checks: optimises the library and the programs that compute for long.
 #
-# Optimising the library halves the CPU time of the tests. A cargo profile can only optimise a whole package, and
-# optimising every test program costs more time than it saves. The counts in benches/instructions.rs depend on the
-# flags below.
+# Optimising the library saves the tests more time than it takes. A cargo profile can only optimise a whole package, and
+# optimising every test program does not pay. Level 1 would reuse unoptimised generic code from the dependencies.
+# The counts in benches/instructions.rs depend on the flags below, and on incremental compilation.
 #
 # This must be bash: dash drops CARGO_BIN_EXE_nats-ring from the environment, because of the hyphen.
 set -euo pipefail
@@ -13,7 +13,7 @@ case " $* " in
     *" --crate-name nats_ring "*" --crate-type lib "* | *" tests/sim/main.rs "* | \
         *" benches/instructions.rs "* | *" benches/routed_get.rs "* | *" benches/simulation.rs "*)
         # Optimising across codegen units would double the build time.
-        exec "$@" -C opt-level=1 -C debug-assertions=on -C lto=off
+        exec "$@" -C opt-level=2 -C debug-assertions=on -C lto=off
         ;;
 esac
 exec "$@"

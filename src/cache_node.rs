@@ -1,4 +1,4 @@
-//! The cache inside a program of one's own, in one call: a node, its memory, and a client of the whole ring.
+//! Embeds the cache in your own program with one call, which starts a node, its store and a client for the whole ring.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::node::{NodeBuilder, NodeError, Ring, StartError};
 use crate::rpc::BusError;
 use crate::types::BootClock;
 
-/// A node of a cache, for as long as this is held. Every process that has one shares the same entries.
+/// A cache node that runs until it is dropped. All processes in the same ring share the same entries.
 pub struct CacheNode {
     ring: Ring,
     cache: CacheClient,
@@ -29,7 +29,7 @@ impl fmt::Debug for CacheNode {
 }
 
 impl CacheNode {
-    /// Starts the node with so much memory for entries and copies, and waits until it serves.
+    /// Starts the node with `memory_bytes` for entries and replicas, and waits until it serves requests.
     ///
     /// # Errors
     /// As [`NodeBuilder::start`] and [`Ring::ready`].
@@ -37,7 +37,8 @@ impl CacheNode {
         Self::start_backed_by(node, memory_bytes, Vec::new()).await
     }
 
-    /// The same, with these behind the cache: what it does not have is loaded from there, once for all who ask. All nodes need the same.
+    /// Like `start`, with backing stores. A missing key is loaded from its store once for all concurrent callers. All
+    /// nodes must be given the same stores.
     ///
     /// # Errors
     /// As [`CacheNode::start`].
@@ -65,30 +66,30 @@ impl CacheNode {
         Ok(Self { cache, ring, _sweeper: sweeper, _teller: teller, _comparer: comparer, _loader: loader })
     }
 
-    /// The cache, with every command. Cheap to clone; usable as long as the node runs.
+    /// A client for every cache command. It is cheap to clone, and usable while the node runs.
     pub fn cache(&self) -> CacheClient {
         self.cache.clone()
     }
 
-    /// The map of this name, for values of one type.
+    /// Opens the named typed map.
     pub fn map<V: Serialize + DeserializeOwned>(&self, name: &str) -> ReplicatedMap<V> {
         ReplicatedMap::new(self.cache(), name)
     }
 
-    /// What happens to entries from now on, wherever in the ring.
+    /// Watches changes to entries anywhere in the ring, from now on.
     ///
     /// # Errors
-    /// [`BusError`] where NATS is away.
+    /// [`BusError`] if NATS is unavailable.
     pub async fn watch(&self) -> Result<EntryWatch, BusError> {
         EntryWatch::open(self.ring.bus(), &self.ring.status().ring).await
     }
 
-    /// The node: who owns what, events, and calls.
+    /// The underlying node, for ownership, events and calls.
     pub fn ring(&self) -> &Ring {
         &self.ring
     }
 
-    /// Hands everything over to the other nodes, and ends. Dropped without that, it does the same in the background.
+    /// Hands off all partitions to other nodes and stops. Dropping the node does the same in the background.
     ///
     /// # Errors
     /// As [`Ring::shutdown`].

@@ -1,8 +1,9 @@
-//! What a partition's owner remembers of the writes that came with a name: one that comes again is answered as the first time,
-//! and not executed.
+//! Request deduplication: an owner records writes by request ID, and replays the outcome to a retry instead of
+//! executing it again.
 //!
-//! It goes with the partition: in every change that copies get, and in every snapshot. Bounded in number and in age; what a
-//! request may have been is not known any more where it was first sent before the newest one that was forgotten.
+//! The records travel with the partition, in every replicated change and every snapshot. They are bounded by count and
+//! by age, so the outcome of a request first sent before the newest dropped record is unknown. Start at
+//! `Memory::recall`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,29 +15,32 @@ use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
 use crate::types::{Once, RequestId, Time, Version};
 
-/// So many writes are remembered for each partition, where there is memory for them.
+/// Maximum number of records per partition, memory permitting.
 pub(super) const REMEMBERED_MAX: usize = 8192;
-/// So many at any rate: more than are held back for a partition at a time, or those that waited longest would be taken for forgotten.
+/// Record limit under memory pressure. Must exceed the number of requests that can be parked for a partition, or the
+/// longest-waiting ones would be rejected as too old.
 const REMEMBERED_MIN: usize = 3072;
-/// Fewer places than this are not worth giving back.
+/// The queue is not shrunk below this capacity.
 const PLACES_IGNORED: usize = 64;
-/// What one takes: itself, and its place in the index with the room that is left there.
+/// Estimated size of a record, including its index entry and the index's spare capacity.
 const REMEMBERED_BYTES: usize = size_of::<Remembered>() + 64;
-/// For so long at most.
+/// Maximum time a record is retained.
 pub(super) const REMEMBERED_FOR: Duration = Duration::from_secs(60);
-/// A request is older than its sender says by the time it was on its way: by no more than its caller waits, as long as none asks for more.
+/// A request's reported age excludes its time in transit. That time is bounded by the caller's timeout, provided that
+/// no caller raises it.
 const ON_ITS_WAY: Duration = WRITE_TIMEOUT;
 
-/// A write that is to be executed once.
+/// Identifies a write that must be executed at most once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Named {
     pub(super) once: Once,
-    /// XXH3-64 of all it asks.
+    /// XXH3-64 of the request's content.
     pub(super) asks: u64,
 }
 
 impl Named {
-    /// `body`: what it asks beside operation and key, without the consistency, which may be another one the next time.
+    /// `body` is the request's content other than operation and key. It must exclude the consistency level, which may
+    /// differ in a retry.
     pub(super) fn of(request: &Request, once: Once, body: &[u8]) -> Self {
         let mut hash = Xxh3::new();
         for part in [request.operation.as_bytes(), &request.key, body] {
@@ -48,7 +52,7 @@ impl Named {
     }
 }
 
-/// What a write came to, without the values it was given.
+/// The outcome of a write, without the values in the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Outcome {
     Stored {
@@ -59,14 +63,14 @@ pub(super) enum Outcome {
     },
     Lifetime,
     Incremented(i64),
-    /// It changed nothing; the version of the entry, where there was one. Releases before do not know it, so it is told where they
-    /// overlook it.
+    /// The write changed nothing. `entry` is the version of the existing entry, if any. Earlier releases do not know
+    /// this variant, so it is sent in a position that they ignore.
     Nothing {
         entry: Option<Version>,
     },
 }
 
-/// An executed write, as it travels with its change.
+/// An executed write, as replicated with its change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Executed {
     pub(super) id: RequestId,
@@ -75,26 +79,26 @@ pub(super) struct Executed {
     pub(super) outcome: Outcome,
 }
 
-/// An executed write in its place.
+/// An executed write with its version and time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Remembered {
     pub(super) version: Version,
-    /// When it was executed, on the clock of whoever holds this.
+    /// Time of execution, on the local clock.
     pub(super) at: Time,
     pub(super) executed: Executed,
 }
 
-/// The executed writes of one partition, in the order of their versions.
+/// The deduplication records of one partition, in version order.
 #[derive(Debug)]
 pub(super) struct Memory {
     most: usize,
     kept: VecDeque<Remembered>,
     by_id: BTreeMap<RequestId, Version>,
-    /// What was executed up to then may be forgotten; `None`: nothing is.
+    /// Records of writes executed up to this time may have been dropped. `None` if none were.
     forgotten_until: Option<Time>,
-    /// What was executed up to then was never known here.
+    /// Writes executed up to this time were never recorded here.
     blind_until: Option<Time>,
-    /// The partition's owner so far may be of a release that knows no names.
+    /// The partition's owner so far may run a release without request IDs.
     nameless: bool,
 }
 
@@ -106,15 +110,15 @@ impl Default for Memory {
 }
 
 impl Memory {
-    /// Of a partition whose past is not known at this moment.
+    /// Creates a table for a partition whose history before `now` is unknown.
     pub(super) fn beginning(now: Time) -> Self {
         Self { blind_until: Some(now), nameless: true, ..Self::default() }
     }
 
-    /// What a request came to when it was executed; `None` where it was not.
+    /// Returns the recorded outcome of the request, or `None` if it has not been executed.
     ///
     /// # Errors
-    /// It is not the request that was executed under this name; or it is so old that this is not known.
+    /// The request ID was used for a different request, or the request is too old for its outcome to be known.
     pub(super) fn recall(&self, named: &Named) -> Result<Option<(Version, Outcome)>, ServiceError> {
         let Named { once: Once { id, first_sent, again }, asks } = *named;
         if let Some(known) = self.by_id.get(&id).and_then(|version| self.find(*version)) {
@@ -128,7 +132,7 @@ impl Memory {
         let unknown_until = self.forgotten_until.max(self.blind_until);
         let too_old = match again {
             true => unknown_until.is_some_and(|until| first_sent <= until + ON_ITS_WAY),
-            // A first sending that was held up for so long that a second may have been executed since, and forgotten.
+            // A first attempt can be delayed for so long that a retry has been executed and its record dropped.
             false => self.forgotten_until.is_some_and(|until| first_sent < until),
         };
         if too_old {
@@ -139,18 +143,18 @@ impl Memory {
         Ok(None)
     }
 
-    /// A write was executed, or has come from its owner.
+    /// Records a write that was executed here or replicated from the owner.
     pub(super) fn remember(&mut self, one: Remembered) {
         if let Some(known) = self.by_id.get(&one.executed.id).copied() {
             if known >= one.version {
                 return;
             }
-            // Its owner had forgotten it, and executed it anew.
+            // The owner had dropped its record and executed the request again.
             if let Ok(place) = self.kept.binary_search_by(|kept| kept.version.cmp(&known)) {
                 self.kept.remove(place);
             }
         }
-        // Before there is one too many: the queue would double for it.
+        // Evict before inserting, because one extra element would double the queue's capacity.
         while self.kept.len() >= self.most {
             self.forget_oldest();
         }
@@ -164,43 +168,45 @@ impl Memory {
         self.by_id.insert(one.executed.id, one.version);
     }
 
-    /// Remembers so many as there is memory for.
+    /// Sets the record limit from a memory budget.
     pub(super) fn stay_within(&mut self, bytes: u64) {
         let fit = usize::try_from(bytes).unwrap_or(usize::MAX) / REMEMBERED_BYTES;
         self.most = fit.clamp(REMEMBERED_MIN, REMEMBERED_MAX);
     }
 
-    /// What all of it takes.
+    /// Estimated memory use.
     pub(super) fn bytes(&self) -> u64 {
         (self.kept.len() * REMEMBERED_BYTES) as u64
     }
 
-    /// What was executed up to this moment is not known here.
+    /// Marks writes executed up to `moment` as unknown.
     pub(super) fn is_blind_until(&mut self, moment: Time) {
         self.blind_until = self.blind_until.max(Some(moment));
     }
 
-    /// Its owner is one that does not know names: what it executed up to this moment is not known, nor what it has passed on since.
+    /// Notes that the owner does not support request IDs. Writes that it executed up to `moment`, or has forwarded
+    /// since, are unknown.
     pub(super) fn is_nameless_until(&mut self, moment: Time) {
         self.nameless = true;
         self.is_blind_until(moment);
     }
 
-    /// From this moment on its owner is one that knows names. What one before it executed, or passed on, is not known.
+    /// Notes that the owner supports request IDs from `moment` on. If the previous owner did not, the writes that it
+    /// executed or forwarded are unknown.
     pub(super) fn is_named_from(&mut self, moment: Time) {
         if std::mem::take(&mut self.nameless) {
             self.is_blind_until(moment);
         }
     }
 
-    /// Takes in what its owner remembers of the partition, or a part of it: with the last one all there was, up to now.
+    /// Merges a batch of the owner's records. After the last batch the table is complete.
     pub(super) fn take_in(&mut self, all: Vec<Remembered>, forgotten_until: Option<Time>) {
         self.forgotten_until = self.forgotten_until.max(forgotten_until);
         (self.blind_until, self.nameless) = (None, false);
         all.into_iter().for_each(|one| self.remember(one));
     }
 
-    /// Lets go of what is too old.
+    /// Drops expired records.
     pub(super) fn expire(&mut self, now: Time) {
         while self.kept.front().is_some_and(|oldest| now.since(oldest.at) > REMEMBERED_FOR) {
             self.forget_oldest();
@@ -210,7 +216,8 @@ impl Memory {
         }
     }
 
-    /// The newest of them, at most so many, oldest first; and up to when what was executed is not among them.
+    /// Returns up to `most` of the newest records, oldest first, and the time up to which executed writes may be
+    /// missing from them.
     pub(super) fn newest(&self, most: usize) -> (impl Iterator<Item = &Remembered>, Option<Time>) {
         let skipped = self.kept.len().saturating_sub(most);
         let last_skipped = skipped.checked_sub(1).and_then(|at| self.kept.get(at)).map(|kept| kept.at);

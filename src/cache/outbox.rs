@@ -1,8 +1,8 @@
-//! Writes of a partition that are on their way to the database behind the cache: kept beside the entries, at the owner and its copies,
-//! until they are there.
+//! A partition's pending writes to the backing database. The owner and its replicas hold them beside the entries until
+//! the database has them.
 //!
-//! Of a key the last write alone is kept. What is known to be in the database is told as a version, up to which everything is.
-//! A rejected write is covered by that version too, so that no later owner sends it again.
+//! Only the latest write of each key is retained. Progress is replicated as a watermark: a version up to which every
+//! write is in the database. The watermark also covers rejected writes, so that no later owner sends them again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,20 +14,20 @@ use tokio::sync::Notify;
 use super::command::as_bytes;
 use crate::types::{PartitionId, Version};
 
-/// What a write takes beside key and value.
+/// Memory overhead of a write, beyond its key and value.
 const AROUND_BYTES: usize = 160;
-/// Refusals of the database that are remembered for those who still wait.
+/// Number of database rejections retained for callers that are still waiting.
 const REFUSALS_MAX: usize = 1024;
 
-/// All that is on its way at a node, owned or copied.
+/// Node-wide accounting of pending writes, for both owned and replicated partitions.
 #[derive(Debug, Default)]
 pub(super) struct OnItsWay {
     bytes: AtomicU64,
-    /// The same for each prefix, so that one database that is slow does not stop writes to another.
+    /// Pending bytes per prefix, so that a slow database does not block writes to another.
     by_prefix: Mutex<BTreeMap<Box<[u8]>, Arc<AtomicU64>>>,
-    /// Told whenever there is less of it.
+    /// Notified whenever the pending bytes decrease.
     pub(super) less: Notify,
-    /// Partitions that have something to be written.
+    /// Partitions with writes to flush.
     busy: Mutex<BTreeSet<PartitionId>>,
     wanted: Notify,
 }
@@ -37,7 +37,7 @@ impl OnItsWay {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Of the keys with this prefix.
+    /// Pending bytes of the keys with this prefix.
     pub(super) fn bytes_of(&self, prefix: &[u8]) -> u64 {
         self.share(prefix).load(Ordering::Relaxed)
     }
@@ -52,7 +52,7 @@ impl OnItsWay {
         self.wanted.notify_one();
     }
 
-    /// Waits until there are some.
+    /// Waits until some partitions have writes to flush, and takes them.
     pub(super) async fn busy(&self) -> BTreeSet<PartitionId> {
         loop {
             let busy = std::mem::take(&mut *self.busy.lock().unwrap_or_else(PoisonError::into_inner));
@@ -73,13 +73,13 @@ impl OnItsWay {
 /// A value and its content type.
 type Value = (Box<[u8]>, Box<[u8]>);
 
-/// The same as it is read, or that there is none any more.
+/// A borrowed value and content type, or `None` for a deletion.
 pub(super) type Written<'a> = Option<(&'a [u8], &'a [u8])>;
 
 #[derive(Debug)]
 struct QueuedWrite {
     key: Box<[u8]>,
-    /// The first write of the key that is not in the database: this one took its place.
+    /// Version of the oldest unflushed write of the key, which this write supersedes.
     since: Version,
     entry: Option<Value>,
 }
@@ -91,7 +91,7 @@ impl QueuedWrite {
     }
 }
 
-/// One of them, as it goes to a copy.
+/// Wire form of a pending write, for a full sync.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PendingWrite<'a> {
     #[serde(serialize_with = "as_bytes")]
@@ -107,7 +107,6 @@ pub(super) struct PendingWrite<'a> {
     content_type: &'a [u8],
 }
 
-/// What became of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum WriteFate {
     OnItsWay,
@@ -115,12 +114,12 @@ pub(super) enum WriteFate {
     Refused(String),
 }
 
-/// A write to be made.
+/// A write to send to the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DueWrite {
     pub(super) version: Version,
     pub(super) key: Box<[u8]>,
-    /// Value and content type; `None`: it was deleted.
+    /// Value and content type, or `None` for a deletion.
     pub(super) entry: Option<Value>,
 }
 
@@ -133,27 +132,27 @@ pub(super) struct Rejection {
     pub(super) reason: String,
 }
 
-/// Those of one partition to one database: the keys with one prefix.
+/// One partition's pending writes to one database, that is, for one key prefix.
 #[derive(Debug, Default)]
 struct Queue {
     pending: BTreeMap<Version, QueuedWrite>,
     by_key: BTreeMap<Box<[u8]>, Version>,
-    /// Up to here everything is in the database, or was rejected by it.
+    /// Every write up to this version is in the database or was rejected by it.
     arrived: Version,
     /// The database has rejected this write, the oldest pending one, for this reason. It stays pending until the owner
     /// has logged the rejection.
     rejected: Option<(Version, String)>,
     refused: VecDeque<(Box<[u8]>, Version, Version, String)>,
-    /// What all of them take with this prefix at this node.
+    /// Node-wide pending bytes for this prefix.
     share: Arc<AtomicU64>,
 }
 
-/// Those of one partition.
+/// The pending writes of one partition.
 #[derive(Debug)]
 pub(super) struct Outbox {
     queues: BTreeMap<Box<[u8]>, Queue>,
     partition: PartitionId,
-    /// Told whenever something has arrived, or was refused.
+    /// Notified whenever a write is flushed or rejected.
     pub(super) settled: Arc<Notify>,
     all: Arc<OnItsWay>,
 }
@@ -163,9 +162,9 @@ impl Outbox {
         Self { queues: BTreeMap::new(), partition, settled: Arc::default(), all }
     }
 
-    /// What is here is this node's to write from now on.
+    /// Makes this node responsible for flushing the pending writes.
     pub(super) fn begin(&mut self) {
-        // Another owner may have written it since.
+        // Another owner may have flushed the rejected write in the meantime.
         self.queues.values_mut().for_each(|queue| queue.rejected = None);
         if !self.is_empty() {
             self.all.look_at(self.partition);
@@ -176,18 +175,18 @@ impl Outbox {
         self.queues.values().all(|queue| queue.pending.is_empty())
     }
 
-    /// Writes that are on their way.
+    /// Number of pending writes.
     pub(super) fn len(&self) -> usize {
         self.queues.values().map(|queue| queue.pending.len()).sum()
     }
 
-    /// A write was made of a key with this prefix.
+    /// Queues a write at the owner and schedules a flush.
     pub(super) fn add(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
         self.take_in(prefix, (version, version), key, entry);
         self.all.look_at(self.partition);
     }
 
-    /// The same at a copy.
+    /// Queues a write at a replica, without scheduling a flush.
     pub(super) fn follow(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
         self.take_in(prefix, (version, version), key, entry);
     }
@@ -211,7 +210,7 @@ impl Outbox {
         queue.pending.insert(version, pending);
     }
 
-    /// What the key is to be in the database, where that is not there yet.
+    /// The key's latest write, if the database does not have it yet.
     pub(super) fn pending(&self, key: &[u8]) -> Option<Written<'_>> {
         let find = |queue: &'_ Queue| queue.by_key.get(key).copied();
         self.queues.values().filter(|queue| !queue.pending.is_empty()).find_map(|queue| {
@@ -220,13 +219,13 @@ impl Outbox {
         })
     }
 
-    /// The prefixes that something is to be written for.
+    /// The prefixes that have pending writes.
     pub(super) fn prefixes(&self) -> Vec<Box<[u8]>> {
         let busy = self.queues.iter().filter(|(_, queue)| !queue.pending.is_empty());
         busy.map(|(prefix, _)| prefix.clone()).collect()
     }
 
-    /// The oldest writes, in their order. Once they are in the database, everything up to the last of them is.
+    /// The oldest pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
     pub(super) fn due(&self, prefix: &[u8], (most, most_bytes): (usize, u64)) -> Vec<DueWrite> {
         let Some(queue) = self.queues.get(prefix) else { return Vec::new() };
         let mut bytes = 0;
@@ -244,7 +243,7 @@ impl Outbox {
         .collect()
     }
 
-    /// Everything up to there is in the database.
+    /// Advances the watermark: every write up to `upto` is in the database.
     pub(super) fn arrived(&mut self, prefix: &[u8], upto: Version) {
         let all = &self.all;
         let new = || Queue { share: all.share(prefix), ..Queue::default() };
@@ -281,7 +280,7 @@ impl Outbox {
         self.queues.values().flat_map(|queue| queue.refused.iter().map(|(_, _, version, _)| *version)).collect()
     }
 
-    /// The database will not have that write.
+    /// Removes a write that the database has rejected, and records the reason.
     pub(super) fn refused(&mut self, prefix: &[u8], version: Version, reason: &str) {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         if let Some(pending) = queue.pending.remove(&version) {
@@ -293,7 +292,7 @@ impl Outbox {
         self.settled.notify_waiters();
     }
 
-    /// What became of a write of this key.
+    /// The status of the write of `key` at `version`.
     pub(super) fn fate(&self, prefix: &[u8], key: &[u8], version: Version) -> WriteFate {
         let Some(queue) = self.queues.get(prefix) else { return WriteFate::Arrived };
         let refused = queue
@@ -307,7 +306,7 @@ impl Outbox {
         if pending.is_some_and(|pending| pending.since <= version) { WriteFate::OnItsWay } else { WriteFate::Arrived }
     }
 
-    /// All of it, for a copy that is begun.
+    /// Serialises all pending writes for a full sync.
     pub(super) fn for_copy(&self) -> Vec<Vec<u8>> {
         let writes = self.queues.iter().flat_map(|(prefix, queue)| queue.pending.iter().map(|one| (&**prefix, one)));
         let told = |(prefix, (version, pending)): (&[u8], (&Version, &QueuedWrite))| {
@@ -326,7 +325,7 @@ impl Outbox {
         writes.map(told).filter_map(Result::ok).collect()
     }
 
-    /// One of them, at the copy.
+    /// Adds a pending write received in a full sync.
     pub(super) fn take_copied(&mut self, write: &PendingWrite<'_>) {
         let entry = write.exists.then_some((write.value, write.content_type));
         self.take_in(write.prefix, (write.version, write.since), write.key, entry);
@@ -338,7 +337,7 @@ impl Drop for Outbox {
         for queue in self.queues.values() {
             self.all.gone((&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum()));
         }
-        // Who waits for one of them looks, and finds no partition.
+        // Wake the waiters, which then find that the partition is gone.
         self.settled.notify_waiters();
     }
 }

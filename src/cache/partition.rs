@@ -1,4 +1,4 @@
-//! One partition as it is held here: its entries, whose they are, and the number of its last write.
+//! A locally held partition: its entries, its ownership state and the version of its last write.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
@@ -13,27 +13,27 @@ use super::recent::RecentWrites;
 use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
 use crate::types::{Epoch, FencingToken, PartitionId, Time, Version};
 
-/// Whose data a partition's entries are.
+/// This node's role for a partition's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Tenure {
     /// Received for a grant that has not begun.
     Restored(FencingToken),
-    /// Owned at this epoch, or handed over since and not yet discarded.
+    /// Owned at this epoch, or handed off since and not yet discarded.
     Owned(FencingToken),
-    /// Another node's, copied here.
+    /// A replica of another node's partition.
     Copied,
 }
 
 impl Tenure {
-    /// Whether the data is still right at the beginning of a grant.
+    /// Whether the data is still valid at the start of a grant.
     ///
-    /// What was received counts for exactly that grant. What was owned counts for the same grant again (`on_own` may be
-    /// repeated) and for the very next epoch (a switch called off): had anybody else owned the partition in between,
-    /// the epoch would be higher, and what is here would be out of date.
+    /// Restored data is valid only for the grant it was sent for. Owned data is valid for the same grant (`on_own` may
+    /// be repeated) and for the next epoch (a cancelled handoff). Had another node owned the partition in between, the
+    /// epoch would be higher and the data stale.
     fn carries_over_to(&self, token: &FencingToken) -> bool {
         match self {
             Self::Restored(restored) => restored == token,
-            // Whoever gives the grant has seen to it.
+            // The issuer of the grant has checked that the replica is current.
             Self::Copied => true,
             Self::Owned(owned) => {
                 let same_history = owned.ring == token.ring
@@ -45,31 +45,31 @@ impl Tenure {
     }
 }
 
-/// What is behind a partition's lock.
+/// The state protected by a partition's lock.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) map: BoundedMap,
     tenure: Tenure,
-    /// Of the last write: what the whole map is as of.
+    /// Version of the last write applied to the map.
     last: Version,
-    /// The writes that came with a name.
+    /// Deduplication records of writes with a request ID.
     pub(super) memory: Memory,
     pub(super) permits: Permits,
-    /// For near caches.
+    /// Recently written keys, for near caches.
     pub(super) recent: RecentWrites,
-    /// What the database behind the cache does not have yet.
+    /// Writes that the backing database does not have yet.
     pub(super) outbox: Outbox,
-    /// Where the owner's changes go, while this node is the owner.
+    /// The replication log, while this node is the owner.
     log: Option<Weak<dyn ChangeLog>>,
 }
 
 impl Held {
-    /// Whether requests of this epoch are answered from here.
+    /// Whether this node serves the partition at `epoch`.
     pub(super) fn serves(&self, epoch: Epoch) -> bool {
         matches!(&self.tenure, Tenure::Owned(token) if token.epoch == epoch)
     }
 
-    /// Whose turn it is to write for it to databases: this node's, if anybody's.
+    /// The fencing token for database writes, if this node is the owner.
     pub(super) fn owner(&self) -> Option<&FencingToken> {
         match &self.tenure {
             Tenure::Owned(token) => Some(token),
@@ -77,17 +77,17 @@ impl Held {
         }
     }
 
-    /// Whether the partition is another node's.
+    /// Whether another node owns the partition.
     pub(super) fn is_copy(&self) -> bool {
         self.tenure == Tenure::Copied
     }
 
-    /// Whether what is here is a partition as it was at some time, and not on its way here.
+    /// Whether the data is a consistent state of the partition, rather than a transfer in progress.
     pub(super) fn is_readable(&self) -> bool {
         !matches!(self.tenure, Tenure::Restored(_))
     }
 
-    /// Begins a grant at this moment, if the data is still right for it.
+    /// Starts a grant. Returns `false` if the data is not valid for it.
     pub(super) fn begin(&mut self, grant: &Grant, now: Time) -> bool {
         if !self.tenure.carries_over_to(&grant.token) {
             return false;
@@ -103,18 +103,19 @@ impl Held {
         true
     }
 
-    /// Which copies there are is known by this from now on.
+    /// Uses the grant's replication log from now on.
     pub(super) fn is_copied_by(&mut self, grant: &Grant) {
         self.log = grant.weak_log();
     }
 
-    /// Told once all copies have everything up to there; `None` where there are none, `Err` where the grant has ended.
+    /// Returns a future that resolves once all replicas have every write up to `upto`, or fails if the grant has ended.
+    /// `None` if the partition is not replicated.
     pub(super) fn copied(&self, upto: Version) -> Option<BoxFuture<'static, Result<Copies, NotCommitted>>> {
         let log = self.log.as_ref()?;
         Some(log.upgrade().map_or_else(|| std::future::ready(Err(NotCommitted)).boxed(), |log| log.committed(upto)))
     }
 
-    /// From now on another node's.
+    /// Turns the partition into a replica.
     pub(super) fn follow(&mut self) {
         self.tenure = Tenure::Copied;
         self.permits.end_all();
@@ -127,12 +128,11 @@ impl Held {
         Version { epoch, sequence: sequence + 1 }
     }
 
-    /// That write was done.
+    /// Records `version` as the last write.
     pub(super) fn wrote(&mut self, version: Version) {
         self.last = version;
     }
 
-    /// The version of the last write.
     pub(super) fn last_version(&self) -> Version {
         self.last
     }
@@ -142,13 +142,13 @@ impl Held {
 pub(super) struct Partition {
     pub(super) id: PartitionId,
     held: RwLock<Held>,
-    /// How often memory had been freed when this partition was last refused more; the same count means it is in vain to
-    /// ask again.
+    /// The store's count of memory releases when this partition was last denied memory. While the count is unchanged,
+    /// asking again is pointless.
     refused_at: Mutex<Option<u64>>,
 }
 
 impl Partition {
-    /// An empty one. Of what is to come from elsewhere nothing is known until it has come.
+    /// Creates an empty partition. Unless it is owned, its write history is unknown until its data arrives.
     pub(super) fn new(id: PartitionId, tenure: Tenure, (seed, now): (u64, Time), all: &Arc<OnItsWay>) -> Self {
         let memory = if matches!(tenure, Tenure::Owned(_)) { Memory::default() } else { Memory::beginning(now) };
         let (map, last) = (BoundedMap::new(seed), Version::default());

@@ -1,4 +1,4 @@
-//! Finds the partitions that are held here by their numbers, with no lock that all of them share.
+//! Looks up local partitions by ID. The table is striped to avoid a global lock.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -23,7 +23,7 @@ impl PartitionTable {
         self.0.at(id.index()).write().unwrap_or_else(PoisonError::into_inner).remove(&id)
     }
 
-    /// In the order of their numbers.
+    /// All partitions, sorted by ID.
     pub(super) fn all(&self) -> Vec<Arc<Partition>> {
         let mut all = Vec::new();
         for stripe in self.0.iter() {

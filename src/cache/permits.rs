@@ -1,8 +1,8 @@
-//! Permits to load: of all who miss a key one is to load it, and the others wait for what it brings.
+//! Load permits: of the callers that miss a key, one loads it and the others wait for the result.
 //!
-//! Its owner knows one permit for a key. Whatever writes the key, deletes or invalidates it ends it, and so does another owner: what
-//! was loaded before any of these is not stored after it. Which tags an entry will have shows only as it is stored: those that were
-//! invalidated meanwhile are remembered until then.
+//! The owner holds at most one permit per key. A write, deletion or invalidation of the key revokes the permit, as does
+//! a change of owner, so a value loaded before such an event is never stored after it. An entry's tags are known only
+//! when it is stored, so tags invalidated during a load are retained until then.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,24 +16,25 @@ use super::tags::tags_of;
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, RequestId, Time, Version};
 
-/// The number of a permit is a version that no entry ever has: so it can stand wherever a condition can.
+/// Marks a permit's number as a version that no entry can have, so that a permit can be used in any condition.
 const NO_ENTRY: u64 = 1 << 63;
-/// Of one partition at a time.
+/// Maximum outstanding permits per partition.
 const PERMITS_MAX: usize = 4096;
-/// Keys of one partition that are known not to exist; beyond, others are forgotten.
+/// Maximum negatively cached keys per partition. Beyond this, other keys are dropped.
 const MISSING_MAX: usize = 1024;
-/// Invalidated tags that are remembered; beyond, all permits end.
+/// Maximum invalidated tags retained. Beyond this, all permits are revoked.
 const TAGS_MAX: usize = 4096;
-/// One that has run out is still good to store with, for so long, unless somebody else was given one: nobody has loaded anything newer.
+/// An expired permit can still store its value for this long, unless another permit was issued: until then nothing
+/// newer has been loaded.
 const GOOD_AFTERWARDS: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct Permit {
     number: Version,
-    /// What its request was called: sent again, it gets the same.
+    /// The holder's request ID, so that a retry gets the same permit.
     holder: Option<RequestId>,
     until: Time,
-    /// How many tags had been invalidated before.
+    /// Number of tags invalidated before the permit was issued.
     since: u64,
     ended: Arc<Notify>,
 }
@@ -44,14 +45,14 @@ impl Permit {
     }
 }
 
-/// Those of one partition, by key.
+/// The load permits of one partition, by key.
 #[derive(Debug, Default)]
 pub(super) struct Permits {
     out: BTreeMap<Box<[u8]>, Permit>,
-    /// Tags that were invalidated while permits were out, numbered in their order.
+    /// Tags invalidated while permits were outstanding, with sequence numbers.
     tags: VecDeque<(u64, Box<[u8]>)>,
     tags_ever: u64,
-    /// Keys that are known not to exist, and until when.
+    /// Negative cache: keys known not to exist, with their expiry.
     missing: BTreeMap<Box<[u8]>, Time>,
 }
 
@@ -59,24 +60,24 @@ pub(super) struct Permits {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Loaded<'a> {
     pub(super) key: &'a [u8],
-    /// With its tags.
+    /// Includes the entry's tags.
     pub(super) content_type: &'a [u8],
     pub(super) now: Time,
 }
 
-/// Who asks for one.
+/// A request for a permit.
 pub(super) struct Applicant<'a> {
     pub(super) key: &'a [u8],
     pub(super) name: Option<RequestId>,
-    /// From when to when it would last.
+    /// Start time and duration of the permit.
     pub(super) lasts: (Time, Duration),
     pub(super) epoch: Epoch,
-    /// By chance.
+    /// A random number.
     pub(super) number: u64,
 }
 
 impl Permits {
-    /// The permit, unless somebody else has it.
+    /// Issues a permit, or returns `None` if another caller holds it.
     pub(super) fn ask(&mut self, by: &Applicant<'_>) -> Result<Option<Version>, ServiceError> {
         let (now, lasts) = by.lasts;
         if let Some(permit) = self.out.get(by.key).filter(|permit| permit.until > now) {
@@ -99,12 +100,12 @@ impl Permits {
         Ok(Some(number))
     }
 
-    /// Whether nobody is to load it, for there is nothing.
+    /// Whether the key is negatively cached, and so need not be loaded.
     pub(super) fn is_missing(&self, key: &[u8], now: Time) -> bool {
         !self.missing.is_empty() && self.missing.get(key).is_some_and(|until| *until > now)
     }
 
-    /// Whatever is written or invalidated ends it, as it ends a permit.
+    /// Negatively caches the key. A write or invalidation clears this, just as it revokes a permit.
     pub(super) fn is_missing_until(&mut self, key: &[u8], (now, until): (Time, Time)) {
         if self.missing.len() >= MISSING_MAX {
             self.missing.retain(|_, until| *until > now);
@@ -115,14 +116,14 @@ impl Permits {
         self.missing.insert(key.into(), until);
     }
 
-    /// Whether a condition names the permit that holds for this key.
+    /// Whether the condition names the key's valid permit.
     pub(super) fn hold(&self, condition: &Condition, key: &[u8], now: Time) -> bool {
         let Some(Matching::OneOf(versions)) = &condition.if_match else { return false };
         let permit = if self.out.is_empty() { None } else { self.out.get(key) };
         permit.is_some_and(|permit| permit.is_good(now) && versions.contains(&permit.number))
     }
 
-    /// Whether this may be stored under the permit that a condition names.
+    /// Whether the value may be stored under the permit that the condition names.
     pub(super) fn satisfy(&self, condition: &Condition, Loaded { key, content_type, now }: Loaded<'_>) -> bool {
         self.hold(condition, key, now) && {
             let since = self.out.get(key).map_or(0, |permit| permit.since);
@@ -131,7 +132,7 @@ impl Permits {
         }
     }
 
-    /// What this selects is gone, and so is what is being loaded of it.
+    /// Revokes the permits and negative entries that an invalidation affects.
     pub(super) fn invalidate(&mut self, selector: Selector<'_>) {
         match selector {
             Selector::Prefix(prefix) => self.missing.retain(|key, _| !key.starts_with(prefix)),
@@ -153,13 +154,13 @@ impl Permits {
         }
     }
 
-    /// Told once the load that is under way has ended, and when it does at the latest.
+    /// If the key is being loaded, returns a notifier for the end of the load and the permit's expiry.
     pub(super) fn under_way(&self, key: &[u8], now: Time) -> Option<(Arc<Notify>, Time)> {
         let permit = self.out.get(key).filter(|permit| permit.until > now)?;
         Some((Arc::clone(&permit.ended), permit.until))
     }
 
-    /// Forgets those that are good for nothing any more. To be called every so often.
+    /// Drops expired state. Call periodically.
     pub(super) fn expire(&mut self, now: Time) {
         self.out.retain(|_, permit| permit.is_good(now));
         self.missing.retain(|_, until| *until > now);

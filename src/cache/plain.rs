@@ -1,7 +1,7 @@
-//! The parsers and answers of the first release, one of each for every operation, for programs that were written with them. What
-//! the cache itself uses knows every operation: see `json`.
+//! The first release's per-operation parsers and response encoders, retained for programs that use them. The cache
+//! itself uses `json`, which covers every operation.
 //!
-//! In: request bodies, checked against the limits. Out: answer bodies.
+//! The parsers check request bodies against the limits. The encoders return response bodies.
 
 use std::time::Duration;
 
@@ -25,27 +25,27 @@ pub struct SetRequest {
     pub key: Bytes,
     /// The value's JSON text, as given.
     pub value: Bytes,
-    /// How long it lives; `None` for ever.
+    /// Time to live; `None` for no expiry.
     pub ttl: Option<Duration>,
-    /// What must hold of the entry so far.
+    /// Precondition on the existing entry.
     pub condition: Condition,
 }
 
 /// The body of a `touch`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TouchRequest {
-    /// How long it lives from now on.
+    /// New time to live, counted from now.
     pub ttl: Duration,
-    /// What must hold of the entry so far.
+    /// Precondition on the existing entry.
     pub condition: Condition,
 }
 
 /// The body of an `incr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IncrementRequest {
-    /// What is added: 1 where nothing is said.
+    /// The amount to add; 1 by default.
     pub by: i64,
-    /// How long it lives from now on; `None` for as long as it would have.
+    /// New time to live, counted from now; `None` leaves the expiry unchanged.
     pub ttl: Option<Duration>,
 }
 
@@ -65,7 +65,7 @@ pub fn parse_set(body: &[u8], limits: &Limits) -> Result<SetRequest, ServiceErro
     parse_value("set", body, limits)
 }
 
-/// The body of a `get-or-set`: as that of a `set`, without a precondition.
+/// Parses the body of a `get-or-set`, which is that of a `set` without a precondition.
 ///
 /// # Errors
 /// `bad_request` or `too_large`, naming field, value and limit.
@@ -89,7 +89,7 @@ fn parse_value(operation: &str, body: &[u8], limits: &Limits) -> Result<SetReque
     }
 }
 
-/// What a `delete` or `persist` asks of the entry; without a body, nothing.
+/// Parses the precondition of a `delete` or `persist`. An empty body has none.
 ///
 /// # Errors
 /// `bad_request`, naming the field.
@@ -122,28 +122,28 @@ pub fn parse_increment(body: &[u8]) -> Result<IncrementRequest, ServiceError> {
     }
 }
 
-/// The consistency that the body of any operation asks for, if it does.
+/// Parses the optional consistency level in the body of any operation.
 ///
 /// # Errors
-/// `bad_request` where it is none.
+/// `bad_request` if the level is invalid.
 pub fn parse_consistency(operation: &str, body: &[u8]) -> Result<Option<Consistency>, ServiceError> {
     Fields::read_beside_key(operation, body)?.consistency()
 }
 
-/// The name that the body of any operation gives its request, if it does: one that comes again under it is executed once.
+/// Parses the optional request ID in the body of any operation. Retries with the same ID are executed once.
 ///
 /// # Errors
-/// `bad_request` where it is none.
+/// `bad_request` if the ID is invalid.
 pub fn parse_request_id(operation: &str, key: &[u8], body: &[u8]) -> Result<Option<RequestId>, ServiceError> {
     let Some(name) = parse_request_name(operation, body)? else { return Ok(None) };
     let id = RequestId::named(&name, operation, key);
     id.map(Some).map_err(|error| bad_request(format!("field \"request_id\": {error}")))
 }
 
-/// The same as it is given.
+/// Returns the `request_id` field as the client sent it.
 ///
 /// # Errors
-/// `bad_request` where it is no text.
+/// `bad_request` if the field is not a string.
 pub fn parse_request_name(operation: &str, body: &[u8]) -> Result<Option<Bytes>, ServiceError> {
     Fields::read_beside_key(operation, body)?.name()
 }
@@ -190,7 +190,7 @@ pub fn incremented(value: i64, node: &NodeName, version: Version) -> Bytes {
     answered(&Command::Get, &Answer::Sum { value: Decimal::from(value), version }, node)
 }
 
-/// What is known of an entry without its value.
+/// The response to `inspect`: an entry's metadata without its value.
 pub fn inspected(entry: Option<&EntryInfo>, partition: PartitionId, node: &NodeName, copies: &Copies) -> Bytes {
     let milliseconds = |span: Duration| span.as_millis() as u64;
     let seen = entry.map(|entry| Seen {

@@ -1,4 +1,4 @@
-//! The hasher of tables whose keys are hashes already, with a secret seed against chosen keys.
+//! A pass-through hasher for tables whose keys are already hashes, secretly seeded to resist chosen-key attacks.
 
 use std::hash::Hasher;
 

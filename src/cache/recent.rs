@@ -1,6 +1,6 @@
-//! Remembers which keys of a partition were written last, for near caches: they ask every so often what has changed since they asked before.
+//! Tracks a partition's recently written keys for near caches, which poll for changes since their previous poll.
 //!
-//! Only while somebody asks: else a write costs one look.
+//! Tracking is active only while a near cache polls. Otherwise a write costs one check.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,30 +12,30 @@ use super::store::{Store, ensure_serving, not_held};
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
-/// Writes that are remembered for a partition; who has missed more begins anew.
+/// Maximum writes tracked per partition. A near cache that has missed more starts over.
 const WRITES_MAX: usize = 1024;
-/// How long they are remembered after a question.
+/// How long tracking continues after a poll.
 const ASKED_FOR: Duration = Duration::from_secs(15);
 
-/// What stands for a key in the answers. Two keys that share one are forgotten together.
+/// Identifies a key in poll responses. Keys that collide are invalidated together.
 pub(super) fn key_hash(key: &[u8]) -> u64 {
     xxh3_64(key)
 }
 
-/// The last writes of one owner's turn; `None` while nobody asks.
+/// The latest writes of one period of ownership; `None` while nothing polls.
 #[derive(Debug, Default)]
 pub(super) struct RecentWrites(Option<Writes>);
 
 #[derive(Debug)]
 struct Writes {
-    /// All writes after this one are here.
+    /// Every write after this version is in `writes`.
     after: Version,
     writes: VecDeque<(Version, u64)>,
     until: Time,
 }
 
 impl RecentWrites {
-    /// A write was done; without a key it concerns all.
+    /// Records a write. An empty key affects all keys.
     pub(super) fn wrote(&mut self, version: Version, key: &[u8]) {
         let Some(recent) = &mut self.0 else { return };
         if key.is_empty() {
@@ -51,19 +51,20 @@ impl RecentWrites {
         }
     }
 
-    /// Forgets all where nobody has asked for a while.
+    /// Stops tracking if there has been no recent poll.
     pub(super) fn expire(&mut self, now: Time) {
         if self.0.as_ref().is_some_and(|recent| now > recent.until) {
             self.0 = None;
         }
     }
 
-    /// Another owner's turn begins: of what it writes nothing is known.
+    /// Stops tracking on a change of owner, whose writes would not be seen here.
     pub(super) fn end(&mut self) {
         self.0 = None;
     }
 
-    /// What was written since that place; `None` where that is not known, or the place is none of this history. From now on it is remembered.
+    /// Returns the hashes of the keys written since `place`, or `None` if they are unknown or `place` is not in this
+    /// history. Starts or extends tracking.
     fn since(&mut self, place: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
         let until = now + ASKED_FOR;
         let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.until) else {
@@ -74,7 +75,7 @@ impl RecentWrites {
         let place = place?;
         let from = match recent.writes.binary_search_by_key(&place, |(version, _)| *version) {
             Ok(at) => at + 1,
-            // A place that is not among them may be a write that was lost with the owner before.
+            // Any other unknown position may be a write that was lost with the previous owner.
             Err(_) if place == recent.after => 0,
             Err(_) => return None,
         };
@@ -93,7 +94,7 @@ impl Held {
 }
 
 impl Store {
-    /// What was written to a partition since that place, and the place of now.
+    /// Returns the keys written to a partition since `place`, and the current position.
     pub(super) fn changes_since(
         &self,
         grant: &Grant,

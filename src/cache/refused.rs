@@ -1,18 +1,19 @@
-//! Why a request of the cache was not executed, and whether that tells its caller something of what is held.
+//! The rejection of a cache request, and the state that the rejection reveals to the caller.
 
 use crate::service::ServiceError;
 use crate::types::Version;
 
-/// Refused: nothing was executed.
+/// A rejected request. Nothing was executed.
 #[derive(Debug)]
 pub(super) struct Refused {
     pub(super) error: ServiceError,
-    /// The write that it was judged by, where it was: who is refused has read it.
+    /// The write that the request was checked against, if any. The rejection counts as a read of that write.
     pub(super) by: Option<Version>,
 }
 
 impl Refused {
-    /// Judged by what this write, or the last one of all where there is no entry, has left.
+    /// Wraps an error caused by the state at `version`: the entry's version, or the partition's last write if there is
+    /// no entry.
     pub(super) fn by(version: Version) -> impl FnOnce(ServiceError) -> Self {
         move |error| Self { error, by: Some(version) }
     }

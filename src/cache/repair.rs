@@ -1,8 +1,7 @@
-//! Keeps this node's copies the same as what their owners hold: in the background each is compared once in a while, and what differs is taken
-//! anew from the owner.
+//! Anti-entropy: periodically compares each local replica with its owner, and fetches the entries that differ.
 //!
-//! Writes go on meanwhile, and a copy may be a little behind. So only what differs twice in the same way, some seconds apart, counts. What a
-//! holder let go for want of memory is no difference.
+//! Writes continue during a comparison and a replica may lag, so a difference counts only if it is seen twice,
+//! unchanged, some seconds apart. An entry that either side evicted is not a difference. Start at `repair_copy`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,19 +25,19 @@ use crate::rpc::{CallError, OneCall, Reply};
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode, PartitionId, Version, panics};
 
-/// All copies are compared in this time, one after the other.
+/// Period in which all replicas are compared, one after another.
 const ROUND: Duration = Duration::from_secs(40);
-/// Pause where there are no copies.
+/// Pause while the node has no replicas.
 const IDLE: Duration = Duration::from_secs(5);
-/// What differs for so long differs: whoever is that far behind is no copy in sync any more, mostly, and to give it what it is about to get
-/// does no harm.
+/// A difference that lasts this long is real. A replica that lags so much is usually out of sync, and repairing an
+/// entry that it is about to receive is harmless.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
-/// How often entries are asked for again, where something was written meanwhile.
+/// Extra fetches allowed when concurrent writes make a fetch unusable.
 const TRIES: usize = 10;
-/// Entries asked for at a time.
+/// Maximum entries per fetch.
 const ENTRIES_MAX: usize = 256;
 
-/// What comparing came to, since the process started.
+/// Repair counters since the process started.
 #[derive(Debug, Default)]
 pub(super) struct RepairCounters {
     compared: AtomicU64,
@@ -46,24 +45,24 @@ pub(super) struct RepairCounters {
     fetched_bytes: AtomicU64,
 }
 
-/// The same in figures.
+/// Replica repair statistics since the process started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct RepairStats {
-    /// Entries of copies that were compared with their owners'.
+    /// Replica entries compared with their owners'.
     pub compared: u64,
-    /// Those that differed, and were taken from the owner or let go as there.
+    /// Entries that differed and were fetched from the owner or removed.
     pub repaired: u64,
-    /// What was taken from owners for that.
+    /// Bytes fetched from owners for repairs.
     pub fetched_bytes: u64,
 }
 
-/// What is held of a key here and at the owner, where that is not the same.
+/// The local and the owner's summary of each differing entry, by key hash.
 type Differences = BTreeMap<u64, (Option<EntrySummary>, Option<EntrySummary>)>;
 
 impl CacheService {
-    /// Compares the copies held here with their owners' entries, again and again, until it is dropped. `copies` says which are in sync. To be
-    /// run beside the node.
+    /// Compares the local replicas with their owners until the future is dropped. `copies` returns the partitions whose
+    /// replicas are in sync. Run it alongside the node.
     pub async fn keep_comparing(
         self: Arc<Self>,
         cache: CacheClient,
@@ -77,7 +76,7 @@ impl CacheService {
                 continue;
             }
             let between = ROUND / u32::try_from(held.len()).unwrap_or(u32::MAX);
-            // What differs is looked at again later, while others have their turn.
+            // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
             let each = held.into_iter().zip(1_u32..).map(|(partition, number)| {
                 let (service, cache) = (&self, &cache);
                 async move {
@@ -89,7 +88,7 @@ impl CacheService {
         }
     }
 
-    /// What comparing copies came to.
+    /// Replica repair statistics.
     pub fn repairs(&self) -> RepairStats {
         let RepairCounters { compared, repaired, fetched_bytes } = &self.store().repairs;
         RepairStats { compared: read(compared), repaired: read(repaired), fetched_bytes: read(fetched_bytes) }
@@ -101,12 +100,12 @@ impl CacheService {
             Ok(repaired) => {
                 tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
             }
-            // Its owner is away, or of a release that does not compare. Later again.
+            // The owner is offline or its release does not support comparison. The next round retries.
             Err(error) => tracing::debug!(partition = %id, %error, "cannot compare a replica with its owner"),
         }
     }
 
-    /// How many entries were repaired.
+    /// Returns the number of entries repaired.
     async fn repair_copy(&self, cache: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
         let Some(partition) = self.store().partition(id).filter(|partition| partition.read().is_copy()) else {
             return Ok(0);
@@ -129,7 +128,7 @@ impl CacheService {
         self.mend(cache, &partition, lasting).await
     }
 
-    /// Looks at all entries of a partition, which takes as long as there are.
+    /// Scans a partition on a blocking thread, because the time grows with its size.
     async fn look<T: Send + 'static>(
         &self,
         partition: &Arc<Partition>,
@@ -186,7 +185,8 @@ impl CacheService {
         Ok(repaired)
     }
 
-    /// Takes in entries as the owner has them, unless something was written here since that place: it may have been one of them, or its deletion.
+    /// Installs the owner's entries, unless the replica has applied a write since `place`: that write may have replaced
+    /// or deleted one of them.
     fn take(
         &self,
         (partition, place): (&Arc<Partition>, Version),
@@ -211,7 +211,7 @@ impl CacheService {
             .map_err(|error| CallError::Service(ServiceError::new(ErrorCode::Internal, error.to_string())))
     }
 
-    /// The owner has no such entry, though it let none go for want of memory.
+    /// Removes an entry that the owner lacks although it has evicted nothing.
     fn let_go(&self, partition: &Arc<Partition>, mine: EntrySummary) -> bool {
         let now = self.now();
         let mut held = partition.write();
@@ -219,7 +219,7 @@ impl CacheService {
     }
 }
 
-/// What differs in a way that a copy in sync cannot explain.
+/// Returns the differences that lag or eviction cannot explain.
 fn different(mine: Vec<EntrySummary>, am_complete: bool, theirs: Vec<EntrySummary>, are_complete: bool) -> Differences {
     let mut all: Differences = mine.into_iter().map(|mine| (mine.key, (Some(mine), None))).collect();
     for their in theirs {
@@ -234,7 +234,7 @@ fn different(mine: Vec<EntrySummary>, am_complete: bool, theirs: Vec<EntrySummar
     all
 }
 
-/// Asks the owner of a partition.
+/// Sends a command to the owner of a partition.
 pub(super) async fn ask(
     cache: &CacheClient,
     partition: PartitionId,

@@ -1,4 +1,4 @@
-//! A map whose values are of a type of one's own: shared by all processes of a ring, and kept by its copies.
+//! A typed map that is shared by all processes of a ring and replicated like any other cache data.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -18,13 +18,14 @@ use crate::rpc::CallError;
 use crate::service::{ServiceError, json};
 use crate::types::{ErrorCode, Version};
 
-/// How often [`ReplicatedMap::update`] begins again where others were faster.
+/// Maximum attempts of [`ReplicatedMap::update`] under contention.
 const UPDATES_MAX: u32 = 100;
 
-/// A map from text to values of a type of one's own.
+/// A map from strings to values of type `V`.
 ///
-/// Its entries are those of the cache with the map's name and a colon before their keys, in JSON: `sessions:7` is there for `curl` and other
-/// languages as well. They are routed, copied, handed over and evicted as all others.
+/// Its entries are ordinary cache entries in JSON, whose keys are prefixed with the map's name and a colon, so `curl`
+/// and other languages can read `sessions:7` too. They are routed, replicated, handed off and evicted like any other
+/// entry.
 pub struct ReplicatedMap<V> {
     cache: CacheClient,
     begin: String,
@@ -52,27 +53,27 @@ impl CacheClient {
 }
 
 impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
-    /// The map of this name, in whatever ring the client speaks to. It is there as soon as something is in it.
+    /// Opens the named map in the client's ring. A map need not be created: it exists once it has an entry.
     pub fn new(cache: CacheClient, name: &str) -> Self {
         Self { cache, begin: format!("{name}:"), ttl: None, values: PhantomData }
     }
 
-    /// Whose values end so long after they were stored, or read by [`ReplicatedMap::get_and_touch`].
+    /// Makes values expire `ttl` after they were stored, or last read by [`ReplicatedMap::get_and_touch`].
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         Self { ttl: Some(ttl), ..self }
     }
 
-    /// The value of a key.
+    /// Returns the value of a key.
     ///
     /// # Errors
-    /// As routed calls have them; `bad_request` where what is stored is no `V`. The same holds for all below.
+    /// The errors of any routed call, or `bad_request` if the stored value is not a `V`.
     pub async fn get(&self, key: &str) -> Result<Option<V>, CallError> {
         let found = self.cache.get(self.key(key)).await?.found;
         Ok(found.as_ref().map(|entry| self.read(key, entry)).transpose()?)
     }
 
-    /// The value of a key, which lives for the map's time from now on: a session that ends a while after its last use.
+    /// Returns the value of a key and resets its TTL to the map's, as for a session that expires when idle.
     ///
     /// # Errors
     /// As [`ReplicatedMap::get`].
@@ -82,7 +83,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         Ok(found.as_ref().map(|entry| self.read(key, entry)).transpose()?)
     }
 
-    /// Stores a value, whatever was there.
+    /// Stores a value, replacing any existing one.
     ///
     /// # Errors
     /// As [`ReplicatedMap::get`].
@@ -90,7 +91,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         self.store(key, value, Condition::NONE).await.map(drop)
     }
 
-    /// Stores a value where there is none; whether it did. Of many who ask at once, one does.
+    /// Stores a value if the key has none, and returns whether it did. Among concurrent callers, only one succeeds.
     ///
     /// # Errors
     /// As [`ReplicatedMap::get`].
@@ -98,20 +99,20 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         unless_refused(self.store(key, value, Condition::if_absent()).await)
     }
 
-    /// Takes a value out and answers it. Of many who ask at once, one gets it.
+    /// Removes a value and returns it. Among concurrent callers, only one receives it.
     ///
     /// # Errors
-    /// As [`ReplicatedMap::get`]; with the code `answer_gone` it was taken out, and its answer lost on the way.
+    /// As [`ReplicatedMap::get`]. The code `answer_gone` means that the value was removed but the response was lost.
     pub async fn remove(&self, key: &str) -> Result<Option<V>, CallError> {
         let found = self.cache.take(self.key(key), Condition::NONE).await?.found;
         Ok(found.as_ref().map(|entry| self.read(key, entry)).transpose()?)
     }
 
-    /// Puts in the place of a value what `change` makes of it, `None` for none; answers that. No change of others is lost: where somebody
-    /// was faster, `change` is called again with what is there then.
+    /// Replaces the value with the result of `change`, and returns that result. `None` stands for no value. Concurrent
+    /// updates are never lost: after a conflict, `change` is called again with the current value.
     ///
     /// # Errors
-    /// As [`ReplicatedMap::get`]; `overloaded` where others were faster a hundred times.
+    /// As [`ReplicatedMap::get`], or `overloaded` after 100 conflicts.
     pub async fn update(
         &self,
         key: &str,
@@ -138,7 +139,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         Err(ServiceError::new(ErrorCode::Overloaded, message).into())
     }
 
-    /// All keys, in no order that means anything. One that is there throughout is among them.
+    /// Returns all keys, in unspecified order. Every key that exists throughout the call is included.
     ///
     /// # Errors
     /// As [`CacheClient::keys`].
@@ -155,7 +156,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of entries.
     ///
     /// # Errors
     /// As [`CacheClient::count`].
@@ -163,7 +164,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         self.cache.count(&self.all()).await
     }
 
-    /// Whether there is none.
+    /// Whether the map has no entries.
     ///
     /// # Errors
     /// As [`CacheClient::count`].
@@ -171,7 +172,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         Ok(self.len().await? == 0)
     }
 
-    /// Takes all out, however many they are, at once.
+    /// Removes all entries at once, however many there are.
     ///
     /// # Errors
     /// As [`CacheClient::invalidate`].
@@ -200,15 +201,15 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     }
 }
 
-/// Keys of a page, where all are wanted.
+/// Page size for listing all keys.
 const KEYS_PAGE: usize = 1000;
 
-/// Only as long as this is there.
+/// A condition that holds only while the entry has this version, or is absent for `None`.
 fn only(version: Option<Version>) -> Condition {
     version.map_or_else(Condition::if_absent, Condition::if_version)
 }
 
-/// Whether it was done, or another one was there.
+/// Maps success to `true` and a failed precondition to `false`.
 fn unless_refused<T>(done: Result<T, CallError>) -> Result<bool, CallError> {
     match done {
         Ok(_) => Ok(true),

@@ -1,4 +1,4 @@
-//! What callers give the cache and get from it: entries, and the replies to each operation.
+//! The types of the cache's client API: entries, and the reply to each operation.
 
 use std::time::Duration;
 
@@ -13,15 +13,15 @@ use crate::types::{Decimal, NodeName, PartitionId, Version};
 /// An entry of the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CacheEntry {
-    /// As it was given.
+    /// The value, exactly as stored.
     pub value: Bytes,
-    /// What it is.
+    /// The media type of the value.
     pub content_type: ContentType,
-    /// Of the last write to the entry.
+    /// Version of the last write to the entry.
     pub version: Version,
-    /// How long ago the value was written, as of the answer.
+    /// Time since the value was written, as of the response.
     pub age: Duration,
-    /// How long it still lives, as of the answer; `None` where it has no end.
+    /// Remaining time to live, as of the response; `None` for no expiry.
     pub remaining_ttl: Option<Duration>,
 }
 
@@ -30,13 +30,13 @@ pub struct CacheEntry {
 pub struct EntryInfo {
     /// Length of the value.
     pub bytes: u64,
-    /// What it is.
+    /// The media type of the value.
     pub content_type: ContentType,
-    /// Of the last write to the entry.
+    /// Version of the last write to the entry.
     pub version: Version,
-    /// How long ago the value was written, as of the answer.
+    /// Time since the value was written, as of the response.
     pub age: Duration,
-    /// How long it still lives, as of the answer; `None` where it has no end.
+    /// Remaining time to live, as of the response; `None` for no expiry.
     pub remaining_ttl: Option<Duration>,
 }
 
@@ -55,11 +55,11 @@ impl EntryInfo {
 /// A value to be stored, of any content type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewEntry {
-    /// The bytes; JSON text where the content type says so.
+    /// The value. Must be valid JSON if the content type is JSON.
     pub value: Bytes,
-    /// What they are.
+    /// The media type of the value.
     pub content_type: ContentType,
-    /// How long it lives; `None` for ever.
+    /// Time to live; `None` for no expiry.
     pub ttl: Option<Duration>,
 }
 
@@ -69,50 +69,53 @@ impl NewEntry {
     }
 }
 
-/// Answer to [`CacheClient::get`](super::CacheClient::get), [`CacheClient::get_and_touch`](super::CacheClient::get_and_touch), [`CacheClient::get_and_set`](super::CacheClient::get_and_set) and [`CacheClient::take`](super::CacheClient::take).
+/// Reply to [`CacheClient::get`](super::CacheClient::get),
+/// [`CacheClient::get_and_touch`](super::CacheClient::get_and_touch),
+/// [`CacheClient::get_and_set`](super::CacheClient::get_and_set) and [`CacheClient::take`](super::CacheClient::take).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetReply {
-    /// Who answered.
+    /// The node that responded.
     pub node: NodeName,
     /// The entry, if there is one.
     pub found: Option<CacheEntry>,
 }
 
-/// Answer to [`CacheClient::set`](super::CacheClient::set).
+/// Reply to [`CacheClient::set`](super::CacheClient::set).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetReply {
-    /// Who stored it.
+    /// The node that stored the value.
     pub node: NodeName,
-    /// Of this write.
+    /// Version of this write.
     pub version: Version,
     /// Whether there was no entry before.
     pub created: bool,
 }
 
-/// Answer to [`CacheClient::delete`](super::CacheClient::delete).
+/// Reply to [`CacheClient::delete`](super::CacheClient::delete).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteReply {
-    /// Who deleted it.
+    /// The node that executed the deletion.
     pub node: NodeName,
     /// Whether there was an entry.
     pub existed: bool,
-    /// Of this write.
+    /// Version of this write.
     pub version: Version,
 }
 
-/// Answer to [`CacheClient::touch`](super::CacheClient::touch) and [`CacheClient::persist`](super::CacheClient::persist).
+/// Reply to [`CacheClient::touch`](super::CacheClient::touch) and
+/// [`CacheClient::persist`](super::CacheClient::persist).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeReply {
-    /// Who answered.
+    /// The node that responded.
     pub node: NodeName,
-    /// The version of the entry from now on; `None` where there is no entry.
+    /// The entry's new version; `None` if there is no entry.
     pub version: Option<Version>,
 }
 
-/// Answer to [`CacheClient::inspect`](super::CacheClient::inspect).
+/// Reply to [`CacheClient::inspect`](super::CacheClient::inspect).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InspectReply {
-    /// Who answered: the owner.
+    /// The node that responded, which is the owner.
     pub node: NodeName,
     /// The key's partition.
     pub partition: PartitionId,
@@ -120,35 +123,35 @@ pub struct InspectReply {
     pub found: Option<EntryInfo>,
 }
 
-/// Answer to [`CacheClient::increment`](super::CacheClient::increment).
+/// Reply to [`CacheClient::increment`](super::CacheClient::increment).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IncrementReply {
-    /// Who did it.
+    /// The node that executed the write.
     pub node: NodeName,
     /// The sum.
     pub value: i64,
-    /// Of this write.
+    /// Version of this write.
     pub version: Version,
 }
 
-/// Answer to [`CacheClient::add`](super::CacheClient::add).
+/// Reply to [`CacheClient::add`](super::CacheClient::add).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddReply {
-    /// Who did it.
+    /// The node that executed the write.
     pub node: NodeName,
     /// The sum.
     pub value: Decimal,
-    /// Of this write.
+    /// Version of this write.
     pub version: Version,
 }
 
-/// Answer to [`CacheClient::get_or_set`](super::CacheClient::get_or_set).
+/// Reply to [`CacheClient::get_or_set`](super::CacheClient::get_or_set).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetOrSetReply {
-    /// Who answered.
+    /// The node that responded.
     pub node: NodeName,
     /// The entry, as it was found or stored.
     pub entry: CacheEntry,
-    /// Whether it was stored: there was none before.
+    /// Whether the key was missing and this call stored the value.
     pub stored: bool,
 }

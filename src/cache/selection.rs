@@ -1,5 +1,6 @@
-//! What is asked of the whole cache: its keys page by page, how many there are, and that some are gone. Each partition is asked, those of one
-//! owner in one message.
+//! Operations on the whole cache: listing keys by page, counting, invalidation and hot keys.
+//!
+//! Each operation queries the partitions separately, with one message per owner, so it is not atomic across partitions.
 
 use std::collections::BTreeMap;
 
@@ -19,44 +20,44 @@ use crate::rpc::{CallError, OneCall, Reply, cause};
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode, Executed, NodeName, PartitionId, Version};
 
-/// Keys of a page where nothing is said, and at most.
+/// Default and maximum number of keys per page.
 const PAGE_DEFAULT: usize = 1000;
 const PAGE_MAX: usize = 10_000;
-/// Hot keys where nothing is said, and at most.
+/// Default and maximum number of hot keys.
 const HOT_DEFAULT: usize = 20;
 const HOT_MAX: usize = 1000;
-/// Partitions asked at once, where those before had little.
+/// Maximum partitions queried at once, when earlier ones did not fill the page.
 const AHEAD_MAX: u16 = 64;
 
-/// Which entries are meant.
+/// Selects the entries that an operation applies to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Selection {
-    /// All there are.
+    /// All entries.
     All,
-    /// Those whose keys begin so.
+    /// Entries whose keys start with this prefix.
     Prefix(Bytes),
-    /// Those with this tag.
+    /// Entries with this tag.
     Tag(String),
 }
 
-/// Some keys, and where the next ones begin.
+/// One page of a key listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysPage {
-    /// In no order that means anything.
+    /// The keys, in unspecified order.
     pub keys: Vec<Bytes>,
-    /// For the next page; `None`: there is none.
+    /// Cursor for the next page; `None` on the last page.
     pub cursor: Option<String>,
 }
 
-/// A key that is asked for often.
+/// A frequently requested key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HotKey {
-    /// As it was given.
+    /// The key.
     pub key: Bytes,
-    /// Requests a second, about.
+    /// Approximate requests per second.
     pub per_second: u64,
-    /// Who owns it.
+    /// The key's owner.
     pub node: NodeName,
 }
 
@@ -69,7 +70,7 @@ struct Cursor {
 
 impl Cursor {
     fn text(&self) -> String {
-        // Numbers into memory: cannot fail.
+        // Serialising integers into memory cannot fail.
         BASE64.encode(postcard::to_allocvec(self).unwrap_or_default())
     }
 
@@ -99,11 +100,12 @@ impl Selection {
 }
 
 impl CacheClient {
-    /// Keys behind a cursor, or the first ones; at most so many, up to 10,000. One that is there throughout comes at least once, whatever moves
-    /// meanwhile; one that comes or goes may or may not.
+    /// Lists up to `limit` keys (at most 10,000), from `cursor` or from the start. A key that exists throughout the
+    /// listing is returned at least once, even if partitions move. A key that is added or removed meanwhile may or may
+    /// not be.
     ///
     /// # Errors
-    /// As routed calls have them; `bad_request` where selection or cursor are refused.
+    /// The errors of any routed call, or `bad_request` if the selection or cursor is invalid.
     pub async fn keys(&self, of: &Selection, cursor: Option<&str>, limit: usize) -> Result<KeysPage, CallError> {
         of.check()?;
         let begin = cursor.map_or(Ok(Cursor { partition: 0, after: None }), Cursor::read)?;
@@ -132,7 +134,7 @@ impl CacheClient {
         Ok(KeysPage { keys, cursor: None })
     }
 
-    /// How many entries there are: as many as each partition had when it was asked.
+    /// Counts the selected entries. Each partition is counted at the time it is queried.
     ///
     /// # Errors
     /// As [`CacheClient::keys`].
@@ -148,16 +150,17 @@ impl CacheClient {
         Ok(all)
     }
 
-    /// Deletes these entries: in each partition what was written before this is gone at once, however much that is. Where some partitions could
-    /// not be asked it is an error, and may be done again.
+    /// Invalidates the selected entries. In each partition, all matching entries written before the call disappear at
+    /// once, however many there are. If some partitions cannot be reached, the call fails and can be repeated.
     ///
     /// # Errors
-    /// As [`CacheClient::keys`]; `unavailable` while a node is of a release that does not know it. If other partitions may have
-    /// applied the invalidation, the error has the code of the first failure and is [`CallError::Service`] or [`CallError::Unknown`].
+    /// As [`CacheClient::keys`], or `unavailable` while a node runs a release without invalidation. If other partitions
+    /// may have applied the invalidation, the error has the code of the first failure and is [`CallError::Service`] or
+    /// [`CallError::Unknown`].
     pub async fn invalidate(&self, of: &Selection) -> Result<(), CallError> {
         of.check()?;
         if matches!(of, Selection::Prefix(prefix) if prefix.is_empty()) {
-            // A variable that is not set, mostly.
+            // Usually caused by an unset variable.
             return Err(bad_request("invalidate: the prefix is empty; use \"all\" to invalidate every entry").into());
         }
         let partitions = self.partitions()?;
@@ -168,8 +171,9 @@ impl CacheClient {
         )
     }
 
-    /// The keys that are asked for most, the first ones first, up to 1,000: as of the last seconds, by a sample of the requests that reached their
-    /// owners. What a near cache or a copy answers is not among them.
+    /// Returns up to `limit` (at most 1,000) of the most requested keys, hottest first. Rates are sampled from the
+    /// requests that reached the owners in the last few seconds, so reads served by a near cache or a replica are not
+    /// counted.
     ///
     /// # Errors
     /// As [`CacheClient::keys`].
@@ -189,7 +193,8 @@ impl CacheClient {
         Ok(all)
     }
 
-    /// The same in one partition alone; the version of it. For simulation, and for who forgets what it owns.
+    /// Invalidates entries in one partition and returns the invalidation's version. For simulation, and for nodes that
+    /// invalidate their own partitions.
     #[doc(hidden)]
     pub async fn invalidate_in(&self, partition: PartitionId, of: &Selection) -> Result<Version, CallError> {
         let asked = std::iter::once((partition.get(), Command::Invalidate(of.selector())));
@@ -204,7 +209,7 @@ impl CacheClient {
         Ok(self.caller_partitions().ok_or_else(unknown)?.get())
     }
 
-    /// The answers by partition; the first error, where there is one.
+    /// Returns the replies by partition, or the first error.
     async fn ask_partitions(
         &self,
         asked: impl Iterator<Item = (u16, Command<'_>)>,
@@ -251,7 +256,7 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
     }
 }
 
-/// A node of a release up to 0.1 looks for a key: what it says is of no use to anybody.
+/// Releases up to 0.1 expect a key and return a misleading error. Replaces it with advice to upgrade.
 fn explained(error: CallError, partition: u16) -> CallError {
     match error {
         CallError::Service(ServiceError { code, .. }) if code == BAD_REQUEST => {
@@ -277,17 +282,17 @@ pub(crate) struct Wanted {
     pub(crate) consistency: Option<Consistency>,
 }
 
-/// By its name.
+/// Deserialises a consistency level from its name.
 fn level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Consistency>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
     text.map(|text| text.parse()).transpose().map_err(D::Error::custom)
 }
 
-/// What can be asked, as plain clients name it.
+/// The whole-cache operations, as plain clients name them.
 pub(crate) const SELECTING: [&str; 4] = ["keys", "count", "invalidate", "hot"];
 
 impl Wanted {
-    /// The JSON body of a request; nothing is all.
+    /// Parses a JSON request body. An empty body sets no fields.
     pub(crate) fn read(what: &str, body: &[u8]) -> Result<Self, ServiceError> {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
@@ -315,7 +320,7 @@ impl Wanted {
         }
     }
 
-    /// The answer as JSON. What deletes is never done without a selection.
+    /// Executes the operation and returns its JSON response. Invalidation requires an explicit selection.
     pub(crate) async fn answer(self, client: &CacheClient, what: &str) -> Result<serde_json::Value, CallError> {
         let selection = self.selection()?;
         let is_for = [
@@ -350,7 +355,7 @@ impl Wanted {
             return Ok(json!({ "keys": hot.iter().map(shown).collect::<Vec<_>>() }));
         }
         let KeysPage { keys, cursor } = client.keys(&selection, self.cursor.as_deref(), limit).await?;
-        // Keys that are no text come from programs that use the library.
+        // Only library users can create keys that are not UTF-8.
         let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
         Ok(json!({ "keys": keys, "cursor": cursor }))
     }

@@ -1,4 +1,7 @@
-//! The cache as a service of the ring: requests in either form are decoded, executed on the store and answered.
+//! The cache as a ring service: decodes native and plain requests, executes them on the store and encodes the
+//! responses.
+//!
+//! Start at `CacheService::execute`. The `Service` implementation connects the store to handoff and replication.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
@@ -35,21 +38,21 @@ use crate::service::{
 };
 use crate::types::{Chance, Clock, Consistency, NodeName, Once, PartitionId, Process, RequestId, Time, Version};
 
-/// What could be asked of the owner of a key in the first release. [`CacheService::commands`] has all there is.
+/// The key operations of the first release. [`CacheService::commands`] has the full list.
 pub const OPERATIONS: [&str; 8] = ["get", "set", "delete", "touch", "persist", "inspect", "incr", "get-or-set"];
 
-/// What a cache is made with.
+/// Configuration of a cache.
 #[derive(Debug, Clone)]
 pub struct CacheConfig {
-    /// Bound on what all entries held by this node weigh.
+    /// Limit on the total size of the entries that this node holds.
     pub memory_bytes: u64,
     /// Longest accepted value: see [`Limits::within_payload`].
     pub max_value_bytes: usize,
-    /// This node, as answers name it.
+    /// This node's name, as reported in responses.
     pub node: NodeName,
 }
 
-/// What a request asks, and what its name stands for.
+/// A decoded request. `body` is the input to its deduplication fingerprint.
 pub(super) struct Read<'r> {
     pub(super) command: Command<'r>,
     consistency: Option<Consistency>,
@@ -63,7 +66,7 @@ pub struct CacheService {
     process: Process,
     limits: Limits,
     node: NodeName,
-    /// That the node's fronts read through.
+    /// The near cache that the node's front ends read through.
     pub(super) near: OnceLock<Weak<NearCache>>,
     pub(super) loads: Loads,
 }
@@ -80,7 +83,7 @@ impl CacheService {
         Self::within(config, clock, Process::real(), Chance::real())
     }
 
-    /// The same; what takes long is done by this process, and what is random comes from there. For simulation: see
+    /// Like `new`, with an explicit process for blocking work and an explicit RNG. For simulation: see
     /// `nats_ring::testing`.
     pub fn within(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, chance: Chance) -> Self {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
@@ -88,7 +91,6 @@ impl CacheService {
         Self { store, process, limits, node: config.node, near: OnceLock::new(), loads: Loads::new(Vec::new()) }
     }
 
-    /// Now, on the cache's clock.
     pub(super) fn now(&self) -> Time {
         self.store.clock().now()
     }
@@ -109,46 +111,47 @@ impl CacheService {
         &self.store
     }
 
-    /// Takes out up to `max_entries` expired entries and says how many; `max_entries` again means there may be more. It
-    /// also lets partitions give back memory that they no longer need. To be called at every tick of a timer.
+    /// Removes up to `max_entries` expired entries and returns their number. A result of `max_entries` means that more
+    /// may remain. Also releases memory that partitions no longer need. Call it periodically.
     pub fn sweep(&self, now: Time, max_entries: usize) -> usize {
         self.store.sweep(now, max_entries)
     }
 
-    /// What can be asked of the owner of a key, by plain clients as `<ring>.<command>`.
+    /// The key operations, which plain clients send to `<ring>.<command>`.
     pub fn commands() -> Vec<&'static str> {
         table::names()
     }
 
-    /// The cache in figures.
+    /// Statistics of this node's cache.
     pub fn stats(&self) -> CacheStats {
         self.store.stats()
     }
 
-    /// An entry as it is held here, owned or copied, of whatever is held of its partition: its version and its value. It is no read
-    /// of it. For tests that compare copies.
+    /// Returns the version and value of a local entry, owned or replicated, without counting as a read. For tests that
+    /// compare replicas.
     #[cfg(feature = "testing")]
     pub fn held(&self, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
         self.store.held(partition, key)
     }
 
-    /// Requests a second, about, for the key that is asked for most of those owned here.
+    /// Approximate requests per second for the hottest key that this node owns.
     pub fn hottest(&self) -> u64 {
         self.store.hot.hottest(self.now())
     }
 
-    /// As if a byte of an entry held here had flipped, or, without a value, as if it had been dropped. For tests of what mends that.
+    /// Corrupts a local entry by replacing its value, or drops it if `value` is `None`. For tests of replica repair.
     #[cfg(feature = "testing")]
     pub fn damage(&self, partition: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
         self.store.damage(partition, key, value)
     }
 
-    /// What is accepted here.
+    /// The limits that requests are checked against.
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// Executes what enough copies are there for, and answers once they have what the answer goes back to: a write, if it was one.
+    /// Executes a request if enough replicas are in sync, and responds once they have the write that the response
+    /// depends on. Also returns the write's version if the write is queued for a backing database.
     pub(super) async fn execute(
         &self,
         grant: &Grant,
@@ -156,7 +159,7 @@ impl CacheService {
     ) -> Result<(Bytes, Option<Version>), ServiceError> {
         let fields = self.fields(request)?;
         let Read { command, consistency, once, body } = self.read(request, &fields)?;
-        // What is rare is boxed: this future is made and moved for each request.
+        // Rare paths are boxed, because this future is created and moved for every request.
         if command.compares()
             && let Some(compared) = Box::pin(self.compared(grant, &command)).await
         {
@@ -216,7 +219,7 @@ impl CacheService {
         }
     }
 
-    /// Those of a request in JSON.
+    /// Parses the JSON fields of a plain request. A native request has none.
     pub(super) fn fields<'r>(&self, request: &'r Request) -> Result<Fields<'r>, ServiceError> {
         match request.form {
             Form::Native => Ok(Fields::default()),
@@ -224,7 +227,7 @@ impl CacheService {
         }
     }
 
-    /// What a request asks, in either form.
+    /// Decodes a native or plain request.
     pub(super) fn read<'r>(&self, request: &'r Request, fields: &'r Fields<'r>) -> Result<Read<'r>, ServiceError> {
         let Request { operation, key, payload, once, .. } = request;
         match request.form {
@@ -252,7 +255,8 @@ impl CacheService {
         }
     }
 
-    /// The level in force. What was executed before is answered again, however many copies there are now.
+    /// Returns the effective consistency level. A retry of an executed write is accepted even if too few replicas are
+    /// now in sync.
     fn level(&self, write: &Write<'_>, asked: Option<Consistency>) -> Result<Consistency, ServiceError> {
         match levels::check(write.grant, asked) {
             Err(_) if self.store.was_executed(write) => Ok(asked.unwrap_or(levels::copies(write.grant).consistency)),
@@ -260,7 +264,7 @@ impl CacheService {
         }
     }
 
-    /// Entries by the million take a while to free: not on a thread that others wait for.
+    /// Freeing millions of entries is slow, so it runs on a blocking thread.
     async fn drop_partitions(&self, partitions: Vec<PartitionId>) {
         let store = self.store.clone();
         let discard = move || partitions.into_iter().for_each(|id| store.discard(id));
@@ -270,7 +274,7 @@ impl CacheService {
         }
     }
 
-    /// The state of a partition that this node owns, as chunks.
+    /// Starts a snapshot of a partition that this node owns.
     fn writer(&self, grant: &Grant, max_bytes: usize) -> Result<snapshot::SnapshotWriter, ServiceError> {
         Ok(snapshot::SnapshotWriter::new(self.store.owned(grant)?, max_bytes, self.store.clock().clone()))
     }
@@ -280,7 +284,7 @@ fn chunks(writer: snapshot::SnapshotWriter) -> Chunks {
     futures::stream::iter(writer).map(|chunk| chunk.map_err(BoxError::from)).boxed()
 }
 
-/// `waited` was the age of the chunks at `asked`.
+/// `waited` is the age of the chunks at the time `asked`.
 fn restore(
     store: &Store,
     grant: &Grant,
@@ -293,7 +297,7 @@ fn restore(
         recalled.into_memory(&mut partition.write().memory);
     }
     checked.for_each(asked, waited, |item| {
-        // One that this node has no room for is lost to the memory bound, like any evicted entry.
+        // An entry that does not fit in memory counts as evicted.
         if !item.is_expired(asked) && store.put(&partition, &item).is_err() {
             add(&store.counters.evicted, 1);
         }
@@ -310,8 +314,9 @@ impl Service for CacheService {
         Ok(())
     }
 
-    /// Handed over, the entries stay until they are discarded: the handoff may be called off. Lost, they go at once, unless there
-    /// are copies: then what is here is one of them, until it is cleared or discarded.
+    /// After a handoff the entries stay until they are discarded, because the handoff may be cancelled. A lost
+    /// partition is dropped at once, unless it is replicated: then its data remains as a replica until it is cleared or
+    /// discarded.
     async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
         if why == Release::Handoff {
             join_all(grants.iter().map(|grant| self.write_before_release(grant))).await;
@@ -380,7 +385,7 @@ impl Service for CacheService {
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let (store, grant) = (self.store.clone(), grant.clone());
-        // Read here: on a busy machine it takes a while until such a thread runs, and no entry may live longer for that.
+        // Read the clock here: on a busy machine the blocking thread starts late, and that must not extend any TTL.
         let asked = store.clock().now();
         Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, (asked, waited))).await??)
     }
@@ -396,7 +401,7 @@ impl Service for CacheService {
     fn clear(&self, partition: PartitionId) {
         if let Some(former) = self.store.take(partition) {
             let (process, store) = (self.process.clone(), Arc::clone(&self.store));
-            // Entries by the million take a while to free.
+            // Freeing millions of entries is slow.
             self.process.spawn(async move { process.run_blocking(move || store.free(partition, Some(former))).await });
         }
     }
@@ -429,7 +434,7 @@ impl Service for CacheService {
         }
         self.store.read_copy((partition, &request.key), &command, &|answer| match request.form {
             Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
-            // How many copies there are is for the owner to say.
+            // Only the owner knows the number of replicas.
             Form::Plain if matches!(command, Command::Inspect) => {
                 Err(ServiceError::new(UNAVAILABLE, "only the owner can serve this request"))
             }
@@ -439,7 +444,7 @@ impl Service for CacheService {
 
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let partition = self.store.partition(partition)?;
-        // The largest entry fits: it came in a message.
+        // The largest entry fits, because it arrived in one message.
         let max_bytes = chunk_bytes.max(2 * self.limits.max_value_bytes);
         let writer = snapshot::SnapshotWriter::new(partition, max_bytes, self.store.clock().clone());
         Some(Box::new(writer.map(|chunk| chunk.map_err(BoxError::from))))
@@ -458,7 +463,7 @@ impl Service for CacheService {
     }
 
     fn note_in(&self, notes: Arc<Notes>) {
-        // The first one holds: a service has one node.
+        // The first call wins, because a service belongs to one node.
         let _ = self.store.notes.notes.set(notes);
     }
 

@@ -1,41 +1,41 @@
-//! What is no entry, within the same bound as the entries: the writes remembered by name, and what the ring keeps beside the cache.
+//! Reserves memory for data that shares the entries' limit: deduplication records, and the data that the ring retains
+//! beside the cache.
 //!
-//! The rule: entries make room for what is remembered, and for an eighth of the bound of what the ring keeps. Beyond that the ring
-//! may only have what no entry needs, and is the first to give way.
+//! Entries are evicted to fit the deduplication records, and ring data up to an eighth of the limit. Beyond that, the
+//! ring may use only memory that no entry needs, and must release it first.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::store::Store;
 use crate::types::Time;
 
-/// The part of the bound that entries leave to the ring, if it needs it.
+/// The ring is guaranteed the limit divided by this.
 const RING_PART: u64 = 8;
-/// The part that the writes remembered by name are to stay within.
+/// Deduplication records aim to stay within the limit divided by this.
 const NAMES_PART: u64 = 12;
 
-/// What the ring keeps, and what it could have.
+/// The ring's memory use, and the spare memory available to it.
 #[derive(Debug, Default)]
 pub(super) struct Beside {
     kept_bytes: AtomicU64,
-    /// Of the bound, needed by nobody.
+    /// The unused part of the limit.
     unused_bytes: AtomicU64,
 }
 
 impl Beside {
-    /// So much of the bound is needed by nobody.
     pub(super) fn leaves(&self, bytes: u64) {
         self.unused_bytes.store(bytes, Ordering::Relaxed);
     }
 }
 
 impl Store {
-    /// The ring keeps so much; how much it may.
+    /// Records the ring's memory use and returns its allowance.
     pub(super) fn share(&self, kept_bytes: u64) -> u64 {
         self.beside.kept_bytes.store(kept_bytes, Ordering::Relaxed);
         self.bound_bytes / RING_PART + self.beside.unused_bytes.load(Ordering::Relaxed)
     }
 
-    /// Has the entries make room for what has come beside them.
+    /// Updates the reservation for deduplication records and ring data, evicting entries if necessary.
     pub(super) fn make_room_beside(&self, now: Time) {
         let partitions = self.partitions();
         let each = self.bound_bytes / NAMES_PART / (partitions.len().max(1) as u64);

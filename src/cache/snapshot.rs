@@ -1,18 +1,19 @@
-//! A partition's entries on their way to another node: chunks that each fit one message, closed by a trailer.
+//! Partition snapshots: chunks that each fit in one message, followed by a trailer. `SnapshotWriter` produces them, and
+//! `check` and `each_entry` read them.
 //!
 //! # Format 1
-//! - a chunk of entries: `[1][0]`, then postcard: its number from 0, its age mark (nanoseconds since the snapshot began),
-//!   then entries until it ends;
-//! - a chunk of writes that the database behind the cache does not have yet, where there are such: `[1][2]`, then postcard of each, until it
-//!   ends. Only copies get them;
-//! - the trailer, the last chunk: `[1][1]`, then postcard: chunks before it, entries in them, its age mark; then, since there are
-//!   names of requests, which of the writes that came with one are remembered, then, where there are such, those of them that
-//!   changed nothing (each is overlooked by releases before); then the XXH3-64 of all bytes before it, this chunk's included,
-//!   little-endian. A copy gets as many trailers as it takes to tell of all those writes.
+//! - Entry chunk: `[1][0]`, then in postcard the chunk number (from 0), its age mark (nanoseconds since the snapshot
+//!   began), and entries to the end of the chunk.
+//! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only
+//!   replicas receive these.
+//! - Trailer, the last chunk: `[1][1]`, then in postcard the number of preceding chunks, the number of entries and its
+//!   age mark; then the deduplication records; then, if there are any, the records of no-op writes (earlier releases
+//!   ignore both lists); then the little-endian XXH3-64 of all preceding bytes, including this chunk's. A replica
+//!   receives as many trailers as the records need.
 //!
-//! An entry carries its age and the time it had left when its chunk was made. The difference of the two age marks is how
-//! long the chunk waited for the rest; the receiver adds it to the one and subtracts it from the other. No clock is
-//! compared with another.
+//! An entry carries its age and remaining TTL as of its chunk's creation. The difference between the trailer's and the
+//! chunk's age marks is how long the chunk waited. The receiver adds it to the age and subtracts it from the TTL, so
+//! clocks of different nodes are never compared.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,21 +37,21 @@ const ENTRIES: u8 = 0;
 const TRAILER: u8 = 1;
 const PENDING: u8 = 2;
 const CHECKSUM_BYTES: usize = 8;
-/// A chunk that has so much takes no further entry: several are under way at once, and requests wait behind them.
+/// Target chunk size. Several chunks are in flight at once, and requests queue behind them.
 const AIM_BYTES: usize = 128 * 1024;
-/// The most an entry needs beside key, content type and value, and a chunk beside its entries: all numbers at their longest.
+/// Worst-case encoding overhead of an entry and of a chunk, with every integer at its longest.
 const AROUND_ENTRY_BYTES: usize = 64;
 const AROUND_CHUNK_BYTES: usize = 32;
-/// The most a write that came with a name needs in the trailer.
+/// Maximum encoded size of a deduplication record.
 const TOLD_BYTES: usize = 96;
 
-/// Why a snapshot could not be made or is refused. A refused one leaves nothing behind.
+/// Why a snapshot could not be written or was rejected. A rejected snapshot installs nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// An entry is larger than a chunk may be.
     #[error("an entry of {size} bytes does not fit in a snapshot chunk of {limit} bytes")]
     EntryTooLarge {
-        /// Size of the entry with what goes around it.
+        /// Size of the entry, including its encoding overhead.
         size: usize,
         /// Size of a chunk.
         limit: usize,
@@ -58,23 +59,23 @@ pub enum SnapshotError {
     /// Written by a release that this one does not understand.
     #[error("snapshot chunk {position}: unsupported format {format}; supported: {FORMAT}")]
     UnknownFormat {
-        /// Which chunk, from 0.
+        /// Index of the chunk, from 0.
         position: usize,
-        /// The format it names.
+        /// The format that the chunk declares.
         format: u8,
     },
-    /// A chunk is not where it belongs.
+    /// A chunk is missing or out of order.
     #[error("snapshot: chunk {expected} is missing or out of order")]
     Missing {
         /// The number of the chunk expected.
         expected: usize,
     },
-    /// Bytes were changed or cut off.
+    /// A chunk is corrupt or truncated.
     #[error("snapshot chunk {position} is damaged: {what}")]
     Damaged {
-        /// Which chunk, from 0.
+        /// Index of the chunk, from 0.
         position: usize,
-        /// What does not fit.
+        /// Description of the damage.
         what: String,
     },
 }
@@ -92,22 +93,22 @@ struct Trailer {
     age_ns: u64,
 }
 
-/// The writes that came with a name, as they are told: all that are remembered, or the newest of them.
+/// Wire form of the deduplication records: all of them, or the newest.
 #[derive(Serialize, Deserialize)]
 struct Told {
-    /// How long ago the newest one was executed that is not among them, if there was one.
+    /// Age of the newest executed write that is not included, if there is one.
     forgotten_ns: Option<u64>,
     /// Oldest first.
     writes: Vec<ToldWrite>,
-    /// Those that changed nothing, told apart.
+    /// Records of no-op writes, which are encoded separately.
     #[serde(skip)]
     changed_nothing: Vec<ToldWrite>,
 }
 
-/// Version, how long ago, what.
+/// Version, age in nanoseconds, and the write.
 type ToldWrite = (Version, u64, Executed);
 
-/// The same, as it is held.
+/// Received deduplication records, with times on the local clock.
 pub(super) struct Recalled {
     all: Vec<Remembered>,
     forgotten_until: Option<Time>,
@@ -126,10 +127,10 @@ struct Entry<'a> {
     value: &'a [u8],
 }
 
-/// Makes the chunks, one by one, as they are asked for.
+/// Produces a snapshot's chunks lazily.
 pub(super) struct SnapshotWriter {
     partition: Arc<Partition>,
-    /// What is still to be written.
+    /// Entries still to be written.
     left: Vec<KeyDigest>,
     max_bytes: usize,
     clock: Arc<dyn Clock>,
@@ -138,16 +139,17 @@ pub(super) struct SnapshotWriter {
     chunks: u32,
     entries: u64,
     done: bool,
-    /// Who takes the chunks in one by one takes several trailers: nothing that is remembered is left out.
+    /// A replica applies chunks one by one, so it can take several trailers and no deduplication record is omitted.
     of_copy: bool,
-    /// Writes still to be told that the database behind the cache does not have; `None`: not begun.
+    /// Pending database writes still to be sent; `None` until that phase starts.
     pending: Option<VecDeque<Vec<u8>>>,
-    /// The named writes still to be told, oldest first, and up to when what was executed is not among them; `None`: not begun.
+    /// Deduplication records still to be sent, oldest first, and the time up to which records may be missing; `None`
+    /// until that phase starts.
     names: Option<(VecDeque<Remembered>, Option<Time>)>,
 }
 
 impl SnapshotWriter {
-    /// Of the entries that the partition has now.
+    /// Starts a snapshot of the entries that the partition has now.
     pub(super) fn new(partition: Arc<Partition>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
         let began = clock.now();
         let left = partition.read().map.digests();
@@ -156,12 +158,12 @@ impl SnapshotWriter {
         Self { partition, left, max_bytes, clock, began, hash, chunks, entries, done, of_copy, pending, names }
     }
 
-    /// Of some entries alone.
+    /// Starts a snapshot of the given entries only.
     pub(super) fn of(partition: Arc<Partition>, left: Vec<KeyDigest>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
         Self { left, pending: Some(VecDeque::new()), ..Self::new(partition, max_bytes, clock) }
     }
 
-    /// The same for a copy.
+    /// Makes this a snapshot for a replica's full sync.
     pub(super) fn of_copy(self) -> Self {
         Self { of_copy: true, ..self }
     }
@@ -174,7 +176,7 @@ impl SnapshotWriter {
         let now = self.clock.now();
         let mut out = begin(ENTRIES, &ChunkHead { number: self.chunks, age_ns: self.age_ns(now) });
         let empty_len = out.len();
-        // Held for one chunk, never from one to the next.
+        // The lock is held for one chunk at a time.
         let held = self.partition.read();
         while let Some(digest) = self.left.last() {
             if let Some(item) = held.map.peek(*digest, now) {
@@ -200,7 +202,7 @@ impl SnapshotWriter {
         Ok(out.into())
     }
 
-    /// Some of what the database behind the cache does not have.
+    /// Returns the next chunk of pending database writes, if any remain.
     fn pending(&mut self) -> Option<Bytes> {
         let partition = &self.partition;
         let left = self.pending.get_or_insert_with(|| partition.read().outbox.for_copy().into());
@@ -228,7 +230,7 @@ impl SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// What one trailer tells; it is the last one where nothing is left.
+    /// Takes the records for one trailer, and ends the snapshot if none remain.
     fn told(&mut self, now: Time) -> Told {
         let fit = self.max_bytes.saturating_sub(2 * AROUND_CHUNK_BYTES + CHECKSUM_BYTES) / TOLD_BYTES;
         let (mut left, forgotten_until) = self.names.take().unwrap_or_else(|| {
@@ -249,7 +251,7 @@ impl SnapshotWriter {
 }
 
 impl Told {
-    /// As it is held from `now` on, so long after it was told.
+    /// Converts ages to local times, given that the records were encoded `waited` before `now`.
     fn at(self, now: Time, waited: Duration) -> Recalled {
         let ago = |ns: u64| now - Duration::from_nanos(ns).saturating_add(waited);
         let held = |(version, age_ns, executed)| Remembered { version, at: ago(age_ns), executed };
@@ -296,7 +298,7 @@ fn begin(tag: u8, head: &impl Serialize) -> Vec<u8> {
 }
 
 fn append(out: Vec<u8>, what: &impl Serialize) -> Vec<u8> {
-    // Writing plain numbers and bytes to memory cannot fail; were it to, the reader would find the chunk damaged.
+    // Writing integers and bytes to memory cannot fail. If it did, the reader would report a damaged chunk.
     postcard::to_io(what, out).unwrap_or_default()
 }
 
@@ -304,14 +306,14 @@ fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A snapshot that is whole and intact.
+/// A snapshot verified to be complete and intact.
 pub(super) struct Checked<'a> {
     chunks: &'a [Bytes],
     age_ns: u64,
     told: Option<Told>,
 }
 
-/// Checks all chunks, so that nothing is installed of a snapshot that is not whole.
+/// Verifies all chunks first, so that no part of an incomplete snapshot is installed.
 pub(super) fn check(chunks: &[Bytes]) -> Result<Checked<'_>, SnapshotError> {
     let Some((last, before)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
     let (trailer, told) = check_trailer(last, before)?;
@@ -331,7 +333,7 @@ pub(super) fn check(chunks: &[Bytes]) -> Result<Checked<'_>, SnapshotError> {
 fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<Told>), SnapshotError> {
     let position = before.len();
     let damaged = |what: &str| SnapshotError::Damaged { position, what: what.to_owned() };
-    // Cut off at the end: the last chunk that came is one of entries.
+    // If the snapshot is truncated, the last chunk holds entries and this fails.
     let (trailer, told, checksum) = read_trailer(last, position)?;
     if trailer.chunks as usize != position {
         return Err(SnapshotError::Missing { expected: position.min(trailer.chunks as usize) });
@@ -345,7 +347,7 @@ fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<Told
     Ok((trailer, told))
 }
 
-/// A trailer, what it tells of named writes if it knows of such, and the checksum.
+/// Parses a trailer, its deduplication records if it has that section, and the checksum.
 fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<Told>, &[u8]), SnapshotError> {
     let damaged = |what: String| SnapshotError::Damaged { position, what };
     let body = open(chunk, TRAILER, position)?;
@@ -357,20 +359,20 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<Told>
     }
     let (mut told, rest): (Told, _) = postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     if !rest.is_empty() {
-        // What is left of it are fields of a later release.
+        // Any remaining bytes are fields of a later release.
         told.changed_nothing = postcard::from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     }
     Ok((trailer, Some(told), checksum))
 }
 
-/// What a chunk, made so long ago, tells of the writes that came with a name: only a trailer does.
+/// Returns the deduplication records of a chunk created `age` ago. Only trailers have them.
 pub(super) fn recalled(chunk: &Bytes, now: Time, age: Duration) -> Result<Option<Recalled>, SnapshotError> {
     let [FORMAT, TRAILER, ..] = chunk.as_ref() else { return Ok(None) };
     let (_, told, _) = read_trailer(chunk, 0)?;
     Ok(told.map(|told| told.at(now, age)))
 }
 
-/// Gives out the writes of a chunk that the database behind the cache does not have; whether it is such a chunk.
+/// Passes each pending database write in the chunk to `take`. Returns whether it is a pending chunk.
 pub(super) fn each_pending(chunk: &Bytes, mut take: impl FnMut(PendingWrite<'_>)) -> Result<bool, SnapshotError> {
     let [FORMAT, PENDING, rest @ ..] = chunk.as_ref() else { return Ok(false) };
     let mut rest = rest;
@@ -383,7 +385,7 @@ pub(super) fn each_pending(chunk: &Bytes, mut take: impl FnMut(PendingWrite<'_>)
     Ok(true)
 }
 
-/// What follows format and tag.
+/// Checks the format and tag, and returns the rest of the chunk.
 fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError> {
     match chunk.as_ref() {
         [FORMAT, found, body @ ..] if *found == tag => Ok(body),
@@ -394,13 +396,13 @@ fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError>
 }
 
 impl Checked<'_> {
-    /// The writes that came with a name, as they are held from `now` on, `waited` after the last chunk was made.
+    /// Takes the deduplication records, given that the last chunk was created `waited` before `now`.
     pub(super) fn recalled(&mut self, now: Time, waited: Duration) -> Option<Recalled> {
         self.told.take().map(|told| told.at(now, waited))
     }
 
-    /// Gives out the entries as they are to be held from `now` on, `waited` after the last chunk was made; those whose
-    /// time is over are given out expired.
+    /// Passes each entry to `take`, with its times adjusted for a last chunk created `waited` before `now`. Entries
+    /// whose TTL has elapsed are passed as expired.
     pub(super) fn for_each(
         &self,
         now: Time,
@@ -416,7 +418,7 @@ impl Checked<'_> {
     }
 }
 
-/// Number and age of a chunk of entries, and the entries.
+/// Splits an entry chunk into its header and its encoded entries.
 fn chunk_head(chunk: &Bytes, position: usize) -> Result<(ChunkHead, &[u8]), SnapshotError> {
     let body = open(chunk, ENTRIES, position)?;
     let (head, rest): (ChunkHead, _) = postcard::take_from_bytes(body)
@@ -449,8 +451,8 @@ fn entries(
     Ok(())
 }
 
-/// Gives out the entries of one chunk, `age` after it was made; none of a trailer. For who takes the chunks in as they come: that
-/// all of them have come, and as they were sent, is told elsewhere.
+/// Passes each entry of a chunk created `age` ago to `take`. A trailer has none. For receivers that apply chunks as
+/// they arrive, and verify completeness and integrity by other means.
 pub(super) fn each_entry(
     chunk: &Bytes,
     now: Time,

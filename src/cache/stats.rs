@@ -1,4 +1,4 @@
-//! What the cache counts.
+//! Cache counters and statistics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,43 +7,43 @@ use serde::Serialize;
 use super::map::Gone;
 use crate::types::Striped;
 
-/// The cache of one node in figures. Counters run since the process started.
+/// Statistics of one node's cache. Counters run from the start of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct CacheStats {
-    /// Entries held, the expired ones that are not swept yet included.
+    /// Entries held, including expired ones that have not been swept yet.
     pub entries: u64,
-    /// Those of them that have a time to live.
+    /// Entries that have a time to live.
     pub with_ttl: u64,
-    /// What the entries weigh: keys, values and the memory needed to keep them.
+    /// Total size of the entries: keys, values and overhead.
     pub bytes: u64,
     /// Reads that found a live entry.
     pub hits: u64,
     /// Reads that found none.
     pub misses: u64,
-    /// Hits of all reads, 0 to 1; 0 before the first read.
+    /// Fraction of reads that hit, from 0 to 1; 0 before the first read.
     pub hit_rate: f64,
-    /// Entries whose time was over.
+    /// Entries removed because they expired.
     pub expired: u64,
-    /// Live entries that had to make room.
+    /// Live entries evicted to free memory.
     pub evicted: u64,
-    /// Requests answered with an error.
+    /// Requests that failed with an error.
     pub failures: u64,
     /// The bound on `bytes`.
     pub capacity_bytes: u64,
-    /// What of the above is of partitions that this node owns, or is about to own.
+    /// The share in partitions that this node owns or is about to own.
     pub owned: Held,
-    /// What of it are copies that this node keeps of partitions of others.
+    /// The share in replicas of other nodes' partitions.
     pub copied: Held,
 }
 
-/// A part of what is held.
+/// Totals for a subset of a node's entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Held {
     /// Entries.
     pub entries: u64,
-    /// Those of them that have a time to live.
+    /// Entries that have a time to live.
     pub with_ttl: u64,
-    /// What they weigh.
+    /// Total size of the entries.
     pub bytes: u64,
 }
 
@@ -71,7 +71,7 @@ impl Counters {
     }
 }
 
-/// Adds to a counter that orders nothing else.
+/// Adds to a statistics counter, with relaxed ordering.
 pub(super) fn add(counter: &AtomicU64, amount: u64) {
     if amount > 0 {
         counter.fetch_add(amount, Ordering::Relaxed);

@@ -1,6 +1,7 @@
-//! The partitions held by this node, their entries, and the memory they share.
+//! The partitions held by this node, their entries, and the memory budget that they share.
 //!
-//! Locks, in this order, and never two partitions at once: budget, table, partition. None is held over an await.
+//! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await. Start at
+//! `Store::get` and `Store::set`.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,9 +29,9 @@ use super::write::Write;
 use crate::service::{Grant, Memory, ServiceError};
 use crate::types::{Chance, Clock, ErrorCode, PartitionId, Time, Version};
 
-/// Expired entries that are looked for before live ones are evicted.
+/// Maximum expired entries to sweep before evicting live ones.
 const SWEPT_BEFORE_EVICTION: usize = 32;
-/// Entries taken out of one partition at a time: the longest that sweeping keeps requests waiting.
+/// Maximum entries swept per lock acquisition, which bounds how long sweeping blocks requests.
 const SWEPT_AT_ONCE: usize = 256;
 
 /// A value to be stored.
@@ -42,16 +43,16 @@ pub(super) struct NewValue<'a> {
     pub(super) ttl: Option<Duration>,
 }
 
-/// What became of a value.
+/// The result of storing a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stored {
     pub(super) version: Version,
-    /// There was none before.
+    /// The key had no entry before.
     pub(super) created: bool,
 }
 
 impl Stored {
-    /// By a write that comes again.
+    /// Rebuilds the result for a retry from its deduplication record.
     pub(super) fn before((version, outcome): (Version, Outcome)) -> Self {
         Self { version, created: outcome == Outcome::Stored { created: true } }
     }
@@ -60,11 +61,11 @@ impl Stored {
 pub(super) struct Store {
     pub(super) bound_bytes: u64,
     clock: Arc<dyn Clock>,
-    /// For the seeds of the maps.
+    /// Seeds the maps.
     chance: Chance,
     table: PartitionTable,
     budget: Mutex<Budget>,
-    /// How often memory became free for others to take.
+    /// Counts the times that memory became available to other partitions.
     pub(super) freed: AtomicU64,
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
@@ -75,7 +76,7 @@ pub(super) struct Store {
     pub(super) notes: super::vitals::CacheNotes,
     pub(super) hot: HotKeys,
     pub(super) repairs: RepairCounters,
-    /// Requests that wait for a load.
+    /// Number of requests waiting for a load.
     pub(super) waiting: AtomicUsize,
     pub(super) on_its_way: Arc<OnItsWay>,
 }
@@ -102,7 +103,7 @@ impl Store {
         }
     }
 
-    /// One by chance.
+    /// A random number.
     pub(super) fn number(&self) -> u64 {
         self.chance.number()
     }
@@ -115,8 +116,8 @@ impl Store {
         &self.clock
     }
 
-    /// Reads the live entry with this key, if there is one; `answer` is made of it before it can change. The version is that of
-    /// the write which the answer goes back to: where there is no entry, of the last write of all.
+    /// Reads the key's live entry, if any, and calls `answer` on it under the lock. Also returns the version that the
+    /// response depends on: the entry's, or the partition's last write if there is no entry.
     pub(super) fn get<T>(
         &self,
         write: &Write<'_>,
@@ -133,7 +134,7 @@ impl Store {
         Ok((answer(found, now), version))
     }
 
-    /// Like [`Store::get`], but it counts neither as a read nor as a use.
+    /// Like [`Store::get`], but affects neither the statistics nor the eviction order.
     pub(super) fn inspect<T>(
         &self,
         write: &Write<'_>,
@@ -148,13 +149,13 @@ impl Store {
         Ok((answer(found, now), version))
     }
 
-    /// Whether a write that comes now was executed before.
+    /// Whether the request is a retry of an executed write.
     pub(super) fn was_executed(&self, write: &Write<'_>) -> bool {
         let partition = self.partition(write.grant.partition);
         partition.is_some_and(|partition| matches!(write.executed_before(&partition.read()), Ok(Some(_))))
     }
 
-    /// Stores a value in place of what is there, if the condition holds.
+    /// Stores a value if the condition holds, replacing any existing entry.
     pub(super) fn set(&self, write: &Write<'_>, value: NewValue<'_>, condition: &Condition) -> Result<Stored, Refused> {
         let Write { grant, key, .. } = *write;
         let content_len = key.len() + value.content_type.len() + value.bytes.len();
@@ -163,7 +164,8 @@ impl Store {
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         let loaded = Loaded { key, content_type: value.content_type, now };
         if !condition.is_none() || write.is_remembered_anyway() {
-            // A first look, before others have to make room for what is refused anyway; the one below decides.
+            // Check early to avoid evicting entries for a write that will be rejected. The check below is
+            // authoritative.
             let held = partition.read();
             write.ensure_serving(&held, now)?;
             if let Some(executed) = write.executed_before(&held)? {
@@ -184,7 +186,7 @@ impl Store {
         Ok(Stored { version, created })
     }
 
-    /// Puts a value in place of what is there: a write, under the partition's lock. Its version.
+    /// Writes a value under the partition's lock, and returns the write's version.
     pub(super) fn replace(
         &self,
         held: &mut Held,
@@ -205,8 +207,8 @@ impl Store {
         Ok(version)
     }
 
-    /// Takes an entry out, if the condition holds for it; says whether a live one was there, and the version of the
-    /// deletion.
+    /// Deletes an entry if the condition holds for it. Returns whether a live entry existed, and the deletion's
+    /// version.
     pub(super) fn delete(&self, write: &Write<'_>, condition: &Condition) -> Result<(bool, Version), Refused> {
         let (Write { grant, key, .. }, now) = (*write, self.clock.now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
@@ -234,7 +236,7 @@ impl Store {
         Ok((existed, version))
     }
 
-    /// Begins a grant with the data that was restored or kept for it, else with none.
+    /// Starts a grant with the data restored or retained for it, or else with an empty partition.
     pub(super) fn own(&self, grant: &Grant) {
         let now = self.clock.now();
         let there = self.partition(grant.partition).filter(|partition| partition.write().begin(grant, now));
@@ -242,12 +244,12 @@ impl Store {
         partition.write().is_copied_by(grant);
     }
 
-    /// An empty partition that waits for its grant to begin, to be filled with [`Store::put`].
+    /// Installs an empty partition, to be filled with [`Store::put`] before its grant starts.
     pub(super) fn begin_restore(&self, grant: &Grant) -> Arc<Partition> {
         self.install(grant.partition, Tenure::Restored(grant.token.clone()))
     }
 
-    /// Puts in an entry with the version it has already.
+    /// Inserts an entry with its existing version.
     pub(super) fn put(&self, partition: &Arc<Partition>, item: &Item<'_>) -> Result<(), ServiceError> {
         let content_len = item.key.len() + item.content_type.len() + item.value.len();
         self.ensure_can_ever_fit(content_len, item.value.len())?;
@@ -256,25 +258,25 @@ impl Store {
         self.insert(&mut partition.write(), item, now)
     }
 
-    /// A partition whose entries are asked for, by its owner.
+    /// Returns the partition, provided that this node serves it under `grant`.
     pub(super) fn owned(&self, grant: &Grant) -> Result<Arc<Partition>, ServiceError> {
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         ensure_serving(&partition.read(), grant)?;
         Ok(partition)
     }
 
-    /// Lets a partition go, with all its entries.
+    /// Drops a partition and all its entries.
     pub(super) fn discard(&self, id: PartitionId) {
         let removed = self.take(id);
         self.free(id, removed);
     }
 
-    /// Lets a partition go; its memory is for [`Store::free`] to free, which may take a while.
+    /// Removes a partition from the table. Pass it to [`Store::free`], which can be slow, to release its memory.
     pub(super) fn take(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.table.remove(id)
     }
 
-    /// Frees what was taken; only then its memory is there for others.
+    /// Frees a removed partition. Its budget is released only after the memory is.
     pub(super) fn free(&self, id: PartitionId, taken: Option<Arc<Partition>>) {
         drop(taken);
         let mut budget = self.budget();
@@ -284,8 +286,8 @@ impl Store {
         }
     }
 
-    /// Takes out up to `max_entries` expired entries, partition after partition, going on where the last call ended;
-    /// says how many. Memory that partitions no longer need is made free on the way.
+    /// Removes up to `max_entries` expired entries, resuming after the partition where the last call stopped, and
+    /// returns their number. Also releases memory that partitions no longer need.
     pub(super) fn sweep(&self, now: Time, max_entries: usize) -> usize {
         let mut swept = 0;
         for partition in self.partitions_to_sweep() {
@@ -348,7 +350,7 @@ impl Store {
         if admitted {
             return Ok(());
         }
-        // Between preparing and storing, another partition took the room.
+        // Another partition took the memory between `prepare_room` and the insertion.
         Err(ServiceError::new(
             ErrorCode::Overloaded,
             "not executed: cache memory is being redistributed between partitions; retry",
@@ -367,8 +369,8 @@ impl Store {
         )))
     }
 
-    /// Sees to it that an entry of this weight fits a partition: sweeps it, then lets it grow; what is still missing is
-    /// evicted from it when the entry is put in.
+    /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
+    /// shortfall by eviction.
     pub(super) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
         let must = BoundedMap::capacity_to_hold(weight);
         let fits = |held: &Held| {
@@ -404,7 +406,7 @@ impl Store {
         *partition.refused_at() = (capacity < wanted).then_some(freed);
     }
 
-    /// Has these partitions keep to what they have by now.
+    /// Shrinks these partitions to their current budgets.
     pub(super) fn shrink(&self, budget: &Budget, partitions: Vec<PartitionId>, now: Time) {
         for victim in partitions.into_iter().filter_map(|id| self.partition(id)) {
             let gone = victim.write().map.resize(budget.capacity(victim.id), now);
@@ -422,7 +424,7 @@ impl Store {
         }
     }
 
-    /// Puts an empty partition in place of what is there.
+    /// Installs an empty partition, replacing any existing one.
     pub(super) fn install(&self, id: PartitionId, tenure: Tenure) -> Arc<Partition> {
         self.discard(id);
         let partition =
@@ -468,7 +470,7 @@ pub(super) fn judge(held: &Held, condition: &Condition, current: Option<Version>
     condition.check(current).map_err(Refused::by(current.unwrap_or(held.last_version())))
 }
 
-/// The same for what stores a value: the permit to load the key satisfies it, too.
+/// Like `judge`, for a write that stores a value: the key's load permit also satisfies the condition.
 pub(super) fn judge_or_permit(
     held: &Held,
     loaded: Loaded<'_>,

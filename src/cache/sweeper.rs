@@ -1,4 +1,4 @@
-//! Takes out expired entries in the background: without it they hold memory until they are read.
+//! Removes expired entries in the background. Otherwise they would hold memory until they are read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use tokio::time::MissedTickBehavior;
 use super::CacheService;
 use crate::types::panics;
 
-/// How often expired entries are looked for.
+/// Interval between sweeps.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
-/// Entries taken out between two moments in which other tasks may run, and how often per tick.
+/// Entries removed between yields to other tasks, and the maximum number of such slices per tick.
 const SWEEP_SLICE: usize = 1024;
 const SWEEP_SLICES_MAX: usize = 64;
 
 impl CacheService {
-    /// Sweeps until it is dropped; starts again should it ever fail.
+    /// Sweeps until the future is dropped, restarting after a panic.
     pub async fn keep_sweeping(self: Arc<Self>) {
         while panics("sweeper", self.sweep_for_ever()).await {}
     }

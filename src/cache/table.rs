@@ -1,7 +1,7 @@
-//! The table of the cache's commands, which all fronts go by.
+//! The table of cache commands, shared by all front ends.
 //!
-//! A front (HTTP, JSON and keys in subjects over NATS, the command line, the library) decodes what it is sent into [`Given`], has the
-//! command's [`Spec`] make a [`Command`] of it, and encodes the answer.
+//! A front end (HTTP, JSON or keyed subjects over NATS, the command line, the library) decodes a request into
+//! [`Given`], uses the command's [`Spec`] to build a [`Command`], and encodes the response.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::load::PERMIT_LASTS;
 use crate::service::ServiceError;
 use crate::types::Decimal;
 
-/// What came with a request, whatever its form was.
+/// The arguments of a request, independent of its wire format.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Given<'a> {
     pub(crate) value: Option<&'a [u8]>,
@@ -21,7 +21,7 @@ pub(crate) struct Given<'a> {
     pub(crate) by: Option<Decimal>,
     pub(crate) ttl: Option<Duration>,
     pub(crate) new_ttl: Option<Duration>,
-    /// How long before its end an entry is loaded anew.
+    /// How long before its expiry an entry is reloaded.
     pub(crate) refresh: Option<Duration>,
     pub(crate) condition: Condition,
 }
@@ -36,17 +36,17 @@ impl<'a> Given<'a> {
     }
 }
 
-/// Rounded up: a time that was asked for must not become none.
+/// Rounds up, so that a positive TTL never becomes zero.
 fn milliseconds(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// What a command takes beside its key.
+/// The argument that a command takes besides its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Takes {
     Nothing,
     Value,
-    /// A number; without one it is 1.
+    /// A number, 1 by default.
     Number,
 }
 
@@ -55,31 +55,32 @@ pub(crate) enum Takes {
 pub(crate) enum TakesTtl {
     No,
     Yes,
-    /// It is what the command is about.
+    /// The TTL is required.
     Needed,
 }
 
-/// A row of the table.
+/// The definition of one command.
 pub(crate) struct Spec {
-    /// In subjects, paths and on the command line.
+    /// The name used in subjects, URL paths and the command line.
     pub(crate) name: &'static str,
-    /// What it does, in one line.
+    /// One-line summary.
     pub(crate) about: &'static str,
     pub(crate) takes: Takes,
     pub(crate) ttl: TakesTtl,
-    /// Whether it takes one for new entries alone, too.
+    /// Whether the command also takes a TTL for new entries only.
     pub(crate) new_ttl: bool,
-    /// Whether it takes a time before the end at which an entry is loaded anew.
+    /// Whether the command takes a refresh-ahead time.
     pub(crate) refresh: bool,
-    /// Whether it takes a condition.
+    /// Whether the command takes a condition.
     pub(crate) condition: bool,
-    /// Whether it changes nothing.
+    /// Whether the command is read-only.
     pub(crate) reads: bool,
-    /// Whether it may be one of several in a batch. What answers an entry that is gone with it may not: its answer might not fit.
+    /// Whether the command is allowed in a batch. One that returns the entry it removes is not, because its response
+    /// might not fit.
     pub(crate) batched: bool,
-    /// What else there is to know before it is used; may be empty.
+    /// Further help text; may be empty.
     pub(crate) details: &'static str,
-    /// Calls of the command line that show it, with what they do: the arguments, then `#` and a comment.
+    /// Command-line examples: the arguments, then `#` and a comment.
     pub(crate) examples: &'static [&'static str],
     make: for<'a> fn(Given<'a>) -> Command<'a>,
 }
@@ -101,7 +102,7 @@ const READ: Spec = Spec {
 const WRITE: Spec = Spec { condition: true, reads: false, ..READ };
 const STORE: Spec = Spec { takes: Takes::Value, ttl: TakesTtl::Yes, ..WRITE };
 
-/// All there is.
+/// Every key command.
 pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "get",
@@ -323,10 +324,10 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     },
 ];
 
-/// The row of a command.
+/// Looks up a command by name.
 ///
 /// # Errors
-/// `bad_request`, with those that there are.
+/// `bad_request`, listing the valid names.
 pub(crate) fn find(name: &str) -> Result<&'static Spec, ServiceError> {
     COMMANDS.iter().find(|spec| spec.name == name).ok_or_else(|| {
         let known = names().join(", ");
@@ -334,22 +335,22 @@ pub(crate) fn find(name: &str) -> Result<&'static Spec, ServiceError> {
     })
 }
 
-/// What all of them are called.
+/// The names of all commands.
 pub(crate) fn names() -> Vec<&'static str> {
     COMMANDS.iter().map(|spec| spec.name).collect()
 }
 
-/// Whether a command of this name changes nothing, of a key or of a partition.
+/// Whether the named key or partition command is read-only.
 pub(super) fn only_reads(name: &str) -> bool {
     let of_partitions = ["list", "count", "changes", "hot", "digests", "summaries", "entries"];
     find(name).map_or(of_partitions.contains(&name), |spec| spec.reads)
 }
 
 impl Spec {
-    /// The command, of what came with a request.
+    /// Builds the command from a request's arguments.
     ///
     /// # Errors
-    /// `bad_request` where something is missing, or would be ignored though it matters.
+    /// `bad_request` if a required argument is missing, or a significant one would be ignored.
     pub(crate) fn command<'a>(&self, given: Given<'a>) -> Result<Command<'a>, ServiceError> {
         let name = self.name;
         if self.takes == Takes::Value && given.value.is_none() {

@@ -1,13 +1,14 @@
-//! What an entry is known by beside its key: up to 16 tags, kept behind its content type.
+//! Entry tags: up to 16 labels, stored after the entry's content type.
 //!
-//! The stored form of a type ends at the first [`SEPARATOR`]; each tag follows one. So records, messages and files have them without a
-//! field of their own. Releases up to 0.1 refuse such a type: nothing is tagged while a member is of one.
+//! The stored content type ends at the first [`SEPARATOR`], and each tag follows one, so records, messages and files
+//! need no field for tags. Releases up to 0.1 reject such a content type, so tags are rejected while any member runs
+//! one.
 
 use super::limits::{bad_request, too_large};
 use crate::service::ServiceError;
 
 const SEPARATOR: u8 = 0x1f;
-/// Most tags of an entry.
+/// Maximum number of tags per entry.
 pub const MAX_TAGS: usize = 16;
 /// Longest tag, in bytes.
 pub const MAX_TAG_BYTES: usize = 128;
@@ -22,12 +23,12 @@ pub(super) fn tags_of(stored: &[u8]) -> impl Iterator<Item = &[u8]> {
     stored.split(|byte| *byte == SEPARATOR).skip(1)
 }
 
-/// Those of a header: commas between them, and spaces that do not matter.
+/// Splits a header's comma-separated tags, trimming whitespace.
 pub(crate) fn split_tags(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|tag| !tag.is_empty())
 }
 
-/// The same stored type, with this tag among the others.
+/// Adds a tag to a stored content type, unless it is present.
 pub(super) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceError> {
     let tagged =
         if tags_of(stored).any(|has| has == tag) { stored.to_vec() } else { [stored, &[SEPARATOR], tag].concat() };
@@ -41,7 +42,7 @@ pub(super) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, ServiceErro
     check_number(&tagged).map(|()| tagged).map_err(|_| too_large(one_more()))
 }
 
-/// The same stored type without this tag; `None` where it does not have it.
+/// Removes a tag from a stored content type; `None` if it is absent.
 pub(super) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
     tags_of(stored).any(|has| has == tag).then(|| {
         let parts: Vec<&[u8]> =
@@ -50,12 +51,11 @@ pub(super) fn without_tag(stored: &[u8], tag: &[u8]) -> Option<Vec<u8>> {
     })
 }
 
-/// Whether there are any.
 pub(super) fn is_tagged(stored: &[u8]) -> bool {
     stored.contains(&SEPARATOR)
 }
 
-/// What follows a stored type for these tags; nothing where there are none.
+/// Encodes tags as the suffix of a stored content type, which is empty if there are none.
 ///
 /// # Errors
 /// `bad_request` or `too_large`, naming tag and limit.
@@ -70,7 +70,7 @@ pub(crate) fn suffix<'t>(tags: impl IntoIterator<Item = &'t str>) -> Result<Vec<
     Ok(suffix)
 }
 
-/// Checks the tags behind a stored type.
+/// Validates the tags of a stored content type.
 pub(super) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> {
     check_number(stored)?;
     tags_of(stored).try_for_each(check)

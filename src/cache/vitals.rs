@@ -1,4 +1,4 @@
-//! What the cache tells of itself: figures for alerts, and for the journal invalidations and a sample of the reads.
+//! The cache's self-reporting: statistics for alerts, and journal events for invalidations and a sample of reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -13,12 +13,12 @@ use crate::health::Vitals;
 use crate::service::Notes;
 use crate::types::{PartitionId, Time};
 
-/// One hit and one miss in that time go into the journal, however many there are.
+/// At most one hit and one miss are journalled per interval.
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct CacheNotes {
-    /// Where there is a journal.
+    /// Set only if the node has a journal.
     pub(super) notes: OnceLock<Arc<Notes>>,
     /// When the next miss and the next hit are due, in nanoseconds.
     due: [AtomicU64; 2],
@@ -34,7 +34,7 @@ impl CacheNotes {
         }
     }
 
-    /// One partition has carried it out.
+    /// Records that one partition has applied an invalidation.
     pub(super) fn invalidated(&self, selector: Selector<'_>) {
         let Some(notes) = self.notes.get() else { return };
         let fields = match selector {

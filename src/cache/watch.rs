@@ -1,6 +1,7 @@
-//! Watches the entries of a ring from anywhere: what is written, deleted and invalidated, as it happens.
+//! Watches a ring's writes, deletions and invalidations as they happen, from any process.
 //!
-//! In: what the nodes publish while somebody watches (`feed`). Out: events, in the order of each key's versions; where some were missed, that.
+//! The nodes publish changes while a watcher is present (see `feed`). The events of a key are delivered in version
+//! order, and gaps are reported as `EntryEvent::Missed`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
@@ -16,69 +17,70 @@ use super::feed::{changes, interest};
 use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{RingName, Version};
 
-/// How often the nodes are told that somebody watches.
+/// Interval at which the watcher announces itself to the nodes.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// By then every node has heard it the first time.
+/// Time allowed for an announcement to reach every node.
 const HEARD_WITHIN: Duration = Duration::from_millis(300);
-/// Messages that may wait, of up to 128 KiB each.
+/// Maximum buffered messages, each of up to 128 KiB.
 const CAPACITY: usize = 512;
-/// A node that does not answer so many questions is gone, and what it told last may be lost.
+/// A node that ignores this many announcements is presumed dead, and its last changes may be lost.
 const SILENT_ROUNDS: u64 = 3;
 const EVENTS: [&str; 4] = ["set", "touch", "delete", "invalidate"];
 
-/// What became of entries.
+/// A change to one entry, or an invalidation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryChange {
     /// `set`, `touch`, `delete` or `invalidate`.
     pub event: String,
-    /// Of one entry; an invalidation has `prefix`, `tag` or `all` instead.
+    /// The entry's key. An invalidation has `prefix`, `tag` or `all` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// All keys that begin so are gone.
+    /// All keys with this prefix were invalidated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// All entries with this tag are gone.
+    /// All entries with this tag were invalidated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tag: Option<String>,
-    /// All entries are gone.
+    /// All entries were invalidated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all: bool,
-    /// Of the write. Those of one key only grow.
+    /// Version of the write. The versions of a key only increase.
     pub version: String,
-    /// That the entry has from now on.
+    /// The entry's tags after the write.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// An invalidation is told by each.
+    /// The reporting partition. Every partition reports an invalidation separately.
     #[serde(default, skip_serializing)]
     partition: u16,
 }
 
-/// What a watcher is told.
+/// An event delivered to a watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EntryEvent {
-    /// All that changes from now on is told.
+    /// The watch is established, and reports every change from now on.
     Watching,
     /// Something changed.
     Changed(EntryChange),
-    /// Some changes were missed: because a node ended, a connection broke, or the watcher was too slow. Read again what matters.
+    /// Some changes were missed, because a node stopped, a connection broke or the watcher was too slow. Reread the
+    /// entries that matter.
     Missed,
 }
 
-/// Which changes are told; what is not said selects all.
+/// A filter on changes. An unset field matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Watched {
-    /// Of this key.
+    /// Only this key.
     pub key: Option<String>,
-    /// Of keys that begin so.
+    /// Only keys with this prefix.
     pub prefix: Option<String>,
-    /// Of entries with this tag. A deletion does not tell the tags that there were: it is told for every tag.
+    /// Only entries with this tag. Deletions carry no tags, so they match every tag.
     pub tag: Option<String>,
 }
 
 impl Watched {
-    /// Whether the change may be about one of these.
+    /// Whether the change may affect an entry that the filter selects.
     pub fn covers(&self, change: &EntryChange) -> bool {
         let begins = |key: &str| self.prefix.as_ref().is_none_or(|prefix| key.starts_with(prefix));
         if let Some(key) = &change.key {
@@ -93,7 +95,7 @@ impl Watched {
     }
 }
 
-/// A message of one node.
+/// A batch of changes from one node.
 #[derive(Deserialize)]
 struct NodeMessage {
     node: String,
@@ -103,18 +105,18 @@ struct NodeMessage {
     changes: Vec<EntryChange>,
 }
 
-/// What is known of a node that tells.
+/// The last message seen from a node.
 struct TellingNode {
     life: String,
     number: u64,
-    /// Of this watcher's questions, which all nodes answer.
+    /// The watcher's announcement round at the time. Every node responds to each announcement.
     round: u64,
 }
 
-/// An event that is due in a moment.
+/// An event to deliver after a delay.
 type Soon = (Pin<Box<Sleep>>, EntryEvent);
 
-/// What happens to the entries of a ring, from when it was opened on.
+/// A stream of the changes to a ring's entries since the watch was opened.
 pub struct EntryWatch {
     bus: Arc<dyn Bus>,
     interest: String,
@@ -136,16 +138,16 @@ impl fmt::Debug for EntryWatch {
     }
 }
 
-/// Once every node has heard that somebody watches.
+/// Delays an event until every node has received the announcement.
 fn soon(event: EntryEvent) -> Option<Soon> {
     Some((Box::pin(tokio::time::sleep(HEARD_WITHIN)), event))
 }
 
 impl EntryWatch {
-    /// Watches the ring of this name.
+    /// Starts watching the named ring.
     ///
     /// # Errors
-    /// [`BusError`] where NATS is away.
+    /// [`BusError`] if NATS is unavailable.
     pub async fn open(bus: Arc<dyn Bus>, ring: &RingName) -> Result<Self, BusError> {
         let messages = bus.subscribe(&changes(ring), None, CAPACITY).await?;
         bus.flush().await?;
@@ -159,8 +161,8 @@ impl EntryWatch {
         Ok(Self { bus, interest, messages, ask, round: 0, connects, soon, is_ready, nodes, newest, due })
     }
 
-    /// The next event; `None` once the connection was closed for good. To be asked for again soon: who is slow is told that it missed some.
-    /// Cancelling it loses none.
+    /// Returns the next event, or `None` once the connection is permanently closed. Call it again promptly, because a
+    /// slow watcher misses changes and receives `Missed`. Cancel safe.
     pub async fn next(&mut self) -> Option<EntryEvent> {
         loop {
             if let Some(event) = self.due.pop_front() {
@@ -184,7 +186,7 @@ impl EntryWatch {
         }
     }
 
-    /// Whether any node has answered yet: soon after [`EntryEvent::Watching`] one has, if there is such a ring.
+    /// Whether any node has responded yet. If the ring exists, one does soon after [`EntryEvent::Watching`].
     pub fn is_answered(&self) -> bool {
         !self.nodes.is_empty()
     }
@@ -212,7 +214,7 @@ impl EntryWatch {
         let heard = TellingNode { life: life.clone(), number, round: self.round };
         let is_whole = match self.nodes.insert(node, heard) {
             Some(before) => before.life == life && number == before.number + 1,
-            // It joined, and did not know at once that somebody watches.
+            // The node joined later, and did not know of the watcher from its start.
             None => !self.is_ready,
         };
         if missed || !is_whole {
@@ -225,12 +227,12 @@ impl EntryWatch {
             };
             let newest = self.newest.entry(change.partition).or_default();
             if version < *newest {
-                // Told by a former owner, late.
+                // A late report from a former owner.
                 self.due.push_back(EntryEvent::Missed);
                 continue;
             }
             *newest = version;
-            // Each partition tells of an invalidation: once for a message is enough.
+            // Every partition reports an invalidation. Deliver it once per message.
             if change.key.is_some() || invalidated.insert((change.prefix.clone(), change.tag.clone())) {
                 self.due.push_back(EntryEvent::Changed(change));
             }

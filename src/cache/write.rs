@@ -1,4 +1,7 @@
-//! A write on its way into a partition: whose it is, whether it was executed before, and what becomes of it once it is.
+//! The context of one write: its grant, its deduplication check, and the bookkeeping after it is executed.
+//!
+//! Writes are committed under the partition's lock, so the replication log receives them in version order. Start at
+//! `Write::changed`.
 
 use std::time::Duration;
 
@@ -14,32 +17,34 @@ use crate::replica::Change;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
-/// Code of a request whose entry has to be loaded again. Nobody outside sees it.
+/// Internal error code for a request whose entry must be loaded again.
 pub(super) const NOT_LOADED: &str = "not_loaded";
 
-/// Who writes, and where.
+/// The grant, key and options of a request being executed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Write<'a> {
     pub(super) grant: &'a Grant,
     pub(super) key: &'a [u8],
-    /// Where it may come more than once.
+    /// Set if the request has an ID and may be retried.
     pub(super) named: Option<&'a Named>,
-    /// How long the prefix of the key is whose database is to have what is written; `None`: none is.
+    /// Length of the key prefix whose backing database must receive the write; `None` if there is none.
     pub(super) behind: Option<u16>,
-    /// What it does depends on the entry, and one may be in the database behind the cache: where there is none here, that has to be known.
+    /// The operation depends on an entry that may be in a backing database, so a key that is not cached must be known
+    /// to be absent.
     pub(super) is_backed: bool,
 }
 
-/// See [`Write::change`].
+/// A write's prepared bookkeeping. See [`Write::change`].
 pub(super) struct Changed {
     executed: Option<Executed>,
     body: Option<Bytes>,
-    /// What the database is to have.
+    /// The value and content type to write to the database, or `Some(None)` for a deletion.
     due: Option<Option<(Bytes, Bytes)>>,
 }
 
 impl Write<'_> {
-    /// Whether this is the owner, and has the entry where there is one. It was looked for before; since then it may have been evicted.
+    /// Checks that this node is the owner and, for a backed key, has the entry or knows that it is absent. The entry
+    /// was loaded earlier, but may have been evicted since.
     ///
     /// # Errors
     /// `unavailable`, or [`NOT_LOADED`].
@@ -56,24 +61,24 @@ impl Write<'_> {
         Err(ServiceError::new(NOT_LOADED, "not executed: the entry was evicted before it could be read; retry"))
     }
 
-    /// How long what is stored anew lives: as it was asked, else as the ring has it.
+    /// The TTL of a new value: the requested one, or else the ring's default.
     pub(super) fn ttl_or_default(&self, asked: Option<Duration>) -> Option<Duration> {
         asked.or_else(|| self.grant.log()?.default_ttl())
     }
 
-    /// What it came to, where it was executed before.
+    /// The recorded outcome, if this request was already executed.
     pub(super) fn executed_before(&self, held: &Held) -> Result<Option<(Version, Outcome)>, ServiceError> {
         self.named.map_or(Ok(None), |named| held.memory.recall(named))
     }
 
-    /// Whether it is remembered though it changes nothing: an earlier sending may be on its way still. Of a user's name nobody says whether
-    /// there is one.
+    /// Whether the request must be recorded even if it changes nothing, because an earlier attempt may still be in
+    /// flight. With a user-supplied ID, that can never be ruled out.
     pub(super) fn is_remembered_anyway(&self) -> bool {
         self.named.is_some_and(|named| named.once.again || !named.once.id.is_drawn())
     }
 
-    /// It was executed and changed nothing of the entry, of this version if there is one. Where that is remembered, it has a number,
-    /// which its answer goes back to.
+    /// Completes a write that changed nothing. `entry` is the existing entry's version, if any. If the write must be
+    /// recorded, returns the version assigned to it, which its response depends on.
     pub(super) fn changed_nothing(&self, held: &mut Held, at: Time, entry: Option<Version>) -> Option<Version> {
         if !self.is_remembered_anyway() {
             return None;
@@ -103,16 +108,17 @@ impl Write<'_> {
         }
     }
 
-    /// A write that was done: see [`Write::changed`].
+    /// Prepares and commits an executed write. See [`Write::changed`].
     pub(super) fn done(&self, held: &mut Held, version: Version, at: Time, outcome: Outcome, effect: &Effect<'_>) {
         self.changed(held, version, at, self.change(outcome, effect));
     }
 
-    /// What is remembered of a write, and sent to the copies, where there are any.
+    /// Prepares a write's deduplication record, its database write and, if the partition is replicated, its encoded
+    /// change.
     pub(super) fn change(&self, outcome: Outcome, effect: &Effect<'_>) -> Changed {
         let executed = self.named.map(|named| Executed { id: named.once.id, asks: named.asks, outcome });
         let due = self.behind.and_then(|_| match (outcome, effect) {
-            // Of those that change nothing the database has no trace.
+            // Writes that leave the value unchanged do not reach the database.
             (Outcome::Lifetime | Outcome::Nothing { .. }, _) => None,
             (_, Effect::Set { value, content_type, .. }) => {
                 Some(Some((Bytes::copy_from_slice(value), Bytes::copy_from_slice(content_type))))
@@ -124,8 +130,9 @@ impl Write<'_> {
         Changed { executed, body: self.grant.log().map(|_| effect.encode(executed, behind)), due }
     }
 
-    /// Numbers a write that was done, remembers it by its name, and sends it on its way to the copies, in the order of the
-    /// writes: under their lock.
+    /// Commits an executed write: advances the partition's version, queues the database write, records the request ID
+    /// and appends the change to the replication log. The caller holds the partition's lock, which keeps the log in
+    /// order.
     pub(super) fn changed(
         &self,
         held: &mut Held,

@@ -1,4 +1,4 @@
-//! The settings of the program's allocator: they come with the program, however it was built.
+//! Configures the allocator at run time, so that the settings do not depend on how the program was built.
 
 use std::time::Duration;
 
@@ -7,32 +7,36 @@ use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
 
 use crate::container::resident_bytes;
 
-/// What becomes of freed pages: by default they stay with the process for ten seconds, and then for as long as nobody needs them.
+/// The jemalloc options for freed pages. By default, the process retains them for ten seconds, and then until the
+/// system needs them.
 #[cfg(feature = "jemalloc")]
 const DECAYS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
-/// How long they stay where there is room: given back at once, they were two fifths of what a batch of reads cost.
+/// How long freed pages are retained while there is headroom. Releasing them at once accounted for two fifths of the
+/// cost of a batch of reads.
 const KEPT_MS: isize = 1000;
-/// There is room while so much of the bound is left: more than a node takes in between two looks.
+/// Headroom needed below the memory limit: more than a node can take in between two checks.
 const ROOM_BYTES: u64 = 192 * 1024 * 1024;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Entries that grow by so much between two looks are being filled in. Their tables double meanwhile, and the half that is not used
-/// yet takes no memory only on fresh pages.
+/// Growth between two checks that indicates that the cache is filling. Hash tables double meanwhile, and their unused
+/// half costs no memory only on fresh pages.
 const FILLING_BYTES: u64 = 256 * 1024;
-/// jemalloc gives pages back in the course of its work, so a node at rest would keep them.
+/// jemalloc releases pages only during allocator calls, so an idle node needs a periodic purge.
 const PURGE_EVERY_LOOKS: u64 = 50;
 
-/// Has jemalloc give freed pages back to the system at once, not after ten seconds: the bound on memory rests on it. To be called
-/// first in `main`. On Linux it also turns transparent huge pages off for the process, whatever its allocator.
+/// Makes jemalloc release freed pages to the system at once instead of after ten seconds, which the memory limit relies
+/// on. Call it first in `main`. On Linux it also disables transparent huge pages for the process, whatever the
+/// allocator.
 pub fn give_freed_memory_back_at_once() {
-    // Refused only by a jemalloc that has no such setting: it then keeps freed pages longer, which nobody need fail for.
+    // Fails only if jemalloc lacks the option. It then retains freed pages longer, which is not fatal.
     let _ = set_decays(0);
-    // Where the system gives them to all, each page in use holds 2 MiB: a third more than the bound, with many threads.
+    // If huge pages are always on, each page in use pins 2 MiB. With many threads, that exceeded the limit by a third.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Has freed pages used again while the process is far below this bound and its entries do not grow; never ends.
+/// Lets jemalloc reuse freed pages while the process is well below `memory_bytes` and the entries are not growing.
+/// Never returns.
 pub(super) async fn keep_freed_memory_while_there_is_room(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
     let (mut is_kept, mut held_bytes) = (false, 0);
     for look in (0..PURGE_EVERY_LOOKS).cycle() {
@@ -55,7 +59,7 @@ fn set_decays(_dirty_ms: isize) -> Result<(), std::convert::Infallible> {
 #[cfg(feature = "jemalloc")]
 fn set_decays(dirty_ms: isize) -> Result<()> {
     let set = |name: String| name.name().write(if name.contains("dirty") { dirty_ms } else { 0 });
-    // Of the arenas to come, then of those that are there; not all of them are yet.
+    // Set the default for future arenas, then each existing arena. Errors for arenas that do not exist yet are ignored.
     DECAYS.iter().try_for_each(|decay| set(format!("arenas.{decay}\0")))?;
     for arena in 0..arenas::narenas::read()? {
         DECAYS.iter().for_each(|decay| _ = set(format!("arena.{arena}.{decay}\0")));

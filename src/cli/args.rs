@@ -1,4 +1,4 @@
-//! The command line: flags, their environment variables, and what `--help` says.
+//! The command line: flags, their environment variables and the `--help` text.
 
 use std::path::PathBuf;
 
@@ -93,13 +93,13 @@ pub(super) enum Command {
 }
 
 impl Cli {
-    /// What to do: without a command, to serve.
+    /// Returns the command to run, which defaults to `serve`.
     pub(super) fn into_command(self) -> Command {
         self.command.unwrap_or_else(|| Command::Serve(Box::new(self.serve)))
     }
 }
 
-/// Texts throughout: they are checked where those of the file are, with the same messages.
+/// Values are strings, so that flags and the settings file share their validation and error messages.
 #[derive(Args)]
 pub(super) struct ServeArgs {
     /// Settings file (.toml, .yaml or .json) with flag names as keys
@@ -216,10 +216,10 @@ pub(super) struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// The settings of the node to run.
+    /// Merges the flags with the settings file into the node's configuration.
     ///
     /// # Errors
-    /// [`Failure`] where one of them cannot be used.
+    /// [`Failure`] if a setting is invalid.
     pub(super) fn into_config(self) -> Result<(Config, Added), Failure> {
         let none = || Ok((Settings::default(), AddedSettings::default()));
         let (file, added_in_file) = self.config.as_deref().map_or_else(none, Settings::read_file)?;
@@ -279,7 +279,8 @@ mod tests {
 
     use super::*;
 
-    /// The words of a line of shell up to its first operator or comment; `None` where it does not call the program.
+    /// Splits a shell line into words, up to its first operator or comment. Returns `None` if it does not run the
+    /// program.
     fn call(line: &str) -> Option<Vec<String>> {
         let mut words = vec![String::new()];
         let mut quoted = false;

@@ -1,5 +1,5 @@
-//! What people give a program, taken as they mean it: flags before a command as well as behind it, empty variables as none, and variables
-//! that are nearly a setting as a slip of the pen.
+//! Lenient argument handling: accepts one-dash long flags and flags before the command, treats empty variables as
+//! unset, and warns of misspelt variables.
 
 use std::ffi::{OsStr, OsString};
 
@@ -9,8 +9,8 @@ use clap::{Arg, Command};
 const PREFIX: &str = "NATS_RING_";
 const USER: &str = "NATS_RING_NATS_USER";
 const PASSWORD: &str = "NATS_RING_NATS_PASSWORD";
-/// How alike a variable has to be to a setting to be taken for a slip, from 0 to 1. Others may be somebody else's: Kubernetes itself sets
-/// some for a service of this name.
+/// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
+/// another program: Kubernetes sets some for a service with this name.
 const ALIKE: f64 = 0.75;
 /// The only short flags: `-h` and `-V`.
 const SHORT_FLAGS: &[u8] = b"hV";
@@ -62,7 +62,7 @@ pub(super) fn command_path(arguments: &[OsString], program: &Command) -> String 
     path
 }
 
-/// `nats-ring --json status` is `nats-ring status --json`.
+/// Moves the command before any leading flags: `nats-ring --json status` becomes `nats-ring status --json`.
 pub(super) fn in_order(arguments: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     if let Some(command) = command_behind_flags(&arguments, program) {
@@ -72,14 +72,14 @@ pub(super) fn in_order(arguments: impl IntoIterator<Item = OsString>, program: &
     arguments
 }
 
-/// Where the command stands, if there are flags before it.
+/// The index of the command, if flags precede it.
 fn command_behind_flags(arguments: &[OsString], program: &Command) -> Option<usize> {
     let mut at = 1;
     while let Some(flag) = arguments.get(at)?.to_str()?.strip_prefix("--").filter(|name| !name.is_empty()) {
         let takes_next = !flag.contains('=') && takes_value(find(program, flag)?, arguments.get(at + 1)?, program);
         at += if takes_next { 2 } else { 1 };
     }
-    // Nothing else stands alone: what is no command is told as one that is not known.
+    // The top level has no positional arguments, so any other word is reported as an unknown command.
     (at > 1 && at < arguments.len() && !arguments[at].to_str()?.starts_with('-')).then_some(at)
 }
 
@@ -90,13 +90,13 @@ fn takes_value(flag: &Arg, next: &OsStr, program: &Command) -> bool {
     flag.get_action().takes_values() && !flag.is_require_equals_set() && !(is_optional && is_no_value())
 }
 
-/// The flag of this name, of any command.
+/// Finds a flag by name in the program or any of its commands.
 fn find<'a>(program: &'a Command, flag: &str) -> Option<&'a Arg> {
     let mut all = program.get_arguments().chain(program.get_subcommands().flat_map(Command::get_arguments));
     all.find(|argument| argument.get_long() == Some(flag))
 }
 
-/// The program, to which a variable without a value is none.
+/// Makes the program treat empty environment variables as unset.
 pub(super) fn without_empty_variables(program: Command) -> Command {
     let program = program.mut_args(|argument| match argument.get_env() {
         Some(name) if name.to_str().is_some_and(is_unset) => argument.env(Resettable::Reset),
@@ -111,7 +111,7 @@ fn is_unset(name: &str) -> bool {
     is_empty(name) && (name != PASSWORD || std::env::var_os(USER).is_none_or(|user| user.is_empty()))
 }
 
-/// One line for each variable that looks like a setting and is none.
+/// Returns a warning for each variable that looks like a misspelt setting.
 pub(super) fn slips(program: &Command) -> Vec<String> {
     let known: Vec<&str> = program.get_arguments().filter_map(|argument| argument.get_env()?.to_str()).collect();
     let given = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());

@@ -1,7 +1,7 @@
-//! The near cache of whoever reads: what was read is answered from this process's memory, never older than was asked for.
+//! The near cache: serves repeated reads from this process's memory, within a configured maximum staleness.
 //!
-//! - `kept`: what is kept, bounded in bytes, and whether it may still be answered.
-//! - `asking`: asks the owners, several times within the longest age, what was written since.
+//! - `kept`: the cached responses, bounded in bytes, and the check that they are still fresh.
+//! - `asking`: polls the owners for changed keys, several times per staleness bound.
 
 mod asking;
 mod kept;
@@ -25,46 +25,46 @@ use crate::rpc::CallError;
 use crate::service::{Form, ReadThrough, Request};
 use crate::types::{BootClock, Clock, Consistency, Process, ReadFrom};
 
-/// A field of a plain read.
+/// Name of the read preference field in a plain request.
 const READ_FROM: &[u8] = b"read_from";
-/// How long a read waits for another one of the same key.
+/// Maximum time a read waits for an in-flight read of the same key.
 const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
-/// What one client and its clones have read.
+/// The near cache shared by a client and its clones.
 pub(super) struct NearCache {
     kept: Arc<NearEntries>,
-    /// Without a near cache.
+    /// A client without a near cache, used to reach the owners.
     client: CacheClient,
     process: Process,
     asker: Mutex<Option<AbortOnDropHandle<Option<()>>>>,
 }
 
-/// A near cache in figures.
+/// Near cache statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct NearStats {
-    /// Reads answered by it.
     pub(crate) hits: u64,
-    /// Reads that it had no answer to.
     pub(crate) misses: u64,
-    /// Answers that it keeps.
+    /// Number of cached responses.
     pub(crate) entries: u64,
-    /// What they weigh.
+    /// Total size of the cached responses.
     pub(crate) bytes: u64,
 }
 
 impl CacheClient {
-    /// Whose reads, and those of its clones, are answered from this process's memory where they can be, without a message: for keys that are
-    /// read much more often than they are written. An answer is never older than `max_staleness`, whatever is late or lost; what this client
-    /// writes itself it reads at once. Up to `max_bytes` of answers are kept.
+    /// Adds a near cache, shared with this client's clones, that serves reads from local memory where possible. It
+    /// suits keys that are read much more often than they are written. A response is never staler than `max_staleness`,
+    /// even if messages are delayed or lost, and the client sees its own writes immediately. Up to `max_bytes` of
+    /// responses are cached.
     ///
-    /// Owners are asked four times within `max_staleness` what was written, by one message each, while something is read. Reads at *quorum*
-    /// and *strong*, and [`CacheClient::with_reads_from`] the owner, go past it.
+    /// While reads continue, each owner is polled for changes four times per `max_staleness`, with one message per
+    /// poll. Reads at *quorum* and *strong*, and reads directed to the owner by [`CacheClient::with_reads_from`],
+    /// bypass the near cache.
     #[must_use]
     pub fn with_near_cache(self, max_bytes: u64, max_staleness: Duration) -> Self {
         self.with_near_cache_in((max_bytes, max_staleness), Arc::new(BootClock), Process::real())
     }
 
-    /// The same on this clock; its tasks are of this process. For simulation.
+    /// Like `with_near_cache`, with an explicit clock and a process to spawn tasks on. For simulation.
     #[doc(hidden)]
     #[must_use]
     pub fn with_near_cache_in(
@@ -74,14 +74,14 @@ impl CacheClient {
         process: Process,
     ) -> Self {
         self.near = None;
-        // Who makes calls to a ring knows how many partitions it has; for others there is nobody to ask.
+        // Only a caller attached to a ring knows the partition count. Without a ring there are no owners to poll.
         let Some(partitions) = self.caller_partitions() else { return self };
         let kept = Arc::new(NearEntries::new((max_bytes, max_staleness), partitions, clock));
         self.near = Some(Arc::new(NearCache { kept, client: self.clone(), process, asker: Mutex::default() }));
         self
     }
 
-    /// The near cache, where it may answer this client's reads.
+    /// Returns the near cache if it may serve this client's reads.
     #[inline]
     fn near(&self) -> Option<&Arc<NearCache>> {
         let near = self.near.as_ref().filter(|_| self.read_from != Some(ReadFrom::Owner))?;
@@ -89,14 +89,14 @@ impl CacheClient {
         (level == Consistency::Eventual).then_some(near)
     }
 
-    /// A read begins that [`CacheClient::read_near`] has no answer to. Of several that miss a key at a time, the others wait for the first.
+    /// Starts a read that missed in [`CacheClient::read_near`]. Concurrent misses on a key wait for the first one.
     pub(super) async fn begin_reading(&self, key: &Bytes) -> Near<'_> {
         let Some(near) = self.near() else {
-            // Who read something newer past the near cache is not to read what is older from it.
+            // A client that reads a newer value by bypassing the near cache must not then read an older cached one.
             return Near::Ask(self.near.as_deref().map(|near| NearReading::past(near, key)));
         };
         if let Some(first) = near.kept.under_way(key) {
-            // It is closed once the first one ended; longer than this nobody waits for another.
+            // The semaphore is closed when the first read finishes.
             let _ = Box::pin(tokio::time::timeout(WAIT_FOR_OTHERS, first.acquire())).await;
             if let Some((reply, age)) = near.answer(key) {
                 return Near::Answer(reply, age);
@@ -105,13 +105,13 @@ impl CacheClient {
         Near::Ask(Some(near.begin(key)))
     }
 
-    /// What is answered without a message, and how old it may be.
+    /// Returns the cached response and an upper bound on its staleness.
     #[inline]
     pub(super) fn read_near(&self, key: &Bytes) -> Option<(GetReply, Duration)> {
         self.near()?.answer(key)
     }
 
-    /// One of several reads begins.
+    /// Starts one read of a batch, without waiting for concurrent reads.
     pub(super) fn begin_one(&self, key: &Bytes) -> Option<NearReading<'_>> {
         match self.near() {
             Some(near) => Some(near.begin(key)),
@@ -119,19 +119,19 @@ impl CacheClient {
         }
     }
 
-    /// A write begins, or whatever else goes past the near cache: however it ends, what was kept of its key is forgotten then. Without a key all
-    /// is.
+    /// Starts a write, or any other request that bypasses the near cache. Dropping the guard invalidates the key,
+    /// whatever the outcome. An empty key invalidates everything.
     pub(super) fn begin_writing(&self, key: &Bytes) -> Option<NearReading<'_>> {
         self.near.as_deref().map(|near| NearReading::past(near, key))
     }
 
-    /// Who is to hear of what others write, before anybody is told of it here.
+    /// Returns the listener that must see each watched change before the change is delivered locally.
     pub(crate) fn near_listener(&self) -> Option<NearListener> {
         self.near.as_ref().map(|near| NearListener(Arc::downgrade(near)))
     }
 }
 
-/// Forgets what others have written; holds on to nothing.
+/// Invalidates keys that other clients have written. Does not keep the near cache alive.
 pub(crate) struct NearListener(Weak<NearCache>);
 
 impl NearListener {
@@ -143,34 +143,35 @@ impl NearListener {
 }
 
 impl CacheService {
-    /// That client's near cache is this node's: plain clients read through it as well, and its figures are shown. The first one stays.
+    /// Registers the client's near cache as the node's, so that plain clients can read through it and its statistics
+    /// are reported. The first registration wins.
     pub(crate) fn reads_through(&self, client: &CacheClient) {
         if let Some(near) = &client.near {
             let _ = self.near.set(Arc::downgrade(near));
         }
     }
 
-    /// The node's near cache in figures, if it has one.
+    /// Statistics of the node's near cache, if it has one.
     pub(crate) fn near_stats(&self) -> Option<NearStats> {
         Some(self.near.get()?.upgrade()?.kept.stats())
     }
 
-    /// Whether a plain client's read asks to be answered by whoever is nearest.
+    /// Whether a plain client's read asks for the nearest source.
     pub(crate) fn is_for_nearest(request: &Request) -> bool {
         let payload = &request.payload;
-        // Few do: the others are not read twice.
+        // Few requests have the field, so a byte search avoids parsing most of them twice.
         payload.windows(READ_FROM.len()).any(|part| part == READ_FROM)
             && Fields::read_beside_key("get", payload).is_ok_and(|fields| fields.is_for_nearest().unwrap_or(false))
     }
 
-    /// A plain client's `get` that asks for it, answered from the node's near cache, or by the owner through it. The next request of such a client
-    /// goes to another node: without being asked for, it could read what is older than its own write.
+    /// Serves a plain client's `get` through the node's near cache, if the request opts in. Opting in is required
+    /// because a plain client's requests go to different nodes, so it could read a value older than its own write.
     pub(crate) fn read_through(&self, request: &Request) -> Option<ReadThrough> {
         let near = self.near.get()?.upgrade().filter(|_| request.operation == "get" && request.form == Form::Plain)?;
         if !Self::is_for_nearest(request) {
             return None;
         }
-        // What is malformed its owner refuses.
+        // Malformed requests are left for the owner to reject.
         let level = Fields::read_beside_key("get", &request.payload).ok()?.consistency().ok()?;
         let mut client = near.client.clone().with_timeouts(request.remaining, request.remaining);
         (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(near));
@@ -200,7 +201,7 @@ impl NearCache {
         Some((reply, age))
     }
 
-    /// So that the owner knows that it is in use.
+    /// Rereads the key so that the owner sees that it is in use.
     async fn ask_again(&self, key: Bytes) {
         let reading = self.begin(&key);
         let answer = self.client.get(key).await.map(|reply| (reply, None));
@@ -216,7 +217,7 @@ impl NearCache {
         NearReading { near: self, key: key.clone(), reading: Some(self.kept.begin(partition, key)), is_kept: false }
     }
 
-    /// Sees to it that the owners are asked, from the first read on: only then there is a runtime for sure.
+    /// Starts the polling task unless it is running. Deferred to the first read, when a runtime is certain to exist.
     fn see_to_asking(&self) {
         let mut asker = self.asker.lock().unwrap_or_else(PoisonError::into_inner);
         if asker.as_ref().is_none_or(|asker| asker.is_finished()) {
@@ -234,17 +235,17 @@ impl NearCache {
     }
 }
 
-/// What a near cache has for a read.
+/// Result of a near cache lookup.
 pub(super) enum Near<'n> {
     Answer(GetReply, Duration),
     Ask(Option<NearReading<'n>>),
 }
 
-/// A request on its way to the owner.
+/// Guard for a request in flight to the owner.
 pub(super) struct NearReading<'n> {
     near: &'n NearCache,
     key: Bytes,
-    /// `None`: its answer is not kept, and what was before it is forgotten.
+    /// `None` if the request bypasses the near cache: its response is not cached, and the key is invalidated on drop.
     reading: Option<ReadUnderWay>,
     is_kept: bool,
 }
@@ -254,7 +255,7 @@ impl<'n> NearReading<'n> {
         Self { near, key: key.clone(), reading: None, is_kept: false }
     }
 
-    /// Its answer came: from the owner, or from a copy, which may be so much older.
+    /// Records the response. A response from a replica carries a staleness and is not cached.
     pub(super) fn end(mut self, answer: &Result<(GetReply, Option<Duration>), CallError>) {
         if let (Some(reading), Ok((reply, None))) = (&self.reading, answer) {
             self.is_kept = self.near.kept.keep(reading, &self.key, reply);

@@ -1,4 +1,4 @@
-//! The client in front of a service, with a caller between them that routes to it or answers as told.
+//! Tests of the client against a service, through a fake caller that can substitute responses.
 
 use std::sync::Mutex;
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::cache::{CacheClient, CacheEntry, ContentType, EntryInfo, Limits, NewEntry};
 use crate::rpc::{CallError, Caller, Reply};
 
-/// Routes everything to one node; notes operation and timeout; may put something else in place of the answer.
+/// Routes every call to one node and records its operation and timeout. `instead` replaces the response.
 pub(super) struct Direct {
     node: Node,
     calls: Mutex<Vec<(String, Duration)>>,
@@ -16,7 +16,6 @@ pub(super) struct Direct {
 }
 
 impl Direct {
-    /// How often it was called.
     pub(super) fn calls(&self) -> usize {
         self.calls.lock().unwrap().len()
     }

@@ -1,4 +1,4 @@
-//! Preconditions, touch, persist and inspect, as the owner executes them.
+//! Tests of preconditions, touch, persist and inspect at the owner.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -41,7 +41,7 @@ async fn what_a_failed_precondition_refuses_leaves_no_trace() {
     assert_eq!(refused.code, "precondition_failed");
     let after = node.cache.stats();
     assert_eq!((after.entries, after.bytes, after.with_ttl), (before.entries, before.bytes, before.with_ttl));
-    // Not even a number was taken.
+    // The rejected writes did not consume a version.
     assert_eq!(node.set(&grant, b"k", b"2", None).await, version(1, 2));
 }
 
@@ -66,7 +66,7 @@ async fn a_refusal_that_tells_of_an_entry_waits_until_that_is_committed() {
         log.commit(written);
         assert_eq!(refused.await.unwrap_err().code, code, "{operation:?}");
     }
-    // At the ring's own level, which here is eventual, nothing is waited for.
+    // At the ring's default level, here eventual, the rejection does not wait.
     node.set(&grant, b"k", b"1", None).await;
     let absent = put(b"2", b"", Condition::if_absent());
     assert_eq!(node.native(&grant, b"k", &absent).await.unwrap_err().code, "precondition_failed");
@@ -111,7 +111,7 @@ async fn touch_and_persist_move_the_end_and_the_sweeper_follows() {
     }
     assert_eq!(node.set_ttl(&grant, b"a", Some(5000)).await, Some(version(1, 4)));
     assert_eq!(node.set_ttl(&grant, b"b", None).await, Some(version(1, 5)));
-    // Nothing to take away any more.
+    // No TTL is left to remove, so the version stays the same.
     assert_eq!(node.set_ttl(&grant, b"b", None).await, Some(version(1, 5)));
     assert_eq!(node.cache.stats().with_ttl, 2);
     node.clock.advance(Duration::from_secs(1));
@@ -136,7 +136,7 @@ async fn the_memory_bound_holds_while_entries_get_content_types_and_ends() {
         node.set_ttl(&grant, format!("key:{}", number.saturating_sub(number % 7)).as_bytes(), Some(60_000)).await;
         let stats = node.cache.stats();
         assert!(stats.bytes <= BOUND_BYTES, "{} bytes", stats.bytes);
-        // Each weighs at least its bytes: 255 of them its content type's.
+        // Each entry weighs at least the 255 bytes of its content type.
         assert!(stats.bytes >= stats.entries * 255, "{stats:?}");
         assert_eq!(stats.entries + stats.evicted, number + 1);
     }
@@ -173,7 +173,7 @@ async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
     assert_eq!(json_of(&ask("inspect", "{}").await.unwrap())["ttl"], Value::Null);
     assert_eq!(ask("delete", r#"{"if_version":"7.1"}"#).await.unwrap_err().code, "precondition_failed");
     assert_eq!(json_of(&ask("delete", r#"{"if_version":"7.4"}"#).await.unwrap())["deleted"], true);
-    // There is nothing that the condition could protect.
+    // There is no entry for the condition to protect.
     assert_eq!(json_of(&ask("delete", r#"{"if_version":"7.4"}"#).await.unwrap())["deleted"], false);
 }
 
@@ -201,7 +201,8 @@ async fn a_condition_with_too_many_versions_is_refused() {
     assert_eq!(refused.code, "bad_request");
 }
 
-/// Threads that spin until each round begins, so that their writes overlap: one wins each version, no number is skipped.
+/// The threads spin until each round starts, so that their writes overlap. Each version must have one winner, and none
+/// may be skipped.
 #[test]
 fn of_conditional_writes_that_race_exactly_one_wins_each_version() {
     const WRITERS: u64 = 2;
@@ -220,7 +221,7 @@ fn of_conditional_writes_that_race_exactly_one_wins_each_version() {
             let mut spins = 0_u32;
             while arrived.load(Ordering::SeqCst) < (round + 1) * WRITERS {
                 spins += 1;
-                // Where another process has the second core, spinning alone would take its time slices.
+                // If another process has the second core, pure spinning would waste whole time slices.
                 if spins.is_multiple_of(1000) { std::thread::yield_now() } else { std::hint::spin_loop() }
             }
             match block_on(node.cache.handle(&grant, request)) {

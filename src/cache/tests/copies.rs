@@ -1,4 +1,5 @@
-//! Copies follow their owner, become owners themselves; a consistency is refused, waited for, or not reached.
+//! Tests of replicas following their owner and taking over, and of consistency levels that are rejected, awaited or not
+//! reached.
 
 use std::sync::Mutex;
 
@@ -14,7 +15,7 @@ use crate::replica::Change;
 use crate::service::{ChangeLog, Copies, NotCommitted, Release};
 use crate::types::{Consistency, Time};
 
-/// Keeps the changes, and commits what it is told to.
+/// A fake log that records changes and commits only when the test says so.
 #[derive(Debug)]
 pub(super) struct Kept {
     changes: Mutex<Vec<Change>>,
@@ -141,7 +142,8 @@ async fn what_a_change_and_a_chunk_took_on_their_way_is_taken_off_a_time_to_live
     assert_eq!(left(copy.get(&two, b"change").await), Some(6_000));
 }
 
-/// The copy comes to the changes when the entry as it was written, and as it was touched first, has ended for long.
+/// The replica applies the changes after both the original TTL and that of the first touch could have expired the
+/// entry.
 #[tokio::test]
 async fn a_new_time_to_live_reaches_a_copy_that_takes_the_entry_for_expired() {
     for (chunk_before, persists) in [(false, false), (true, false), (false, true), (true, true)] {
@@ -166,7 +168,7 @@ async fn a_new_time_to_live_reaches_a_copy_that_takes_the_entry_for_expired() {
         copy.clock.advance(Duration::from_secs(45) - copy.clock.now().since(begun));
         copy.sweep(100);
         owner.clock.advance(Duration::from_secs(5));
-        // Both clocks are at 45 s now; a change was made as long after the beginning there as here.
+        // Both clocks are 45 s past their start, so each change has the same offset on both.
         let made = |change: &Change| begun + change.made.since(Time::ZERO);
         let changes = log.take().into_iter().map(|change| Change { made: made(&change), ..change });
         copy.cache.copy_changes(PARTITION, &changes.collect::<Vec<_>>()).unwrap();
@@ -268,7 +270,7 @@ async fn a_level_not_reached_after_all_is_an_unknown_outcome() {
     let log = Kept::new(3, 3);
     let (node, one) = owner(1, &log).await;
     node.set(&one, b"k", b"1", None).await;
-    // A copy left the set meanwhile: those that are left have it.
+    // A replica left the in-sync set meanwhile. The remaining ones have the write.
     let fewer = Kept::new(2, 3);
     fewer.commit(version(1, 1));
     let left = crate::cache::levels::settle(&one.with_log(fewer), Consistency::Strong, version(1, 1)).await;

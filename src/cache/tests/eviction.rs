@@ -1,4 +1,4 @@
-//! The memory bound: kept, shared between partitions, and never a silent refusal.
+//! Tests that the memory limit holds, is shared between partitions, and never drops a write silently.
 
 use super::*;
 use crate::cache::item::{Item, NEVER, WrittenAt};
@@ -54,7 +54,7 @@ async fn what_was_just_written_can_be_read_however_full_the_cache_is() {
     node.cache.on_own(&grants).await.unwrap();
     for number in 0..2000_usize {
         let (grant, key) = (&grants[number * 7 % 16], format!("key:{}", number % 90));
-        // The same keys again in other lengths, so that entries grow where they are.
+        // Rewrite the same keys with other lengths, so that existing entries grow.
         let value = text(100 + number * 7919 % 60_000);
         node.set(grant, key.as_bytes(), &value, None).await;
         assert_eq!(node.get(grant, key.as_bytes()).await.map(|got| got.value.len()), Some(value.len()));
@@ -71,7 +71,7 @@ async fn a_busy_partition_uses_what_idle_ones_leave_and_yields_when_they_become_
     for grant in &grants[1..] {
         fill(&node, grant, 2000, 1000).await;
     }
-    // Each has about its equal share now, the first one too.
+    // Every partition, including the first, now has about an equal share.
     node.cache.discard(PartitionId::new(0)).await;
     let rest = node.cache.stats().bytes;
     assert!(rest < BOUND_BYTES * 9 / 10 && rest > BOUND_BYTES / 2, "{rest} bytes in three partitions");

@@ -1,5 +1,6 @@
-//! Formats of the cache: today's bytes stay as they are and readable, what would be misread is refused. The golden lines
-//! are `tests/vectors/formats/cache.txt`; docs/internals/formats.md, "Formats and versions", has the rules.
+//! Golden tests of the cache's formats: current encodings stay stable and readable, and input that would be misread is
+//! rejected. The vectors are in `tests/vectors/formats/cache.txt`, and the rules in docs/internals/formats.md, "Formats
+//! and versions".
 
 use futures::TryStreamExt;
 
@@ -10,7 +11,7 @@ use crate::types::Consistency;
 
 const GOLDEN: &str = include_str!("../../../tests/vectors/formats/cache.txt");
 
-/// The lines of one kind, `today` or `refused`: what it is, and its bytes.
+/// Returns the name and bytes of each golden line of one kind: `today`, `before` or `refused`.
 fn lines(kind: &str) -> Vec<(&'static str, Vec<u8>)> {
     let words = GOLDEN.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
     let found: Vec<_> = words.map(|(name, hex)| (name, unhex(hex))).collect();
@@ -77,7 +78,7 @@ fn answers() -> Vec<(&'static str, Answer<'static>)> {
     ]
 }
 
-/// One entry with all there is to an entry, a while after it was written.
+/// A snapshot of one entry with a content type and a TTL, taken 300 ms after it was written.
 async fn snapshot() -> Vec<Bytes> {
     let (node, one) = (node(), grant(0, 1));
     node.own(&one).await;

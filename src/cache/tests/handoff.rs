@@ -1,4 +1,4 @@
-//! Ownership comes and goes: snapshot and restore, a handoff that is called off, loss, and what is left behind.
+//! Tests of ownership changes: snapshot and restore, cancelled handoffs, loss, and leftover data.
 
 use futures::TryStreamExt;
 
@@ -15,7 +15,8 @@ async fn release(node: &Node, grant: &Grant, why: Release) {
     node.cache.on_release(std::slice::from_ref(grant), why).await.unwrap();
 }
 
-/// Three entries in epoch 1, one that ends in 10 s, on a node that has handed its partition over.
+/// Returns a node that has handed off its partition in epoch 1, and the snapshot. Besides `entries` permanent keys, it
+/// wrote `short` (10 s TTL, 4 s ago) and `over` (expired).
 async fn handed_over(entries: usize) -> (Node, Vec<Bytes>) {
     let (node, one) = (node(), grant(0, 1));
     node.own(&one).await;
@@ -167,14 +168,14 @@ async fn the_time_between_the_last_chunk_and_its_restoration_is_taken_off_as_wel
     let (next, two) = (node(), grant(0, 2));
     next.cache.restore(&two, chunks, Duration::from_secs(5)).await.unwrap();
     next.own(&two).await;
-    // Of its ten seconds four were over when it was handed over, and five were waited. This node's clock began just now:
-    // the entry is older than it.
+    // Of the 10 s TTL, 4 s passed before the handoff and 5 s in transit. This node's clock has only just started, so
+    // the entry predates it.
     assert_eq!(next.get(&two, b"short").await.unwrap().age_ms, 9000);
     next.clock.advance(Duration::from_millis(1000));
     assert!(next.get(&two, b"short").await.is_none());
 }
 
-/// On a machine that has other things to do: no thread is free for as long as the test says.
+/// Simulates a busy machine: no blocking thread is free until the test releases one.
 #[test]
 fn the_time_until_a_restoration_begins_is_taken_off_as_well() {
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();

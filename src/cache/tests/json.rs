@@ -1,4 +1,4 @@
-//! The JSON of every front: what is read, what is refused and how, what is answered.
+//! Tests of the JSON that all front ends share: parsing, rejections and responses.
 
 use super::super::table::find;
 use super::*;

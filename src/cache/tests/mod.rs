@@ -1,4 +1,4 @@
-//! The cache through its service interface, on a clock that moves when told to.
+//! Tests of the cache through its service interface, on a manual clock.
 
 mod client;
 mod conditions;
@@ -26,13 +26,13 @@ use super::{CacheConfig, CacheService, Condition, Version};
 use crate::service::{Form, Gate, Grant, Request, Service, ServiceError, Validity};
 use crate::types::{Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeName, PartitionId};
 
-/// A cache on a clock of its own.
+/// A cache with its own clock.
 struct Node {
     cache: CacheService,
     clock: Arc<ManualClock>,
 }
 
-/// What `get` answered.
+/// The response to a `get`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Got {
     value: Vec<u8>,
@@ -119,7 +119,7 @@ impl Node {
         Ok(version)
     }
 
-    /// Touches, or persists without a time to live; the version afterwards.
+    /// Touches the key, or persists it if `ttl_ms` is `None`. Returns the resulting version.
     async fn set_ttl(&self, grant: &Grant, key: &[u8], ttl_ms: Option<u64>) -> Option<Version> {
         let condition = Condition::NONE;
         let operation = match ttl_ms {
@@ -140,7 +140,7 @@ impl Node {
 
 const DELETE: Command<'static> = Command::Delete { condition: Condition::NONE };
 
-/// Sets JSON whatever was there.
+/// An unconditional `set` of a JSON value.
 fn set(value: &[u8], ttl_ms: Option<u64>) -> Command<'_> {
     Command::Set { value, content_type: b"", ttl_ms, condition: Condition::NONE }
 }

@@ -1,4 +1,4 @@
-//! The cache against the simplest map that could do the same.
+//! Property test of the cache against a simple model.
 
 use std::collections::HashMap;
 
@@ -30,7 +30,6 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// What is expected of an entry.
 #[derive(Clone, Copy)]
 struct Expected {
     len: usize,
@@ -39,7 +38,7 @@ struct Expected {
     deadline_ms: Option<u64>,
 }
 
-/// The entries by key; never full.
+/// The reference model: a map that never evicts.
 #[derive(Default)]
 struct Model {
     now_ms: u64,
@@ -61,7 +60,7 @@ impl Model {
         alive.then(|| Got { value: text(len), version, age_ms: self.now_ms - written_ms, remaining_ttl_ms })
     }
 
-    /// Touch, or persist where there is no time to live; the version afterwards.
+    /// Touches the key, or persists it if `ttl_ms` is `None`. Returns the resulting version.
     fn set_ttl(&mut self, key: u8, ttl_ms: Option<u64>) -> Option<Version> {
         let got = self.get(key)?;
         if ttl_ms.is_none() && got.remaining_ttl_ms.is_none() {

@@ -1,4 +1,4 @@
-//! A near cache in front of one owner, on a clock that the test moves.
+//! Tests of a near cache in front of one owner, on a manual clock.
 
 use std::sync::Mutex;
 
@@ -12,13 +12,13 @@ use crate::types::{Consistency, PartitionCount, Process};
 
 const BOUND: Duration = Duration::from_secs(1);
 
-/// Routes everything to one node, and notes what for.
+/// Routes every call to one node and records its operation.
 struct Owner {
     node: Node,
     calls: Mutex<Vec<String>>,
-    /// How long its answers to several questions at once are on their way.
+    /// Delay of the responses to `call_many`, which carries the polls.
     late: Mutex<Duration>,
-    /// The same of others.
+    /// Delay before each call is executed.
     slow: Mutex<Duration>,
 }
 
@@ -52,7 +52,7 @@ impl Caller for Owner {
     }
 }
 
-/// Somebody with a near cache, and somebody without.
+/// A client with a near cache and a client without one.
 struct Two {
     near: CacheClient,
     far: CacheClient,
@@ -70,7 +70,7 @@ impl Two {
         Self { near, far, owner }
     }
 
-    /// Time passes for the clock and for timers.
+    /// Advances both the manual clock and tokio's timers.
     async fn pass(&self, span: Duration) {
         for _ in 0..span.as_millis() / 10 {
             self.owner.node.clock.advance(Duration::from_millis(10));
@@ -78,7 +78,7 @@ impl Two {
         }
     }
 
-    /// How often a key was read from the owner since this was asked last.
+    /// Number of `get` calls that reached the owner since the last call to this method.
     fn reads(&self) -> usize {
         std::mem::take(&mut *self.owner.calls.lock().unwrap()).iter().filter(|operation| *operation == "get").count()
     }
@@ -87,7 +87,7 @@ impl Two {
         self.near.get(KEY).await.unwrap().found.map(|entry| entry.value.to_vec())
     }
 
-    /// Until it is kept.
+    /// Reads the key until it is cached.
     async fn warm(&self) {
         self.read().await;
         self.pass(Duration::from_millis(50)).await;
@@ -195,7 +195,8 @@ async fn an_entry_ends_in_time_and_is_as_old_as_it_is() {
     assert_eq!(two.read().await, None);
 }
 
-/// How old an answer says it may be at the most, whose entry was written anew just after the owner had answered what changed, late.
+/// Overwrites the entry just after the owner has executed a poll whose response is delayed by `ago`. Returns the
+/// staleness that the cached read then reports.
 async fn told_age_of_what_was_replaced(ago: Duration) -> Duration {
     let two = Two::with(1 << 20).await;
     two.far.set(KEY, json("1"), None).await.unwrap();

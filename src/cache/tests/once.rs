@@ -1,5 +1,5 @@
-//! Requests that come again under their name: executed once, answered the same; what is remembered, for how long, and where it
-//! goes with the partition.
+//! Tests of request deduplication: a retry is executed once and gets the same response, records are bounded, and they
+//! move with the partition.
 
 use futures::TryStreamExt;
 
@@ -80,7 +80,7 @@ async fn every_kind_of_write_that_comes_again_is_answered_as_the_first_time_and_
         assert_eq!(node.named(&grant, write, Once { again: true, ..once }).await.unwrap(), answer, "{write:?}");
         first.push((once, answer));
     }
-    // And long after others have followed.
+    // The same holds after other writes have followed.
     for (write, (once, answer)) in writes.iter().zip(&first) {
         assert_eq!(node.named(&grant, write, *once).await.unwrap(), *answer, "{write:?}");
     }
@@ -137,7 +137,7 @@ async fn a_request_that_comes_again_at_another_level_is_the_same_and_waits_for_t
     assert!(futures::poll!(&mut again).is_pending(), "not committed yet");
     log.commit(version(1, 1));
     assert_eq!(again.await.unwrap(), first);
-    // Of three copies there are two: refused, had it not been executed already.
+    // Only two of three replicas are in sync, so a request is rejected unless it was already executed.
     let refused = node.named_at(&grant, &INCR, once(&node, 2, false), Some(Consistency::Strong)).await.unwrap_err();
     assert_eq!(refused.code, "not_enough_replicas");
     let unknown = node.named_at(&grant, &INCR, one, Some(Consistency::Strong)).await.unwrap_err();
@@ -171,7 +171,7 @@ async fn a_copy_that_becomes_the_owner_knows_what_was_executed_before_it() {
     assert!(copy.named(&two, &INCR, here(once(&copy, 3, true))).await.is_ok(), "all there was is known");
 }
 
-/// What was not told was executed again when its first sending came late, from a process that had stood still.
+/// If a record were omitted, a late first attempt from a paused process would be executed again.
 #[tokio::test]
 async fn a_copy_knows_all_names_however_small_its_chunks_are() {
     let (owner, one, _) = owner(1).await;
@@ -210,7 +210,7 @@ async fn a_next_owner_that_was_handed_the_state_knows_what_was_executed_and_how_
     next.own(&two).await;
     let again = Once { first_sent: at(980), ..early };
     assert_eq!(next.named(&two, &INCR, again).await.unwrap(), first);
-    // So long after its execution, not after its arrival here.
+    // Retention counts from the execution, not from the record's arrival here.
     next.clock.advance(REMEMBERED_FOR - Duration::from_secs(19));
     next.sweep(10);
     assert_eq!(next.named(&two, &INCR, again).await.unwrap_err().code, "unknown");
@@ -231,7 +231,7 @@ async fn what_a_release_before_hands_over_or_writes_leaves_unknown_what_was_sent
     for chunk in chunks {
         next.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
     }
-    // A change without a word on names: it may have been the one.
+    // A change from a release without request IDs could have been this request.
     let effect = Effect::Delete { key: b"x" };
     let body: Bytes = postcard::to_extend(&effect, vec![1]).unwrap().into();
     let made = next.clock.now();
@@ -248,7 +248,7 @@ async fn what_a_release_before_hands_over_or_writes_leaves_unknown_what_was_sent
     assert!(next.named(&two, &INCR, later).await.is_ok());
 }
 
-/// As a release before names writes it.
+/// Encodes a change as a release without request IDs does.
 fn nameless(effect: &Effect<'_>) -> Bytes {
     postcard::to_extend(effect, vec![1]).unwrap().into()
 }
@@ -268,7 +268,8 @@ async fn what_was_sent_before_a_copy_without_names_became_the_owner_is_unknown_h
     second.own(&two).await;
     let again = Once { id: id(9), first_sent: sent, again: true };
     assert_eq!(second.named(&two, &INCR, again).await.unwrap_err().code, "unknown");
-    // Nor does a copy of both owners know it: the former one may have executed it, and passed it on to the later one, without a name.
+    // A replica of both owners cannot know either: the former owner may have executed the request, or forwarded it to
+    // the later one, without its ID.
     second.set(&two, b"k", b"1", None).await;
     third.cache.copy_changes(PARTITION, &log.take()).unwrap();
     third.clock.advance(Duration::from_secs(1));
@@ -297,8 +298,8 @@ async fn a_kept_copy_that_looks_older_than_what_is_remembered_leaves_unknown_wha
     assert_eq!(kept.named(&two, &INCR, again).await.unwrap_err().code, "unknown");
 }
 
-/// What changed nothing when it was sent again was answered, and what its caller did then counts: the first sending, late, does
-/// nothing, at this owner and at the next.
+/// The caller has acted on the response to a retry that changed nothing. A late first attempt must therefore do
+/// nothing, at this owner or the next.
 #[tokio::test]
 async fn a_late_first_sending_of_what_changed_nothing_changes_nothing_either() {
     let none = Condition::NONE;
@@ -356,14 +357,14 @@ async fn what_changes_nothing_is_no_change_to_the_copies_unless_it_may_come_agai
 fn a_sending_that_was_on_its_way_for_seconds_is_not_taken_for_a_later_one() {
     let mut memory = Memory::default();
     let micros = |micros| Time::ZERO + Duration::from_micros(micros);
-    // 5000 a second, for two seconds: of the first 360 ms nothing is known any more.
+    // 5000 writes per second for two seconds, so the records of the first 360 ms are dropped.
     for sequence in 0..10_000 {
         memory.remember(remembered(sequence, micros(sequence * 200)));
     }
-    // The 51st came again as 250 ms old, after 1.75 s in the network.
+    // The 51st request is retried with a reported age of 250 ms, after 1.75 s in the network.
     let again = asking(50, micros(1_750_000));
     assert_eq!(memory.recall(&again).unwrap_err().code, "unknown");
-    // Nor is a first sending known that waited somewhere while all was forgotten that may have been its second.
+    // A first attempt is also unknown if it was delayed until its retry's record may have been dropped.
     let late = |first_sent| Named { once: Once { again: false, first_sent, ..again.once }, ..again };
     assert_eq!(memory.recall(&late(micros(300_000))).unwrap_err().code, "unknown");
     assert_eq!(memory.recall(&late(micros(400_000))).unwrap(), None);

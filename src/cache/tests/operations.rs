@@ -1,4 +1,4 @@
-//! Get, set and delete in both forms; time to live; versions; counters; requests where the partition is not held.
+//! Tests of get, set and delete in both forms, TTLs, versions, counters, and requests for partitions that are not held.
 
 use std::time::Duration;
 

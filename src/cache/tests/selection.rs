@@ -1,4 +1,4 @@
-//! Tags, listings and invalidations at one owner, at its copies, and at the next owner.
+//! Tests of tags, listings and invalidations at an owner, its replicas and the next owner.
 
 use super::copies::Kept;
 use super::*;
@@ -42,7 +42,7 @@ async fn what_was_invalidated_is_gone_at_once_and_what_comes_later_is_not() {
     assert_eq!(version, super::version(1, 1001));
     assert_eq!((node.count(&grant, Selector::Tag(b"n:3")).await, node.count(&grant, Selector::All).await), (0, 900));
     assert_eq!((node.get(&grant, b"key:3").await, node.get(&grant, b"key:4").await.is_some()), (None, true));
-    // It counts as absent for whatever reads and writes in one.
+    // Read-modify-write operations treat an invalidated entry as absent.
     let answer = node.plain(&grant, "incr", "key:3", "{}").await.unwrap();
     assert!(answer.contains(r#""value":1,"#), "{answer}");
     assert!(!node.delete(&grant, b"key:13").await.0);
@@ -82,7 +82,7 @@ async fn copies_and_the_next_owner_know_what_was_invalidated() {
     assert_eq!(copy.get(&two, b"a:1").await, None, "at the copy");
     assert_eq!(copy.get(&two, b"a:2").await.unwrap().value, b"2");
     assert!(copy.get(&two, b"b:1").await.is_some());
-    // Handed over, it is not among the entries.
+    // A handoff snapshot omits the invalidated entry.
     let chunks = futures::TryStreamExt::try_collect(node.cache.snapshot(&one, 16_384).await.unwrap()).await.unwrap();
     let next = super::node();
     next.cache.restore(&two, chunks, Duration::ZERO).await.unwrap();
@@ -90,7 +90,7 @@ async fn copies_and_the_next_owner_know_what_was_invalidated() {
     assert_eq!((next.get(&two, b"a:1").await, next.cache.stats().entries), (None, 2));
 }
 
-/// A part of a snapshot that was read before an invalidation may arrive behind it.
+/// A snapshot chunk read before an invalidation can arrive after it.
 #[tokio::test]
 async fn an_entry_that_arrives_late_at_a_copy_stays_gone() {
     let log = Kept::new(2, 2);

@@ -1,4 +1,4 @@
-//! One bound for entries and for what is kept beside them, and who gives way.
+//! Tests of the memory limit that entries share with the ring's data, and of replication backpressure.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -27,7 +27,7 @@ async fn entries_make_room_for_an_eighth_of_what_the_ring_keeps_and_have_it_back
     assert!(node.cache.share_memory(0) > Some(BOUND_BYTES), "no entry needs it");
     fill(&node, &grant).await;
     assert!(node.cache.stats().bytes > BOUND_BYTES * 8 / 10);
-    // More than is left to it: it is told so, and no entry goes for it.
+    // The ring uses more than its share. It gets a lower allowance, and no entry is evicted for the excess.
     let left = node.cache.share_memory(BOUND_BYTES / 2).unwrap();
     assert!((BOUND_BYTES / 8..BOUND_BYTES / 6).contains(&left), "{left}");
     node.sweep(10);
@@ -40,7 +40,7 @@ async fn entries_make_room_for_an_eighth_of_what_the_ring_keeps_and_have_it_back
     assert!(node.cache.stats().bytes > BOUND_BYTES * 8 / 10);
 }
 
-/// A log whose copies lack too much.
+/// A log whose replicas can be made to lag too far behind.
 #[derive(Debug)]
 struct FarAhead(Arc<Kept>, AtomicBool);
 
@@ -75,7 +75,7 @@ async fn a_write_far_ahead_of_its_copies_waits_for_them_but_not_for_long_and_a_r
     assert!((&mut write).now_or_never().is_none());
     log.0.commit(version(1, 2));
     assert_eq!((&mut write).now_or_never(), Some(version(1, 2)));
-    // Nobody acknowledges anything: it is answered all the same.
+    // The write gets its response even though no replica acknowledges it.
     let limit = Duration::from_secs(2);
     assert_eq!(tokio::time::timeout(limit, node.set(&grant, b"k", b"3", None)).await, Ok(version(1, 3)));
 }

@@ -1,4 +1,5 @@
-//! Increment and get-or-set: sums that are exact, one of many who stores, what goes to the copies.
+//! Tests of read-modify-write operations: exact sums, a single winner for get-or-set, and the changes that are
+//! replicated.
 
 use std::collections::HashSet;
 use std::thread;
@@ -201,7 +202,7 @@ async fn the_client_has_both_typed() {
     assert_eq!(caller.calls(), calls, "refused before it was sent");
 }
 
-/// Adds them from threads of their own; all sums that were answered.
+/// Applies each list of increments from its own thread, and returns all the sums in the responses.
 fn add_all(node: &Node, grant: &Grant, lists: &[Vec<i32>]) -> Vec<i64> {
     let run = |list: &[i32]| {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

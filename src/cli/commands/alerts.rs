@@ -1,4 +1,4 @@
-//! `alerts`: what needs an operator now, or did within the last hour.
+//! `alerts`: conditions that need an operator now, or did within the last hour.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ Examples:
   nats-ring alerts --check || page                # exit code 11 if an alert is active
   nats-ring alerts --json | jq '.alerts[].name'";
 
-/// For commands that have more to say without it.
+/// Timeout for commands that show alerts only as an extra.
 const ASIDE_LIMIT: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
@@ -34,7 +34,8 @@ async fn health(client: &ClientArgs) -> Result<Health, Failure> {
     serde_json::from_str(answer.get()).map_err(|error| Failure::internal("cannot parse the response", error))
 }
 
-/// Nothing where no node says it soon: they may be gone, of an earlier release, or run another service.
+/// Returns no alerts unless a node responds quickly. The nodes may be down, or run an earlier release or another
+/// service.
 pub(super) async fn health_if_told(client: &ClientArgs) -> Health {
     tokio::time::timeout(ASIDE_LIMIT, health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! `pause`, `resume`, `move`, `unpin`: where partitions are to be.
+//! `pause`, `resume`, `move` and `unpin`: control of partition placement.
 
 use clap::Args;
 

@@ -1,4 +1,5 @@
-//! What all commands share that change the ring's configuration: what became of it, and waiting until it is carried out.
+//! Shared by the commands that change the ring's configuration: reports the result, and optionally waits for the change
+//! to take effect.
 
 use std::time::Duration;
 
@@ -23,13 +24,13 @@ impl ChangeArgs {
         self.client.admin().await
     }
 
-    /// Says how it is, where nothing is to be changed.
+    /// Prints a current setting.
     pub(super) fn show(&self, document: &serde_json::Value, text: &str) -> Done {
         let mut output = self.client.output();
         if output.json { output.document(document) } else { output.line(text) }
     }
 
-    /// Says what became of a change, once it is carried out where that is waited for.
+    /// Prints the result of a change. With `--wait`, first waits until the ring has settled.
     pub(super) async fn report(&self, admin: &Admin, change: &Change, what: &str) -> Done {
         if let Some(limit) = self.wait {
             admin.wait_at_rest(limit).await?;

@@ -1,4 +1,7 @@
-//! What every command shares: which ring, which NATS, how to answer; and one request to the ring.
+//! The options that all client commands share (ring, NATS connection, output format), and sending one request to the
+//! ring.
+//!
+//! Start at `ClientArgs::ask`. Every attempt of a request has the same request ID, so a write is executed once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +25,15 @@ use crate::rpc::status::Suspended;
 use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, cause, subject};
 use crate::types::{Chance, ErrorCode, Executed, NodeName, RequestId, RingName};
 
-/// How long to wait where nothing is said.
+/// Default for `--timeout`.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// A node waits for an owner for as long as this header says, in milliseconds.
+/// Tells a node how long to wait for an owner, in milliseconds.
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
-/// How long the first node that is asked may be silent before another one is.
+/// How long to wait for a response before sending a second attempt.
 const RESEND_AFTER: Duration = Duration::from_secs(1);
-/// Between two questions for an entry that another caller loads.
+/// Polling interval while another caller loads the entry.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(20);
-/// How much earlier than here a node gives up, so that its reason arrives in time.
+/// A node's timeout is this much shorter than the client's, so that its error arrives in time.
 const HEAD_START: Duration = Duration::from_millis(200);
 
 #[derive(Args, Clone)]
@@ -52,57 +55,55 @@ pub(super) struct ClientArgs {
 }
 
 impl ClientArgs {
-    /// Where to write.
     pub(super) fn output(&self) -> Output {
         Output::stdout(self.json, self.color)
     }
 
-    /// How long to wait, for NATS and for one answer each.
+    /// The timeout for connecting to NATS and for each response.
     pub(super) fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(TIMEOUT)
     }
 
-    /// The NATS that is named.
     pub(super) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
         self.nats.clone().connect_options(self.timeout())
     }
 
-    /// A connection to it.
+    /// Connects to NATS.
     pub(super) async fn connect(&self) -> Result<Connection, Failure> {
         Ok(Connection::open(&self.connect_options()?).await?)
     }
 
-    /// The same, for requests to nodes, which answer while JetStream is away.
+    /// Connects without requiring JetStream, because nodes can respond while it is unavailable.
     async fn connect_core(&self) -> Result<Connection, Failure> {
         Ok(Connection::open_core(&self.connect_options()?).await?)
     }
 
-    /// The ring, to be looked at and steered.
+    /// Opens the ring's admin interface.
     pub(super) async fn admin(&self) -> Result<Admin, Failure> {
         let admin = Admin::open(&self.connect().await?, &self.platform).await?;
         Ok(admin.with_timeout(self.timeout()))
     }
 
-    /// Core NATS, to listen to.
+    /// Opens a core NATS bus.
     pub(super) async fn bus(&self) -> Result<Arc<dyn Bus>, Failure> {
         Ok(Arc::new(NatsBus::new(self.connect_core().await?)))
     }
 
-    /// Sends one request to `<ring>.<operation>` and gives the JSON of the answer, as it came.
+    /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.
     pub(super) async fn ask(&self, operation: &str, body: String) -> Result<Box<RawValue>, Failure> {
         let bus = NatsBus::new(self.connect_core().await?);
         let timeout = self.timeout();
         let patience = timeout.saturating_sub(HEAD_START).max(timeout / 2);
         let headers = vec![
             (TIMEOUT_HEADER.to_owned(), patience.as_millis().max(1).to_string()),
-            // Sent again under one name, a write is executed once.
+            // All attempts share one request ID, so a write is executed once.
             (REQUEST_ID_HEADER.to_owned(), RequestId::draw(&Chance::real()).to_string()),
         ];
         let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
         let request = Message { payload: Bytes::from(body), ..request };
         let mut answer = sent_until_answered(&bus, request.clone(), timeout).await;
         if is_loading(&answer) {
-            // The owner lets nobody wait for long.
+            // The owner waits only briefly for a load, so poll.
             let loaded = async {
                 while is_loading(&answer) {
                     tokio::time::sleep(ASK_AGAIN_AFTER).await;
@@ -116,7 +117,8 @@ impl ClientArgs {
         read_answer(operation, answer.map_err(|error| self.not_answered(&error, reads))?)
     }
 
-    /// Why the ring's bucket cannot be read, with what a node says of itself: JetStream may be away while the nodes serve on.
+    /// Adds a node's own status to a failure to read the ring's bucket, because nodes may still serve while JetStream
+    /// is unavailable.
     pub(super) async fn with_word_of_a_node(&self, failure: Failure) -> Failure {
         #[derive(Deserialize)]
         struct Stats {
@@ -164,7 +166,8 @@ impl ClientArgs {
     }
 }
 
-/// NATS may hand a request to a node that is frozen, or that is cut off: then another one gets it, after one second, two more, and so on.
+/// Sends the request, and sends it again after one second, two more seconds and so on, because NATS may deliver it to a
+/// frozen or partitioned node.
 async fn sent_until_answered(bus: &dyn Bus, request: Message, timeout: Duration) -> Result<Message, RequestError> {
     let (mut asked, mut wait, mut left) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
     let mut best: Option<Result<Message, RequestError>> = None;
@@ -179,7 +182,7 @@ async fn sent_until_answered(bus: &dyn Bus, request: Message, timeout: Duration)
                     if best.as_ref().is_none_or(|best| worth(&answer) > worth(best)) {
                         best = Some(answer);
                     }
-                    // While another sending is under way, only an answer that stands is the end.
+                    // While another attempt is in flight, only a definitive response ends the wait.
                     if let Some(best) = best.take_if(|best| asked.is_empty() || worth(best) == ANSWERED) {
                         return best;
                     }
@@ -200,11 +203,12 @@ fn is_loading(answer: &Result<Message, RequestError>) -> bool {
 
 const ANSWERED: u8 = 3;
 
-/// How much is known by what a sending came to. That a later one was not executed says nothing of those before.
+/// Ranks an attempt's result by how much it reveals. That a later attempt was not executed says nothing about earlier
+/// ones.
 fn worth(answer: &Result<Message, RequestError>) -> u8 {
     let is_gone = |body: ErrorBody| body.error.code == ErrorCode::AnswerGone.as_str();
     match answer {
-        // What it answered the first time may still be on its way.
+        // The original response may still be in flight.
         Ok(answer) if serde_json::from_slice(&answer.payload).is_ok_and(is_gone) => 2,
         Ok(_) => ANSWERED,
         Err(RequestError::Timeout(..)) => 1,
@@ -223,7 +227,7 @@ struct ErrorText {
     message: String,
 }
 
-/// The JSON of an answer, or the error it tells.
+/// Returns the JSON of a response, or the error that it reports.
 fn read_answer(operation: &str, answer: Message) -> Result<Box<RawValue>, Failure> {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&answer.payload) {
         return Err(refused(operation, &error));

@@ -1,4 +1,4 @@
-//! `completion`: a script that lets a shell complete commands and flags.
+//! `completion`: prints a shell completion script.
 
 use std::io::Write;
 

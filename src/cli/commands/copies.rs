@@ -1,4 +1,4 @@
-//! `replicas`, `consistency`, `on-loss`: what the ring keeps to with its copies.
+//! `replicas`, `consistency`, `on-loss`, `default-ttl` and `read-from`: ring-wide settings.
 
 use std::time::Duration;
 

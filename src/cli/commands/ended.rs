@@ -1,4 +1,4 @@
-//! `ended`: says for a node whose process has died that it is over.
+//! `ended`: revokes the lease of a node whose process has died, so that failover starts at once.
 
 use std::path::PathBuf;
 
@@ -30,11 +30,11 @@ pub(in crate::cli) struct EndedArgs {
     client: ClientArgs,
 }
 
-/// Its JSON.
+/// The command's JSON output.
 #[derive(Serialize)]
 struct EndedAnswer {
     node: Option<NodeName>,
-    /// Whether its lease has ended by this.
+    /// Whether this command revoked the lease.
     ended: bool,
 }
 
@@ -42,7 +42,7 @@ pub(super) async fn ended(args: EndedArgs) -> Done {
     let path = args.life_file.display();
     let unread = |error| Failure::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
     let mut told = EndedAnswer { node: None, ended: false };
-    // A start that failed leaves no file.
+    // A node that failed to start leaves no file.
     let life = if args.life_file.exists() {
         let Some(mut file) = LifeFile::left(&args.life_file)? else {
             return Err(Failure::new(

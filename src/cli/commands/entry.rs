@@ -1,6 +1,6 @@
-//! The commands of the cache's table, about one entry each: `get`, `set`, `incr` and all the others.
+//! The single-key commands from the cache's command table: `get`, `set`, `incr` and the rest.
 //!
-//! In: arguments, of those that the command's row takes. Out: one request, as any plain client sends it; and its answer, by what is in it.
+//! Each command sends one plain JSON request, and chooses its output from the fields of the response.
 
 use std::io::Read;
 use std::time::Duration;
@@ -19,9 +19,9 @@ use crate::cache::MAX_TTL_SECONDS;
 use crate::cache::table::{Spec, Takes};
 use crate::types::{Consistency, Decimal};
 
-/// More than any server's `max_payload` lets through, and no reason to fill the memory.
+/// Exceeds any server's `max_payload`, and only bounds memory use.
 const STDIN_MAX_BYTES: u64 = 64 * 1024 * 1024;
-/// What an answer about an entry shows first; everything else follows.
+/// Fields that are shown first, in this order. All others follow.
 const SHOWN_FIRST: [&str; 13] = [
     "key",
     "found",
@@ -38,7 +38,7 @@ const SHOWN_FIRST: [&str; 13] = [
     "consistency",
 ];
 
-/// One command about one entry.
+/// A parsed single-key command.
 pub(in crate::cli) struct EntryCommand {
     spec: &'static Spec,
     shorthand: Option<Shorthand>,
@@ -98,7 +98,7 @@ impl FromArgMatches for EntryCommand {
         let missing = || clap::Error::new(clap::error::ErrorKind::MissingSubcommand);
         let (name, given) = matches.subcommand().ok_or_else(missing)?;
         let (spec, shorthand) = entry_args::find(name).ok_or_else(missing)?;
-        // What a row does not take is not there.
+        // Arguments that the command does not define are read as absent.
         let text = |name: &str| given.try_get_one::<String>(name).ok().flatten().cloned();
         let span = |name: &str| given.try_get_one::<Duration>(name).ok().flatten().copied();
         let is_set = |name: &str| given.try_get_one::<bool>(name).ok().flatten().copied().unwrap_or(false);
@@ -127,14 +127,14 @@ impl FromArgMatches for EntryCommand {
     }
 }
 
-/// A time to live: a duration, or a number of seconds.
+/// Parses a TTL: a duration or a number of seconds.
 pub(super) fn ttl(text: &str) -> Result<Duration, String> {
-    // Capitals and years as people mean them, which the usual reader takes for months, and for a quarter of a day more.
+    // `humantime` reads `M` as months, which users rarely mean. Its years have 365.25 days, so `10y` is clamped below.
     if text.trim_end().ends_with('M') {
         return Err("the unit M is ambiguous: use 5m for minutes or 5months for months".to_owned());
     }
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    // On the wire 0 means none: what is to be forgotten at once would stay for ever.
+    // On the wire 0 means no expiry, so an entry meant to expire at once would never expire.
     let ttl = seconds.or_else(|| humantime::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
     let ttl =
         ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
@@ -169,13 +169,13 @@ fn unwritable(error: serde_json::Error) -> Failure {
     Failure::internal("cannot encode the request", error)
 }
 
-/// Shows an answer by what is in it.
+/// Prints a response according to the fields that it contains.
 fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
     let key = printable(&args.key);
     let absent = ["found", "exists", "touched", "persisted"];
     let is_absent =
         absent.iter().try_fold(false, |so_far, name| Ok::<_, Failure>(so_far || is(answer, name, "false")?))?;
-    // What is stored needs no entry before it.
+    // A command that stores a value succeeds without a previous entry.
     let is_absent = is_absent && args.spec.takes != Takes::Value;
     if output.json {
         output.line(answer.get())?;
@@ -227,7 +227,7 @@ fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
         return output.line(&format!("'{key}' did not exist"));
     }
     if args.spec.takes == Takes::Value {
-        // There was no entry before.
+        // There was no previous entry to print.
         return Ok(());
     }
     let fields: Map<String, Value> = serde_json::from_str(answer.get())
@@ -251,7 +251,7 @@ fn whereabouts(answer: &RawValue) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// The value's JSON text: what was given where that is JSON, else a JSON string of it.
+/// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
 pub(super) fn value(given: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, Failure> {
     let text = if given == "-" { read(stdin)? } else { given.to_owned() };
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
@@ -271,7 +271,7 @@ pub(super) fn value(given: &str, stdin: impl Read, must_be_json: bool) -> Result
     to_raw_value(text).map_err(|error| Failure::internal("cannot encode the value", error))
 }
 
-/// All of it, less one line end.
+/// Reads all of stdin and removes one trailing newline.
 fn read(stdin: impl Read) -> Result<String, Failure> {
     let unreadable = |why: String| Failure::new(Code::Usage, format!("cannot read the value from stdin: {why}"));
     let mut bytes = Vec::new();
@@ -290,7 +290,7 @@ fn read(stdin: impl Read) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// One line per field, the best known first; also those that a newer node knows and this program does not.
+/// One row per field, well-known fields first. Includes unknown fields from newer nodes.
 fn details(fields: &Map<String, Value>) -> Table {
     let mut table = Table::default();
     let known = SHOWN_FIRST.iter().filter_map(|name| fields.get_key_value(*name));

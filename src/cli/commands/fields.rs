@@ -1,4 +1,4 @@
-//! The fields of a node's answer, as the JSON text that they came as.
+//! Reads the fields of a node's response as raw JSON text.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -17,18 +17,18 @@ pub(super) fn is(answer: &RawValue, name: &str, text: &str) -> Result<bool, Fail
     Ok(field(answer, name)?.is_some_and(|value| value.get() == text))
 }
 
-/// A JSON value for people: texts without their quotes.
+/// Formats a JSON value for display, with strings unquoted.
 pub(super) fn shown(value: &RawValue) -> String {
     serde_json::from_str::<String>(value.get()).unwrap_or_else(|_| value.get().to_owned())
 }
 
-/// The bytes of a value that came as base64, as values do that are neither JSON nor text.
+/// Decodes a base64 value. Values that are neither JSON nor text are sent as base64.
 pub(super) fn decoded(value: &RawValue) -> Result<Vec<u8>, Failure> {
     let bytes = BASE64_STANDARD.decode(shown(value));
     bytes.map_err(|error| Failure::internal("the response contains invalid base64", error))
 }
 
-/// A field that an older node does not have.
+/// Deserialises a field that may be null, or absent from an older node's response.
 pub(super) fn known<T: DeserializeOwned>(answer: &RawValue, name: &str) -> Result<Option<T>, Failure> {
     let value = field(answer, name)?.map_or("null", RawValue::get);
     serde_json::from_str(value).map_err(|error| Failure::internal("unexpected response format", error))

@@ -1,4 +1,4 @@
-//! `journal`: what happened to the ring, and why.
+//! `journal`: shows the ring's past events and their causes.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ impl JournalArgs {
     async fn query(&self) -> Result<JournalQuery, Failure> {
         let (mut key_hash, mut partitions) = (KeyHash::default(), PartitionCount::DEFAULT);
         if self.key.is_some() {
-            // The bucket knows that also where no node is left.
+            // Read the settings from the bucket, which works even if no node is running.
             let overview = self.client.admin().await?.overview(Duration::ZERO).await?;
             (key_hash, partitions) = (overview.key_hash.parse().unwrap_or_default(), overview.partition_count);
         }
@@ -91,7 +91,7 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
         loop {
             tokio::time::sleep(FOLLOW_EVERY).await;
             match write_all(&journal, &mut query, &mut output).await {
-                // NATS may be restarted meanwhile, or the stream made anew.
+                // NATS may restart, or the stream may be recreated, while following.
                 Err(Stop::Failed(Failure { code: Code::Nats | Code::NotFound, .. })) => {}
                 written => _ = written?,
             }
@@ -103,7 +103,8 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
     }
 }
 
-/// How many there were. Leaves the query behind what was written: by the time, which holds in a stream that is made anew, too.
+/// Prints all matching entries and returns their number. Advances the query past them by time, which stays valid if the
+/// stream is recreated.
 async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> Done<usize> {
     let (mut next, mut written) = (query.clone(), 0);
     loop {

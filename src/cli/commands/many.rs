@@ -1,4 +1,4 @@
-//! `mget`, `mset`, `mdelete`: many keys in one request.
+//! `mget`, `mset` and `mdelete`: several keys in one batch request.
 
 use clap::Args;
 use serde::Deserialize;
@@ -55,7 +55,7 @@ struct Answers {
     answers: Vec<Box<RawValue>>,
 }
 
-/// Sends several commands in one request; their answers, in their order.
+/// Sends the commands in one batch and returns their responses in order.
 pub(super) async fn ask(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<Vec<Box<RawValue>>, Failure> {
     let answer = client.ask("batch", json!({ "commands": commands }).to_string()).await?;
     let answers: Answers =
@@ -63,7 +63,7 @@ pub(super) async fn ask(client: &ClientArgs, commands: Vec<serde_json::Value>) -
     Ok(answers.answers)
 }
 
-/// Shows each answer, and fails where one of them is an error.
+/// Prints each response, and fails if any of them is an error.
 fn show(
     output: &mut Output,
     (keys, answers): (&[&str], &[Box<RawValue>]),

@@ -1,4 +1,4 @@
-//! `drain`, `cordon`, `uncordon`, `safe-to-stop`: what is done with one node.
+//! `drain`, `cordon`, `uncordon` and `safe-to-stop`: operations on one node.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ Examples:
   nats-ring safe-to-stop node-2 --json | jq -r '.reasons[].code'
   nats-ring safe-to-stop node-2 && nats-ring drain node-2";
 
-/// How often the elapsed time is drawn anew.
+/// Interval for redrawing the elapsed time.
 const REDRAW_EVERY: Duration = Duration::from_millis(200);
 
 #[derive(Args)]
@@ -134,7 +134,7 @@ pub(super) async fn drain(args: DrainArgs) -> Done {
     }
 }
 
-/// Writes each step as it comes; on a terminal, the time as well.
+/// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.
 async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> Done {
     let began = BootClock.now();
     let mut progress = Progress { node, left: 0, of: 0 };
@@ -170,7 +170,6 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
     }
 }
 
-/// Where a drain is.
 struct Progress<'a> {
     node: &'a NodeName,
     left: usize,
@@ -188,7 +187,7 @@ impl Progress<'_> {
     }
 }
 
-/// To the tenth of a second.
+/// Formats a duration to a tenth of a second.
 fn shown(elapsed: Duration) -> String {
     format!("{:.1} s", elapsed.as_secs_f64())
 }

@@ -1,7 +1,8 @@
-//! The commands that ask or change a ring that runs, over NATS alone: they need no node's address and start none.
+//! The commands that query or change a running ring. They work over NATS, so they need no node's address and start no
+//! node.
 //!
-//! In: arguments. Out: text or JSON on stdout, and where it fails one line on stderr with an exit code of `exit`. One
-//! file per noun; `client` is what all share, `output` how they write.
+//! Results go to stdout as text or JSON. A failure prints one line to stderr and exits with a code from `exit`. There
+//! is one file per topic; `client` has the shared options and `output` the formatting.
 
 mod alerts;
 mod balance;
@@ -134,10 +135,10 @@ pub(super) enum ClientCommand {
     Completion(completion::CompletionArgs),
 }
 
-/// Runs one command to its end.
+/// Runs one command to completion.
 ///
 /// # Errors
-/// [`Failure`]: what did not work, with the exit code that tells.
+/// [`Failure`], with a message and an exit code.
 pub(super) fn run(command: ClientCommand) -> Result<(), Failure> {
     logging::start_if_asked()?;
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -1,7 +1,6 @@
-//! Where commands write: text for people or JSON for programs, in colour or not, to any writer.
+//! Command output: text or JSON, with or without colour, to any writer.
 //!
-//! In: lines, tables, progress, JSON. Out: bytes, or a [`Stop`]: whoever reads may have gone (`| head`), which is no
-//! failure.
+//! A failed write returns a [`Stop`]. A closed pipe, as with `| head`, stops the command but is not a failure.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -15,12 +14,11 @@ use crate::admin::AdminError;
 /// Erases the terminal's current line.
 const ERASE_LINE: &str = "\r\x1b[2K";
 
-/// Why a command ends before its end.
+/// Why a command stopped early.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// It failed.
     Failed(Failure),
-    /// Nobody reads its output any more.
+    /// The reader of the output has closed the pipe.
     PipeClosed,
 }
 
@@ -45,19 +43,19 @@ impl From<io::Error> for Stop {
     }
 }
 
-/// What every step of a command gives.
+/// The result of a command or one of its steps.
 pub(super) type Done<T = ()> = Result<T, Stop>;
 
-/// Text without what a terminal would obey: line ends and tabs stay.
+/// Escapes control characters, except newlines and tabs.
 pub(super) fn printable(text: &str) -> String {
     let is_harmless = |c: char| !c.is_control() || matches!(c, '\n' | '\t');
     text.chars().map(|c| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() }).collect()
 }
 
-/// The longest key of a table's row.
+/// Maximum length of a key in a table cell.
 const CELL_MAX_CHARS: usize = 80;
 
-/// The same as a part of one line: whatever would end it, or change the order in which it is read, is written out. What is long is cut.
+/// Like `one_line`, but truncates long text.
 pub(super) fn in_line(text: &str) -> String {
     match text.char_indices().nth(CELL_MAX_CHARS) {
         Some((end, _)) => one_line(&text[..end]) + "…",
@@ -65,9 +63,9 @@ pub(super) fn in_line(text: &str) -> String {
     }
 }
 
-/// Anybody's text, which can neither act on a terminal nor pass for another line.
+/// Escapes untrusted text so that it can neither control the terminal nor pass for another line.
 pub(super) fn one_line(text: &str) -> String {
-    // Marks that turn the direction of what follows them.
+    // Bidirectional text controls.
     let turns = |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_harmless = |c: char| !c.is_control() && !turns(c) && !matches!(c, '\u{2028}' | '\u{2029}');
     let shown = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
@@ -77,13 +75,13 @@ pub(super) fn one_line(text: &str) -> String {
 /// A command's output.
 pub(super) struct Output {
     to: Box<dyn Write>,
-    /// JSON is asked for.
+    /// Whether to print JSON.
     pub(super) json: bool,
-    /// Text is in colour.
+    /// Whether to use colour.
     pub(super) colour: bool,
-    /// Progress is drawn in one line, again and again.
+    /// Whether progress is redrawn in place.
     redraw: bool,
-    /// What that line shows at the moment.
+    /// The progress line currently on screen.
     drawn: String,
 }
 
@@ -100,12 +98,12 @@ impl Output {
         Self::to(Box::new(io::stdout()), json, colour, terminal)
     }
 
-    /// Any writer.
+    /// Writes to any writer.
     pub(super) fn to(to: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
         Self { to, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
     }
 
-    /// One line of text.
+    /// Prints one line.
     pub(super) fn line(&mut self, text: &str) -> Done {
         if !self.drawn.is_empty() {
             self.drawn.clear();
@@ -115,12 +113,12 @@ impl Output {
         Ok(self.to.flush()?)
     }
 
-    /// A value that somebody stored: on a terminal without what would act on it.
+    /// Prints a stored value. On a terminal, control characters are escaped.
     pub(super) fn value(&mut self, text: &str) -> Done {
         if self.redraw { self.line(&printable(text)) } else { self.line(text) }
     }
 
-    /// Bytes as they are, no line end after them.
+    /// Writes raw bytes, without a trailing newline.
     pub(super) fn bytes(&mut self, bytes: &[u8]) -> Done {
         self.to.write_all(bytes)?;
         Ok(self.to.flush()?)
@@ -133,7 +131,7 @@ impl Output {
         self.line(&text)
     }
 
-    /// How far something is: drawn over what it said before, or a line of its own where that is not possible.
+    /// Shows progress by overwriting the previous progress line, or on a new line if the output is not a terminal.
     pub(super) fn progress(&mut self, text: &str) -> Done {
         if !self.redraw {
             return self.line(text);
@@ -146,17 +144,17 @@ impl Output {
         Ok(())
     }
 
-    /// Whether [`Self::progress`] draws over what it said before: then it may also show what changes all the time.
+    /// Whether [`Self::progress`] overwrites its previous line, and so can be called frequently.
     pub(super) fn redraws(&self) -> bool {
         self.redraw
     }
 
-    /// The text in this style, where colours are wanted.
+    /// Applies the style if colour is enabled.
     pub(super) fn paint(&self, style: Style, text: &str) -> String {
         if self.colour { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }
 
-    /// Rows below their titles, in columns two spaces apart.
+    /// Prints a table, with two spaces between columns.
     pub(super) fn table(&mut self, table: &Table) -> Done {
         for line in table.lines(self.colour) {
             self.line(&line)?;
@@ -166,7 +164,7 @@ impl Output {
 }
 
 impl Drop for Output {
-    /// What follows on the terminal, such as why a command failed, begins on a line of its own.
+    /// Ends the progress line, so that later output such as an error starts on its own line.
     fn drop(&mut self) {
         if !self.drawn.is_empty() {
             let _ = writeln!(self.to).and_then(|()| self.to.flush());
@@ -174,7 +172,6 @@ impl Drop for Output {
     }
 }
 
-/// One cell.
 pub(super) struct Cell {
     text: String,
     style: Style,
@@ -182,12 +179,11 @@ pub(super) struct Cell {
 }
 
 impl Cell {
-    /// A number: to the right.
+    /// A right-aligned number.
     pub(super) fn number(number: impl std::fmt::Display) -> Self {
         Self { text: number.to_string(), style: Style::new(), right: true }
     }
 
-    /// The same cell in this style.
     pub(super) fn styled(self, style: Style) -> Self {
         Self { style, ..self }
     }
@@ -206,18 +202,18 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// An empty table below these titles.
+    /// Creates a table with a header row.
     pub(super) fn titled(titles: &[&str]) -> Self {
         let titles = titles.iter().map(|title| Cell::from(*title).styled(Style::new().dimmed())).collect();
         Self { rows: vec![titles] }
     }
 
-    /// One more row.
+    /// Appends a row.
     pub(super) fn row(&mut self, cells: Vec<Cell>) {
         self.rows.push(cells);
     }
 
-    /// As text. A title stands over its column's numbers as they do.
+    /// Renders the table. A column that contains numbers is right-aligned, including its header.
     fn lines(&self, colour: bool) -> Vec<String> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let cells = |column: usize| self.rows.iter().filter_map(move |row| row.get(column));
@@ -248,7 +244,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// What was written, to be looked at.
+    /// Captures output for assertions.
     #[derive(Clone, Default)]
     pub(in super::super) struct Written(Arc<Mutex<Vec<u8>>>);
 
@@ -273,7 +269,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A pipe whose reader has gone.
+    /// A pipe whose reader has closed it.
     struct Gone;
 
     impl Write for Gone {

@@ -1,4 +1,4 @@
-//! What was measured: how long answers took, and what became of requests that had none.
+//! Benchmark measurements: latency histograms and error counts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,21 +8,21 @@ use serde::Serialize;
 
 use super::load::BenchRequest;
 
-/// Three digits of every time are right.
+/// Significant digits of the recorded latencies.
 const DIGITS: u8 = 3;
-/// What takes longer counts as this long: an hour, in microseconds.
+/// Latencies are capped at one hour, in microseconds.
 const LONGEST_US: u64 = 3_600_000_000;
-/// So many different errors are told apart; of others only how many they were.
+/// Maximum distinct error messages. Further errors are counted together.
 const ERRORS_MAX: usize = 20;
 
-/// What an answer says.
+/// The outcome of a successful request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BenchAnswer {
     Done,
     NotFound,
 }
 
-/// Of all clients.
+/// The combined measurements of all clients.
 pub(super) struct Measurements {
     /// Microseconds.
     reads: Histogram<u64>,
@@ -32,13 +32,13 @@ pub(super) struct Measurements {
     pub(super) elapsed: Duration,
 }
 
-/// What is told, in JSON as it stands.
+/// The report, which is also the JSON output.
 #[derive(Debug, Serialize)]
 pub(super) struct Results {
     pub(super) seconds: f64,
     pub(super) reads: Option<Latencies>,
     pub(super) writes: Option<Latencies>,
-    /// Reads of what had been stored and was not there any more.
+    /// Reads that missed a key that had been stored.
     pub(super) not_found: u64,
     pub(super) errors: BTreeMap<String, u64>,
 }
@@ -81,7 +81,7 @@ impl Measurements {
         *self.errors.entry(error).or_default() += 1;
     }
 
-    /// Requests that had an answer.
+    /// Number of successful requests.
     pub(super) fn answered(&self) -> u64 {
         self.reads.len() + self.writes.len()
     }

@@ -1,4 +1,4 @@
-//! Makes requests as clients do: by the library, by plain NATS messages, or over HTTP.
+//! The benchmark's clients: the library, plain NATS messages, or HTTP.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +19,6 @@ use crate::client::{ClientError, RingClient};
 use crate::rpc::{Bus, subject};
 use crate::types::{Consistency, RingName};
 
-/// How long one answer may take.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -32,7 +31,7 @@ pub(in crate::cli) enum FrontKind {
     Http,
 }
 
-/// One of them, ready.
+/// A connected client of one kind.
 pub(super) enum BenchClient {
     Library(CacheClient),
     Nats { bus: Arc<dyn Bus>, ring: RingName, consistency: Option<Consistency> },
@@ -77,7 +76,7 @@ impl BenchClient {
         })
     }
 
-    /// Makes one request; what is written ends by itself after `ttl`.
+    /// Sends one request. A written entry expires after `ttl`.
     pub(super) async fn ask(
         &self,
         request: &BenchRequest,
@@ -119,7 +118,7 @@ impl BenchClient {
     }
 }
 
-/// Where the nodes say that they listen.
+/// The HTTP addresses that the nodes advertise.
 async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, Failure> {
     let overview = client.admin().await?.overview(Duration::ZERO).await?;
     let nodes: Vec<String> = overview.nodes.into_iter().filter_map(|node| node.http).collect();
@@ -129,7 +128,7 @@ async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, Failure> {
     Ok(nodes)
 }
 
-/// Seen from here, that address may be nobody's, or another ring's.
+/// Checks that the address reaches this ring. From this host it may be unreachable, or belong to another ring.
 async fn check(http: &Http, node: &str, client: &ClientArgs) -> Result<(), Failure> {
     let answer = http.get(node, "/stats").await;
     let ring = answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
@@ -171,7 +170,7 @@ fn read_json(payload: &[u8]) -> Result<BenchAnswer, String> {
     }
 }
 
-/// What an error's JSON says.
+/// Formats the message and code of a JSON error response.
 fn reason(body: &[u8]) -> String {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let of = |field: &str| body["error"][field].as_str().unwrap_or("not reported");

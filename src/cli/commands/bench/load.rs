@@ -1,22 +1,21 @@
-//! Which keys are asked for, how often each, and what is done with them.
+//! The benchmark's workload: its keys, their popularity and the share of writes.
 
 use bytes::Bytes;
 use rand::{Rng, RngExt};
 use rand_distr::{Distribution, Zipf};
 
-/// What all requests of one run are drawn from.
+/// Generates the requests of one run.
 #[derive(Clone)]
 pub(super) struct Workload {
-    /// No other run has these keys.
+    /// A random prefix, unique to this run.
     prefix: String,
     pub(super) keys: u64,
     pub(super) value: Bytes,
     write_percent: u32,
-    /// `None` where all keys are alike.
+    /// `None` for a uniform distribution.
     uneven: Option<Zipf<f64>>,
 }
 
-/// One request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum BenchRequest {
     Read(String),
@@ -24,7 +23,7 @@ pub(super) enum BenchRequest {
 }
 
 impl Workload {
-    /// Values are JSON texts of this size; an exponent of zero asks for all keys alike.
+    /// Values are JSON strings of `value_bytes`. An exponent of zero selects keys uniformly.
     pub(super) fn new(keys: u64, value_bytes: usize, write_percent: u32, exponent: f64) -> Self {
         let value = format!("\"{}\"", "x".repeat(value_bytes.saturating_sub(2))).into();
         let uneven = if exponent > 0.0 { Zipf::new(keys as f64, exponent).ok() } else { None };
@@ -32,15 +31,15 @@ impl Workload {
         Self { prefix, keys, value, write_percent, uneven }
     }
 
-    /// The key of this number, from 0.
+    /// The key with this index, from 0.
     pub(super) fn key(&self, number: u64) -> String {
         format!("{}{number}", self.prefix)
     }
 
-    /// Draws the next one.
+    /// Generates a random request.
     pub(super) fn draw(&self, rng: &mut impl Rng) -> BenchRequest {
         let number = match &self.uneven {
-            // Ranks begin with 1.
+            // Zipf ranks start at 1.
             Some(zipf) => zipf.sample(rng) as u64 - 1,
             None => rng.random_range(0..self.keys),
         };
@@ -49,7 +48,7 @@ impl Workload {
     }
 }
 
-/// An exponent as people write it.
+/// Parses a Zipf exponent.
 pub(super) fn exponent(text: &str) -> Result<f64, String> {
     let number = text.parse::<f64>().ok().filter(|number| (0.0..=10.0).contains(number));
     number.ok_or_else(|| "expected a number from 0 to 10, such as 1.1".to_owned())
@@ -87,7 +86,7 @@ mod tests {
         let uneven = Workload::new(100, 10, 0, 1.0);
         let (keys, writes) = drawn(&uneven, 10_000);
         let first = keys[&uneven.key(0)];
-        // A harmonic series of 100 members adds up to 5.19.
+        // The first 100 terms of the harmonic series sum to 5.19.
         assert!((1_700..2_150).contains(&first) && first > 20 * keys[&uneven.key(90)], "{first}");
         assert_eq!(writes, 0);
     }

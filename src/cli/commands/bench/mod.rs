@@ -1,6 +1,6 @@
-//! `bench`: how fast a ring that runs answers, asked the way its clients ask.
+//! `bench`: measures the throughput and latency of a running ring through its client interfaces.
 //!
-//! `load` says which keys, and what is done with them; `front` asks; `run` keeps the pace; `figures` is what came of it.
+//! `load` generates requests, `front` sends them, `run` paces them and `figures` holds the measurements.
 
 mod figures;
 mod front;
@@ -33,7 +33,7 @@ Examples:
   nats-ring bench --writes 50 --consistency quorum --value-size 1000
   nats-ring bench --zipf 1.1 --keys 100000 --json | jq .reads.p99_ms";
 
-/// Largest key space: each key is stored before.
+/// Maximum number of keys. Every key is stored before measuring starts.
 const KEYS_MAX: u64 = 10_000_000;
 
 #[derive(Args)]
@@ -82,7 +82,7 @@ fn duration(text: &str) -> Result<Duration, String> {
     if duration.is_zero() { Err("expected a duration above zero, such as 10s".to_owned()) } else { Ok(duration) }
 }
 
-/// As `dev` prints one, or as `--http` takes it.
+/// Parses an address as `dev` prints it or as `--http` accepts it.
 fn address(text: &str) -> Result<String, &'static str> {
     match text.trim_start_matches("http://").trim_end_matches('/') {
         other if other.contains('/') => Err("expected host:port; bench does not support HTTPS"),

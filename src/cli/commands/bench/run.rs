@@ -1,8 +1,8 @@
-//! Keeps the pace: so many requests under way, or so many a second, each on time.
+//! Paces the benchmark, at a fixed concurrency or a fixed rate.
 //!
-//! At a rate, a request counts from when it was due. Where it had to wait for slow answers before it, its time shows that: otherwise one that
-//! takes a second would hide all that should have been sent meanwhile.
-#![allow(clippy::disallowed_methods)] // Time that decides nothing about the ring.
+//! At a fixed rate, latency is measured from when a request was due, so it includes waiting behind slow responses.
+//! Otherwise one slow response would hide all the requests that should have been sent meanwhile (coordinated omission).
+#![allow(clippy::disallowed_methods)] // Benchmark timing does not affect the ring's decisions.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,16 +19,16 @@ use super::figures::Measurements;
 use super::front::BenchClient;
 use super::load::{BenchRequest, Workload};
 
-/// How long the entries outlive the measuring.
+/// How long the entries outlive the measurement.
 const TTL_MORE: Duration = Duration::from_secs(300);
 const TELL_EVERY: Duration = Duration::from_millis(500);
-/// Requests under way while the keys are stored.
+/// Concurrent requests while the keys are stored.
 const FILL_AT_ONCE: usize = 128;
 
-/// How many requests, and for how long.
+/// The concurrency, rate and duration of a run.
 pub(super) struct BenchPace {
     pub(super) in_flight: u32,
-    /// A second; `None` is as many as are answered.
+    /// Requests per second; `None` for as many as possible.
     pub(super) rate: Option<u32>,
     pub(super) duration: Duration,
 }
@@ -51,14 +51,15 @@ pub(super) async fn fill(front: &BenchClient, load: &Workload, duration: Duratio
     filled.map_err(|error| Failure::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
 }
 
-/// Asks for as long as the pace says; figures of all requests.
+/// Sends requests for the duration of the run and returns their measurements.
 pub(super) async fn measure(
     front: &BenchClient,
     load: &Workload,
     pace: &BenchPace,
     tell: Tell<'_>,
 ) -> Done<Measurements> {
-    // One for all, made before the clock runs: histograms are large, and the time that they take would count as the ring's.
+    // Shared by all clients and created before the clock starts: histograms are large, and allocating them would count
+    // as the ring's latency.
     let figures = RefCell::new(
         Measurements::new().map_err(|error| Failure::internal("cannot create the latency histograms", error))?,
     );
@@ -74,7 +75,7 @@ pub(super) async fn measure(
     Ok(figures.into_inner())
 }
 
-/// One request after the other, until the time is over.
+/// Sends requests one at a time until the run ends.
 async fn client(
     front: &BenchClient,
     load: &Workload,
@@ -102,7 +103,7 @@ async fn client(
     }
 }
 
-/// Waits for `work`, and says now and then how far it is.
+/// Awaits `work` and reports its progress periodically.
 async fn telling<T>(work: impl Future<Output = T>, tell: Tell<'_>, text: impl Fn() -> String) -> Done<T> {
     let mut every = tokio::time::interval(TELL_EVERY);
     tokio::pin!(work);

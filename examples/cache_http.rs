@@ -1,13 +1,13 @@
-//! The cache and its HTTP inside a program of one's own, beside routes that use it as a library.
+//! Embeds the cache and its HTTP API in your own program, next to routes that use the cache as a library.
 //!
-//! NATS first (`nats-server -js`), then:
+//! Start NATS (`nats-server -js`), then run:
 //! ```sh
 //! cargo run --example cache_http
 //! curl localhost:8080/square/12         # computed, then from the cache, wherever in the ring that is
 //! curl 'localhost:8080/cache/owner?key=square:12'
 //! ```
-//! The NATS server is the first argument, else `NATS_URL`, else `nats://localhost:4222`; where HTTP listens the second,
-//! else `127.0.0.1:8080`. Ctrl-C hands the cache's entries over to the other nodes and ends it.
+//! The first argument is the NATS URL (default: `NATS_URL`, or `nats://localhost:4222`). The second is the HTTP address
+//! (default: `127.0.0.1:8080`). Ctrl-C hands the entries off to the other nodes and exits.
 #![allow(clippy::print_stdout)]
 
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 
 const TTL: Duration = Duration::from_secs(60);
 
-/// A route of one's own: computes once per minute and key, whichever process is asked.
+/// An application route. It caches each result for a minute, shared by all processes.
 async fn square(
     State(cache): State<CacheClient>,
     Path(number): Path<u32>,
@@ -56,7 +56,7 @@ async fn main() -> Result<(), BoxError> {
     let listener = nats_ring::http::bind(address).await?;
     let address = listener.local_addr()?;
 
-    // A node of the cache. Each process needs a name of its own: its port tells them apart here.
+    // Start a cache node. Each process needs a unique name, so use its port.
     let nats = Connections::open(&nats).await?;
     let node = NodeName::new(format!("web-{}", address.port()))?;
     let limits = Limits::within_payload(nats.max_payload());
@@ -73,7 +73,7 @@ async fn main() -> Result<(), BoxError> {
     tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
     let sweeper = tokio::spawn(Arc::clone(&cache).keep_sweeping());
 
-    // Its HTTP below /cache, the program's own beside it.
+    // Serve the cache's API under /cache, next to the application's routes.
     let client = CacheClient::new(Arc::new(ring.clone()), limits);
     let front = Arc::new(Front { ring: ring.clone(), cache, metrics });
     let app = axum::Router::new()
@@ -83,7 +83,7 @@ async fn main() -> Result<(), BoxError> {
     ring.ready().await?;
     println!("listening on http://{address}");
 
-    // HTTP goes on until the node has left: requests for what has moved are passed on.
+    // Keep serving HTTP until the node has left. Requests for moved partitions are forwarded.
     let leaving = ring.clone();
     let ended = async move {
         tokio::select! {

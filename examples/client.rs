@@ -1,11 +1,11 @@
-//! A client of the cache that is no node of it: routes to owners in one hop, over one connection.
+//! A cache client that is not a node. It sends each request directly to the owner, over one connection.
 //!
-//! NATS first (`nats-server -js`), and a cache on it if you like (`cargo run -- --node node-1`, `make run`). Then:
+//! Start NATS (`nats-server -js`) and optionally a cache (`cargo run -- --node node-1` or `make run`), then run:
 //! ```sh
 //! cargo run --example client
 //! ```
-//! The NATS server is the first argument, else `NATS_URL`, else `nats://localhost:4222`. Where nobody serves the cache
-//! there, it starts a node of its own to talk to.
+//! The first argument is the NATS URL (default: `NATS_URL`, or `nats://localhost:4222`). If no node is serving the
+//! cache, the example starts one.
 #![allow(clippy::print_stdout)]
 
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use nats_ring::{
     BoxError, Bytes, ClientError, ConnectOptions, Connections, NodeBuilder, NodeName, Ring, RingClient, RingName,
 };
 
-/// The cache that the program serves where it is not told otherwise.
+/// The default ring name of `nats-ring`.
 const RING: &str = "cache-platform";
 const KEYS: [&str; 3] = ["user:1", "user:2", "user:3"];
 
-/// A client, if there is such a ring and somebody owns its keys.
+/// Connects a client. Returns `None` if the ring does not exist or a key has no owner.
 async fn connect(nats: &Connections) -> Result<Option<RingClient>, BoxError> {
     match RingClient::connect(nats, RingName::new(RING)?).await {
         Ok(client) => Ok(KEYS.iter().all(|key| client.node_for(key).is_some()).then_some(client)),
@@ -57,7 +57,7 @@ async fn main() -> Result<(), BoxError> {
         }
     };
 
-    // The cache's own client works over a RingClient as over a node.
+    // `CacheClient` works the same over a `RingClient` as over a node.
     let cache = CacheClient::new(Arc::new(client.clone()), Limits::within_payload(nats.max_payload()));
     for key in KEYS {
         let value = Bytes::from(format!("\"value of {key}\""));

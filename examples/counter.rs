@@ -1,11 +1,11 @@
-//! Counters by key, whose state moves along with their partitions: not one increment is lost while nodes come and go.
+//! Per-key counters whose state moves with their partitions, so no increment is lost as nodes join and leave.
 //!
-//! NATS first (`nats-server -js`), then:
+//! Start NATS (`nats-server -js`), then run:
 //! ```sh
 //! cargo run --example counter
 //! ```
-//! The NATS server is the first argument, else `NATS_URL`, else `nats://localhost:4222`. While it runs, any NATS client can
-//! count along: `nats req counters.add '{"key":"shared"}'`.
+//! The first argument is the NATS URL (default: `NATS_URL`, or `nats://localhost:4222`). While the example runs, any
+//! NATS client can increment a counter: `nats req counters.add '{"key":"shared"}'`.
 #![allow(clippy::print_stdout)]
 
 use std::collections::HashMap;
@@ -22,7 +22,7 @@ const KEYS: usize = 100;
 
 type Counts = HashMap<String, u64>;
 
-/// Counts per key, kept by the partition they belong to.
+/// The counters, grouped by partition.
 #[derive(Default)]
 struct Counters {
     partitions: Mutex<HashMap<PartitionId, Counts>>,
@@ -37,12 +37,12 @@ impl Counters {
 
 #[async_trait]
 impl Service for Counters {
-    /// Owned from now on, not yet served. What was handed over is there already, by `restore`.
+    /// Called before the partitions are served. `restore` has already loaded any handed-off state.
     async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
         Ok(())
     }
 
-    /// `Handoff`: the state is asked for next. `Lost`: another node may own it already, nothing may be written.
+    /// After `Handoff`, `snapshot` is called next. After `Lost`, another node may be the owner, so do not write.
     async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
         Ok(())
     }
@@ -91,7 +91,7 @@ async fn start(nats: &Connections, name: &str) -> Result<Ring, BoxError> {
     Ok(ring)
 }
 
-/// Adds one to each of the keys in turn, `times` over, some at a time; how often that was acknowledged.
+/// Increments every key `times` times, with several requests in flight. Returns the number acknowledged.
 async fn increment(ring: &Ring, times: usize) -> Result<usize, CallError> {
     let additions = (0..times * KEYS).map(|number| async move {
         let key = format!("key-{}", number % KEYS);
@@ -119,7 +119,7 @@ async fn main() -> Result<(), BoxError> {
     let mut acknowledged = increment(&one, 3).await?;
     println!("{acknowledged} increments from node-1");
 
-    // From two nodes at once, while one node comes and another leaves.
+    // Increment from two nodes concurrently, while one node joins and another leaves.
     let three = tokio::spawn({
         let nats = nats.clone();
         async move { start(&nats, "node-3").await }

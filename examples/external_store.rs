@@ -1,14 +1,14 @@
-//! A database that refuses a writer which lost its partition: the fencing token, compared in SQL.
+//! Compares fencing tokens in SQL, so that a database rejects writes from a former owner.
 //!
-//! NATS first (`nats-server -js`), then:
+//! Start NATS (`nats-server -js`), then run:
 //! ```sh
 //! cargo run --example external_store
 //! ```
-//! The NATS server is the first argument, else `NATS_URL`, else `nats://localhost:4222`.
+//! The first argument is the NATS URL (default: `NATS_URL`, or `nats://localhost:4222`).
 //!
-//! Node-1 has begun a write, has just made sure that the key is its own, and freezes, as a process does in a paused virtual
-//! machine. Its lease runs out, node-2 takes over and writes. Then node-1 wakes up and goes on where it was. No check of
-//! its own could have helped; the table of tokens does.
+//! Node-1 starts a write, checks that it owns the key, and then freezes, as in a paused virtual machine. Its lease
+//! expires, and node-2 takes over and writes. Node-1 then resumes its write. No local check could prevent this, but the
+//! token table rejects it.
 #![allow(clippy::print_stdout)]
 
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -23,7 +23,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 use tokio::sync::{mpsc, oneshot};
 
 const RING: &str = "external-store";
-/// So short that nobody waits for long; three seconds is the default.
+/// Shorter than the default of three seconds, to keep the example quick.
 const LEASE: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -36,7 +36,7 @@ const SCHEMA: &str = "
     CREATE TABLE accounts (key TEXT PRIMARY KEY, balance TEXT NOT NULL, epoch INTEGER NOT NULL);
 ";
 
-/// Changes a row exactly where the token is admitted: a later generation or epoch, or the very owner seen last.
+/// Changes a row only if the token is admitted: it has a later generation or epoch, or is the token seen last.
 const ADMIT: &str = "
     INSERT INTO tokens (partition, ring, generation, epoch, incarnation) VALUES (?1, ?2, ?3, ?4, ?5)
     ON CONFLICT (partition) DO UPDATE
@@ -52,7 +52,7 @@ const WRITE: &str = "
     ON CONFLICT (key) DO UPDATE SET balance = excluded.balance, epoch = excluded.epoch
 ";
 
-/// The database that all nodes share. SQLite in this process stands for a server of its own.
+/// The database that all nodes share. In-process SQLite stands in for a database server.
 struct Store(Mutex<Connection>);
 
 impl Store {
@@ -62,7 +62,7 @@ impl Store {
         Ok(Self(Mutex::new(database)))
     }
 
-    /// Does `work` in one transaction if the token is admitted; whether it was.
+    /// Runs `work` in a transaction if the token is admitted. Returns whether it was.
     fn fenced(
         &self,
         partition: PartitionId,
@@ -92,15 +92,15 @@ impl Store {
 /// Keeps balances in the store.
 struct Accounts {
     store: Arc<Store>,
-    /// Freezes the node in the middle of `set-slowly` until something comes.
+    /// If set, `set-slowly` freezes the node until this channel receives a message.
     freeze: Option<Mutex<Receiver<()>>>,
-    /// What became of each write.
+    /// Reports the outcome of each write.
     outcomes: mpsc::Sender<String>,
 }
 
 #[async_trait]
 impl Service for Accounts {
-    /// The first thing an owner does: from here on the store refuses whoever came before.
+    /// Registers the new token first, so that the store rejects all earlier owners from now on.
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         for Grant { partition, token, .. } in grants {
             if !self.store.fenced(*partition, token, |_| Ok(()))? {
@@ -120,7 +120,7 @@ impl Service for Accounts {
             return Err(ServiceError::new("not_owner", "this node no longer owns the partition"));
         }
         if let (Some(freeze), "set-slowly") = (&self.freeze, request.operation.as_str()) {
-            // Blocks the only thread of this node's runtime: nothing of it turns, no heartbeat is sent.
+            // Blocks the only thread of this node's runtime, which stops all its tasks, including heartbeats.
             let _ = freeze.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(LIMIT);
         }
         let key = String::from_utf8_lossy(&request.key).into_owned();
@@ -142,7 +142,7 @@ async fn start(nats: ConnectOptions, name: &str, accounts: Accounts) -> Result<R
     Ok(ring)
 }
 
-/// A node with a thread, a runtime and connections of its own, so that it can freeze by itself.
+/// Starts a node with its own thread, runtime and connections, so that it can freeze independently.
 async fn start_apart(nats: ConnectOptions, accounts: Accounts) -> Result<Ring, BoxError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (started, ring) = oneshot::channel();
@@ -150,10 +150,10 @@ async fn start_apart(nats: ConnectOptions, accounts: Accounts) -> Result<Ring, B
         runtime.block_on(async move {
             let node = start(nats, "node-1", accounts).await;
             let running = node.as_ref().ok().cloned();
-            // Whoever asked has an answer or has gone.
+            // Fails only if the caller has gone.
             let _ = started.send(node);
             if let Some(ring) = running {
-                // How it ends is asked by whoever shuts it down.
+                // The caller of `shutdown` gets the result.
                 let _ = ring.wait().await;
             }
         });
@@ -161,7 +161,7 @@ async fn start_apart(nats: ConnectOptions, accounts: Accounts) -> Result<Ring, B
     ring.await?
 }
 
-/// A key that the given node owns, once both own their share.
+/// Waits until the partitions are balanced, and returns a key that `node` owns.
 async fn key_of(node: &Ring, other: &Ring) -> Result<String, BoxError> {
     let half = usize::from(node.shape().partitions.get()) / 2;
     let shared = async {

@@ -1,12 +1,14 @@
-//! A service that writes to a store of its own, and lets that store refuse a writer that lost its partition.
+//! A service that writes to an external store, which uses fencing tokens to reject a former owner.
 //!
 //! `cargo run --example fenced_writer -- --node writer-1 --sink 127.0.0.1:9000 [--nats URL] [--ring NAME] [--lease 3s]`
 //!
-//! `nats req fenced-writer.write '{"key":"a","value":1}'` reaches the owner of key `a`. It connects to the sink, says
-//! `{"ask":…}` and waits for the line `go`, which stands for whatever may take long before a write; then it sends
-//! `{"partition":…,"token":{…},"value":…}`, and the sink answers `{"accepted":true}` or `{"accepted":false}`. No check on
-//! this side can know that the process was not frozen after it: so the token goes along, and the sink keeps the highest
-//! one per partition and refuses what `FencingToken::admits` does not admit.
+//! `nats req fenced-writer.write
+//! '{"key":"a","value":1}'` reaches the owner of key `a`. The owner connects to the sink, sends `{"ask":…}` and waits for the line `go`,
+//! which represents any delay before a write. It then sends `{"partition":…,"token":{…},"value":…}`, and the sink
+//! replies `{"accepted":true}` or `{"accepted":false}`.
+//!
+//! The process can freeze after any local check, so every write carries the token. The sink keeps the highest token per
+//! partition, and rejects a write unless `FencingToken::admits` accepts it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// How long the sink may take altogether.
+/// Timeout for the whole exchange with the sink.
 const SINK_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Parser)]
@@ -51,7 +53,7 @@ fn failed(error: impl std::fmt::Display) -> ServiceError {
 }
 
 impl FencedWriter {
-    /// One write, under the token of the grant it was begun with; answers whether the sink took it.
+    /// Writes a value with the grant's token. Returns whether the sink accepted it.
     async fn write(&self, grant: &Grant, value: &Value) -> Result<bool, ServiceError> {
         let mut sink = BufReader::new(TcpStream::connect(&self.sink).await.map_err(failed)?);
         if !grant.is_current() {

@@ -1,11 +1,11 @@
-//! So many requests a minute for each caller, counted by all processes of a service together.
+//! Limits each caller's requests per minute, counted across all processes of a service.
 //!
-//! NATS first (`nats-server -js`), then:
+//! Start NATS (`nats-server -js`), then run:
 //! ```sh
 //! cargo run --example rate_limiter
 //! for i in 1 2 3 4 5 6; do curl -i -H 'x-api-key: ann' localhost:8083/hello; done
 //! ```
-//! The sixth is answered with 429. The NATS server is the first argument, where HTTP listens the second.
+//! The sixth request gets a 429. The first argument is the NATS URL, and the second is the HTTP address.
 #![allow(clippy::print_stdout)]
 
 use std::time::Duration;
@@ -26,7 +26,7 @@ const WINDOW: Duration = Duration::from_secs(60);
 
 async fn limited(State(cache): State<CacheClient>, request: Request, next: Next) -> Response {
     let caller = request.headers().get("x-api-key").and_then(|key| key.to_str().ok()).unwrap_or("anonymous");
-    // A new counter ends a minute after the first request; those that follow leave its end as it is.
+    // The counter expires a minute after the first request. Later requests do not extend its TTL.
     let counted = cache.add(Bytes::from(format!("calls:{caller}")), Decimal::from(1), Some(WINDOW)).await;
     match counted {
         Ok(calls) if calls.value > Decimal::from(MOST) => {
@@ -34,7 +34,7 @@ async fn limited(State(cache): State<CacheClient>, request: Request, next: Next)
                 .into_response()
         }
         Ok(_) => next.run(request).await,
-        // Better let some through than nobody.
+        // Fail open: admitting too many requests is better than rejecting all.
         Err(error) => {
             println!("could not count the request: {error}");
             next.run(request).await

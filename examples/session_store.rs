@@ -1,6 +1,7 @@
-//! The sessions of a web service: any process answers for any of them, and they outlive the process that made them.
+//! A session store for a web service. Any process can serve any session, and sessions outlive the process that created
+//! them.
 //!
-//! NATS first (`nats-server -js`), then in two terminals:
+//! Start NATS (`nats-server -js`), then run in two terminals:
 //! ```sh
 //! cargo run --example session_store -- nats://localhost:4222 127.0.0.1:8081
 //! cargo run --example session_store -- nats://localhost:4222 127.0.0.1:8082
@@ -10,7 +11,7 @@
 //! id=$(curl -sX POST localhost:8081/login/ann)
 //! curl localhost:8082/visit/$id
 //! ```
-//! A session ends half an hour after it was used last. Ctrl-C hands what a process holds over to the other one.
+//! A session expires 30 minutes after its last use. Ctrl-C hands a process's sessions off to the other process.
 #![allow(clippy::print_stdout, clippy::disallowed_methods)]
 
 use std::time::Duration;
@@ -23,7 +24,7 @@ use nats_ring::{BoxError, CacheNode, CallError, ConnectOptions, NodeBuilder, Nod
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Whatever belongs to a visitor.
+/// A visitor's session data.
 #[derive(Serialize, Deserialize)]
 struct Session {
     user: String,
@@ -58,7 +59,7 @@ async fn main() -> Result<(), BoxError> {
         tokio::net::TcpListener::bind(arguments.next().unwrap_or_else(|| "127.0.0.1:8081".to_owned())).await?;
     let address = listener.local_addr()?;
 
-    // Each process needs a name of its own: its port tells them apart here.
+    // Each process needs a unique name, so use its port.
     let name = NodeName::new(format!("web-{}", address.port()))?;
     let node = CacheNode::start(NodeBuilder::new(nats, RingName::new("sessions")?, name), 64 << 20).await?;
     let sessions: Sessions = node.map("session").with_ttl(Duration::from_secs(30 * 60));

@@ -1,15 +1,15 @@
-//! Background work by partition: the jobs of a partition run where it is owned, one after the other, each of them once,
-//! while nodes come and go.
+//! Background jobs sharded by partition. A partition's jobs run on its owner, in order and once each, as nodes join and
+//! leave.
 //!
-//! NATS first (`nats-server -js`), then:
+//! Start NATS (`nats-server -js`), then run:
 //! ```sh
 //! cargo run --example sharded_worker
 //! ```
-//! The NATS server is the first argument, else `NATS_URL`, else `nats://localhost:4222`.
+//! The first argument is the NATS URL (default: `NATS_URL`, or `nats://localhost:4222`).
 //!
-//! A partition that is handed over takes its waiting jobs along: `on_release` lets the running job end, `snapshot` and
-//! `restore` carry the rest, `on_own` goes on. After a crash, what waited at that node would be gone: keep jobs that must
-//! survive that in a store, and let it compare the token (`examples/external_store.rs`).
+//! Queued jobs move with a handoff: `on_release` waits for the running job, `snapshot` and `restore` transfer the
+//! queue, and `on_own` resumes it. A crash loses the node's queued jobs. To survive crashes, keep jobs in a store that
+//! checks the fencing token (`examples/external_store.rs`).
 #![allow(clippy::print_stdout)]
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -31,7 +31,7 @@ const JOBS: usize = 600;
 const QUEUE_MAX: usize = 1000;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Who ran a job.
+/// Where and at which epoch a job ran.
 #[derive(Clone, PartialEq, Eq)]
 struct Run {
     node: NodeName,
@@ -39,7 +39,7 @@ struct Run {
     epoch: Epoch,
 }
 
-/// What the jobs do to the world: here, an entry each.
+/// The jobs' side effects: one record per run.
 #[derive(Default)]
 struct Ledger {
     runs: Mutex<BTreeMap<String, Vec<Run>>>,
@@ -82,7 +82,7 @@ impl Worker {
         Arc::clone(locked(&self.queues).entry(partition).or_default())
     }
 
-    /// Runs the partition's jobs until it is stopped, which it is between two of them.
+    /// Runs the partition's jobs until stopped. A stop takes effect only between jobs.
     async fn work(node: NodeName, ledger: Arc<Ledger>, queue: Arc<Queue>, grant: Grant, stop: CancellationToken) {
         loop {
             let more = queue.more.notified();
@@ -91,7 +91,7 @@ impl Worker {
                 Some(job) => {
                     tokio::time::sleep(JOB).await;
                     if !grant.is_current() {
-                        return; // Lost: another node may own it by now.
+                        return; // Ownership was lost, and another node may have it by now.
                     }
                     ledger.enter(job, Run { node: node.clone(), partition: grant.partition, epoch: grant.epoch() });
                 }
@@ -115,7 +115,7 @@ impl Service for Worker {
         Ok(())
     }
 
-    /// On return nothing runs for these partitions any more.
+    /// Returns only once no job of these partitions is running.
     async fn on_release(&self, grants: &[Grant], _: Release) -> Result<(), BoxError> {
         let ending: Vec<_> = grants.iter().filter_map(|grant| locked(&self.running).remove(&grant.partition)).collect();
         ending.iter().for_each(|(stop, _)| stop.cancel());
@@ -171,7 +171,7 @@ async fn submit(ring: &Ring, jobs: std::ops::Range<usize>) -> Result<(), BoxErro
     Ok(())
 }
 
-/// Each job once, and all that ran of a partition in one epoch at one node.
+/// Checks that each job ran once, and that each partition ran on only one node per epoch.
 fn check(ledger: &Ledger) -> Result<String, BoxError> {
     let runs = locked(&ledger.runs);
     let mut owners: HashMap<(PartitionId, Epoch), NodeName> = HashMap::new();
@@ -196,7 +196,7 @@ async fn main() -> Result<(), BoxError> {
     let one = start(&nats, "node-1", &ledger).await?;
     submit(&one, 0..JOBS / 2).await?;
 
-    // Both come and go while jobs wait and run.
+    // One node joins and another leaves while jobs are queued and running.
     let two = start(&nats, "node-2", &ledger).await?;
     submit(&two, JOBS / 2..JOBS).await?;
     one.shutdown().await?;

@@ -1,11 +1,11 @@
-//! Three nodes of a cache in one process, over one pair of connections; one leaves, and every key stays where a read finds
-//! it.
+//! Runs three cache nodes in one process, over one pair of connections. One node leaves, and every key remains
+//! readable.
 //!
-//! NATS first (`nats-server -js`), then:
+//! Start NATS (`nats-server -js`), then run:
 //! ```sh
 //! cargo run --example three_nodes_embedded
 //! ```
-//! The NATS server is the first argument, else `NATS_URL`, else `nats://localhost:4222`.
+//! The first argument is the NATS URL (default: `NATS_URL`, or `nats://localhost:4222`).
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ fn shares(ring: &Ring) -> BTreeMap<NodeName, usize> {
     shares
 }
 
-/// Waits until so many nodes share the partitions evenly; then says who owns how many.
+/// Waits until the partitions are balanced across `nodes` nodes, and describes the distribution.
 async fn evenly_shared(ring: &Ring, nodes: usize) -> Result<String, BoxError> {
     let even = async {
         loop {
@@ -71,7 +71,7 @@ async fn main() -> Result<(), BoxError> {
     }
     println!("{KEYS} keys set through node-1");
 
-    // From now on nothing is asked of it; what it holds moves first.
+    // Node-2 hands off its entries before it leaves.
     two.shutdown().await?;
     println!("node-2 has left; partitions: {}", evenly_shared(&three, 2).await?);
 

@@ -1,10 +1,10 @@
-//! A database of one's own behind the cache: counters are read from it once, and written to it later, many writes in one.
+//! A custom backing store. Counters are loaded from it once, and written back later in batches.
 //!
-//! NATS first (`nats-server -js`), then:
+//! Start NATS (`nats-server -js`), then run:
 //! ```sh
 //! cargo run --example write_behind
 //! ```
-//! The NATS server is the first argument. The database is a map here, and its lock stands for a transaction.
+//! The first argument is the NATS URL. A map stands in for the database, and its lock for a transaction.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 #[derive(Default)]
 struct Tables {
     views: BTreeMap<String, i64>,
-    /// Who may write for a partition, and how far all before have come.
+    /// For each partition, the owner that may write and the last version written.
     turns: BTreeMap<PartitionId, (Turn, Version)>,
     queries: usize,
     transactions: usize,
@@ -56,7 +56,7 @@ impl Writer for Database {
         };
         let values = writes.iter().enumerate().map(typed).collect::<Result<Vec<_>, _>>()?;
         let mut tables = self.0.lock().await;
-        // This refuses an owner that hung, and was replaced meanwhile.
+        // Reject an owner that stalled and was replaced meanwhile.
         if tables.turns.get(&turn.partition).is_none_or(|(current, _)| *current != turn) {
             return Err(WriteError::Over);
         }
@@ -88,7 +88,7 @@ async fn main() -> Result<(), BoxError> {
     for _ in 0..500 {
         node.cache().increment("views:home".into(), 1, None).await?;
     }
-    // The last node writes out what still waits.
+    // The last node flushes pending writes on shutdown.
     node.shutdown().await?;
 
     let Tables { views, queries, transactions, .. } = &*database.0.lock().await;

@@ -1,20 +1,20 @@
-//! Text files as people save them: with a byte-order mark, or in an encoding that is not UTF-8.
+//! Reads user-edited text files, which may have a byte-order mark or the wrong encoding.
 
 use std::path::Path;
 
 const MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// The text of a file, without a mark at its begin.
+/// Reads a UTF-8 file, without its byte-order mark.
 ///
 /// # Errors
-/// What is wrong with it, and what to do.
+/// A message that describes the problem and how to fix it.
 pub(crate) fn read(file: &Path) -> Result<String, String> {
     let bytes = std::fs::read(file).map_err(|error| format!("{error}; check the path"))?;
     decoded(bytes)
 }
 
 fn decoded(mut bytes: Vec<u8>) -> Result<String, String> {
-    // Of UTF-16 every second byte is zero in most texts, with a mark or without.
+    // Most UTF-16 text contains NUL bytes, which detects it even without a byte-order mark.
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.contains(&0) {
         return Err("the file is encoded as UTF-16: save it as UTF-8".to_owned());
     }

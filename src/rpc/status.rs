@@ -1,123 +1,123 @@
-//! What a node says of itself where the ring's records do not: copies it makes, what it does while suspended, what partitions
-//! wait for.
+//! Node status that the ring's records do not hold: replica catch-up, suspension, and partitions waiting after a loss.
 //!
-//! In: what the node sees at that moment. Out: JSON, the same words in every answer: of HTTP, of `<ring>.stats` and
-//! `<ring>.ring`, and of `<ring>.node.<node>.<incarnation>.status`, which operators ask of each node. Times are spans from now.
+//! The same JSON fields appear in responses over HTTP, on `<ring>.stats` and `<ring>.ring`, and on
+//! `<ring>.node.<node>.<incarnation>.status`, which operators query on each node. Times are durations from now.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{NodeName, PartitionId};
 
-/// So many copies, and so many partitions that wait, are listed one by one.
+/// Maximum number of learners, and of waiting partitions, that are listed individually.
 pub const LISTED_MAX: usize = 64;
 
-/// A node that is brought up to date.
+/// Progress of a learner: a replica that is catching up.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LearnerStatus {
-    /// Which.
+    /// The learner's node.
     pub node: NodeName,
-    /// Whether it has everything, and waits to be counted in.
+    /// Whether the learner has all writes and is waiting to join the in-sync set.
     pub caught_up: bool,
-    /// Bytes of the copy made for it so far; zero where it needs none.
+    /// Bytes transferred by the full sync so far; zero if no full sync is needed.
     pub copied_bytes: u64,
-    /// Of about how many; `None` where no copy was begun, or its service does not say.
+    /// Estimated size of the full sync; `None` if none has started or the service gives no estimate.
     pub total_bytes: Option<u64>,
-    /// How fast that went; `None` where it cannot be told.
+    /// Transfer rate so far; `None` if unknown.
     pub bytes_per_second: Option<u64>,
-    /// What is left, at that rate; `None` where it cannot be told.
+    /// Estimated time remaining at that rate; `None` if unknown.
     pub remaining_seconds: Option<f64>,
 }
 
-/// What a node does whose lease ran out without anybody having evicted it.
+/// Status of a node whose lease has expired but which has not been evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Suspended {
-    /// Whether it answers for partitions that have copies, with what all of these confirm.
+    /// Whether the node still serves partitions that have followers, with all followers confirming each request.
     pub serves_with_copies: bool,
-    /// For how much longer, without a further heartbeat; 0 where it does not.
+    /// How much longer it may do so without a successful heartbeat; 0 if it is not serving.
     pub remaining_seconds: f64,
 }
 
-/// What is waited for.
+/// The event that a lost partition is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WaitsFor {
-    /// That a set which may merely be cut off can go on no more: then the partition starts empty, by itself.
+    /// The time when the old in-sync set, which may only be isolated, can no longer serve. The partition then starts
+    /// empty automatically.
     EmptyStart,
-    /// That operators accept the loss; for ever.
+    /// An operator's acceptance of the loss. There is no timeout.
     Acceptance,
 }
 
-/// Why a partition of which every copy is lost has no owner yet.
+/// Why a partition that has lost all its replicas has no owner yet.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Waits {
-    /// For what.
+    /// The awaited event.
     #[serde(rename = "for")]
     pub what: WaitsFor,
-    /// Who had the copies.
+    /// The nodes that held the replicas.
     pub lost: Vec<NodeName>,
-    /// For how much longer; `None`: until it is told otherwise.
+    /// Remaining wait; `None` if it lasts until an operator acts.
     pub remaining_seconds: Option<f64>,
-    /// What an operator can do.
+    /// Suggested action for the operator.
     pub hint: String,
 }
 
 impl Waits {
-    /// Until it starts empty, in so many seconds.
+    /// A wait that ends with an empty start in `remaining_seconds`.
     pub fn until_empty_start(lost: Vec<NodeName>, remaining_seconds: f64) -> Self {
         let hint =
             "the partition then starts empty automatically; run 'nats-ring on-loss wait' to prevent that".to_owned();
         Self { what: WaitsFor::EmptyStart, lost, remaining_seconds: Some(remaining_seconds), hint }
     }
 
-    /// Until operators accept the loss.
+    /// A wait that ends when an operator accepts the loss.
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
         let hint = "run 'nats-ring on-loss accept' to start the partition empty; its data will be lost".to_owned();
         Self { what: WaitsFor::Acceptance, lost, remaining_seconds: None, hint }
     }
 }
 
-/// A partition that waits.
+/// A partition that is waiting after the loss of all its replicas.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// Which.
+    /// The partition.
     pub partition: PartitionId,
-    /// For what.
+    /// The reason for the wait.
     #[serde(flatten)]
     pub waits: Waits,
 }
 
-/// A copy that an owner makes.
+/// Progress of one learner of one partition.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CopyStatus {
-    /// Of which partition.
+    /// The partition.
     pub partition: PartitionId,
-    /// Its owner.
+    /// The partition's owner, which sends the data.
     pub from: NodeName,
-    /// Whom it is made for, and how far it is.
+    /// The learner and its progress.
     #[serde(flatten)]
     pub learner: LearnerStatus,
 }
 
-/// Copies under way, counted together.
+/// Aggregate progress of the learners that have not caught up.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct CopiesUnderWay {
-    /// How many: nodes that are brought up to date on a partition, and have not caught up.
+    /// Number of such learners. A node counts once per partition.
     pub learners: usize,
-    /// Bytes of them so far.
+    /// Bytes transferred so far.
     pub copied_bytes: u64,
-    /// Of about how many, of those that were begun.
+    /// Estimated total size of the full syncs that have started.
     pub total_bytes: u64,
-    /// How fast, all together.
+    /// Combined transfer rate.
     pub bytes_per_second: u64,
-    /// What is left of those that were begun, at that rate; `None` where it cannot be told.
+    /// Estimated time to finish the started full syncs at that rate; `None` if unknown.
     pub remaining_seconds: Option<f64>,
-    /// The first of them, those that were begun before those that wait their turn.
+    /// The first few learners, running transfers before queued ones.
     pub listed: Vec<CopyStatus>,
 }
 
 impl CopiesUnderWay {
-    /// All of these that have not caught up; so many are listed.
+    /// Aggregates the learners that have not caught up, listing at most `listed_max`.
     pub fn of(copies: impl IntoIterator<Item = CopyStatus>, listed_max: usize) -> Self {
         let mut listed: Vec<CopyStatus> = copies.into_iter().filter(|copy| !copy.learner.caught_up).collect();
         let mut all = Self { learners: listed.len(), ..Self::default() };
@@ -132,7 +132,7 @@ impl CopiesUnderWay {
         all.estimated()
     }
 
-    /// Those of several nodes together.
+    /// Merges the reports of several nodes, listing at most `listed_max` learners.
     pub fn together(several: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
         let mut all = Self::default();
         for one in several {
@@ -155,43 +155,43 @@ impl CopiesUnderWay {
     }
 }
 
-/// Seconds, to a tenth.
+/// Rounds to one decimal place.
 fn tenths(seconds: f64) -> f64 {
     (seconds * 10.0).round() / 10.0
 }
 
-/// What a node answers an operator who asks how it is.
+/// A node's response to a status request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StatusAnswer {
-    /// Who answers.
+    /// The responding node.
     pub node: NodeName,
-    /// Its start.
+    /// The start number of its incarnation.
     pub start: u64,
-    /// `joining`, `active`, `suspended`, `draining`, `left`.
+    /// One of `joining`, `active`, `suspended`, `draining` and `left`.
     pub phase: String,
-    /// Why it is not ready; `None` when it is.
+    /// Why the node is not ready; `None` if it is ready.
     pub not_ready: Option<String>,
-    /// What it does while it is suspended; `None` where it is not.
+    /// Details of the suspension; `None` if the node is not suspended.
     pub suspended: Option<Suspended>,
-    /// Copies that it makes for others.
+    /// Progress of the learners of this node's partitions.
     pub copies_under_way: CopiesUnderWay,
-    /// How many partitions wait, as it sees the ring.
+    /// Number of waiting partitions in this node's view of the ring.
     pub waiting_partitions: usize,
-    /// The first of them.
+    /// The first few waiting partitions.
     pub waiting: Vec<Waiting>,
 }
 
 impl StatusAnswer {
-    /// As an answer's payload.
+    /// Encodes the status as a JSON payload.
     pub fn encode(&self) -> Bytes {
         // Plain data: serialising it cannot fail.
         serde_json::to_vec(self).unwrap_or_default().into()
     }
 
-    /// From an answer's payload.
+    /// Decodes a response payload.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a description if the payload is not a valid status.
     pub fn decode(payload: &[u8]) -> Result<Self, String> {
         serde_json::from_slice(payload).map_err(|error| format!("cannot decode the node's response: {error}"))
     }

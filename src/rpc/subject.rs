@@ -1,8 +1,8 @@
-//! The subjects of a ring.
+//! Builds and parses the NATS subjects of a ring.
 
 use crate::types::{NodeId, NodeName, PartitionId, RingName};
 
-/// Queue group of everything that any of several nodes may answer.
+/// Queue group for requests that any node may handle.
 pub const QUEUE: &str = "nats-ring";
 const KEYED: &str = "key";
 const PARTITION: &str = "p";
@@ -12,18 +12,18 @@ pub fn entry(ring: &RingName, operation: &str) -> String {
     format!("{ring}.{operation}")
 }
 
-/// `<ring>.key.>`: any node, as [`entry`]; the key stands in the subject. A server's subject mapping can turn such a
-/// subject into that of the partition.
+/// `<ring>.key.>`: like [`entry`], but with the key in the subject. A NATS subject mapping can rewrite such a subject
+/// to the partition's subject.
 pub fn keyed(ring: &RingName) -> String {
     format!("{ring}.{KEYED}.>")
 }
 
-/// `<ring>.key.<operation>.*`, for people: what stands for the key.
+/// `<ring>.key.<operation>.*`, for display. The wildcard represents the key.
 pub fn keyed_operation(ring: &RingName, operation: &str) -> String {
     format!("{ring}.{KEYED}.{operation}.*")
 }
 
-/// Whether the subject ought to have a key behind the operation.
+/// Whether the subject's form requires a key after the operation.
 pub fn wants_key(subject: &str) -> bool {
     let mut tokens = subject.split('.').skip(1);
     tokens.next() == Some(KEYED) && tokens.next().is_some()
@@ -34,27 +34,27 @@ pub(crate) fn is_plain(subject: &str) -> bool {
     subject.split('.').count() == 2
 }
 
-/// `<ring>.p.<partition>.>`: the partition's owner, with the key in the subject or without.
+/// `<ring>.p.<partition>.>`: the partition's owner. The subject may include the key.
 pub fn partition(ring: &RingName, partition: PartitionId) -> String {
     format!("{ring}.{PARTITION}.{partition}.>")
 }
 
-/// A subject that a subscription with a wildcard at its end gets; what stands in for the wildcard means nothing.
+/// Returns a concrete subject that matches a pattern ending in `>`. The substituted token has no meaning.
 pub fn any_of(pattern: &str) -> String {
     pattern.replace('>', "nop")
 }
 
-/// What a plain client asks for, as the subject says it.
+/// The operation and key in the subject of a plain client's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Asked<'a> {
-    /// What to do.
+    /// The operation name.
     pub operation: &'a str,
-    /// The key, where the subject has it: it may have dots.
+    /// The key, if the subject includes one. It may contain dots.
     pub key: Option<&'a str>,
 }
 
-/// Reads `<ring>.<operation>`, `<ring>.key.<operation>.<key>`, `<ring>.p.<partition>.<operation>` and
-/// `<ring>.p.<partition>.<operation>.<key>`. A ring's name has no dots.
+/// Parses `<ring>.<operation>`, `<ring>.key.<operation>.<key>`, `<ring>.p.<partition>.<operation>` and
+/// `<ring>.p.<partition>.<operation>.<key>`. Ring names contain no dots.
 pub fn asked(subject: &str) -> Asked<'_> {
     let (_, rest) = subject.split_once('.').unwrap_or(("", subject));
     let rest = match rest.split_once('.') {
@@ -68,38 +68,38 @@ pub fn asked(subject: &str) -> Asked<'_> {
     }
 }
 
-/// `<ring>.node.<node>.<incarnation>`: everything between nodes, with an [`Intent`] behind it.
+/// `<ring>.node.<node>.<incarnation>`: the prefix of all node-to-node subjects. An [`Intent`] token follows it.
 pub fn node(ring: &RingName, id: &NodeId) -> String {
     node_start(ring, &id.node, &id.incarnation.token())
 }
 
-/// The same, of an incarnation that is known by its token.
+/// Like `node`, given the incarnation's token.
 pub fn node_start(ring: &RingName, node: &NodeName, incarnation: &str) -> String {
     [ring.as_str(), ".node.", node.as_str(), ".", incarnation].concat()
 }
 
-/// Whether a subscription of this pattern is a node's own.
+/// Whether the pattern subscribes to the subjects of exactly one node.
 pub(crate) fn is_of_one_node(pattern: &str) -> bool {
     let tokens: Vec<&str> = pattern.split('.').collect();
     matches!(tokens[..], [ring, "node", node, incarnation, _] if ![ring, node, incarnation].contains(&"*"))
 }
 
-/// Whether requests to this subject come by the thousand, and may share messages where its reader agrees.
+/// Whether this is a high-volume subject whose requests may be bundled, if the receiver supports bundles.
 pub(crate) fn takes_bundles(subject: &str) -> bool {
     subject.ends_with(".call") || subject.ends_with(".copy")
 }
 
-/// `<ring>.node.identity`: every node, whatever its lease; which ring it is.
+/// `<ring>.node.identity`: every node replies with its ring's identity, whatever the state of its lease.
 pub(crate) fn identity(ring: &RingName) -> String {
     [ring.as_str(), ".node.identity"].concat()
 }
 
-/// `<ring>.node.health`: what each node tells all others of its load and alerts.
+/// `<ring>.node.health`: each node broadcasts its load and alerts here.
 pub(crate) fn health(ring: &RingName) -> String {
     [ring.as_str(), ".node.health"].concat()
 }
 
-/// Everything that nodes of the ring answer, as patterns: these operations, keys and partitions in subjects, and each other.
+/// Patterns for every subject that the ring serves: `operations`, and the key, partition and node subjects.
 pub(crate) fn all(ring: &RingName, operations: &[&str]) -> Vec<String> {
     let below = [KEYED, PARTITION, "node"].map(|token| format!("{ring}.{token}.>"));
     operations.iter().map(|operation| entry(ring, operation)).chain(below).collect()
@@ -110,32 +110,32 @@ pub fn last_token(subject: &str) -> &str {
     subject.bytes().rposition(|byte| byte == b'.').map_or(subject, |dot| &subject[dot + 1..])
 }
 
-/// What a message on a node's subject is for: its last token.
+/// The type of a message on a node's subject, given by the last token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     /// A routed request.
     Call,
-    /// A routed request that may have been executed before. Who does not know what was executed does not know this
-    /// either, and stays silent: releases before named requests.
+    /// A routed request that may already have been executed. Versions without deduplication do not recognise this token
+    /// and ignore the request, so they cannot execute it twice.
     Again,
     /// A chunk of a partition's state.
     Chunk,
     /// An offer to take a partition over.
     Offer,
-    /// What the copies of a partition say to each other.
+    /// A replication message.
     Copy,
-    /// An offer to take over a partition whose copy is there already.
+    /// A handoff offer to a node that already has a replica.
     Switch,
-    /// A leaving node asks to be forgotten.
+    /// A leave notification.
     Farewell,
-    /// An operator asks the node to give everything away and end.
+    /// An operator's request to drain the node.
     Drain,
-    /// An operator asks the node how it is.
+    /// An operator's request for the node's status.
     Status,
 }
 
 impl Intent {
-    /// The token.
+    /// The subject token of this intent.
     pub fn token(self) -> &'static str {
         match self {
             Self::Call => "call",
@@ -150,12 +150,12 @@ impl Intent {
         }
     }
 
-    /// The subject for it, of a node whose subject this is.
+    /// Appends this intent's token to a node's subject.
     pub fn at(self, node: &str) -> String {
         [node, ".", self.token()].concat()
     }
 
-    /// From the token.
+    /// Parses a subject token.
     pub fn parse(token: &str) -> Option<Self> {
         let between_nodes =
             [Self::Call, Self::Again, Self::Chunk, Self::Offer, Self::Copy, Self::Switch, Self::Farewell];

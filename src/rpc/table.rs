@@ -1,4 +1,4 @@
-//! Who owns which partition, as far as this process knows: read by every request, written as claims are seen.
+//! The routing table: this process's view of partition owners. Every request reads it, and observed claims update it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,25 +12,25 @@ use crate::types::{Epoch, NodeId, PartitionCount, PartitionId, ReadFrom, RingNam
 /// The owner of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// Who.
+    /// The owning node.
     pub owner: NodeId,
-    /// At which epoch.
+    /// The epoch of its claim.
     pub epoch: Epoch,
-    /// Its node subject.
+    /// The owner's node subject.
     pub subject: Arc<str>,
 }
 
-/// A partition that nobody can serve for now, because every copy of it is lost.
+/// A partition that is unavailable because all its replicas are lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Loss {
-    /// Who had the copies, in words.
+    /// The nodes that held the replicas, formatted for messages.
     pub(crate) with: String,
-    /// When it starts empty; `None`: once operators accept the loss.
+    /// When the partition starts empty; `None` if an operator must accept the loss first.
     pub(crate) until: Option<Time>,
 }
 
 impl Loss {
-    /// What its callers are told.
+    /// The error message for callers.
     fn reason(&self, now: Time) -> String {
         let Self { with, until } = self;
         match until {
@@ -52,12 +52,12 @@ impl Loss {
 struct Shared {
     rows: RwLock<Versioned>,
     lost: RwLock<BTreeMap<PartitionId, Loss>>,
-    /// Whether there are any: read by every request that finds no owner here.
+    /// Whether `lost` is non-empty. Lets requests that have no local owner skip the lock.
     any_lost: AtomicBool,
-    /// Who answers reads where a request does not say: its place in [`ReadFrom::ALL`].
+    /// The default read preference, as an index into [`ReadFrom::ALL`].
     reads_from: AtomicUsize,
-    /// Whoever waits is woken in the order they came, for a simulated run to be the same each time. (A
-    /// `tokio::sync::watch` wakes its receivers in random order.)
+    /// Wakes waiters in FIFO order, which keeps simulations deterministic. `tokio::sync::watch` wakes its receivers in
+    /// random order.
     changed: Notify,
 }
 
@@ -73,7 +73,7 @@ impl Shared {
     }
 }
 
-/// Waits for changes of a table.
+/// A subscription to changes of a routing table.
 #[derive(Debug)]
 pub struct RouteChanges {
     shared: Arc<Shared>,
@@ -81,7 +81,8 @@ pub struct RouteChanges {
 }
 
 impl RouteChanges {
-    /// Waits until the table is not what it was when this was made, or last returned, or was told.
+    /// Waits for an update since the subscription was created, this method last returned, or `mark_unchanged` was
+    /// called.
     pub async fn changed(&mut self) {
         loop {
             let changed = self.shared.changed.notified();
@@ -93,13 +94,13 @@ impl RouteChanges {
         }
     }
 
-    /// What changed so far counts no longer.
+    /// Marks all updates so far as seen.
     pub fn mark_unchanged(&mut self) {
         self.seen = self.shared.read().version;
     }
 }
 
-/// All routes; cheap to clone, all clones see the same.
+/// The routes of all partitions. Clones are cheap and share the same state.
 #[derive(Debug, Clone)]
 pub struct RouteTable {
     ring: RingName,
@@ -107,7 +108,7 @@ pub struct RouteTable {
 }
 
 impl RouteTable {
-    /// A table that knows nothing.
+    /// Creates a table with no routes.
     pub fn new(ring: RingName, partitions: PartitionCount) -> Self {
         let rows = vec![None; usize::from(partitions.get())];
         let shared = Shared {
@@ -120,18 +121,16 @@ impl RouteTable {
         Self { ring, shared: Arc::new(shared) }
     }
 
-    /// Who answers reads at *eventual* where a request does not say.
+    /// The default read preference at `eventual` consistency.
     pub(crate) fn reads_from(&self) -> ReadFrom {
         ReadFrom::ALL.get(self.shared.reads_from.load(Ordering::Relaxed)).copied().unwrap_or_default()
     }
 
-    /// As operators want it.
     pub(crate) fn set_reads_from(&self, from: ReadFrom) {
         let place = ReadFrom::ALL.iter().position(|known| *known == from);
         self.shared.reads_from.store(place.unwrap_or(usize::MAX), Ordering::Relaxed);
     }
 
-    /// Whose it is.
     pub(crate) fn ring(&self) -> &RingName {
         &self.ring
     }
@@ -141,7 +140,7 @@ impl RouteTable {
         self.shared.read().rows.get(partition.index()).cloned().flatten()
     }
 
-    /// Notes owners, all at once.
+    /// Applies the ownership changes atomically and wakes subscribers.
     pub fn update(&self, changes: impl IntoIterator<Item = (PartitionId, Option<(NodeId, Epoch)>)>) {
         let mut table = self.shared.rows.write().unwrap_or_else(PoisonError::into_inner);
         for (partition, owner) in changes {
@@ -158,14 +157,14 @@ impl RouteTable {
         self.shared.changed.notify_waiters();
     }
 
-    /// Notes which partitions nobody can serve, in place of those noted before.
+    /// Replaces the set of lost partitions.
     pub(crate) fn set_lost(&self, lost: BTreeMap<PartitionId, Loss>) {
         let any = !lost.is_empty();
         *self.shared.lost.write().unwrap_or_else(PoisonError::into_inner) = lost;
         self.shared.any_lost.store(any, Ordering::Relaxed);
     }
 
-    /// Why nobody can serve this partition before `deadline`, where that is so.
+    /// Returns the reason if the partition is lost and will still be unavailable at `deadline`.
     pub(crate) fn lost(&self, partition: PartitionId, now: Time, deadline: Time) -> Option<String> {
         if !self.shared.any_lost.load(Ordering::Relaxed) {
             return None;
@@ -182,8 +181,7 @@ impl RouteTable {
         rows.filter_map(|(number, row)| Some((PartitionId::new(number), row.as_ref()?.epoch))).collect()
     }
 
-    /// Waits until every one of these partitions is known at this epoch or a later one. No longer waits for whoever has
-    /// dropped the future.
+    /// Waits until each of these partitions has a route at the given epoch or later. Cancel safe.
     pub async fn reached(&self, epochs: &[(PartitionId, Epoch)]) {
         let mut changes = self.subscribe();
         while !self.knows(epochs) {
@@ -198,7 +196,7 @@ impl RouteTable {
         })
     }
 
-    /// To wait for a change.
+    /// Subscribes to later updates.
     pub fn subscribe(&self) -> RouteChanges {
         RouteChanges { seen: self.shared.read().version, shared: Arc::clone(&self.shared) }
     }

@@ -1,7 +1,7 @@
-//! Many calls at once: one message to each owner, instead of one for each key.
+//! Batched calls: one message per owner instead of one per key.
 //!
-//! In: calls. Out: their outcomes, in the order of the calls. What its owner has not answered together with the others is called by itself, as if it
-//! had been from the beginning: because its partition has moved, because its answer was too large, or because nothing came.
+//! Results are returned in call order. A call that the batch did not complete, because its partition moved, its
+//! response was too large or no response arrived, continues as an individual call. Start at `Router::call_together`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,16 +26,16 @@ use super::trace::carried;
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, PartitionId};
 
-/// Calls of one message.
+/// Maximum number of calls in one message.
 const CALLS_MAX: usize = 1024;
-/// What goes around them.
+/// Bytes reserved for the envelope of a batch.
 const AROUND_BYTES: usize = 2048;
-/// Calls by themselves that run at a time.
+/// Maximum number of concurrent individual calls.
 const ALONE_AT_ONCE: usize = 64;
-/// What the answers to all calls may take together. Reads beyond are not made.
+/// Limit on the total size of the responses. Once it is exceeded, the remaining reads fail without being sent.
 const ANSWERS_MAX_BYTES: usize = 64 * 1024 * 1024;
 
-/// A message on its way, and the calls in it: their places, and their partitions.
+/// An encoded batch, with the index and partition of each call in it.
 struct Sent {
     calls: Vec<(usize, PartitionId)>,
     subject: String,
@@ -102,7 +102,8 @@ impl Router {
         result
     }
 
-    /// The messages to the owners elsewhere. A call that must not be sent again goes by itself: its answer has to come for sure.
+    /// Groups the calls into messages to remote owners. A call that must not be retried is left out, because a batch
+    /// may drop its response.
     fn messages(&self, asked: &[OneCall], calls: &mut [Call<'_>]) -> Vec<Sent> {
         let server = self.server();
         let mut owners: BTreeMap<Arc<str>, (Route, Vec<usize>)> = BTreeMap::new();
@@ -133,7 +134,7 @@ impl Router {
                     calls,
                 ));
             }
-            // One that cannot be written says so by itself.
+            // A call that cannot be encoded reports the error when it is sent individually.
             if let Some(frame) = self.frame(&mut calls[*place]) {
                 frames.add(&frame);
                 within.push(*place);
@@ -143,7 +144,7 @@ impl Router {
         messages
     }
 
-    /// A call as it would go by itself.
+    /// Encodes a call exactly as if it were sent individually.
     fn frame(&self, call: &mut Call<'_>) -> Option<Bytes> {
         let epoch = self.table().route(call.partition).map_or(Epoch::ZERO, |route| route.epoch);
         let now = self.now();
@@ -180,7 +181,7 @@ impl Router {
         Some(Sent { calls, subject: Intent::Call.at(&route.subject), payload })
     }
 
-    /// What came of each call in a message.
+    /// Sends a batch and returns the outcome of each call in it.
     async fn ask_together(&self, sent: &Sent, wait: Duration) -> Vec<Try> {
         let each = |tried: &dyn Fn() -> Try| sent.calls.iter().map(|_| tried()).collect::<Vec<_>>();
         let message = match self.bus().request(&sent.subject, Vec::new(), sent.payload.clone(), wait).await {
@@ -190,7 +191,7 @@ impl Router {
         };
         let frames = match open::<ReplyHead>(&message.payload) {
             Ok((ReplyHead::Ok { .. }, payload)) => read(&payload),
-            // Of a release before, or about to leave.
+            // The owner runs a version without batching, or is about to leave.
             Ok((ReplyHead::Service(error), _)) => return each(&|| Try::Again(error.message.clone())),
             Ok((ReplyHead::NotExecuted(reason), _)) => return each(&|| Try::Again(reason.clone())),
             Ok((ReplyHead::Overloaded(reason), _)) => return each(&|| refused(Refusal::Overloaded(reason.clone()))),

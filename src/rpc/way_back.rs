@@ -1,8 +1,9 @@
-//! Answers that go back the way their request came: by the node that a plain client reached.
+//! Reply relay: returns a response through the node that a plain client reached.
 //!
-//! An owner mostly answers a client directly. Where clients are in another account the server forbids to pass their reply subject on; and in
-//! a cluster an answer by a third server can be there before the client's new subscription is, and is lost. So the owner answers a subject
-//! of the node that was reached, which has the client's within.
+//! An owner normally replies to the client directly, which fails in two cases. If the client is in another account, the
+//! NATS server forbids forwarding its reply subject. In a cluster, a reply through a third server can arrive before the
+//! client's new subscription has propagated, and is lost. The owner then replies to a subject of the receiving node,
+//! which encodes the client's reply subject.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -13,32 +14,34 @@ use crate::types::{NodeId, PartitionId};
 
 const INTENT: &str = "back-";
 const UNHEARD: &str = "Nats-Ring-Unheard";
-/// Replies to other accounts, over gateways, and to the server itself: no client may name them in a message.
+/// Prefixes of reply subjects for other accounts, gateways and the server itself. Clients may not use them in a
+/// message.
 const RESERVED: [&str; 3] = ["_R_.", "_GR_.", "$"];
 
-/// Whether an answer to this client has to go by the node that it reached.
+/// Whether the response to this client must be relayed.
 pub(super) fn is_needed(bus: &dyn Bus, reply: &str) -> bool {
     bus.is_clustered() || RESERVED.iter().any(|prefix| reply.starts_with(prefix))
 }
 
-/// Where the owner of the partition answers, whose subject this is, so that the client gets it by `me`.
+/// Builds the subject on which the owner replies so that `me` can relay the response to `reply`.
 pub(super) fn by(me: &NodeId, owner_subject: &str, (partition, reply): (PartitionId, &str)) -> String {
     let ring = owner_subject.split('.').next().unwrap_or_default();
     let (start, client) = (me.incarnation.token(), BASE64.encode(reply));
     format!("{ring}.node.{}.{start}.{INTENT}{partition}-{client}", me.node)
 }
 
-/// Whether [`by`] made it.
+/// Whether the subject was built by [`by`].
 pub(super) fn leads_to_node(subject: &str) -> bool {
     super::subject::last_token(subject).starts_with(INTENT)
 }
 
-/// Marks the server's own word that nobody hears a subject, which it sends to where an answer was to go.
+/// The header that marks the NATS server's "no responders" status, which it sends to the reply subject.
 pub(super) fn unheard() -> (String, String) {
     (UNHEARD.to_owned(), "503".to_owned())
 }
 
-/// What a client gets for what came back: the owner's answer, or why there is none, which `lost` may know better.
+/// Converts a relayed message to the client's response. "No responders" becomes an error, with the reason from `lost`
+/// if it has one.
 pub(crate) fn to_client(client: String, message: Message, lost: impl FnOnce() -> Option<String>) -> Message {
     if message.headers.iter().any(|(name, _)| name == UNHEARD) {
         let reason = lost().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
@@ -47,7 +50,7 @@ pub(crate) fn to_client(client: String, message: Message, lost: impl FnOnce() ->
     Message { subject: client, reply: None, ..message }
 }
 
-/// Whom an answer is for that came by this token of the node's subject, and of which partition it is.
+/// Parses the last token of a relay subject into the partition and the client's reply subject.
 pub(crate) fn client(token: &str) -> Option<(PartitionId, String)> {
     let (partition, reply) = token.strip_prefix(INTENT)?.split_once('-')?;
     let reply = String::from_utf8(BASE64.decode(reply).ok()?).ok()?;

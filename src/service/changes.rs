@@ -1,4 +1,4 @@
-//! What the owner's service does with each change of a replicated partition, and what it may ask about the copies.
+//! The interface through which an owner's service replicates its changes and queries the state of the replicas.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,75 +8,77 @@ use futures::future::BoxFuture;
 use crate::replica::Change;
 use crate::types::{Consistency, NodeName, Version};
 
-/// How many copies a partition has.
+/// The replication state of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copies {
-    /// In sync, the owner's included; for what begins while the set changes, the smaller of both.
+    /// Number of in-sync replicas, including the owner's. While the set is changing, the smaller of the old and new
+    /// sizes.
     pub in_sync: usize,
-    /// Asked for, the owner's included.
+    /// The configured number of replicas, including the owner's.
     pub factor: usize,
-    /// What the ring's requests ask for where they do not say it.
+    /// The ring's default consistency level.
     pub consistency: Consistency,
 }
 
 impl Copies {
-    /// Of a partition that is not replicated.
+    /// The state of an unreplicated partition.
     pub const ONE: Self = Self { in_sync: 1, factor: 1, consistency: Consistency::Eventual };
 
-    /// Whether there are enough of them in sync.
+    /// Whether enough replicas are in sync for `level`.
     pub const fn suffice_for(&self, level: Consistency) -> bool {
         self.in_sync >= level.copies_needed(self.factor)
     }
 }
 
-/// The grant ended before all copies were known to have it: whether they have is not known.
+/// The grant ended before all in-sync replicas acknowledged the write. They may or may not have it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the partition changed owner before its replicas acknowledged the write")]
 pub struct NotCommitted;
 
-/// Where the changes of one partition in one grant go.
+/// The replication log of one partition for the duration of one grant.
 pub trait ChangeLog: fmt::Debug + Send + Sync {
-    /// Takes the next change: versions are of the grant's epoch and count 1, 2, 3, … Called under the service's own
-    /// lock, so that the order is that of the changes; returns at once.
+    /// Appends the next change, without blocking. Versions must have the grant's epoch and count 1, 2, 3, … Call this
+    /// under the service's own lock, so that changes are logged in the order they were applied.
     fn append(&self, change: Change);
 
-    /// How many copies there are now.
+    /// Returns the current replication state.
     fn copies(&self) -> Copies;
 
-    /// Waits until every copy in sync has everything up to `version`; with how many have it. There is no limit of time:
-    /// a copy that is silent leaves the set, and whoever asks has a deadline.
+    /// Waits until every in-sync replica has all changes up to `version`, and returns the replica count. There is no
+    /// timeout: an unresponsive replica is removed from the set, and the caller has its own deadline.
     ///
     /// # Errors
-    /// [`NotCommitted`] where the grant ended first.
+    /// [`NotCommitted`] if the grant ends first.
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>>;
 
-    /// Whether the copies lack so much that it takes the memory of others: a write then waits until they have it, at any consistency.
-    /// No, by default.
+    /// Whether the replicas lag so far that the backlog uses memory needed elsewhere. If so, writes wait for
+    /// replication at every consistency level. Defaults to false.
     fn is_far_ahead(&self) -> bool {
         false
     }
 
-    /// How long what is stored lives, where a request does not say; for ever, by default.
+    /// The TTL for writes that specify none. Defaults to no expiry.
     fn default_ttl(&self) -> Option<Duration> {
         None
     }
 
-    /// The same, where reads renew it; they do not, by default.
+    /// The default TTL if it is sliding, that is, renewed by reads. Defaults to `None`.
     fn sliding_ttl(&self) -> Option<Duration> {
         None
     }
 
-    /// A node of the ring that is of an earlier release, and would lose what that does not know; none by default.
+    /// Returns a node that runs an earlier version, and would lose data that its version does not support. Defaults to
+    /// `None`.
     fn outdated(&self) -> Option<NodeName> {
         None
     }
 
-    /// Asks every copy in sync, as of this call, whether it still follows this grant's epoch, and waits until all have said
-    /// so and have everything that was written before the call. Then nobody else had begun to own the partition when it was
-    /// made. There is no limit of time.
+    /// Waits until every replica that is in sync at the time of the call confirms that it still follows this grant's
+    /// epoch and has all earlier writes. Success proves that no other node owned the partition when the call was made.
+    /// There is no timeout.
     ///
     /// # Errors
-    /// [`NotCommitted`] where there is no other copy, one follows a later epoch, or the grant ended.
+    /// [`NotCommitted`] if there is no other replica, a replica follows a later epoch, or the grant ends.
     fn confirm(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
         Box::pin(std::future::ready(Err(NotCommitted)))
     }

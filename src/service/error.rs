@@ -1,45 +1,45 @@
-//! What a service says where it has no result, and how other errors become that: `?` works in [`Service::handle`](super::Service::handle).
+//! The error type of services, with conversions so that `?` works in [`Service::handle`](super::Service::handle).
 
 use std::fmt::Display;
 
 use super::BoxError;
 use crate::types::{ErrorCode, Executed};
 
-/// Code of a request for which too few copies are in sync: nothing was executed. Soon there may be more, so a router tries
-/// for a while.
+/// Error code: too few replicas are in sync, and the request was not executed. Routers retry for a while, because more
+/// may catch up soon.
 pub const NOT_ENOUGH_REPLICAS: &str = ErrorCode::NotEnoughReplicas.as_str();
-/// Code of a request whose outcome the service itself does not know.
+/// Error code: the service does not know whether the request took effect.
 pub const UNKNOWN: &str = ErrorCode::Unknown.as_str();
-/// Code of a request under the name of another one, which was executed: this one was not.
+/// Error code: the request ID was already used for a different request. This request was not executed.
 pub const REQUEST_ID_REUSED: &str = ErrorCode::RequestIdReused.as_str();
 
-/// A refusal or failure of a service, as its callers see it.
+/// A rejection or failure that a service returns to its caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[error("{message}")]
 pub struct ServiceError {
-    /// Short, stable, for programs: `bad_request`, `too_large`, …
+    /// A short, stable, machine-readable code, such as `bad_request` or `too_large`.
     pub code: String,
-    /// For people: what happened, to which field, which limit.
+    /// A human-readable description, naming the field or limit concerned.
     pub message: String,
 }
 
 impl ServiceError {
-    /// An error with this code and message.
+    /// Creates an error with this code and message.
     pub fn new(code: impl Into<String>, message: impl Into<String>) -> Self {
         Self { code: code.into(), message: message.into() }
     }
 
-    /// The request is wrong in itself: `.map_err(ServiceError::bad_request)?`.
+    /// An error for an invalid request: `.map_err(ServiceError::bad_request)?`.
     pub fn bad_request(why: impl Display) -> Self {
         Self::new(ErrorCode::BadRequest, why.to_string())
     }
 
-    /// The service failed: `.map_err(ServiceError::internal)?`.
+    /// An error for a failure of the service: `.map_err(ServiceError::internal)?`.
     pub fn internal(why: impl Display) -> Self {
         Self::new(ErrorCode::Internal, why.to_string())
     }
 
-    /// Whether it was surely not executed, and may be if it is asked for again soon.
+    /// Whether the request was definitely not executed, and a retry may succeed soon.
     pub fn is_retryable(&self) -> bool {
         ErrorCode::named(&self.code).is_some_and(|code| code.executed() == Executed::NotNow)
     }
@@ -60,7 +60,8 @@ impl From<std::io::Error> for ServiceError {
     }
 }
 
-/// Of what came with a request, mostly: what is to be answered [`json`](super::json) turns into text.
+/// Maps to `bad_request`, because JSON errors usually come from parsing the request. Use [`json`](super::json) to
+/// serialise responses.
 impl From<serde_json::Error> for ServiceError {
     fn from(error: serde_json::Error) -> Self {
         Self::bad_request(error)

@@ -1,4 +1,5 @@
-//! The right to act for a partition, and the gate that closes by itself when the node's lease runs out.
+//! Grants, which authorise a node to act for a partition, and the gate, which closes automatically when the node's
+//! lease expires.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,34 +10,36 @@ use super::changes::ChangeLog;
 use crate::types::guard::{self, Guard};
 use crate::types::{Clock, Epoch, FencingToken, PartitionId, Time};
 
-/// Open while the node may act: until 3/4 of a lease after it sent its last acknowledged heartbeat, by its own clock.
+/// Tracks whether the node's lease allows it to act. The gate stays open for 3/4 of a lease, by the node's own clock,
+/// after the last acknowledged heartbeat was sent.
 ///
-/// Every request passes it before it executes, and every answer before it is handed to the network. Beyond that, for a
-/// limited time, only with what all copies confirm.
+/// The gate is checked before each request executes and again before its response is sent. For a limited time after it
+/// closes, the node is suspended and may serve only requests that all in-sync replicas confirm.
 pub struct Gate {
     open_until_nanos: AtomicU64,
-    /// How much longer the copies may confirm what the lease does not.
+    /// How long the node may serve with replica confirmation after the gate closes.
     suspended_for: Duration,
     clock: Arc<dyn Clock>,
 }
 
 impl Gate {
-    /// A closed gate.
+    /// Creates a closed gate that allows no suspension.
     pub fn closed(clock: Arc<dyn Clock>) -> Arc<Self> {
         Self::with_suspension(clock, Duration::ZERO)
     }
 
-    /// A closed gate, beyond which a node may go on for so long with its copies, unless it is closed by word.
+    /// Creates a closed gate that allows `suspended_for` of suspension after it expires. An explicit `close` allows
+    /// none.
     pub fn with_suspension(clock: Arc<dyn Clock>, suspended_for: Duration) -> Arc<Self> {
         Arc::new(Self { open_until_nanos: AtomicU64::new(0), suspended_for, clock })
     }
 
-    /// Open until that moment; a moment in the past closes it.
+    /// Keeps the gate open until `moment`. A time in the past closes it.
     pub fn open_until(&self, moment: Time) {
         self.open_until_nanos.store(moment.as_nanos(), Ordering::SeqCst);
     }
 
-    /// Closes it now.
+    /// Closes the gate immediately and ends any suspension.
     pub fn close(&self) {
         self.open_until_nanos.store(0, Ordering::SeqCst);
     }
@@ -46,13 +49,13 @@ impl Gate {
         self.clock.now().as_nanos() < self.open_until_nanos.load(Ordering::SeqCst)
     }
 
-    /// Whether the node may do now what all copies confirm: it has its lease as far as it knows, and has not been without
-    /// a heartbeat for too long.
+    /// Whether the node may serve requests that all in-sync replicas confirm: the gate was not closed explicitly, and
+    /// the suspension limit has not passed.
     pub fn is_within_suspension(&self) -> bool {
         !self.suspension_margin().is_zero()
     }
 
-    /// How much longer it may do that without a further heartbeat; zero where it may not.
+    /// Time until the suspension limit if no further heartbeat succeeds; zero if the node may not serve at all.
     pub fn suspension_margin(&self) -> Duration {
         let open_until = self.open_until_nanos.load(Ordering::SeqCst);
         if open_until == 0 {
@@ -62,7 +65,7 @@ impl Gate {
         (Time::from_nanos(open_until) + limit).since(self.clock.now())
     }
 
-    /// Until when it is open; a moment that is over where it is not. `None` where it was closed by word, or was never open.
+    /// When the gate closes, which may be in the past. `None` if it was closed explicitly or never opened.
     pub(crate) fn until(&self) -> Option<Time> {
         let open_until = self.open_until_nanos.load(Ordering::SeqCst);
         (open_until > 0).then(|| Time::from_nanos(open_until))
@@ -80,7 +83,7 @@ impl fmt::Debug for Gate {
     }
 }
 
-/// Ends a grant before its gate closes: set when the partition is handed over or lost.
+/// The validity of one grant. It is revoked when the partition is handed off or lost, even if the gate is still open.
 #[derive(Debug)]
 pub struct Validity {
     revoked: AtomicBool,
@@ -88,22 +91,22 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Valid while the gate is open, until revoked.
+    /// Creates a validity that holds while the gate is open, until it is revoked.
     pub fn new(gate: Arc<Gate>) -> Arc<Self> {
         Arc::new(Self { revoked: AtomicBool::new(false), gate })
     }
 
-    /// Ends it for good.
+    /// Revokes the grant permanently.
     pub fn revoke(&self) {
         self.revoked.store(true, Ordering::SeqCst);
     }
 
-    /// Not revoked, and the gate is open.
+    /// Whether the grant is unrevoked and the gate is open.
     pub fn holds(&self) -> bool {
         !self.revoked.load(Ordering::SeqCst) && self.gate.is_open()
     }
 
-    /// Not revoked, and the gate is open or may be done without for now.
+    /// Whether the grant is unrevoked and the suspension limit has not passed.
     fn may_be_confirmed(&self) -> bool {
         !self.revoked.load(Ordering::SeqCst) && self.gate.is_within_suspension()
     }
@@ -112,32 +115,32 @@ impl Validity {
 /// The right to act for one partition in one epoch.
 #[derive(Debug, Clone)]
 pub struct Grant {
-    /// Of which partition.
+    /// The partition that the grant covers.
     pub partition: PartitionId,
-    /// What an external store compares.
+    /// The fencing token to send with writes to an external store.
     pub token: FencingToken,
     validity: Arc<Validity>,
     log: Option<Arc<dyn ChangeLog>>,
 }
 
 impl Grant {
-    /// A grant that holds as long as `validity` does.
+    /// Creates a grant that is current as long as `validity` holds.
     pub fn new(partition: PartitionId, token: FencingToken, validity: Arc<Validity>) -> Self {
         Self { partition, token, validity, log: None }
     }
 
-    /// Whose changes go there.
+    /// Attaches the partition's replication log.
     #[must_use]
     pub fn with_log(self, log: Arc<dyn ChangeLog>) -> Self {
         Self { log: Some(log), ..self }
     }
 
-    /// Where each change of the partition goes, so that its copies have it too; `None` where none are kept.
+    /// The log that replicates the partition's changes; `None` if the partition is not replicated.
     pub fn log(&self) -> Option<&dyn ChangeLog> {
         self.log.as_deref()
     }
 
-    /// The same for as long as the grant is held elsewhere.
+    /// A weak reference to the log, usable while the grant is held elsewhere.
     pub(crate) fn weak_log(&self) -> Option<Weak<dyn ChangeLog>> {
         self.log.as_ref().map(Arc::downgrade)
     }
@@ -147,16 +150,16 @@ impl Grant {
         self.token.epoch
     }
 
-    /// Whether this node may still act for the partition in this epoch, as far as it can know by itself.
+    /// Whether this node may still act for the partition in this epoch, according to its local state.
     ///
-    /// A local check cannot exclude that the process is paused right after it: whoever writes to an external store
-    /// sends [`Grant::token`] along, and the store refuses lower ones ([`FencingToken::admits`]).
+    /// The process can be paused right after this check. Send [`Grant::token`] with every write to an external store,
+    /// and have the store reject lower tokens ([`FencingToken::admits`]).
     pub fn is_current(&self) -> bool {
         self.validity.holds()
     }
 
-    /// Whether this node, no heartbeat of which gets through, may still do what all copies confirm afterwards
-    /// ([`ChangeLog::confirm`]): it has not been so for too long, and there are copies.
+    /// Whether this node may serve a request while suspended, provided that all in-sync replicas then confirm it
+    /// ([`ChangeLog::confirm`]). Requires at least one follower, and that the suspension limit has not passed.
     pub fn may_be_confirmed(&self) -> bool {
         self.validity.may_be_confirmed() && self.log().is_some_and(|log| log.copies().in_sync > 1)
     }

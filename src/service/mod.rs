@@ -1,5 +1,4 @@
-//! What a service implements to run on the ring: hooks as ownership moves, requests for keys it owns, and the grant
-//! that says for how long.
+//! The interface between the ring and a service: ownership hooks, request handling and grants. Start at `Service`.
 
 mod changes;
 mod error;
@@ -31,16 +30,16 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// Why a partition is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Release {
-    /// Planned: still the owner, requests are parked, flush now.
+    /// A planned handoff. This node is still the owner and requests are parked, so flush pending work now.
     Handoff,
-    /// Lost: no longer the owner, another node may already be; must not write.
+    /// Ownership was lost, and another node may already have it. The service must not write.
     Lost,
 }
 
-/// In which form a request came, and its answer goes back.
+/// The encoding of a request and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// From a plain NATS client: text that a person or any program can read, JSON for the cache.
+    /// From a plain NATS client: human-readable text. The cache uses JSON.
     Plain,
     /// From this library: the service's own encoding.
     Native,
@@ -49,113 +48,157 @@ pub enum Form {
 /// A request for one key of a partition that this node owns.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// What to do: last token of the subject.
+    /// The operation name. A plain client gives it in the subject.
     pub operation: String,
-    /// The key, raw.
+    /// The raw key.
     pub key: Bytes,
-    /// The rest, in the given form.
+    /// The request body, encoded as `form` says.
     pub payload: Bytes,
-    /// The form of the payload and of the answer.
+    /// The encoding of the payload and the response.
     pub form: Form,
-    /// How much time its caller still gives it, as far as is known here.
+    /// Estimated time until the caller's deadline.
     pub remaining: Duration,
-    /// Its name, where it may come more than once: a service that knows what it has executed answers that again.
+    /// The request ID, if the request may be delivered more than once. A service that deduplicates replays its first
+    /// response.
     pub once: Option<Once>,
 }
 
 impl Request {
-    /// The payload, where it is JSON.
+    /// Parses the payload as JSON.
     ///
     /// # Errors
-    /// `bad_request`, saying where it is not what is expected.
+    /// `bad_request`, with the position of the error, if the payload does not match `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, ServiceError> {
         serde_json::from_slice(&self.payload)
             .map_err(|error| ServiceError::bad_request(format!("{}: {error}", self.operation)))
     }
 }
 
-/// A payload or an answer in JSON.
+/// Serialises a payload or response as JSON.
 ///
 /// # Errors
-/// `internal` where the value has no such form: a map whose keys are no text, or a `Serialize` of one's own that fails.
+/// `internal` if the value cannot be serialised, for example a map with non-string keys or a failing `Serialize`
+/// implementation.
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, ServiceError> {
     serde_json::to_vec(value).map(Bytes::from).map_err(ServiceError::internal)
 }
 
-/// The memory that a service has at a node.
+/// A service's memory limit and eviction count on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
-    /// What all that is held may take.
+    /// The limit for all data that the service holds.
     pub bound_bytes: u64,
-    /// Live entries that had to make room, since the process started.
+    /// Number of unexpired entries evicted since the process started.
     pub evicted: u64,
 }
 
-/// What a request waits for, before it is executed or after. With an error it ends.
+/// A dependency that a request waits for, before or after execution. An error fails the request.
 pub type Preparation = BoxFuture<'static, Result<(), ServiceError>>;
 
-/// A read on its way, answered with how much older than the owner's answer it may be, where it may be older.
+/// An in-flight read. Resolves to the response and, if that may be stale, a bound on its staleness.
 pub type ReadThrough = BoxFuture<'static, Result<(Bytes, Option<Duration>), ServiceError>>;
 
-/// Chunks of a partition's state. Each fits one message.
+/// A partition's state as a stream of chunks, each of which fits in one message.
 pub type Chunks = BoxStream<'static, Result<Bytes, BoxError>>;
 
-/// Chunks of a copy. See [`Service::copy_chunks`].
+/// A replica's state as chunks. See [`Service::copy_chunks`].
 pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 
 /// A service that shards its work by key.
 ///
-/// Per partition the calls of `on_own`, `restore`, `snapshot` and `on_release` never overlap and come in epoch order.
-/// Each has a deadline (`hook_limit`): one that hangs is reported, then the node gives up its lease.
+/// # Core methods
+/// Only `handle` is required. A service with per-partition state usually implements all five:
+///
+/// - [`handle`](Self::handle) executes a request for a key that this node owns.
+/// - [`on_own`](Self::on_own) is called when this node acquires partitions, before it serves them.
+/// - [`on_release`](Self::on_release) is called when this node hands off or loses partitions.
+/// - [`snapshot`](Self::snapshot) exports a partition's state during a handoff.
+/// - [`restore`](Self::restore) imports that state on the new owner.
+///
+/// Without replication, a handoff calls `on_release` and then `snapshot` on the old owner, followed by `restore` and
+/// then `on_own` on the new owner. For each partition, these four hooks never overlap and are called in epoch order.
+/// Each has a deadline (`hook_limit`): a hook that hangs is reported, and the node then gives up its lease.
+///
+/// # Other methods
+/// All of these have defaults.
+///
+/// - **Request execution:** [`prepare`](Self::prepare), [`perform`](Self::perform), [`only_reads`](Self::only_reads).
+/// - **Plain NATS clients:** [`operations`](Self::operations), [`plain_key`](Self::plain_key),
+///   [`check_headers`](Self::check_headers), [`keyed_payload`](Self::keyed_payload).
+/// - **Replication:** [`replicates`](Self::replicates), [`copy_snapshot`](Self::copy_snapshot),
+///   [`copy_chunk`](Self::copy_chunk), [`copy_changes`](Self::copy_changes), [`follow`](Self::follow),
+///   [`read_copy`](Self::read_copy).
+/// - **Persistence:** [`copy_chunks`](Self::copy_chunks).
+/// - **Dropping state:** [`discard`](Self::discard), [`clear`](Self::clear).
+/// - **Memory:** [`held_bytes`](Self::held_bytes), [`memory`](Self::memory), [`share_memory`](Self::share_memory).
+/// - **Monitoring:** [`vitals`](Self::vitals), [`note_in`](Self::note_in).
 #[async_trait]
 pub trait Service: Send + Sync + 'static {
-    /// Owned from now on, not yet served. Must be idempotent. An error gives the partitions back. Nothing, by default.
+    /// Called when this node has acquired the partitions, before it serves them. Must be idempotent. Does nothing by
+    /// default.
+    ///
+    /// # Errors
+    /// An error makes the node release the partitions.
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         let _ = grants;
         Ok(())
     }
 
-    /// Handoff: still owner, flush now. Lost: no longer owner, must not write. An error of a handoff is reported; the
-    /// handoff goes on. Nothing, by default. What the next owner is to have of a planned move, [`Service::snapshot`] says.
+    /// Called when this node gives up the partitions. On `Release::Handoff` it is still the owner and should flush now.
+    /// On `Release::Lost` it must not write. To pass state to the next owner, implement [`Service::snapshot`]. Does
+    /// nothing by default.
+    ///
+    /// # Errors
+    /// An error during a handoff is reported, and the handoff continues.
     async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
         let _ = (grants, why);
         Ok(())
     }
 
-    /// What a request has to wait for before it can be executed, such as what is loaded from a database. While it waits it is not under way:
-    /// its partition may move, and it goes on at the next owner. Asked again once that is done, until there is nothing to wait for; with an error
-    /// it ends. Called for every request: nothing, by default.
+    /// Returns a dependency that must complete before the request executes, such as a database load. Called for every
+    /// request, and again after each dependency completes, until it returns `None`, which is the default. A failed
+    /// dependency fails the request.
+    ///
+    /// A waiting request does not count as running. Its partition may move, and the request then continues on the new
+    /// owner.
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
         let _ = (grant, request);
         None
     }
 
-    /// Executes one request. Calls overlap. The grant was current when the call began; or, of a service that replicates,
-    /// its node is suspended and the answer is handed out once all copies have confirmed that it still owned.
+    /// Executes one request. Calls may run concurrently.
+    ///
+    /// The grant was current when the call began, with one exception: a replicated service is also called while its
+    /// node is suspended. The response is then withheld until all in-sync replicas confirm that the node was still the
+    /// owner.
+    ///
+    /// # Errors
+    /// The error is returned to the caller.
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError>;
 
-    /// The same as [`Service::handle`], which it calls by default; with what its answer has to wait for, such as a database that is to have it.
-    /// Meanwhile the request is not under way any more: its partition may move.
+    /// Like [`Service::handle`], which it calls by default, but may also return a dependency that the response must
+    /// wait for, such as a database write. During that wait the request does not count as running, and its partition
+    /// may move.
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         (self.handle(grant, request).await, None)
     }
 
-    /// The operations that plain NATS clients may ask for: `<ring>.<operation>`, or with the key in the subject,
-    /// `<ring>.key.<operation>.<key>`. None by default.
+    /// The operations available to plain NATS clients, on `<ring>.<operation>` and `<ring>.key.<operation>.<key>`.
+    /// Empty by default.
     fn operations(&self) -> Vec<&'static str> {
         Vec::new()
     }
 
-    /// Whether the operation changes nothing, so that one without an answer can be asked for again. No, by default.
+    /// Whether the operation is read-only, and therefore safe to retry if no response arrives. Defaults to false.
     fn only_reads(&self, operation: &str) -> bool {
         let _ = operation;
         false
     }
 
-    /// The key of a plain client's request. By default the field `key` of a JSON object.
+    /// Extracts the key from a plain client's request. By default, reads the `key` field of a JSON object.
     ///
     /// # Errors
-    /// [`ServiceError`] where there is none, or the request is malformed: refused before it is routed.
+    /// [`ServiceError`] if the key is missing or the request is malformed. The request is rejected before routing.
     fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
         #[derive(serde::Deserialize)]
         struct Keyed {
@@ -167,21 +210,22 @@ pub trait Service: Send + Sync + 'static {
         Ok(Bytes::from(keyed.key))
     }
 
-    /// Looks at the headers of a plain client's request whose key is in its payload. They go no further; by default any are fine.
+    /// Validates the headers of a plain client's request that has its key in the payload. The headers are not
+    /// forwarded. Accepts all headers by default.
     ///
     /// # Errors
-    /// [`ServiceError`] where one must not be overlooked: refused before it is routed.
+    /// [`ServiceError`] if a header must not be ignored. The request is rejected before routing.
     fn check_headers(&self, operation: &str, payload: &[u8], headers: &[(String, String)]) -> Result<(), ServiceError> {
         let _ = (operation, payload, headers);
         Ok(())
     }
 
-    /// The payload of a plain client's request whose key stands in the subject, `<ring>.key.<operation>.<key>`: what
-    /// [`Service::handle`] is to get, in the form it gets from `<ring>.<operation>`. `headers` are the message's. By
-    /// default what came, as it is: the key is in [`Request::key`] in either case.
+    /// Converts the payload and `headers` of a request on `<ring>.key.<operation>.<key>` to the payload that
+    /// [`Service::handle`] would receive from `<ring>.<operation>`. Returns the payload unchanged by default. The key
+    /// is in [`Request::key`] in both cases.
     ///
     /// # Errors
-    /// [`ServiceError`] where the request is malformed: refused before it is routed.
+    /// [`ServiceError`] if the request is malformed. The request is rejected before routing.
     fn keyed_payload(
         &self,
         operation: &str,
@@ -193,119 +237,129 @@ pub trait Service: Send + Sync + 'static {
         Ok(payload)
     }
 
-    /// The state to hand over with a partition, called after `on_release(Handoff)`; `max_bytes` is the most a chunk
-    /// may have. Empty by default: the service has no state here. In a rolling upgrade the taking side may run an older
-    /// or newer program: begin with a version, so that it can refuse what it would misread.
+    /// Exports a partition's state for a handoff, in chunks of at most `max_bytes`. Called after `on_release(Handoff)`.
+    /// Returns no chunks by default.
+    ///
+    /// During a rolling upgrade, the receiver may run an older or newer program. Start with a format version, so that
+    /// it can reject state that it would misread.
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
         let _ = (grant, max_bytes);
         Ok(Box::pin(futures::stream::empty()))
     }
 
-    /// The state as a copy of it begins, while writes go on: chunks for [`Service::copy_chunk`], in their order. By default those of
-    /// [`Service::snapshot`].
+    /// Exports a partition's state for a full sync, while writes continue. The chunks are passed to
+    /// [`Service::copy_chunk`] in order. Calls [`Service::snapshot`] by default.
     async fn copy_snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
         self.snapshot(grant, max_bytes).await
     }
 
-    /// Takes the state handed over, before `on_own` of the same grant. Replaces what was there. `waited` is the time since
-    /// the last chunk was asked of the giving side's [`Service::snapshot`], less one message's way.
+    /// Imports the state of a handed-off partition, replacing any existing state. Called before `on_own` for the same
+    /// grant. `waited` is the time since the last chunk was read from the old owner's [`Service::snapshot`], excluding
+    /// one message's transit time.
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let _ = (grant, chunks, waited);
         Ok(())
     }
 
-    /// Whether the ring keeps copies of its partitions on further nodes. Then every change goes through [`Grant::log`], a
-    /// move needs no pause for its state, and what a lost owner held is with its successor. No, by default.
+    /// Whether the ring replicates this service's partitions. Defaults to false. If true, every change must be appended
+    /// to [`Grant::log`]. Handoffs then need no pause to transfer state, and a replica can take over with a failed
+    /// owner's data.
     ///
-    /// Such a service keeps what it holds when it is told of a release, lost or not: what becomes of that, the three below say. It
-    /// holds partitions as copies too, one call at a time for each: [`Service::clear`] begins a copy,
-    /// [`Service::copy_chunk`] and [`Service::copy_changes`] fill and follow it. `on_own` finds what is held then to be right; `follow`
-    /// says that an owner's turn is over and its state is a copy from now on: also after `on_release(Lost)`, which leaves it as it
-    /// is, for a node that comes back soon goes on from there.
+    /// A replicated service must keep its state in `on_release`, even for `Release::Lost`, so that a node that returns
+    /// soon can resume from it. The ring manages the state through these calls, one at a time per partition:
+    ///
+    /// - [`Service::clear`] drops the state, or starts an empty replica.
+    /// - [`Service::copy_chunk`] and [`Service::copy_changes`] fill a replica and keep it up to date.
+    /// - `follow` turns a former owner's state into a replica, also after `on_release(Lost)`.
+    /// - `on_own` makes the current state authoritative.
     fn replicates(&self) -> bool {
         false
     }
 
-    /// Forget what is held for the partition: nothing of it belongs here any more, or it begins anew, empty, as a copy or for a first
-    /// owner. Returns soon, and has forgotten by then: what comes next stays.
+    /// Drops the partition's state, because it no longer belongs on this node or is starting empty, as a replica or for
+    /// its first owner. Must return quickly and take effect before returning, so that later writes are kept.
     fn clear(&self, partition: PartitionId) {
         let _ = partition;
     }
 
-    /// An owner's turn is over, and what is held stays as a copy: of what another node owns from now on, or for this node's own next
-    /// turn, whose `on_own` finds it to be right.
+    /// Called when ownership ends and the state stays as a replica: either of the new owner, or for this node's next
+    /// `on_own`, which treats the state as authoritative.
     fn follow(&self, partition: PartitionId) {
         let _ = partition;
     }
 
-    /// Changes that the owner made, in their order. One that is older than what is there already is passed over. Returns
-    /// soon; nothing is acknowledged before.
+    /// Applies the owner's changes to a replica, in order. Must skip a change that is older than the stored data, and
+    /// return quickly, because the changes are acknowledged only afterwards.
     ///
     /// # Errors
-    /// The copy is useless then, and begins anew.
+    /// An error discards the replica and restarts its sync.
     fn copy_changes(&self, partition: PartitionId, changes: &[Change]) -> Result<(), BoxError> {
         let _ = (partition, changes);
         Ok(())
     }
 
-    /// One chunk of the owner's [`Service::copy_snapshot`], `age` after it was made. Newer than that what is there stays.
+    /// Applies one chunk of the owner's [`Service::copy_snapshot`], created `age` ago. Must keep stored data that is
+    /// newer than the chunk.
     ///
     /// # Errors
-    /// The copy is useless then, and begins anew.
+    /// An error discards the replica and restarts its sync.
     fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
         let _ = (partition, chunk, age);
         Ok(())
     }
 
-    /// Answers a request that only reads from the copy held here, while the partition's owner does not answer: what is there may lack the
-    /// owner's last writes. `usual` is the consistency where the request does not say it; only at *eventual* a copy may answer.
+    /// Serves a read-only request from the local replica, for example while the owner is not responding. The result may
+    /// lack the owner's latest writes. `usual` is the consistency level for requests that specify none; a replica may
+    /// respond only at `eventual`.
     ///
     /// # Errors
-    /// Where a copy cannot answer this. By default none can.
+    /// Fails if a replica cannot serve the request. The default always fails.
     fn read_copy(&self, partition: PartitionId, request: &Request, usual: Consistency) -> Result<Bytes, ServiceError> {
         let _ = (partition, request, usual);
         Err(ServiceError::new(ErrorCode::Unavailable, "only the partition's owner can serve this request"))
     }
 
-    /// A copy that is held here, in chunks as [`Service::copy_chunk`] takes them, each of about `chunk_bytes`: to be kept while the
-    /// process is away. Read by a thread of its own, as nothing is written to the copy any more. `None`, by default: it cannot be.
+    /// Exports a local replica for persistence across a restart, in chunks of about `chunk_bytes` that
+    /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread, once the replica receives no
+    /// more writes. The default, `None`, means that persistence is unsupported.
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let _ = (partition, chunk_bytes);
         None
     }
 
-    /// How much is held for the partition: about what [`Service::snapshot`] makes of it, so that whoever waits for a copy sees
-    /// how far it is. `None`, by default: not known.
+    /// The approximate size of the partition's [`Service::snapshot`], used to report the progress of a full sync. The
+    /// default, `None`, means unknown.
     fn held_bytes(&self, partition: PartitionId) -> Option<u64> {
         let _ = partition;
         None
     }
 
-    /// What all partitions held here may take, and how often that was too little. `None`, by default: there is no bound.
+    /// The memory limit for all partitions on this node, and the eviction count. The default, `None`, means no limit.
     fn memory(&self) -> Option<Memory> {
         None
     }
 
-    /// The ring itself keeps so many bytes beside what is held here: writes that copies still lack, and those that nodes which are away
-    /// have missed. A service with a bound on its memory makes room for them, and answers how many there may be: both together stay
-    /// within what was given. Returns at once. `None`, by default: the ring's own bounds hold.
+    /// Reports that the ring holds `kept_bytes` of replication backlog: writes that replicas or offline nodes still
+    /// lack. A service with a memory limit makes room for the backlog and returns its allowed size, so that both
+    /// together stay within the limit. Must not block. With the default, `None`, the ring's own limits apply.
     fn share_memory(&self, kept_bytes: u64) -> Option<u64> {
         let _ = kept_bytes;
         None
     }
 
-    /// Figures for alerts and the journal; asked once a second, and returns at once. None by default.
+    /// Statistics for alerts and the journal. Polled once a second, and must not block. Empty by default.
     fn vitals(&self) -> Vitals {
         Vitals::default()
     }
 
-    /// The node keeps a journal: what is noted there from now on goes into it. Called once, as the node starts.
+    /// Provides the collector for journal entries. Called once at startup, if the node keeps a journal.
     fn note_in(&self, notes: Arc<Notes>) {
         let _ = notes;
     }
 
-    /// Ownership was lost or handed over, and everything about it is done: what is held for it can go. Where copies are kept,
-    /// [`Service::clear`] says so instead, but as a node's incarnation ends: then this is called, for many partitions at the same time.
+    /// Called when a handoff or loss is complete and the partition's state can be dropped. A replicated service gets
+    /// [`Service::clear`] instead, except when the node's incarnation ends: this method is then called for many
+    /// partitions concurrently.
     async fn discard(&self, partition: PartitionId) {
         let _ = partition;
     }

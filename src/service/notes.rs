@@ -1,4 +1,4 @@
-//! Collects what is to go into the journal, in bounded memory and without waiting: what repeats is counted.
+//! Buffers journal entries in bounded memory, without waiting. Repeated entries are counted.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,15 +7,16 @@ use serde_json::{Value, json};
 
 use crate::types::{ErrorCode, PartitionId};
 
-/// Of one type, between two collections: clients decide how many there are.
+/// Maximum entries per type between two collections. A bound is needed because clients can trigger entries.
 const OF_A_TYPE_MAX: usize = 256;
-/// Answers that tell a client how things are, not that something is wrong.
+/// Error codes that report a normal state to the client, and are not journalled as rejections.
 const NO_REFUSALS: [ErrorCode; 2] = [ErrorCode::PreconditionFailed, ErrorCode::Loading];
 
-/// Entries on their way into the journal. The node collects them every second; beyond 256 of one type they are counted as missed.
+/// A buffer of journal entries, which the node collects every second. Entries beyond 256 of one type are counted as
+/// missed.
 ///
-/// A type is two words of small letters with a dot between them, such as `job.failed`; fields are a JSON object of up to 32 KiB. What
-/// is not so is counted as missed, too.
+/// A type is two lowercase words joined by a dot, such as `job.failed`. The fields are a JSON object of up to 32 KiB.
+/// Invalid entries are also counted as missed.
 #[derive(Debug, Default)]
 pub struct Notes(Mutex<BTreeMap<&'static str, NotesOfType>>);
 
@@ -39,7 +40,7 @@ impl Notes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One entry.
+    /// Adds one entry.
     pub fn add(&self, kind: &'static str, fields: Value) {
         let mut all = self.all();
         let notes = all.entry(kind).or_default();
@@ -48,7 +49,8 @@ impl Notes {
         }
     }
 
-    /// All with the same `topic` within a second become one entry: the fields of the first, and a `count`.
+    /// Adds a counted entry. Calls with the same `topic` within a second produce one entry, with the fields of the
+    /// first call and a `count`.
     pub fn count(&self, kind: &'static str, topic: &str, fields: impl FnOnce() -> Value) {
         let mut all = self.all();
         let notes = all.entry(kind).or_default();
@@ -59,7 +61,7 @@ impl Notes {
         }
     }
 
-    /// A request ended with this error.
+    /// Records that a request failed with this error.
     pub(crate) fn refused(
         &self,
         (operation, partition): (&str, PartitionId),
@@ -74,7 +76,7 @@ impl Notes {
         }
     }
 
-    /// All there are, and how many found no room.
+    /// Removes and returns all entries, with the number that did not fit.
     pub(crate) fn take(&self) -> (Vec<(&'static str, Value)>, u64) {
         let all = std::mem::take(&mut *self.all());
         let missed = all.values().map(|notes| notes.missed).sum();

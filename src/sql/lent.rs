@@ -1,5 +1,5 @@
-//! A connection of PostgreSQL's pool while it is used. Where whoever uses it gives up half-way, what is under way is cancelled at the server, and
-//! the connection is not used again: the next one would wait for it.
+//! A guard for a pooled PostgreSQL connection. If it is dropped mid-query, the query is cancelled on the server and the
+//! connection is removed from the pool, because the next user would have to wait for that query.
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -19,7 +19,7 @@ impl Lent {
         Self { client: Some(client), tls }
     }
 
-    /// Nothing is under way any more: the next one may have it.
+    /// Returns the connection to the pool. No query may be in flight.
     pub(super) fn give_back(mut self) {
         drop(self.client.take());
     }

@@ -1,7 +1,7 @@
-//! Hears of rows that were changed past the cache, by PostgreSQL's `NOTIFY`, and takes them out of it.
+//! Evicts entries whose rows were changed outside the cache, as reported by PostgreSQL's `NOTIFY`.
 //!
-//! Every node listens, and acts for the keys that it owns. What was told while nobody listened is not known: then all keys of the store are
-//! taken out.
+//! Every node listens, and evicts the keys that it owns. Notifications sent while it was disconnected are lost, so
+//! after reconnecting it invalidates all of the store's keys that it owns.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LAST_PAUSE: Duration = Duration::from_secs(10);
 
 impl Database {
-    /// Takes out of the cache whatever key this channel names, each with its prefix; never ends. Only PostgreSQL has such.
+    /// Evicts each key announced on `channel`. Keys must include `prefix`. Never returns. Only PostgreSQL supports
+    /// this.
     pub async fn keep_evicting(self, channel: String, prefix: String, cache: CacheClient) {
         let mut is_first = true;
         while panics("database change listener", self.evict_for_ever((&channel, &prefix), &cache, is_first)).await {
@@ -29,7 +30,7 @@ impl Database {
         let mut pause = FIRST_PAUSE;
         loop {
             let heard = self.listen(channel).await;
-            // After a first attempt that failed, too: rows may have been loaded and changed since.
+            // Also true after a failed first attempt: rows may have been loaded and changed since then.
             let may_have_missed = !std::mem::take(&mut is_first);
             match heard {
                 Ok(mut heard) => {

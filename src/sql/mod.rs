@@ -1,7 +1,10 @@
-//! Databases behind the cache: what it does not have is read from a table, or by a query, of SQLite or PostgreSQL.
+//! SQLite and PostgreSQL backing stores: cache misses are loaded from a table or query, and writes can be stored as
+//! rows. Start at `Database`.
 //!
-//! - `select`, `statements`: what is said to either, as text. `write`: an entry as a row.
-//!   `listen`: rows that others change. `sqlite`, `postgres`: asking it; `tls`: whom the latter trusts.
+//! - `select`, `statements`: the SQL text.
+//! - `write`: stores entries as rows.
+//! - `listen`: evicts entries whose rows other programs change.
+//! - `sqlite`, `postgres`: the drivers. `tls` and `lent` support the latter.
 
 #[cfg(feature = "postgres")]
 mod lent;
@@ -32,39 +35,39 @@ use crate::service::BoxError;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DatabaseError {
-    /// Not an address that is known here.
+    /// The URL's scheme is not supported.
     #[error("'{0}' is not a database URL; expected sqlite:FILE or postgres://USER:PASSWORD@HOST/DATABASE")]
     Address(String),
-    /// An address whose parts are wrong.
+    /// The URL is malformed.
     #[error("invalid database URL: {0}")]
     Invalid(String),
-    /// This program was built without it.
+    /// The program was built without this database's feature.
     #[error("this program was built without {0}; rebuild it with the feature '{0}'")]
     NotBuiltIn(&'static str),
-    /// Only one column of a table can be written.
+    /// Writing requires a table with a single value column.
     #[error("writing to a database requires a table and a value column")]
     NotWritable,
-    /// The names of tables and columns are not names.
+    /// A table or column name is invalid.
     #[error(transparent)]
     Rows(#[from] InvalidRows),
 }
 
-/// Why a database cannot be read or written as it is asked.
+/// Why a database failed its read or write check.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckError {
-    /// It will say the same tomorrow: a name, a password or a query is wrong.
+    /// A permanent error, such as a wrong name, password or query.
     #[error("{0}")]
     Wrong(String),
-    /// It may pass.
+    /// An error that may be transient.
     #[error("{0}")]
     Away(String),
 }
 
-/// A database, reached once it is asked for something. Clones share its connections.
+/// A database that connects on first use. Clones share its connections.
 #[derive(Clone)]
 pub struct Database {
     engine: Engine,
-    /// Without what is secret.
+    /// The URL without secrets.
     name: String,
 }
 
@@ -89,10 +92,11 @@ impl fmt::Display for Database {
 }
 
 impl Database {
-    /// The database at this address: `sqlite:shop.db`, or `postgres://user:password@host/database`, with up to so many connections at a time.
+    /// Creates a handle for `sqlite:shop.db` or `postgres://user:password@host/database`. `connections` sizes the
+    /// connection pool.
     ///
     /// # Errors
-    /// [`DatabaseError`] where the address cannot be one. Whether there is a database shows once it is asked.
+    /// [`DatabaseError`] if the URL is invalid. No connection is attempted until first use.
     pub fn at(url: &str, connections: usize) -> Result<Self, DatabaseError> {
         let connections = connections.max(1);
         match url.split_once(':') {
@@ -129,10 +133,10 @@ impl Database {
         Err(DatabaseError::NotBuiltIn("postgres"))
     }
 
-    /// What a query answers in its first column, as text. Rows without are left out.
+    /// Runs a query and returns its first column as text, skipping nulls.
     ///
     /// # Errors
-    /// What the database says.
+    /// Any database error.
     pub async fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
         match &self.engine {
             #[cfg(feature = "sqlite")]
@@ -145,10 +149,10 @@ impl Database {
         }
     }
 
-    /// Loads these rows, for [`BackingStore`](crate::cache::BackingStore).
+    /// Creates a loader of these rows, for [`BackingStore`](crate::cache::BackingStore).
     ///
     /// # Errors
-    /// [`DatabaseError::Rows`] where a name is none.
+    /// [`DatabaseError::Rows`] if a table or column name is invalid.
     pub fn load(&self, rows: &Rows) -> Result<RowLoader, DatabaseError> {
         let sql = match self.engine {
             #[cfg(feature = "sqlite")]
@@ -160,7 +164,7 @@ impl Database {
     }
 }
 
-/// One row for each key. See [`Database::load`].
+/// Loads one row per key. See [`Database::load`].
 #[derive(Debug, Clone)]
 pub struct RowLoader {
     database: Database,
@@ -169,10 +173,10 @@ pub struct RowLoader {
 }
 
 impl RowLoader {
-    /// Asks for a row that there may or may not be: whether the database is there, and knows table and columns.
+    /// Checks that the database is reachable and has the table and columns. No row needs to exist.
     ///
     /// # Errors
-    /// [`CheckError`] with what it says.
+    /// [`CheckError`] with the database's message.
     pub async fn check(&self) -> Result<(), CheckError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
@@ -202,7 +206,7 @@ impl RowLoader {
 #[async_trait]
 impl Loader for RowLoader {
     async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
-        // What is no text, or has not the prefix, is the key of no row.
+        // A key that is not UTF-8, or lacks the prefix, matches no row.
         let cut = |key: &Bytes| std::str::from_utf8(key).ok()?.strip_prefix(self.rows.prefix()).map(str::to_owned);
         let cut: Vec<Option<String>> = keys.iter().map(cut).collect();
         let asked: Vec<String> = cut.iter().flatten().cloned().collect();
@@ -212,7 +216,7 @@ impl Loader for RowLoader {
     }
 }
 
-/// What a database has in a place.
+/// A value read from a database.
 #[derive(Debug, Clone, PartialEq)]
 enum ColumnValue {
     Json(String),
@@ -231,7 +235,7 @@ impl ColumnValue {
     }
 }
 
-/// An address as it may be shown.
+/// Removes the password and query string from a URL, for display.
 fn without_secret(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let shown = match rest.rsplit_once('@') {

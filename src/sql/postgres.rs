@@ -1,7 +1,7 @@
-//! Reads and writes rows of PostgreSQL. Keys go there as text, which the server reads as whatever type their column has.
+//! Reads and writes PostgreSQL rows. Keys are sent as text, which the server converts to the column's type.
 //!
-//! Statements have no names at the server: those of several nodes would be taken for each other behind a pooler, and none outlives a change of
-//! its table.
+//! Statements are unnamed. Named statements of different nodes would collide behind a connection pooler, and would not
+//! survive a schema change.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -29,26 +29,26 @@ use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::types::{Epoch, Version};
 
-/// Changes that may wait to be taken in; beyond, the server keeps them.
+/// Maximum number of buffered notifications. The server queues any more.
 const NOTES_MAX: usize = 1024;
-/// How long a connection may take to be made, and one that is in use is waited for.
+/// Timeout for connecting, and for waiting for a pooled connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// After so long without a sign a connection counts as lost: a firewall may have dropped it, and says nothing.
+/// A connection that is unresponsive for this long counts as lost. A firewall may have dropped it silently.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// A transaction that got in the way of another one is made again, so often.
+/// Maximum retries of a transaction after a serialisation failure or deadlock.
 const TRIES: usize = 5;
 
 pub(super) struct Postgres {
     pool: Pool,
-    /// For what needs a connection of its own.
+    /// Used to open dedicated connections outside the pool.
     config: Config,
     tls: MakeRustlsConnect,
-    /// The tables beside those of the store are there.
+    /// Whether the bookkeeping tables are known to exist.
     has_tables: AtomicBool,
 }
 
 impl Postgres {
-    /// Connects once it is asked for something.
+    /// Creates the pool, which connects on first use.
     pub(super) fn at(url: &str, connections: usize) -> Result<Self, String> {
         let (url, trust) = Trust::taken_from(url)?;
         let mut config = Config::from_str(&url).map_err(|error| told(&error))?;
@@ -60,7 +60,7 @@ impl Postgres {
         let tls = MakeRustlsConnect::new(trust.config()?);
         let manager = Manager::new(config.clone(), tls.clone());
         let pool = Pool::builder(manager)
-            // As many for writes.
+            // `connections` for reads, and as many for writes.
             .max_size(2 * connections)
             .runtime(Runtime::Tokio1)
             .wait_timeout(Some(CONNECT_TIMEOUT))
@@ -70,7 +70,7 @@ impl Postgres {
             .map_err(|error| error.to_string())
     }
 
-    /// What is told on a channel from now on; ends with the connection.
+    /// Streams the payloads of later notifications on `channel`, until the connection closes.
     pub(super) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
         let connecting = self.config.connect(self.tls.clone());
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
@@ -88,14 +88,14 @@ impl Postgres {
         });
         let quoted = channel.replace('"', "\"\"");
         client.batch_execute(&format!("LISTEN \"{quoted}\"")).await.map_err(|error| told(&error))?;
-        // The connection is there as long as its client is.
+        // The stream holds the client, because dropping it would close the connection.
         Ok(futures::stream::unfold((heard, client), |(mut heard, client)| async move {
             heard.recv().await.map(|note| (note, (heard, client)))
         })
         .boxed())
     }
 
-    /// The first row for each key. They are asked for one behind the other, and answered in one go.
+    /// Returns the first row for each key. The queries are pipelined.
     pub(super) async fn find(&self, sql: &str, keys: &[String]) -> Result<Vec<Option<ColumnValue>>, BoxError> {
         let client = self.lend().await?;
         let found = try_join_all(keys.iter().map(|key| find_one(&client, sql, key))).await;
@@ -103,7 +103,7 @@ impl Postgres {
         found
     }
 
-    /// Whether these statements can be executed at all.
+    /// Checks that the statement can be executed.
     pub(super) async fn check(&self, sql: &str, is_query: bool) -> Result<(), CheckError> {
         let client = self.pool.get().await.map_err(|error| checked(&error))?;
         let answer =
@@ -129,7 +129,8 @@ impl Postgres {
         }
     }
 
-    /// Where they are there, no right to make them is needed.
+    /// Creates the bookkeeping tables if they are missing. Checks first, so that existing tables need no `CREATE`
+    /// privilege.
     async fn make_tables(&self, client: &Object) -> Result<(), WriteError> {
         if self.has_tables.load(Ordering::Relaxed) {
             return Ok(());
@@ -140,7 +141,7 @@ impl Postgres {
             if there.first().is_some_and(|row| row.try_get::<_, Option<&str>>(0).is_ok_and(|name| name.is_some())) {
                 continue;
             }
-            // Of several nodes that make it at once, one may be told that it is there.
+            // If several nodes create the table at once, some may get a unique violation.
             if let Err(error) = client.batch_execute(table).await
                 && error.code() != Some(&SqlState::UNIQUE_VIOLATION)
             {
@@ -166,7 +167,7 @@ impl Postgres {
         loop {
             let written = write_once(&mut client, place, statements, (&rows, upto)).await;
             match written {
-                // Others were in the way.
+                // Conflict with another transaction.
                 Err(Unwritten::Again(_)) if tries.next().is_some() => {}
                 written => {
                     client.give_back();
@@ -183,7 +184,7 @@ impl Postgres {
         let client = self.client().await?;
         let parameters = row.iter().map(|text| (text.as_deref().map(AsText), Type::UNKNOWN));
         let kept = client.query_typed_raw(statements::KEEP_REFUSED, parameters).await;
-        // An error comes with the rows that there are not.
+        // Errors arrive through the row stream, even though the statement returns no rows.
         let kept = std::pin::pin!(kept.map_err(|error| failed(&error))?).next().await;
         kept.transpose().map(|_| ()).map_err(|error| failed(&error))
     }
@@ -233,20 +234,20 @@ impl Postgres {
 
 async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<ColumnValue>, BoxError> {
     match query(client, sql, &[key]).await {
-        // `07` finds the row of 7, which is another key's.
+        // `07` matches the row of 7, which belongs to a different cache key.
         Ok(rows) => rows.first().filter(|row| is_key(row, 2, key)).map(cell).transpose(),
-        // A column of numbers has no row for 'abc'.
+        // For example, 'abc' cannot match a row in a numeric column.
         Err(error) if error.code().is_some_and(is_no_such_value) => Ok(None),
         Err(error) => Err(told(&error).into()),
     }
 }
 
-/// Whether the key is as its column has it; `None` there: it has none.
+/// Whether the row's key has exactly this text. A null key, as returned for a custom query, always matches.
 fn is_key(row: &Row, column: usize, key: &str) -> bool {
     row.try_get::<_, Option<&str>>(column).is_ok_and(|there| there.is_none_or(|there| there == key))
 }
 
-/// Why a transaction was not made.
+/// Why a transaction did not commit.
 enum Unwritten {
     For(WriteError),
     Again(String),
@@ -269,7 +270,7 @@ async fn write_once(
     (rows, upto): (&[RowChange], Version),
 ) -> Result<(), Unwritten> {
     let transaction = client.transaction().await?;
-    // A row that breaks a rule is to be told apart from the others.
+    // Check constraints per statement, so that a violation can be attributed to its row.
     transaction.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await?;
     let [store, partition, ring, epoch] = &place.parameters();
     let (written_epoch, written_sequence) = (upto.epoch.get().to_string(), upto.sequence.to_string());
@@ -288,7 +289,7 @@ async fn write_once(
         let refused = |reason| Unwritten::For(WriteError::Refused { number, reason });
         texts.push((key.as_str(), value.map_err(refused)?));
     }
-    // One behind the other, and answered in one go.
+    // The writes are pipelined.
     let done =
         join_all(texts.iter().map(|(key, value)| write_row(&transaction, place, statements, (key, value.as_deref()))));
     for (number, done) in done.await.into_iter().enumerate() {
@@ -306,7 +307,7 @@ async fn write_once(
     Ok(())
 }
 
-/// The key as the table has it; `None` where there was nothing to delete.
+/// Writes or deletes a row. Returns the key as the table stores it, or `None` if there was no row to delete.
 async fn write_row(
     transaction: &Transaction<'_>,
     place: &StoreTurn<'_>,
@@ -324,21 +325,22 @@ async fn write_row(
             None => transaction.query_typed(&statements.delete, &[key]).await,
         }
     };
-    // What was refused of it before is out of date.
+    // This write supersedes any rejected write recorded for the key.
     let (written, forgotten) = futures::join!(written, transaction.execute_typed(statements::FORGET_REFUSED, &forget));
     let there = written?.first().map(|row| row.try_get(0)).transpose()?;
     forgotten?;
     Ok(there)
 }
 
-/// What comes of an error of one row: most come again with the same row, but for those of the connection, the server and the statement.
+/// Classifies the error of one row. Errors are permanent for that row, except those caused by the connection, the
+/// server or the statement.
 fn judged(number: usize, error: tokio_postgres::Error) -> Unwritten {
     let Some(code) = error.code().cloned() else { return error.into() };
     let may_pass =
         ["08", "25", "40", "42", "53", "55", "57", "58", "XX"].iter().any(|class| code.code().starts_with(class));
     let reason = told(&error);
     match code {
-        // The other row may be on its way.
+        // The referenced row may not have been written yet.
         SqlState::FOREIGN_KEY_VIOLATION => Unwritten::For(WriteError::NotYet { number, reason }),
         code if !may_pass || code == SqlState::INSUFFICIENT_PRIVILEGE => {
             Unwritten::For(WriteError::Refused { number, reason })
@@ -361,7 +363,7 @@ async fn whose(client: &Object, place: &StoreTurn<'_>) -> WriteError {
     }
 }
 
-/// An error of the settings stays; one of the connection may pass.
+/// Classifies configuration errors as permanent, and other errors as transient.
 fn checked(error: &(dyn Error + 'static)) -> CheckError {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -374,7 +376,7 @@ fn checked(error: &(dyn Error + 'static)) -> CheckError {
     CheckError::Away(told(error))
 }
 
-/// What a column takes of a value.
+/// The kind of value that a column accepts.
 enum Column {
     Json,
     Bytes,
@@ -391,7 +393,7 @@ impl Column {
         }
     }
 
-    /// As the server reads it.
+    /// Encodes the value in the server's text format.
     fn text(&self, value: Value) -> Result<String, String> {
         match self {
             Self::Json => value.into_json(),
@@ -420,19 +422,19 @@ fn is_no_such_value(code: &SqlState) -> bool {
         SqlState::NUMERIC_VALUE_OUT_OF_RANGE,
         SqlState::INVALID_DATETIME_FORMAT,
         SqlState::DATETIME_FIELD_OVERFLOW,
-        // A text with a zero byte.
+        // Text that contains a NUL byte.
         SqlState::CHARACTER_NOT_IN_REPERTOIRE,
     ]
     .contains(code)
 }
 
-/// The value as text, and the name of its type.
+/// Decodes a row that holds the value as text and the name of its type.
 fn cell(row: &Row) -> Result<ColumnValue, BoxError> {
     let (text, kind): (Option<String>, String) = (row.try_get(0)?, row.try_get(1)?);
     let Some(text) = text else { return Ok(ColumnValue::Json("null".to_owned())) };
     Ok(match kind.as_str() {
         "json" | "jsonb" | "smallint" | "integer" | "bigint" | "boolean" => ColumnValue::Json(text),
-        // Some of them are no number in JSON.
+        // `NaN` and infinities are not JSON numbers.
         "real" | "double precision" | "numeric" => {
             let is_json = serde_json::from_str::<serde_json::Number>(&text).is_ok();
             if is_json { ColumnValue::Json(text) } else { ColumnValue::Text(text) }
@@ -453,7 +455,8 @@ fn from_hex(text: &str) -> Result<Vec<u8>, BoxError> {
     text.as_bytes().chunks_exact(2).map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
 }
 
-/// An error with its causes: the first alone says only that something went wrong. What the server says is told in its own words, in one line.
+/// Formats an error with its causes, because the top-level message is generic. A server error is reported verbatim, on
+/// one line.
 fn told(error: &(dyn Error + 'static)) -> String {
     if let Some(said) = error.downcast_ref::<tokio_postgres::Error>().and_then(tokio_postgres::Error::as_db_error) {
         let detail = said.detail().map_or(String::new(), |detail| format!(" ({detail})"));
@@ -470,7 +473,7 @@ fn told(error: &(dyn Error + 'static)) -> String {
     text
 }
 
-/// A parameter of any type, which the server reads from text.
+/// A parameter of any type, sent in text format for the server to parse.
 #[derive(Debug)]
 struct AsText<'a>(&'a str);
 

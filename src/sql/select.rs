@@ -1,12 +1,12 @@
-//! Which rows of a database are the entries of a cache, and what is asked of SQLite and PostgreSQL to have them.
+//! Describes the database rows that back a cache, and builds the SQLite and PostgreSQL queries for them.
 //!
-//! The key is a parameter, never part of the text. Names are written as in SQL.
+//! The key is always a bound parameter, never part of the SQL text. Names follow SQL quoting rules.
 
 use super::DatabaseError;
 use super::statements::RowStatements;
 use crate::cache::ContentType;
 
-/// What a key is looked up in, and what of it becomes the value.
+/// Maps cache keys to the rows of a table or query, and selects the value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rows {
     place: RowSource,
@@ -20,7 +20,7 @@ enum RowSource {
     Query(String),
 }
 
-/// A name that is none.
+/// An invalid table or column name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "'{0}' is not a valid table or column name; as in SQL, use double quotes if it contains characters other than \
@@ -29,12 +29,12 @@ enum RowSource {
 pub struct InvalidRows(String);
 
 impl Rows {
-    /// The row of this table whose key this column has, as a JSON object with all its columns.
+    /// Looks up the row of `table` by its `key` column. The value is a JSON object of all columns.
     pub fn of_table(table: impl Into<String>, key: impl Into<String>) -> Self {
         Self::new(RowSource::Table { table: table.into(), key: key.into(), value: None })
     }
 
-    /// The first row that a query answers, as a JSON object. The key is its parameter, `$1`.
+    /// Runs `query` with the key as `$1`. The value is the first row, as a JSON object.
     pub fn of_query(query: impl Into<String>) -> Self {
         Self::new(RowSource::Query(query.into()))
     }
@@ -43,7 +43,8 @@ impl Rows {
         Self { place, prefix: String::new(), content_type: None }
     }
 
-    /// Of a table, the value is what this column has: JSON where the column is, or has numbers; else text or bytes.
+    /// Uses one column of the table as the value. JSON and numeric columns yield JSON, and others text or bytes.
+    /// Ignored for a query.
     #[must_use]
     pub fn value(mut self, column: impl Into<String>) -> Self {
         if let RowSource::Table { value, .. } = &mut self.place {
@@ -52,13 +53,13 @@ impl Rows {
         self
     }
 
-    /// Keys of the cache begin with this, those of the database do not.
+    /// Sets a prefix that cache keys have and database keys do not.
     #[must_use]
     pub fn after(self, prefix: impl Into<String>) -> Self {
         Self { prefix: prefix.into(), ..self }
     }
 
-    /// The values are of this content type, whatever the column's type is.
+    /// Sets the content type of the values, regardless of the column's type.
     #[must_use]
     pub fn typed(self, content_type: ContentType) -> Self {
         Self { content_type: Some(content_type), ..self }
@@ -68,7 +69,7 @@ impl Rows {
         &self.prefix
     }
 
-    /// The table as it was named; of a query there is none.
+    /// The table name as given; empty for a query.
     pub(super) fn table(&self) -> &str {
         match &self.place {
             RowSource::Table { table, .. } => table,
@@ -76,7 +77,7 @@ impl Rows {
         }
     }
 
-    /// How its rows are written.
+    /// Builds the write statements. Fails unless this is a table with a value column.
     pub(super) fn for_writing(&self) -> Result<RowStatements, DatabaseError> {
         match &self.place {
             RowSource::Table { table, key, value: Some(value) } => {
@@ -90,12 +91,12 @@ impl Rows {
         self.content_type.as_ref()
     }
 
-    /// Whether the value is all of a row.
+    /// Whether the value is the whole row.
     pub(super) fn is_whole(&self) -> bool {
         !matches!(&self.place, RowSource::Table { value: Some(_), .. })
     }
 
-    /// The value as text, what type it has, and the key as its column has it.
+    /// Builds a query for the value as text, its type, and the key as stored.
     #[cfg(feature = "postgres")]
     pub(super) fn for_postgres(&self) -> Result<String, InvalidRows> {
         Ok(match &self.place {
@@ -113,12 +114,12 @@ impl Rows {
         })
     }
 
-    /// The key as its column has it, where it has one, and the columns as they are.
+    /// Builds a query for the key as stored (null for a custom query), followed by the value columns.
     #[cfg(feature = "sqlite")]
     pub(super) fn for_sqlite(&self) -> Result<String, InvalidRows> {
         Ok(match &self.place {
             RowSource::Table { table, key, value } => {
-                // With its table before it, a name in quotes is never taken for a text.
+                // SQLite treats an unknown quoted name as a string literal, unless it is qualified with its table.
                 let value = value.as_deref().map_or(Ok("*".to_owned()), name)?;
                 let (table, key) = (name(table)?, name(key)?);
                 format!("SELECT CAST(t.{key} AS text), t.{value} FROM {table} t WHERE t.{key} = ?1 LIMIT 1")
@@ -128,12 +129,12 @@ impl Rows {
     }
 }
 
-/// Without the end of the statement, which may not stand within another one.
+/// Strips the trailing semicolon, which is not allowed in a subquery.
 fn bare(query: &str) -> &str {
     query.trim().trim_end_matches(';').trim_end()
 }
 
-/// A name as it stands in SQL: in quotes each part, and in small letters where it had none, as PostgreSQL reads it.
+/// Validates and quotes each part of an identifier. Unquoted parts are lowercased, as in PostgreSQL.
 fn name(text: &str) -> Result<String, InvalidRows> {
     let invalid = || InvalidRows(text.to_owned());
     let (mut parts, mut rest) = (Vec::new(), text.trim());

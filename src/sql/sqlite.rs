@@ -1,4 +1,4 @@
-//! Reads and writes rows of a SQLite file, on a thread that may wait for the disk.
+//! Reads and writes the rows of a SQLite file. All calls block, and must run on a blocking thread.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -18,10 +18,10 @@ use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::types::{Epoch, Version};
 
-/// How long another program's write is waited for.
+/// How long to wait for another program's write lock.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A file, and connections to it that nobody uses now.
+/// A database file and its idle connections.
 pub(super) struct Sqlite {
     path: PathBuf,
     idle: Mutex<Vec<Connection>>,
@@ -33,7 +33,7 @@ impl Sqlite {
         Self { path, idle: Mutex::default(), idle_max }
     }
 
-    /// The first row for each key; `is_whole`: all its columns as an object, not the first alone.
+    /// Returns the first row for each key: all columns as a JSON object if `is_whole`, otherwise the value column.
     pub(super) fn find(
         &self,
         sql: &str,
@@ -46,7 +46,7 @@ impl Sqlite {
             let mut find = |key: &String| {
                 let mut rows = statement.query([key])?;
                 let Some(row) = rows.next()? else { return Ok(None) };
-                // `07` finds the row of 7, which is another key's.
+                // `07` matches the row of 7, which belongs to a different cache key.
                 if row.get::<_, Option<String>>(0)?.is_some_and(|there| there != *key) {
                     return Ok(None);
                 }
@@ -63,7 +63,7 @@ impl Sqlite {
         if let Some(idle) = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop() {
             return Ok(idle);
         }
-        // Without `CREATE`: a name that was mistyped is no empty database.
+        // No `CREATE` flag, so that a mistyped path does not create an empty database.
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(&self.path, flags)
             .map_err(|error| format!("{}: {error}", self.path.display()))?;
@@ -72,7 +72,7 @@ impl Sqlite {
     }
 }
 
-/// What comes of a row's error: most come again with the same row, but for those of the file.
+/// Whether the error would recur for the same row. Errors of the database file may be transient.
 fn is_refused(error: &rusqlite::Error) -> bool {
     let may_pass = [
         ErrorCode::DatabaseBusy,
@@ -96,16 +96,16 @@ fn failed(error: impl Into<BoxError>) -> WriteError {
     WriteError::Failed(error.into())
 }
 
-/// With numbers for its parameters, as both databases know them.
+/// Converts `$1` placeholders to SQLite's `?1`.
 fn numbered(statement: &str) -> String {
     statement.replace('$', "?")
 }
 
 impl Sqlite {
-    /// Has some of the connections do it, in one transaction that is there wholly or not at all.
+    /// Runs `work` in one transaction on a pooled connection.
     fn transact<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T, WriteError>) -> Result<T, WriteError> {
         let mut connection = self.connection().map_err(failed)?;
-        // Begun as a writer: one that becomes it later may be told that it is too late.
+        // Take the write lock at the start, because upgrading a read transaction can fail.
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
         let done = work(&transaction)?;
         transaction.commit().map_err(failed)?;
@@ -161,7 +161,7 @@ impl Sqlite {
                     }
                     _ => {}
                 }
-                // What was refused of it before is out of date.
+                // This write supersedes any rejected write recorded for the key.
                 let mut forget = transaction.prepare_cached(&numbered(statements::FORGET_REFUSED)).map_err(failed)?;
                 forget.execute([place.store, &full]).map_err(failed)?;
             }
@@ -169,7 +169,7 @@ impl Sqlite {
         })
     }
 
-    /// Whether such a row can be looked for at all.
+    /// Checks that the query compiles and has exactly one parameter.
     pub(super) fn check(&self, sql: &str) -> Result<(), CheckError> {
         let connection = self.connection().map_err(|error| CheckError::Wrong(error.to_string()))?;
         let checked = connection.prepare(sql).map(|statement| statement.parameter_count());
@@ -239,7 +239,7 @@ impl Sqlite {
     }
 }
 
-/// The key as the table has it; `None` where there was nothing to delete.
+/// Writes or deletes a row. Returns the key as the table stores it, or `None` if there was no row to delete.
 fn write_row(
     transaction: &Transaction<'_>,
     statements: &RowStatements,
@@ -250,7 +250,7 @@ fn write_row(
     };
     let Some(value) = value else { return one(&statements.delete, &[&key]) };
     match one(&statements.update, &[&key, value])? {
-        // An insertion alone would have to give all other columns that may not be empty.
+        // Update first, because an upsert would have to supply every other `NOT NULL` column.
         None => one(&statements.insert, &[&key, value]),
         there => Ok(there),
     }
@@ -281,12 +281,13 @@ fn says_json(declared: Option<&str>) -> bool {
     declared.is_some_and(|declared| declared.to_ascii_uppercase().contains("JSON"))
 }
 
-/// Whether a column is declared to have JSON. Asked of a row: only then the statement knows its table as it is now.
+/// Whether a column is declared as JSON. Takes a row, because a cached statement sees the current schema only once it
+/// has run.
 fn is_json(row: &Row<'_>, column: usize) -> bool {
     row.as_ref().columns().nth(column).is_some_and(|column| says_json(column.decl_type()))
 }
 
-/// One column as a value of its own.
+/// Converts a single column to a value.
 fn cell(value: ValueRef<'_>, is_json: bool) -> Result<ColumnValue, BoxError> {
     Ok(match value {
         ValueRef::Blob(bytes) => ColumnValue::Bytes(bytes.to_vec()),
@@ -295,7 +296,7 @@ fn cell(value: ValueRef<'_>, is_json: bool) -> Result<ColumnValue, BoxError> {
     })
 }
 
-/// All columns but the first, in their order.
+/// Builds a JSON object of all columns but the first, in order.
 fn object(row: &Row<'_>) -> Result<ColumnValue, BoxError> {
     let names: Vec<String> = row.as_ref().column_names().map(str::to_owned).collect();
     let field = |(number, name): (usize, &String)| {
@@ -309,7 +310,7 @@ fn object(row: &Row<'_>) -> Result<ColumnValue, BoxError> {
     Ok(ColumnValue::Json(format!("{{{}}}", fields?.join(","))))
 }
 
-/// As JSON text. What is JSON already stays as it is: numbers may be longer than any type here.
+/// Converts a value to JSON text. Valid JSON is kept verbatim, because parsing could lose numeric precision.
 fn json(value: ValueRef<'_>, is_json: bool) -> Result<String, BoxError> {
     let text = match value {
         ValueRef::Text(text) if is_json && serde_json::from_slice::<IgnoredAny>(text).is_ok() => {
@@ -318,7 +319,7 @@ fn json(value: ValueRef<'_>, is_json: bool) -> Result<String, BoxError> {
         ValueRef::Null => Value::Null,
         ValueRef::Integer(number) => number.into(),
         ValueRef::Real(number) => number.into(),
-        // What is none is shown as the text that it is.
+        // Text that is not JSON becomes a JSON string.
         ValueRef::Text(text) => std::str::from_utf8(text)?.into(),
         ValueRef::Blob(bytes) => STANDARD.encode(bytes).into(),
     };

@@ -1,5 +1,5 @@
-//! Whom a connection to PostgreSQL trusts, as its own clients have it: with `sslmode=verify-full` who shows a certificate of a known authority
-//! and the right name, else whoever answers.
+//! TLS certificate verification for PostgreSQL, modelled on libpq. With `sslmode=verify-full` or an `sslrootcert` file,
+//! the certificate chain and host name are verified. Otherwise any certificate is accepted.
 
 use std::sync::Arc;
 
@@ -13,12 +13,13 @@ use crate::pem;
 
 pub(super) enum Trust {
     Anybody,
-    /// The system's, or those of a file.
+    /// The CA certificates in this file, or the system's if `None`.
     Authorities(Option<String>),
 }
 
 impl Trust {
-    /// What the address says of it, which the client library does not know.
+    /// Extracts the TLS parameters that the client library does not support. Returns the rewritten URL and the
+    /// verification mode.
     pub(super) fn taken_from(url: &str) -> Result<(String, Self), String> {
         let Some((place, parameters)) = url.split_once('?') else { return Ok((url.to_owned(), Self::Anybody)) };
         let (mut kept, mut mode, mut authorities) = (Vec::new(), "", None);
@@ -70,7 +71,7 @@ impl Trust {
     }
 }
 
-/// Encrypts, and believes whoever answers.
+/// Accepts any certificate: the connection is encrypted, but the server is not authenticated.
 #[derive(Debug)]
 struct Unverified(Arc<CryptoProvider>);
 

@@ -1,4 +1,4 @@
-//! Writes entries of the cache as rows: one column has the key, another the value.
+//! Writes cache entries as rows, with one column for the key and one for the value.
 
 use std::sync::Arc;
 
@@ -9,37 +9,37 @@ use super::{CheckError, Database, DatabaseError, Engine, Rows};
 use crate::cache::{ContentType, Turn, WriteError, Writer, Written};
 use crate::types::Version;
 
-/// Who writes rows, for [`BackingStore`](crate::cache::BackingStore). See [`Database::write`].
+/// Writes rows for a [`BackingStore`](crate::cache::BackingStore). See [`Database::write`].
 #[derive(Debug, Clone)]
 pub struct RowWriter {
     database: Database,
     statements: Arc<RowStatements>,
     rows: Rows,
-    /// What its turns are known by in the database.
+    /// The store's name in the bookkeeping tables.
     store: Arc<str>,
 }
 
-/// A write that the database would not have.
+/// A write that the database rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRow {
-    /// Of the cache.
+    /// The cache key, including its prefix.
     pub key: String,
-    /// `None`: it was to be deleted.
+    /// The value; `None` for a deletion.
     pub value: Option<String>,
-    /// What the database said.
+    /// The database's error message.
     pub reason: String,
-    /// When, as RFC 3339 has it.
+    /// The time of the rejection, in RFC 3339 format.
     pub at: String,
 }
 
-/// A row to be written: the key, and what its column is to have.
+/// A row to write, or to delete if `value` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RowChange {
     pub(super) key: String,
     pub(super) value: Option<Value>,
 }
 
-/// A value before it is known what its column is.
+/// A value that has not yet been converted to its column's type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Value {
     Json(String),
@@ -48,7 +48,7 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// As a column of text has it: of a text in JSON what it says.
+    /// Converts the value for a text column. A JSON string is unquoted.
     pub(super) fn into_text(self) -> Result<String, String> {
         match self {
             Self::Json(json) => Ok(serde_json::from_str::<String>(&json).unwrap_or(json)),
@@ -57,7 +57,7 @@ impl Value {
         }
     }
 
-    /// As a column of JSON has it.
+    /// Converts the value for a JSON column.
     pub(super) fn into_json(self) -> Result<String, String> {
         match self {
             Self::Json(json) => Ok(json),
@@ -74,11 +74,11 @@ impl Value {
     }
 }
 
-/// A turn as the database has it.
+/// A turn, with the store and table to which it applies.
 pub(super) struct StoreTurn<'a> {
     pub(super) store: &'a str,
     pub(super) table: &'a str,
-    /// Of the keys.
+    /// The prefix of the cache keys.
     pub(super) prefix: &'a str,
     pub(super) turn: Turn,
 }
@@ -90,7 +90,7 @@ impl StoreTurn<'_> {
         [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
     }
 
-    /// Why it is not this turn: another ring writes there, or a later owner does.
+    /// The error for a turn that is not current: either another `ring` writes to the table, or a later owner does.
     pub(super) fn refused(&self, ring: Option<String>) -> WriteError {
         match ring {
             Some(ring) => WriteError::Foreign(format!(
@@ -104,11 +104,11 @@ impl StoreTurn<'_> {
 }
 
 impl Database {
-    /// Writes these rows, where they are those of a table with one column for the value. The key's column has to be unique. Two tables are made
-    /// beside it, `nats_ring_turns` and `nats_ring_refused`.
+    /// Creates a writer of these rows, which must be a table with a value column and a unique key column. The writer
+    /// creates two bookkeeping tables, `nats_ring_turns` and `nats_ring_refused`.
     ///
     /// # Errors
-    /// [`DatabaseError`] where they are others, or a name is none.
+    /// [`DatabaseError`] if the rows are not writable or a name is invalid.
     pub fn write(&self, rows: &Rows) -> Result<RowWriter, DatabaseError> {
         let statements = rows.for_writing()?;
         let store = format!("{} {}", rows.table(), rows.prefix());
@@ -122,13 +122,13 @@ impl Database {
 }
 
 impl RowWriter {
-    /// Whether the database is there, and can have such rows.
+    /// Checks that the database is reachable and can store these rows. Always succeeds for SQLite.
     ///
     /// # Errors
-    /// [`CheckError`] with what it says.
+    /// [`CheckError`] with the database's message.
     pub async fn check(&self) -> Result<(), CheckError> {
         match &self.database.engine {
-            // It needs no unique key.
+            // The SQLite statements do not need a unique key.
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(_) => Ok(()),
             #[cfg(feature = "postgres")]
@@ -136,10 +136,11 @@ impl RowWriter {
         }
     }
 
-    /// Makes the table this ring's, which another one wrote that is gone. How many of its partitions that had written.
+    /// Transfers the table to `ring` from a ring that no longer exists. Returns the number of partitions that the old
+    /// ring had written.
     ///
     /// # Errors
-    /// What the database says.
+    /// Any database error.
     pub async fn adopt(&self, ring: uuid::Uuid) -> Result<u64, WriteError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
@@ -152,10 +153,10 @@ impl RowWriter {
         }
     }
 
-    /// The writes that the database refused, oldest first: of each key the last one.
+    /// Lists the latest rejected write of each key, oldest first.
     ///
     /// # Errors
-    /// What the database says.
+    /// Any database error.
     pub async fn refused(&self) -> Result<Vec<RefusedRow>, WriteError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
@@ -168,10 +169,10 @@ impl RowWriter {
         }
     }
 
-    /// One of them was dealt with.
+    /// Deletes the record of a rejected write.
     ///
     /// # Errors
-    /// What the database says.
+    /// Any database error.
     pub async fn forget_refused(&self, key: &str) -> Result<(), WriteError> {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
@@ -184,7 +185,7 @@ impl RowWriter {
         }
     }
 
-    /// The row of an entry; what is wrong with it, where it cannot be one.
+    /// Converts an entry to a row, or returns the reason why it cannot be stored.
     fn row(&self, Written { key, entry, .. }: &Written) -> Result<RowChange, String> {
         let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
         let key = key.strip_prefix(self.rows.prefix()).unwrap_or(key).to_owned();
@@ -253,7 +254,7 @@ impl Writer for RowWriter {
     }
 
     async fn keep_refused(&self, _: Turn, refused: &Written, reason: &str) -> Result<(), WriteError> {
-        // No text of a database has a zero byte.
+        // Database text cannot contain NUL bytes.
         let key = String::from_utf8_lossy(&refused.key).replace('\0', "\u{fffd}");
         let value = refused.entry.as_ref().map(|(value, _)| String::from_utf8_lossy(value).replace('\0', ""));
         let at = time::OffsetDateTime::now_utc();

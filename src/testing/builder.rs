@@ -1,4 +1,4 @@
-//! What a ring under test is made with, and what a node of it is.
+//! Settings for a test ring and its nodes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -48,94 +48,94 @@ impl Default for TestRingBuilder {
 }
 
 impl TestRingBuilder {
-    /// The ring's name, first token of its subjects; `test-ring` by default.
+    /// Sets the ring's name, the first token of its subjects. Defaults to `test-ring`.
     ///
     /// # Panics
-    /// Where a ring cannot be named so.
+    /// If the name is invalid.
     #[must_use]
     pub fn name(mut self, name: &str) -> Self {
         self.name = ring_name(name);
         self
     }
 
-    /// Partitions of the ring; 16 by default, few enough to be quick.
+    /// Sets the number of partitions. Defaults to 16, which keeps tests fast.
     ///
     /// # Panics
-    /// Where a ring cannot have so many, or so few.
+    /// If the count is out of range.
     #[must_use]
     pub fn partitions(mut self, count: u16) -> Self {
         self.partitions = partition_count(count);
         self
     }
 
-    /// How keys map to partitions; as in production by default.
+    /// Sets how keys map to partitions. The default is the same as in production.
     #[must_use]
     pub fn key_hash(mut self, key_hash: KeyHash) -> Self {
         self.key_hash = key_hash;
         self
     }
 
-    /// Length of the lease, and the defaults that go with it; 3 s by default. See [`TestRingBuilder::timing`].
+    /// Sets the lease duration, 3 s by default, and resets all timeouts to match it. See [`TestRingBuilder::timing`].
     #[must_use]
     pub fn lease(mut self, lease: Duration) -> Self {
         self.timing = Timing::for_lease(lease);
         self
     }
 
-    /// How long everything may take, the limits of hooks included.
+    /// Sets all timeouts, including those of hooks.
     #[must_use]
     pub fn timing(mut self, timing: Timing) -> Self {
         self.timing = timing;
         self
     }
 
-    /// Bounds of the copies that nodes make for each other.
+    /// Sets the limits for replication between nodes.
     #[must_use]
     pub fn copying(mut self, copying: Copying) -> Self {
         self.copying = copying;
         self
     }
 
-    /// What is done for nodes that come back soon.
+    /// Sets how the ring handles nodes that return after a short absence.
     #[must_use]
     pub fn returning(mut self, returning: Returning) -> Self {
         self.returning = returning;
         self
     }
 
-    /// Nodes write their copies down as they run, and anew so often, in the real folder of [`Returning::keep`].
+    /// Makes running nodes persist their replicas at this interval, in the real directory [`Returning::keep`].
     #[must_use]
     pub fn keep_every(mut self, every: Option<Duration>) -> Self {
         self.keep_every = every;
         self
     }
 
-    /// Where chance comes from; 1 by default.
+    /// Sets the random seed. Defaults to 1.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
     }
 
-    /// How long one way to the store takes at most, in whole milliseconds of simulated time; each is chance. 1 ms by
-    /// default; zero makes every write immediate.
+    /// Sets the maximum one-way delay to the store. Each delay is a random whole number of simulated milliseconds.
+    /// Defaults to 1 ms; zero makes every write immediate.
     #[must_use]
     pub fn store_delay(mut self, up_to: Duration) -> Self {
         self.store_delay = up_to;
         self
     }
 
-    /// Who is told of everything that can be seen from outside; nobody by default.
+    /// Sets an observer of all externally visible events. There is none by default.
     #[must_use]
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.observer = Some(observer);
         self
     }
 
-    /// The ring, without nodes. Its time stands at zero, and tokio's clock is paused from now on.
+    /// Builds a ring with no nodes, at time zero, and pauses tokio's clock.
     ///
     /// # Panics
-    /// Outside a tokio runtime of one thread.
+    /// Outside a current-thread tokio runtime.
     pub fn build(self) -> TestRing {
         TestRing::make(self, SimulatedClock::start())
     }
@@ -160,7 +160,7 @@ fn partition_count(count: u16) -> PartitionCount {
     PartitionCount::new(count).unwrap_or_else(|| panic!("a ring has 1 to {most} partitions, not {count}"))
 }
 
-/// A node to be added to a [`TestRing`]: a name, and what else is not as usual. `"node-1".into()` is one.
+/// The name and settings of a node to add to a [`TestRing`]. `"node-1".into()` gives the defaults.
 #[derive(Debug, Clone)]
 pub struct TestNode {
     pub(super) name: NodeName,
@@ -171,32 +171,32 @@ pub struct TestNode {
 }
 
 impl TestNode {
-    /// A node of this name, in no zone, of weight 1, whose clock is true.
+    /// Creates a node with no zone, weight 1 and an accurate clock.
     ///
     /// # Panics
-    /// Where a node cannot be named so.
+    /// If the name is invalid.
     pub fn new(name: &str) -> Self {
         Self { name: node_name(name), zone: None, weight: 1, clock_rate: 1.0, limits: ServerLimits::default() }
     }
 
-    /// Its failure zone.
+    /// Sets the node's failure zone.
     #[must_use]
     pub fn zone(mut self, zone: &str) -> Self {
         self.zone = Some(zone.to_owned());
         self
     }
 
-    /// Its share of the partitions, relative to the others'.
+    /// Sets the node's relative share of the partitions.
     #[must_use]
     pub fn weight(mut self, weight: u32) -> Self {
         self.weight = weight;
         self
     }
 
-    /// How fast its clock runs: 1.04 gains 4 %. The ring promises to bear 5 %.
+    /// Sets the speed of the node's clock: 1.04 runs 4 % fast. The ring tolerates a drift of 5 %.
     ///
     /// # Panics
-    /// Outside 0.5 to 2.
+    /// If `rate` is outside 0.5 to 2.
     #[must_use]
     pub fn clock_rate(mut self, rate: f64) -> Self {
         assert!((0.5..=2.0).contains(&rate), "invalid clock rate {rate}: expected 0.5 to 2 times real time");
@@ -204,7 +204,7 @@ impl TestNode {
         self
     }
 
-    /// How many requests it executes and holds back at the most.
+    /// Sets the limits on running and parked requests.
     #[must_use]
     pub fn limits(mut self, limits: ServerLimits) -> Self {
         self.limits = limits;

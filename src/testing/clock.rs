@@ -1,4 +1,4 @@
-//! Simulated time as a node's clock: the same time that tokio's timers wait for.
+//! A node clock that reads tokio's simulated time.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use tokio::time::Instant;
 
 use crate::types::{Clock, Time};
 
-/// What every clock shows as its ring is made: well above zero, as a machine's that is up for a day.
+/// The reading of every clock when the ring is built. Well above zero, like that of a machine with a day of uptime.
 const START: Duration = Duration::from_secs(24 * 3600);
 
-/// Reads tokio's paused time, so that machine time and timers are one. May run fast or slow, as a real one does.
+/// Reads tokio's paused clock, so that clock readings and timers agree. Can run fast or slow to simulate drift.
 #[derive(Debug, Clone)]
 pub(super) struct SimulatedClock {
     began: Instant,
@@ -18,10 +18,10 @@ pub(super) struct SimulatedClock {
 }
 
 impl SimulatedClock {
-    /// A true clock that starts now.
+    /// Starts a clock with no drift.
     ///
     /// # Panics
-    /// As [`pause`].
+    /// See [`pause`].
     pub(super) fn start() -> Self {
         pause();
         Self { began: read(), rate: 1.0 }
@@ -32,13 +32,13 @@ impl SimulatedClock {
         Self { rate, ..self.clone() }
     }
 
-    /// What it shows so long after the ring was made.
+    /// The clock's reading at `elapsed` after the ring was built.
     pub(super) fn at(&self, elapsed: Duration) -> Time {
-        // By far the most are true, and everybody asks for the time.
+        // Fast path: this is called very often, and most clocks have no drift.
         Time::ZERO + START + if self.rate == 1.0 { elapsed } else { elapsed.mul_f64(self.rate) }
     }
 
-    /// True time since the ring was made.
+    /// True time since the ring was built.
     pub(super) fn elapsed(&self) -> Duration {
         read().duration_since(self.began)
     }
@@ -49,22 +49,22 @@ impl Clock for SimulatedClock {
         self.at(self.elapsed())
     }
 
-    /// A true clock and the timers are one; of another the timers know nothing.
+    /// Timers follow true time, so a drifting clock must be read again frequently.
     fn longest_sleep(&self) -> Duration {
         if self.rate == 1.0 { Duration::from_secs(3600) } else { Duration::from_millis(100) }
     }
 }
 
-#[allow(clippy::disallowed_methods)] // The one place where simulated time is read.
+#[allow(clippy::disallowed_methods)] // The only place that reads simulated time.
 fn read() -> Instant {
     Instant::now()
 }
 
-/// Pauses tokio's clock, unless it is: from now on it stands still while any task has something to do, and jumps to the
-/// next timer when none has.
+/// Pauses tokio's clock if it is not already paused. It then stands still while any task is runnable, and otherwise
+/// jumps to the next timer.
 ///
 /// # Panics
-/// Outside a runtime, and on one of several threads: tokio pauses the clock of a current-thread runtime only.
+/// Outside a current-thread runtime, the only kind whose clock tokio can pause.
 fn pause() {
     let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
     assert!(
@@ -72,7 +72,7 @@ fn pause() {
         "nats_ring::testing needs tokio's current-thread runtime, the default of #[tokio::test]: remove `flavor = \
          \"multi_thread\"`, or build the runtime with Builder::new_current_thread().enable_all()"
     );
-    // There is no way to ask; pausing twice panics.
+    // Pausing twice panics and tokio cannot be queried, so test whether its clock advances.
     let (true_time, simulated) = (std_now(), read());
     while std_now() == true_time {
         std::hint::spin_loop();
@@ -82,7 +82,7 @@ fn pause() {
     }
 }
 
-#[allow(clippy::disallowed_methods)] // To find out whether tokio's clock stands still while this one goes on.
+#[allow(clippy::disallowed_methods)] // Real time is needed to detect whether tokio's clock is paused.
 fn std_now() -> std::time::Instant {
     std::time::Instant::now()
 }

@@ -1,4 +1,4 @@
-//! What can be made to go wrong with a ring, beside what happens to single nodes, and how often it did.
+//! Fault injection for the store, the bus and connections, with counts of the injected faults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,31 +12,31 @@ use crate::ring::Stale;
 use crate::rpc::mem::BusFaults;
 use crate::types::NodeName;
 
-/// What happens to writes and watches by themselves: all off by default. Probabilities are 0 to 1.
+/// Random faults of store writes and watches. All are off by default. Probabilities range from 0 to 1.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StoreFaults {
-    /// Per write: it is lost on its way.
+    /// Probability that a write is lost before it reaches the store.
     pub write_lost: f64,
-    /// Per write: it is decided, and nobody hears what came of it.
+    /// Probability that the store processes a write but the response is lost.
     pub write_unanswered: f64,
-    /// Per write: it takes up to [`StoreFaults::late_by`] longer to the store, and lands there if its revision still
-    /// matches, whatever has become of its sender.
+    /// Probability that a write is delayed by up to [`StoreFaults::late_by`]. It is still applied if its revision
+    /// matches, even if the sender has crashed.
     pub write_late: f64,
     /// See [`StoreFaults::write_late`].
     pub late_by: Duration,
-    /// Per write: refused as a conflict though nothing else was written, as a replicated stream does.
+    /// Probability that a write is rejected with a spurious conflict, as can happen with a replicated stream.
     pub write_conflict: f64,
-    /// A change takes up to so long to each watch, in whole milliseconds; a watch keeps its order.
+    /// Maximum delay of a change to each watch, in whole milliseconds. Each watch stays in order.
     pub watch_lag: Duration,
-    /// Per change delivered: it is delivered once more.
+    /// Probability that a change is delivered twice.
     pub watch_repeat: f64,
-    /// Per change delivered: a gap and a new snapshot come instead.
+    /// Probability that a change is replaced by a gap and a new snapshot.
     pub watch_gap: f64,
 }
 
-/// What can go wrong, to count how often it did.
+/// The kinds of injected fault, for counting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[allow(missing_docs)] // They say what they are; what each does stands where it is set.
+#[allow(missing_docs)] // Each fault is documented on the method or field that injects it.
 pub enum FaultKind {
     Crash,
     Pause,
@@ -68,7 +68,7 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// Every kind there is.
+    /// All kinds.
     pub const ALL: [Self; 27] = [
         Self::Crash,
         Self::Pause,
@@ -101,40 +101,39 @@ impl FaultKind {
 }
 
 impl TestRing {
-    /// What happens to writes and watches of all nodes from now on.
+    /// Sets the faults for later writes and watches of all nodes.
     pub fn set_store_faults(&self, faults: StoreFaults) {
         self.world.set_faults(faults);
     }
 
-    /// What happens to messages from now on.
+    /// Sets the faults for later messages.
     pub fn set_bus_faults(&self, faults: BusFaults) {
         self.switch.set_faults(faults);
     }
 
-    /// What of a node's connections works from now on.
+    /// Sets the state of both of a node's connections.
     ///
     /// # Panics
-    /// Here and below: where no node of this name runs.
+    /// If no node of this name is running. The same applies to the other methods that take a node name.
     pub fn set_link(&self, name: &str, link: Link) {
         let away = self.away();
         self.with(name, |member| member.set_link(link, away));
     }
 
-    /// What works from now on of the connection for all but heartbeats alone, beside what [`TestRing::set_link`] says of
-    /// both.
+    /// Sets the state of a node's data connection, which carries everything but heartbeats. Combines with
+    /// [`TestRing::set_link`].
     pub fn set_data_link(&self, name: &str, link: Link) {
         let away = self.away();
         self.with(name, |member| member.set_link_alone(false, link, away));
     }
 
-    /// The same, of the connection for heartbeats.
+    /// Like `set_data_link`, for the heartbeat connection.
     pub fn set_heartbeat_link(&self, name: &str, link: Link) {
         let away = self.away();
         self.with(name, |member| member.set_link_alone(true, link, away));
     }
 
-    /// What is wrong with NATS as a whole, beside what is wrong with single nodes' connections: with all nodes' from
-    /// now on, those of nodes added later included.
+    /// Simulates a NATS outage for all nodes, including those added later. Combines with each node's own link state.
     pub fn set_away(&self, link: Link) {
         if link != Link::Up && self.away() == Link::Up {
             self.world.fire(FaultKind::NatsAway);
@@ -143,37 +142,38 @@ impl TestRing {
         self.members().values_mut().for_each(|member| member.set_away(link));
     }
 
-    /// How long one way to the store takes this node, in whole milliseconds of simulated time; each is chance.
+    /// Sets the range of this node's one-way delay to the store. Each delay is a random whole number of simulated
+    /// milliseconds.
     pub fn set_store_delay(&self, name: &str, from: Duration, to: Duration) {
         self.with(name, |member| member.lines.iter().for_each(|line| line.set_delay(from, to)));
     }
 
-    /// How long each message takes to and from this node at most, beside what [`BusFaults::delay`] adds.
+    /// Sets the maximum delay of each message to or from this node, in addition to [`BusFaults::delay`].
     pub fn set_bus_delay(&self, name: &str, up_to: Duration) {
         self.with(name, |member| member.bus.set_delay(up_to));
     }
 
-    /// JetStream answers nothing, as while it has no leader, and core NATS works: no write is acknowledged, those on their
-    /// way and those sent meanwhile are applied or lost, watches stand still, reads fail. Until told otherwise.
+    /// Makes JetStream unresponsive, as when it has no leader, while core NATS keeps working. Until this is reset, no
+    /// write is acknowledged, pending and new writes are either applied or lost, watches stall, and reads fail.
     pub fn set_jetstream_silent(&self, silent: bool) {
         self.world.set_silent(silent);
     }
 
-    /// The store loses its last writes (at most 4096), acknowledged ones among them.
+    /// Makes the store lose its last `writes` writes (at most 4096), including acknowledged ones.
     pub fn roll_back(&self, writes: usize) {
         self.world.fire(FaultKind::Rollback);
         self.store().rollback(writes);
         self.world.saw(&Observed::Store(StoreChange::RolledBack { writes }));
     }
 
-    /// The store is deleted and created again, empty.
+    /// Deletes the store and recreates it empty.
     pub fn recreate_store(&self) {
         self.world.fire(FaultKind::StoreRecreated);
         self.store().reset();
         self.world.saw(&Observed::Store(StoreChange::Recreated));
     }
 
-    /// Removes a key as expiry does long after it was of use: a marker stays. `false` where there is none.
+    /// Removes a key as expiry would, leaving a delete marker. Returns false if the key does not exist.
     pub async fn clean_up(&self, key: &str) -> bool {
         if !matches!(self.store().get(key).await, Ok(Some(entry)) if entry.value.is_some()) {
             return false;
@@ -184,8 +184,8 @@ impl TestRing {
         true
     }
 
-    /// What nodes do every few minutes, now: whoever plans removes the records of nodes that ended, and were not written for
-    /// `kept`. It is an hour outside of tests. Answers whose.
+    /// Runs the garbage collection that nodes run every few minutes: the coordinator removes the records of stopped
+    /// nodes that have not been written for `kept` (an hour in production). Returns the names of those nodes.
     pub async fn tidy(&self, kept: Duration) -> Vec<NodeName> {
         let here: Vec<Ring> =
             self.members().values().filter(|member| member.takes_part()).map(|member| member.ring.clone()).collect();
@@ -195,15 +195,15 @@ impl TestRing {
             let keys = [(Key::Member(node.clone()), member), (Key::Lease(node), Some(lease))];
             for (key, revision) in keys.into_iter().filter_map(|(key, revision)| Some((key, revision?))) {
                 self.world.fire(FaultKind::CleanUp);
-                // The store's twin itself: it is always there.
+                // This accesses the fake store directly, which is always available.
                 let _ = self.world.remove(&key.text(), revision).await;
             }
         }
         names
     }
 
-    /// The records that nobody has any use for: of names whose node has left or was evicted, that neither run now nor own
-    /// anything nor stand in the plan. What an operator's clean-up or an expiry may take away.
+    /// Returns the keys that an operator's clean-up or expiry may safely remove: those of nodes that left or were
+    /// evicted, are not running, own nothing and are not in the plan.
     pub async fn stale_keys(&self) -> Vec<String> {
         let used = self.names_in_use().await;
         let mut stale = Vec::new();
@@ -216,7 +216,7 @@ impl TestRing {
         stale
     }
 
-    /// How often everything went wrong so far; what never did is there with zero.
+    /// Returns how often each kind of fault has occurred, including zero counts.
     pub fn fired(&self) -> BTreeMap<FaultKind, u64> {
         let (bus, watches) = (self.switch.fired(), self.store().fired());
         let mut fired: BTreeMap<FaultKind, u64> = FaultKind::ALL.into_iter().map(|kind| (kind, 0)).collect();

@@ -1,16 +1,16 @@
-//! What of a node's connections works.
+//! The simulated state of a node's connections.
 
 /// State of a node's connections to NATS, or of one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Link {
-    /// All of it.
+    /// Fully working.
     #[default]
     Up,
-    /// Nothing the node sends gets out, and neither end knows; what is sent to it arrives.
+    /// Outgoing traffic is dropped, and neither end notices. Incoming traffic arrives.
     Mute,
-    /// Nothing gets in, and neither end knows; what it sends gets out.
+    /// Incoming traffic is dropped, and neither end notices. Outgoing traffic arrives.
     Deaf,
-    /// Nothing gets through either way, and neither end knows.
+    /// All traffic is dropped, and neither end notices.
     Silent,
     /// The connections are closed, and both ends know.
     Down,
@@ -25,7 +25,7 @@ impl Link {
         matches!(self, Self::Up | Self::Mute)
     }
 
-    /// Where both are wrong, as a node's own link and what is wrong with all of NATS.
+    /// Combines two faults, such as a node's own link state and a NATS outage.
     pub(super) fn and(self, other: Self) -> Self {
         if self == Self::Down || other == Self::Down {
             return Self::Down;

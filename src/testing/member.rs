@@ -1,4 +1,4 @@
-//! A node under test: the twins it is made of, and the ends of it that the ring keeps.
+//! A node under test: its in-memory fakes, and the handles through which the test ring controls them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use crate::rpc::server::RequestObserver;
 use crate::service::Service;
 use crate::types::{Chance, PartitionId, Process};
 
-/// Most bytes of state on their way to a node: as the program has it.
+/// Limit on incoming handoff state per node, the same as in production.
 const STAGING_BYTES: usize = 256 * 1024 * 1024;
 
-/// What of a node the ring can get hold of.
+/// A running node and its controls.
 pub(super) struct Member {
     pub(super) ring: Ring,
     ends: Ends,
@@ -32,7 +32,7 @@ pub(super) struct Member {
     wedged: bool,
 }
 
-/// The ends of a node's twins.
+/// Handles to a node's fakes. Each pair is ordered data connection, heartbeat connection.
 pub(super) struct Ends {
     world: Arc<World>,
     pub(super) of: NodeProcess,
@@ -41,10 +41,10 @@ pub(super) struct Ends {
     pub(super) lines: [Arc<Line>; 2],
     pub(super) bus: MemBus,
     connected: watch::Sender<bool>,
-    /// What is wrong with both connections, and with each by itself: that for all but heartbeats, and that for them.
+    /// The fault set for both connections. `alone` holds the faults set for each one individually.
     own: Link,
     alone: [Link; 2],
-    /// How each is, with what is wrong with NATS as a whole.
+    /// The effective state of each connection, including any NATS outage.
     links: [Link; 2],
 }
 
@@ -55,7 +55,7 @@ impl std::ops::Deref for Member {
     }
 }
 
-/// Tells whoever watches what a node, or a client, publishes.
+/// Reports the messages that a node or client publishes to the observer.
 pub(super) struct Published {
     pub(super) world: Arc<World>,
     pub(super) by: Option<NodeProcess>,
@@ -74,7 +74,7 @@ impl Tap for Published {
     }
 }
 
-/// Tells whoever watches how many requests a node holds back.
+/// Reports a node's number of parked requests to the observer.
 struct HeldBack {
     world: Arc<World>,
     by: NodeProcess,
@@ -88,7 +88,7 @@ impl RequestObserver for HeldBack {
     }
 }
 
-/// What a node is started with, and the ends that are kept.
+/// Builds a node's parts from fakes, and returns them with their controls.
 pub(super) fn twins(
     settings: &TestRingBuilder,
     (world, switch): (&Arc<World>, &MemSwitch),
@@ -145,7 +145,7 @@ pub(super) fn twins(
     (parts, Ends { world, of, process, stores, lines, bus, connected: sender, own, alone, links })
 }
 
-/// A bus whose messages are seen by whoever watches the ring.
+/// Creates a bus that reports its messages to the observer, if there is one.
 pub(super) fn tapped(world: &Arc<World>, switch: &MemSwitch, by: Option<NodeProcess>, clock: SimulatedClock) -> MemBus {
     match world.watched().0 {
         Some(_) => switch.tapped_bus(Arc::new(Published { world: Arc::clone(world), by, clock })),
@@ -154,7 +154,7 @@ pub(super) fn tapped(world: &Arc<World>, switch: &MemSwitch, by: Option<NodeProc
 }
 
 impl Ends {
-    /// What happens to this process is told.
+    /// Reports a change of this process to the observer.
     pub(super) fn tell(&self, change: ProcessChange) {
         self.world.saw(&Observed::Process { of: &self.of, change });
     }
@@ -176,13 +176,13 @@ impl Ends {
         self.world.saw(&Observed::Connection { of: &self.of, link, heartbeat });
     }
 
-    /// The connection of who sees this process end, and writes in its name.
+    /// A store connection for the supervisor, which sees this process exit and writes on its behalf.
     pub(super) fn of_its_parent(&self) -> Wired {
         let line = Arc::new(Line::new(self.of.clone(), true, self.lines[1].clock.clone(), self.lines[1].delay()));
         Wired { world: Arc::clone(&self.world), line, store: self.world.store.connect(), bus: None }
     }
 
-    /// As SIGKILL and the closing of its connections do.
+    /// Simulates SIGKILL, which also closes the connections.
     pub(super) fn kill(&mut self) {
         self.process.kill();
         self.apply([Link::Down; 2]);
@@ -213,7 +213,7 @@ impl Member {
         self.ends.set_away(away);
     }
 
-    /// What of one connection works, whatever is wrong with both: that for all but heartbeats, or that for them.
+    /// Sets the fault of either the heartbeat or the data connection, independently of the fault set for both.
     pub(super) fn set_link_alone(&mut self, heartbeat: bool, link: Link, away: Link) {
         let known = &mut self.ends.alone[usize::from(heartbeat)];
         if std::mem::replace(known, link) != link && link != Link::Up {
@@ -251,7 +251,7 @@ impl Member {
         self.tell(if wedged { ProcessChange::Wedged } else { ProcessChange::Unwedged });
     }
 
-    /// Neither frozen nor wedged nor cut off nor ended by itself.
+    /// Whether the node is running and fully connected: not frozen, wedged, isolated or stopped.
     pub(super) fn takes_part(&self) -> bool {
         !self.frozen && !self.wedged && self.links == [Link::Up; 2] && !self.has_ended()
     }

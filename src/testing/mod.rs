@@ -1,7 +1,7 @@
-//! Rings in memory, for the tests of those who embed this crate: no NATS, no waiting, hours in a moment.
+//! In-memory rings for testing programs that embed this crate. They need no NATS server, and run in simulated time.
 //!
-//! A [`TestRing`] has real nodes, the same code that runs in production, on twins of the store and of the bus, and on
-//! tokio's paused clock. With the feature `testing`, which belongs among the dev-dependencies:
+//! A [`TestRing`] runs the production node code on in-memory fakes of the store and the bus, with tokio's clock paused.
+//! Enable the `testing` feature in your dev-dependencies:
 //!
 //! ```toml
 //! [dev-dependencies]
@@ -71,9 +71,9 @@
 //! }
 //! ```
 //!
-//! # Testing what takes time
-//! Whatever reads [`TestRing::clock`] and waits with `tokio::time` lives in the ring's time. [`TestRing::advance`] lets it
-//! pass; it stands still while anything has work to do.
+//! # Testing timeouts and expiry
+//! Code that reads [`TestRing::clock`] and waits with `tokio::time` runs in the ring's simulated time.
+//! [`TestRing::advance`] lets that time pass. It stands still while any task is runnable.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -106,43 +106,50 @@
 //! }
 //! ```
 //!
-//! # What can happen to a node
+//! # Injecting faults
 //!
-//! | call | as | the service is told |
+//! | Call | Simulates | Hook called |
 //! |---|---|---|
-//! | [`TestRing::leave`] | SIGTERM: drains, hands everything over | `on_release(Handoff)` |
-//! | [`TestRing::crash`] | SIGKILL: others take over once its lease has run out | nothing |
-//! | [`TestRing::pause`], [`TestRing::resume`] | SIGSTOP, SIGCONT; beyond its lease it is replaced, and comes back as a new start | `on_release(Lost)` once it runs again |
-//! | [`TestRing::cut`], [`TestRing::heal`] | its network, away and back; within its lease it resumes at the same epochs | `on_release(Lost)` where it was replaced |
-//! | [`TestRing::set_link`] | a cable that carries nothing in, out, or either way, and nobody knows | as above |
-//! | [`TestRing::set_data_link`], [`TestRing::set_heartbeat_link`] | one of its two connections alone | as above |
-//! | [`TestRing::wedge`], [`TestRing::unwedge`] | a main loop that stands still while all else goes on | as after a pause |
-//! | [`TestRing::set_store_delay`], [`TestRing::set_bus_delay`] | a slow network | nothing |
-//! | [`TestNode::clock_rate`] | a clock that runs fast or slow | nothing |
+//! | [`TestRing::leave`] | SIGTERM: the node drains | `on_release(Handoff)` |
+//! | [`TestRing::crash`] | SIGKILL: others take over when the lease expires | none |
+//! | [`TestRing::pause`], [`TestRing::resume`] | SIGSTOP, SIGCONT | `on_release(Lost)` on resuming, if replaced |
+//! | [`TestRing::cut`], [`TestRing::heal`] | a disconnection | `on_release(Lost)`, if replaced |
+//! | [`TestRing::set_link`] | undetected loss in one or both directions | as above |
+//! | [`TestRing::set_data_link`], [`TestRing::set_heartbeat_link`] | a fault of one connection | as above |
+//! | [`TestRing::wedge`], [`TestRing::unwedge`] | a stuck main loop | as after a pause |
+//! | [`TestRing::set_store_delay`], [`TestRing::set_bus_delay`] | a slow network | none |
+//! | [`TestNode::clock_rate`] | clock drift | none |
 //!
-//! And to all of them: [`TestRing::set_away`] takes NATS away, [`TestRing::set_jetstream_silent`] JetStream alone,
-//! [`TestRing::set_store_faults`] and [`TestRing::set_bus_faults`] make writes, watches and messages fail by chance,
-//! [`TestRing::roll_back`] and [`TestRing::recreate_store`] make the store forget. [`TestRing::fired`] counts what happened.
-//! [`TestRing::store`] and [`TestRing::switch`] are the twins themselves.
+//! A node that recovers within its lease resumes at the same epochs. Otherwise it is replaced, and rejoins as a new
+//! incarnation.
 //!
-//! # Watching from outside
-//! An [`Observer`], given to [`TestRingBuilder::observer`], is told of every write as it is sent, decided and answered, of
-//! every message published, and of what becomes of connections and processes: in the order it happens, with true time and
-//! with each node's own clock. The nodes know nothing of it, and nothing it learns is a node's opinion of itself.
+//! These faults affect all nodes:
 //!
-//! # What to know
-//! - **One thread.** A bare `#[tokio::test]` has it. Several rings in one test share one time.
-//! - **What is real runs away.** While a test waits for a socket, a file or another thread, nothing has work to do, and
-//!   simulated time jumps on. `spawn_blocking` is waited for.
-//! - **Not `tokio::time::advance`**: it jumps over what is due in between, leases included.
-//! - Tasks that a service spawns by itself are not part of its node: [`TestRing::crash`] and [`TestRing::pause`] do
-//!   not reach them. A call made by the test runs in the test's own task until the service first waits.
-//! - A write that was sent is on its way, whatever becomes of its sender: it lands after a crash and during a pause.
-//!   Messages are as soon as they are handed over, unless they are delayed.
-//! - **Replay.** The same seed gives the same run, to the byte of each message and the millisecond of each hook, in this
-//!   process and in another, where the test starts on a runtime of its own with its clock paused (`start_paused = true`; else
-//!   the first millisecond is a fraction). It takes a service that draws no chance of its own: use [`TestRing::chance`],
-//!   no `spawn_blocking` and no unbiased `select!`. For the cache: `CacheService::within`, with [`TestRing::process`].
+//! - [`TestRing::set_away`] simulates an outage of NATS, and [`TestRing::set_jetstream_silent`] of JetStream only.
+//! - [`TestRing::set_store_faults`] and [`TestRing::set_bus_faults`] make writes, watches and messages fail at random.
+//! - [`TestRing::roll_back`] and [`TestRing::recreate_store`] simulate metadata loss.
+//!
+//! [`TestRing::fired`] counts the injected faults. [`TestRing::store`] and [`TestRing::switch`] return the fakes.
+//!
+//! # Observing a ring
+//! An [`Observer`], set with [`TestRingBuilder::observer`], sees each write as it is sent, decided and acknowledged,
+//! each published message, and each change of a connection or process. Events arrive in order, with the true time and
+//! the node's own clock reading. The nodes are unaware of the observer, and it does not rely on their own view of their
+//! state.
+//!
+//! # Caveats
+//! - **Use a current-thread runtime**, the default of `#[tokio::test]`. All rings in one test share one clock.
+//! - **Real I/O lets simulated time run ahead.** While a test waits for a socket, a file or another thread, no task is
+//!   runnable, so the clock jumps forward. It does wait for `spawn_blocking`.
+//! - **Do not use `tokio::time::advance`.** It skips the timers in between, including lease renewals.
+//! - Tasks that a service spawns itself are not part of its node, so [`TestRing::crash`] and [`TestRing::pause`] do not
+//!   affect them. A call made by the test runs in the test's task until the service first yields.
+//! - A write that has been sent still reaches the store if its sender crashes or is paused. Messages are delivered as
+//!   soon as they are published, unless they are delayed.
+//! - **Replay.** The same seed reproduces a run in any process, down to each message's bytes and each hook's
+//!   millisecond. The test must start on its own runtime with `start_paused = true`, or the first millisecond is
+//!   fractional. The service must be deterministic: use [`TestRing::chance`], and avoid `spawn_blocking` and unbiased
+//!   `select!`. For the cache, use `CacheService::within` with [`TestRing::process`].
 
 mod builder;
 mod clock;

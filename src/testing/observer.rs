@@ -1,7 +1,7 @@
-//! What can be seen of a ring from outside: every write on its way to the store and back, every message published, what
-//! happens to connections and processes. The nodes know nothing of it.
+//! Externally visible events of a test ring: store writes, published messages, and changes of connections and
+//! processes.
 //!
-//! In: what the twins tell. Out: calls of an [`Observer`], in the order things happen.
+//! The fakes report these events to an [`Observer`] in the order they occur. The nodes are unaware of it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::coord::{CasError, Revision};
 use crate::rpc::Message;
 use crate::types::{NodeName, PartitionId, Time};
 
-/// Listens to a ring. Given to [`super::TestRingBuilder::observer`].
+/// Receives a ring's events. Set it with [`super::TestRingBuilder::observer`].
 pub trait Observer: Send + Sync + 'static {
-    /// Called for each thing as it happens; `at` is true time since the ring was made. Must return soon, and must not ask
-    /// the ring anything: the thing is half done.
+    /// Called for each event as it occurs. `at` is the true time since the ring was built. Must return quickly and must
+    /// not call into the ring, which is in the middle of an operation.
     fn saw(&self, at: Duration, what: &Observed<'_>);
 }
 
-/// One process of a node: the same name started again is another one.
+/// One process of a node. A restart under the same name is a new process.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeProcess {
     /// The node's name.
     pub node: NodeName,
-    /// The how manyth process of that name, from 1.
+    /// The sequence number among processes with that name, from 1.
     pub number: u32,
 }
 
@@ -36,131 +36,131 @@ impl fmt::Display for NodeProcess {
     }
 }
 
-/// A compare-and-set on its way.
+/// A compare-and-set write to the store.
 #[derive(Debug, Clone)]
 pub struct Write {
-    /// Counts all writes of the ring, from 1 in the order they were sent.
+    /// The sequence number among all writes of the ring, from 1, in sending order.
     pub number: u64,
-    /// Who sent it.
+    /// The sender.
     pub by: NodeProcess,
-    /// On the connection for heartbeats; an eviction goes there as well.
+    /// Whether it used the heartbeat connection, which also carries evictions.
     pub heartbeat: bool,
-    /// Of which key.
+    /// The key written.
     pub key: String,
-    /// The revision it applies at.
+    /// The revision that the key must have for the write to apply.
     pub expected: Revision,
     /// The record, encoded: see [`crate::coord::Record::decode`].
     pub value: Bytes,
-    /// When it was sent, in true time since the ring was made.
+    /// When it was sent, in true time since the ring was built.
     pub sent_at: Duration,
     /// When it was sent, on its sender's own clock.
     pub sent_local: Time,
 }
 
-/// Something that happened.
+/// An observed event.
 #[derive(Debug)]
 pub enum Observed<'a> {
-    /// A node handed a write to its connection.
+    /// A node sent a write.
     Sent(&'a Write),
-    /// A write is at the store: applied, or refused. It may come long after its sender has given it up, and the sender
-    /// may never hear of it. Of a write that is lost on its way nothing more is heard.
+    /// The store applied or rejected a write. This may happen long after the sender has timed out, and the sender may
+    /// never learn the outcome. A write lost in transit produces no such event.
     Decided {
-        /// Which.
+        /// The write.
         write: &'a Write,
-        /// What the store did.
+        /// The store's decision.
         outcome: &'a Result<Revision, CasError>,
     },
-    /// A node is told what came of its write.
+    /// A node received the result of its write, or timed out.
     Answered {
-        /// Which.
+        /// The write.
         write: &'a Write,
-        /// What it is told.
+        /// The result that the node saw.
         outcome: &'a Result<Revision, CasError>,
-        /// Now, on its own clock.
+        /// The current time on the node's clock.
         local: Time,
     },
-    /// The store changed by itself, or by an operator's or the test's hand.
+    /// The store changed other than by a node's compare-and-set.
     Store(StoreChange),
-    /// A message was handed to the bus, answers included. Nothing is said about who gets it.
+    /// A message or reply was published. This does not imply delivery.
     Published {
-        /// By which node; `None`: a client of the ring.
+        /// The publisher; `None` for a client.
         by: Option<&'a NodeProcess>,
-        /// Now, on that node's own clock; on a true one for a client.
+        /// The current time on the publisher's clock. A client's clock has no drift.
         local: Time,
         /// The message.
         message: &'a Message,
     },
-    /// A node's connections, from now on.
+    /// The state of a node's connections changed.
     Connection {
-        /// Whose.
+        /// The node.
         of: &'a NodeProcess,
-        /// How the one for all but heartbeats is.
+        /// The new state of the data connection.
         link: Link,
-        /// How the one for heartbeats is.
+        /// The new state of the heartbeat connection.
         heartbeat: Link,
     },
-    /// A node holds a request back: so many by now, for its partition.
+    /// A node parked a request.
     HeldBack {
-        /// Which node.
+        /// The node.
         by: &'a NodeProcess,
-        /// Of which partition.
+        /// The request's partition.
         partition: PartitionId,
-        /// How many.
+        /// The number of requests now parked for the partition.
         held: usize,
     },
-    /// A message is at the switch of the bus, and nobody subscribes to its subject.
+    /// A message reached the bus's switch, and its subject has no subscriber.
     Unheard {
-        /// Of which node; `None`: of a client of the ring.
+        /// The publisher; `None` for a client.
         by: Option<&'a NodeProcess>,
         /// The message.
         message: &'a Message,
     },
-    /// What happens to a process.
+    /// The state of a process changed.
     Process {
-        /// Which.
+        /// The process.
         of: &'a NodeProcess,
-        /// What.
+        /// The change.
         change: ProcessChange,
     },
 }
 
-/// What becomes of a process.
+/// A change in the state of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProcessChange {
-    /// It is about to start.
+    /// The process is about to start.
     Started,
-    /// It was killed.
+    /// The process was killed.
     Crashed,
-    /// It was asked to leave.
+    /// The process was asked to drain.
     Leaving,
-    /// It was frozen.
+    /// The process was frozen.
     Paused,
-    /// It goes on.
+    /// The process was resumed.
     Resumed,
-    /// Its main loop does not turn any more; the rest of it does.
+    /// The main loop stopped, while the other tasks keep running.
     Wedged,
-    /// Its main loop goes on.
+    /// The main loop resumed.
     Unwedged,
 }
 
-/// What becomes of the store otherwise than by a node's write.
+/// A change of the store other than a node's compare-and-set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreChange {
-    /// It lost its last writes; acknowledged ones may be among them.
+    /// The store lost its latest writes, possibly including acknowledged ones.
     RolledBack {
-        /// How many.
+        /// The number of writes lost.
         writes: usize,
     },
-    /// It was deleted and created again.
+    /// The store was deleted and recreated.
     Recreated,
     /// A key was removed.
     Removed {
-        /// Which.
+        /// The removed key.
         key: String,
     },
 }
 
-/// Whoever listens, if anybody does.
+/// The ring's observer, if any.
 #[derive(Clone, Default)]
 pub(super) struct Watched(pub(super) Option<Arc<dyn Observer>>);
 

@@ -1,4 +1,4 @@
-//! The ring under test: nodes on twins, and everything that can happen to them.
+//! `TestRing`: runs nodes on in-memory fakes and controls their lifecycle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,56 +24,57 @@ use crate::rpc::{Bus, CallError, Caller, How, Message, Reply, RequestError, Rese
 use crate::service::Service;
 use crate::types::{Chance, Clock, Epoch, KeyHash, NodeName, PartitionId, Process, ReadFrom};
 
-/// How often, in simulated time, a ring is looked at that is to settle.
+/// Interval, in simulated time, between checks of whether the ring has settled.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// What [`TestRing::settled`] grants beside ten leases, and [`TestRing::leave`] beside the drain's limit.
+/// Extra time that [`TestRing::settled`] allows beyond ten leases, and [`TestRing::leave`] beyond the drain timeout.
 const GRACE: Duration = Duration::from_secs(60);
-/// How long a plain client waits for its answer.
+/// Request timeout of a plain client.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long who saw a node end tries to say so.
+/// How long a supervisor tries to end the lease of a crashed node.
 const PARENTS_PATIENCE: Duration = Duration::from_secs(3);
-/// Turns of the runtime within which killed tasks have ended.
+/// Maximum number of yields to wait for killed tasks to end.
 const TURNS_TO_DIE: usize = 1000;
 
-/// A ring in memory, whose time passes only when a test waits. See the [module](super).
+/// An in-memory ring whose time advances only while the test waits. See the [module](super).
 pub struct TestRing {
     settings: TestRingBuilder,
     pub(super) world: Arc<World>,
     pub(super) switch: MemSwitch,
     members: Members,
-    /// How many processes there were of each name.
+    /// The number of processes started so far under each name.
     processes: Mutex<BTreeMap<NodeName, u32>>,
-    /// What is wrong with all connections.
+    /// The NATS outage that affects all connections.
     away: Mutex<Link>,
     chance: Chance,
-    /// What was read at the last look whether it has settled.
+    /// Records cached by the last settle check.
     records: Mutex<settle::Records>,
 }
 
-/// Nodes by name that have neither crashed nor left.
+/// The nodes that have neither crashed nor left, by name.
 type Members = Arc<Mutex<BTreeMap<NodeName, Member>>>;
 
 /// A ring did not settle in time.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the ring did not settle within {within:?} of simulated time: {reason}")]
 pub struct Unsettled {
-    /// How long it was given.
+    /// The time allowed.
     pub within: Duration,
-    /// The first thing that was not at rest when time was up.
+    /// The first condition that was unmet at the timeout.
     pub reason: String,
 }
 
 impl TestRing {
-    /// A ring with the defaults, without nodes.
+    /// Creates an empty ring with the default settings.
     ///
     /// # Panics
-    /// As [`TestRingBuilder::build`].
-    #[allow(clippy::new_without_default)] // It needs a runtime, and pauses its clock: nothing to happen by default.
+    /// See [`TestRingBuilder::build`].
+    // It needs a runtime and pauses its clock, which would be surprising for `Default`.
+    #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         Self::builder().build()
     }
 
-    /// A ring otherwise.
+    /// Returns a builder for a ring with custom settings.
     pub fn builder() -> TestRingBuilder {
         TestRingBuilder::default()
     }
@@ -87,11 +88,11 @@ impl TestRing {
         Self { settings, world, switch, members, processes, away, chance, records: Mutex::default() }
     }
 
-    /// Starts a node with this service. It owns partitions once the ring has [settled](TestRing::settled). A name whose
-    /// node crashed, left or ended by itself may be used again, as by a process that is restarted.
+    /// Starts a node with this service. It owns partitions once the ring has [settled](TestRing::settled). Reusing the
+    /// name of a node that crashed, left or stopped simulates a restart.
     ///
     /// # Panics
-    /// Where a node of this name runs, or where it did not start: see [`TestRing::try_add_node`].
+    /// If a node of this name is running, or the node fails to start. See [`TestRing::try_add_node`].
     pub async fn add_node(&self, node: impl Into<TestNode>, service: Arc<dyn Service>) -> Ring {
         let node = node.into();
         let name = node.name.clone();
@@ -101,13 +102,13 @@ impl TestRing {
         }
     }
 
-    /// As [`TestRing::add_node`], where the store may be away.
+    /// Like [`TestRing::add_node`], but returns startup errors, for example when the store is unavailable.
     ///
     /// # Errors
-    /// [`NodeError`]: the node could not agree with the ring on its shape, as a program that ends at its start.
+    /// [`NodeError`] if the node could not agree on the ring's settings. A real process would exit.
     ///
     /// # Panics
-    /// Where a node of this name runs.
+    /// If a node of this name is running.
     pub async fn try_add_node(&self, node: impl Into<TestNode>, service: Arc<dyn Service>) -> Result<Ring, NodeError> {
         let node = node.into();
         let name = node.name.clone();
@@ -122,7 +123,7 @@ impl TestRing {
         ends.set_away(self.away());
         ends.tell(ProcessChange::Started);
         let ring = Ring::start_keeping(parts, self.settings.keep_every).await?;
-        // NATS may have gone away, or come back, while it started: it was not among the members that are told.
+        // An outage may have begun or ended during startup, when the node was not yet in `members`.
         ends.set_away(self.away());
         self.members().insert(name, Member::new(ring.clone(), ends));
         Ok(ring)
@@ -155,10 +156,10 @@ impl TestRing {
         }
     }
 
-    /// The handle of a node.
+    /// Returns the handle of a node.
     ///
     /// # Panics
-    /// Here and below: where no node of this name runs.
+    /// If no node of this name is running. The same applies to the other methods that take a node name.
     pub fn node(&self, name: &str) -> Ring {
         self.with(name, |member| member.ring.clone())
     }
@@ -168,17 +169,17 @@ impl TestRing {
         self.members().keys().cloned().collect()
     }
 
-    /// The names of all nodes that run and are neither frozen, wedged nor cut off in any way.
+    /// The names of all running nodes that are not frozen, wedged or affected by a link fault.
     pub fn takes_part(&self) -> Vec<NodeName> {
         self.members().iter().filter(|(_, member)| member.takes_part()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Lets simulated time pass, and everything happen that is due by then.
+    /// Advances simulated time, running everything that becomes due.
     pub async fn advance(&self, span: Duration) {
         tokio::time::sleep(span).await;
     }
 
-    /// Simulated time since the ring was made.
+    /// Simulated time since the ring was built.
     pub fn elapsed(&self) -> Duration {
         self.world.clock.elapsed()
     }
@@ -188,11 +189,11 @@ impl TestRing {
         Arc::new(self.world.clock.clone())
     }
 
-    /// Waits until every partition is owned as planned and served, nothing moves, and all nodes agree on it. Nodes that
-    /// are frozen, cut off or ended by themselves count as gone: it waits until they are replaced.
+    /// Waits until every partition is owned and served as planned, no handoff is in progress, and all nodes agree.
+    /// Frozen, isolated and stopped nodes count as gone, so this waits until they are replaced.
     ///
     /// # Panics
-    /// After ten leases and a minute of simulated time, saying what was not at rest. See [`TestRing::settles_within`].
+    /// After ten leases plus one minute of simulated time, with the unmet condition. See [`TestRing::settles_within`].
     pub async fn settled(&self) {
         let within = self.settings.timing.lease * 10 + GRACE;
         if let Err(unsettled) = self.settles_within(within).await {
@@ -200,10 +201,10 @@ impl TestRing {
         }
     }
 
-    /// As [`TestRing::settled`], for as long as is said.
+    /// Like [`TestRing::settled`], with an explicit timeout.
     ///
     /// # Errors
-    /// [`Unsettled`]: what was not at rest.
+    /// [`Unsettled`], with the unmet condition.
     pub async fn settles_within(&self, within: Duration) -> Result<(), Unsettled> {
         let end = self.elapsed() + within;
         loop {
@@ -228,7 +229,7 @@ impl TestRing {
         rest
     }
 
-    /// Who owns what at which epoch, by the store. Partitions that nobody owns are left out.
+    /// The owner and epoch of each partition, according to the store. Unowned partitions are omitted.
     pub async fn owners(&self) -> BTreeMap<PartitionId, (NodeName, Epoch)> {
         let mut owners = BTreeMap::new();
         for partition in self.settings.partitions.ids() {
@@ -247,13 +248,13 @@ impl TestRing {
         key_hash.partition(key, self.settings.partitions)
     }
 
-    /// Drains a node as on SIGTERM, and waits until it has left.
+    /// Drains a node as SIGTERM does, and waits until it has left.
     ///
     /// # Errors
-    /// [`NodeError`] where it ended otherwise.
+    /// [`NodeError`] if the node stopped for another reason.
     ///
     /// # Panics
-    /// Where it has not ended long after the limit of a drain: frozen, or a defect.
+    /// If the node is still running long after the drain timeout, because it is frozen or has a bug.
     pub async fn leave(&self, name: &str) -> Result<(), NodeError> {
         let ring = self.with(name, |member| {
             member.tell(ProcessChange::Leaving);
@@ -268,8 +269,8 @@ impl TestRing {
         result
     }
 
-    /// Ends a node as SIGKILL does: no hook is called, its lease runs out. Handles of it that are held elsewhere are of
-    /// no use any more.
+    /// Kills a node as SIGKILL does: no hook is called, and its lease expires. Existing handles to the node stop
+    /// working.
     pub async fn crash(&self, name: &str) {
         let process = self.with(name, |member| {
             if !member.has_ended() {
@@ -289,19 +290,19 @@ impl TestRing {
         panic!("{} tasks of node {name} have not ended; does the service block its thread?", process.tasks());
     }
 
-    /// The same, of a node whose process is watched: who sees it end says so in its lease.
+    /// Like `crash`, but a supervisor sees the exit and ends the node's lease.
     pub async fn crash_seen(&self, name: &str) {
         let seen = self.with(name, |member| member.ring.life().map(|life| (life, member.of_its_parent())));
         self.crash(name).await;
         if let Some((life, store)) = seen {
             self.world.process.spawn(async move {
-                // Where it cannot, the lease runs out.
+                // If this fails, the lease expires normally.
                 let _ = end_lease(&store, &life, PARENTS_PATIENCE).await;
             });
         }
     }
 
-    /// Freezes a node as SIGSTOP does: nothing of it gets on, while its clock does.
+    /// Freezes a node as SIGSTOP does: its tasks stop, but its clock keeps running.
     pub fn pause(&self, name: &str) {
         self.with(name, |member| member.set_frozen(true));
     }
@@ -311,8 +312,8 @@ impl TestRing {
         self.with(name, |member| member.set_frozen(false));
     }
 
-    /// Stops a node's main loop, as a defect in it would, while everything else of it goes on: it serves, and renews its
-    /// lease no more.
+    /// Stops a node's main loop, as a bug might, while its other tasks continue. The node keeps serving but stops
+    /// renewing its lease.
     pub fn wedge(&self, name: &str) {
         self.with(name, |member| member.set_wedged(true));
     }
@@ -322,7 +323,8 @@ impl TestRing {
         self.with(name, |member| member.set_wedged(false));
     }
 
-    /// Cuts a node off from the store and from all others, and both ends know. See [`TestRing::set_link`] for less.
+    /// Disconnects a node from the store and all other nodes, visibly to both ends. See [`TestRing::set_link`] for
+    /// partial faults.
     pub fn cut(&self, name: &str) {
         self.set_link(name, Link::Down);
     }
@@ -332,23 +334,23 @@ impl TestRing {
         self.set_link(name, Link::Up);
     }
 
-    /// Calls keys from outside: through whichever node takes part.
+    /// Returns a caller that sends requests through any running, fully connected node.
     pub fn caller(&self) -> Arc<dyn Caller> {
         Arc::new(AnyNode { members: Arc::clone(&self.members) })
     }
 
-    /// What a plain NATS client gets that sends this to `<ring>.<operation>`, and waits 5 s.
+    /// Sends a request to `<ring>.<operation>` as a plain NATS client, and waits up to 5 s for the response.
     ///
     /// # Errors
-    /// [`RequestError`] where nobody answered.
+    /// [`RequestError`] if no node responds.
     pub async fn plain(&self, operation: &str, payload: impl Into<Bytes> + Send) -> Result<Bytes, RequestError> {
         self.plain_message(operation, payload).await.map(|answer| answer.payload)
     }
 
-    /// The same, with the headers of the answer.
+    /// Like `plain`, but returns the whole message, including headers.
     ///
     /// # Errors
-    /// As [`TestRing::plain`].
+    /// See [`TestRing::plain`].
     pub async fn plain_message(
         &self,
         operation: &str,
@@ -358,32 +360,31 @@ impl TestRing {
         self.bus().request(&subject, Vec::new(), payload.into(), PLAIN_TIMEOUT).await
     }
 
-    /// One more connection to the ring's bus, as a NATS client has it.
+    /// Opens a new client connection to the ring's bus.
     pub fn bus(&self) -> MemBus {
         tapped(&self.world, &self.switch, None, self.world.clock.clone())
     }
 
-    /// What all of the ring's buses are plugged into: where messages can be made to be lost.
+    /// The switch that connects all of the ring's buses. Use it to drop messages.
     pub fn switch(&self) -> &MemSwitch {
         &self.switch
     }
 
-    /// The ring's store: where writes can be made to fail, watches to stand still, and all of it to go back or be lost.
+    /// The ring's store. Use it to fail writes, stall watches, and simulate rollback or loss.
     pub fn store(&self) -> &MemStore {
         &self.world.store
     }
 
-    /// What a service of this ring does long work by, as the cache does: right away, in the same order each time.
+    /// The simulated process for services such as the cache. It runs blocking work inline, in a deterministic order.
     pub fn process(&self) -> Process {
         self.world.process.clone()
     }
 
-    /// Chance by the ring's seed, for services and work loads: what is drawn from it changes nothing else.
+    /// An RNG derived from the ring's seed, for services and workloads. Drawing from it does not affect the ring.
     pub fn chance(&self) -> Chance {
         self.chance.fork()
     }
 
-    /// What is wrong with all connections.
     pub(super) fn away(&self) -> Link {
         *self.away.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -392,12 +393,12 @@ impl TestRing {
         *self.away.lock().unwrap_or_else(PoisonError::into_inner) = link;
     }
 
-    /// Every name there ever was a node of.
+    /// The names of all nodes ever added.
     pub(super) fn names_ever(&self) -> Vec<NodeName> {
         self.processes.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
     }
 
-    /// Names that run, own something, or stand in the plan.
+    /// The names of nodes that are running, or appear in a claim or the plan.
     pub(super) async fn names_in_use(&self) -> BTreeSet<NodeName> {
         let mut used: BTreeSet<NodeName> = self.nodes().into_iter().collect();
         for partition in self.settings.partitions.ids() {
@@ -421,7 +422,7 @@ impl fmt::Debug for TestRing {
 }
 
 impl Drop for TestRing {
-    /// Kills all nodes: their tasks end when the runtime next turns.
+    /// Kills all nodes. Their tasks end when the runtime next polls them.
     fn drop(&mut self) {
         let mut members = std::mem::take(&mut *self.members());
         members.values_mut().for_each(Member::kill);
@@ -429,7 +430,7 @@ impl Drop for TestRing {
     }
 }
 
-/// Calls through whichever node takes part.
+/// Sends calls through any running, fully connected node.
 struct AnyNode {
     members: Members,
 }

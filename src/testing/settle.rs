@@ -1,4 +1,4 @@
-//! Whether a ring has come to rest, judged from outside: by its store, and by what each of its nodes says.
+//! Checks whether a ring has settled, using the store and each node's status.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,18 +9,18 @@ use crate::coord::{Claim, ClaimState, Key, PlanRecord, Record, Store};
 use crate::node::{PartitionState, Phase, Ring, Status};
 use crate::types::{NodeName, PartitionCount, PartitionId};
 
-/// Records by key, with its text and the values they were read from: most are the same at the next look.
+/// A cache of decoded records, each with its key text and raw value. Most are unchanged between checks.
 pub(super) type Records = BTreeMap<Key, (String, Bytes, Record)>;
 
-/// One look at a ring.
+/// One check of whether the ring has settled.
 pub(super) struct Look<'a> {
     pub(super) store: &'a MemStore,
     pub(super) records: Records,
 }
 
 impl Look<'_> {
-    /// `Ok` where every partition is owned as planned and served, all these nodes are in the plan, nobody else is, and all
-    /// agree; else the first thing that is not so. What costs most is looked at last.
+    /// Succeeds if every partition is owned and served as planned, the plan lists exactly these nodes, and all of them
+    /// agree. Otherwise returns the first unmet condition. The most expensive checks run last.
     pub(super) fn check(&mut self, partitions: PartitionCount, nodes: &[Ring]) -> Result<(), String> {
         self.read(Key::Plan);
         names_are(self.plan()?, nodes)?;
@@ -79,7 +79,7 @@ fn at_rest(node: &Status) -> Result<(), String> {
     }
 }
 
-/// Asked first, for it costs little: until a node that died is evicted, all else is as it was.
+/// Runs first because it is cheap, and because nothing else changes until a dead node is evicted.
 fn names_are(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     let planned: BTreeSet<&NodeName> = plan.members.iter().map(|member| &member.id.node).collect();
     let there: BTreeSet<&NodeName> = nodes.iter().map(Ring::name).collect();
@@ -135,13 +135,13 @@ fn agrees(node: &Status, partition: PartitionId, claim: &Claim) -> Result<(), St
     ))
 }
 
-/// What the store has at a key, if this release can read it.
+/// Reads a record, if it exists and this version can decode it.
 pub(super) async fn record(store: &MemStore, key: Key) -> Option<Record> {
     let entry = store.get(&key.text()).await.ok()??;
     Record::decode(&key, &entry.value?).ok()
 }
 
-/// The claim of a partition, if there ever was one.
+/// Reads a partition's claim, if it has ever been claimed.
 pub(super) async fn claim(store: &MemStore, partition: PartitionId) -> Option<Claim> {
     match record(store, Key::Own(partition)).await? {
         Record::Own(claim) => Some(claim),

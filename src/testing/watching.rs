@@ -1,4 +1,5 @@
-//! A watch over a node's connection: what it yields takes its time, in order, and stands still where nothing comes in.
+//! A store watch over a simulated connection. Items are delayed but stay in order, and stall while incoming traffic is
+//! blocked.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,8 +11,8 @@ use super::wire::Line;
 use super::world::World;
 use crate::coord::{WatchItem, WatchStream};
 
-/// Changes on their way at once. Beyond, a later change of a key takes the place of an earlier one, as in the real store's
-/// history of one.
+/// Maximum number of changes in flight. Beyond this, a later change of a key replaces an earlier one, as in the real
+/// bucket with its history of one.
 const UNDER_WAY_MAX: usize = 4096;
 
 struct Watching {
@@ -24,7 +25,7 @@ struct Watching {
     ended: bool,
 }
 
-/// `changes` as they arrive over `line`.
+/// Delivers `changes` with the delays and faults of `line`.
 pub(super) fn over(world: Arc<World>, line: Arc<Line>, changes: WatchStream) -> WatchStream {
     let drops = line.drops();
     let under_way = VecDeque::new();
@@ -59,7 +60,7 @@ impl Watching {
         }
     }
 
-    /// What was on its way as the connection was closed is gone; the store's side begins anew with a snapshot.
+    /// Drops the items that were in flight when the connection closed. The store restarts the watch with a snapshot.
     fn forget_what_was_cut_off(&mut self) {
         let drops = self.line.drops();
         if std::mem::replace(&mut self.drops, drops) != drops {
@@ -68,7 +69,8 @@ impl Watching {
     }
 
     fn put(&mut self, item: Option<WatchItem>) {
-        // Before it is put there: that snapshot comes first of all where this process was stopped meanwhile.
+        // Clear before queueing: if the process was paused across a disconnect, this item is the new snapshot and must
+        // be kept.
         self.forget_what_was_cut_off();
         let Some(item) = item else {
             self.ended = true;

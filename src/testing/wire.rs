@@ -1,7 +1,7 @@
-//! A node's connection to the store in memory: it takes time, loses things, and is seen by an observer.
+//! A node's simulated connection to the in-memory store, with delays, losses and observation.
 //!
-//! What is on its way is not in the node's hands any more: a write arrives, or not, whatever becomes of its sender
-//! meanwhile. How long each takes is chance from the ring's seed, so that seeds differ in which node's write comes first.
+//! A write in flight is independent of its sender, and may arrive after the sender has crashed. Delays come from the
+//! ring's seed, so different seeds order concurrent writes differently.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,26 +20,26 @@ use crate::coord::{CasError, Entry, Position, Revision, Store, StoreError, Store
 use crate::rpc::mem::MemBus;
 use crate::types::Clock;
 
-/// How long a read, or the beginning of a watch, is waited for where nothing comes: as the real adapter does.
+/// Timeout for a read or the start of a watch, the same as in the real adapter.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection, as both of its ends and whoever tears at it share it.
+/// The state of a connection, shared by both ends and the fault injector.
 #[derive(Debug)]
 pub(super) struct Line {
     pub(super) of: NodeProcess,
     pub(super) heartbeat: bool,
     pub(super) clock: SimulatedClock,
     state: Mutex<LineState>,
-    /// Whatever is on its way may have to look again.
+    /// Wakes in-flight operations so that they recheck the state.
     pub(super) changed: Notify,
 }
 
 #[derive(Debug, Clone)]
 struct LineState {
     link: Link,
-    /// How often it was closed: what was on its way then is gone.
+    /// Number of times the connection was closed. Each close drops everything in flight.
     drops: u64,
-    /// One way takes so long at the least and at the most.
+    /// Minimum and maximum one-way delay.
     delay: (Duration, Duration),
 }
 
@@ -79,7 +79,7 @@ impl Line {
         self.changed.notify_waiters();
     }
 
-    /// Waits until `carries`; `false` where the connection was closed meanwhile, or before.
+    /// Waits until the link satisfies `carries`. Returns false if the connection has closed since `drops` was read.
     async fn until(&self, drops: u64, carries: impl Fn(Link) -> bool) -> bool {
         loop {
             let changed = self.changed.notified();
@@ -95,24 +95,24 @@ impl Line {
     }
 }
 
-/// [`Store`] of a node, over a [`Line`].
+/// A node's [`Store`], accessed over a [`Line`].
 #[derive(Debug, Clone)]
 pub(super) struct Wired {
     pub(super) world: Arc<World>,
     pub(super) line: Arc<Line>,
-    /// This connection, for watches: its reads end where it is closed.
+    /// The store handle for this connection. Its watches are interrupted when the connection closes.
     pub(super) store: MemStore,
-    /// What else goes over this connection.
+    /// The bus that shares this connection, if any.
     pub(super) bus: Option<MemBus>,
 }
 
 type Outcome = Result<Revision, CasError>;
 
 impl Wired {
-    /// A write's way: `None` where its sender will never hear of it.
+    /// Simulates a write's round trip. Returns `None` if the sender never gets a response.
     async fn trip(self, write: Arc<Write>, fate: Fate, back: Duration) -> Option<Outcome> {
         let drops = self.line.drops();
-        // Bytes that were sent into the void come through once it ends, unless the connection was given up.
+        // Data sent during a silent outage arrives once it ends, unless the connection was closed.
         if !self.line.until(drops, Link::carries_out).await {
             return None;
         }
@@ -135,15 +135,15 @@ impl Wired {
         let (told, hears) = oneshot::channel();
         self.world.process.spawn(async move {
             if let Some(outcome) = trip.await {
-                // Its sender may have given up, or be gone.
+                // The sender may have timed out or crashed.
                 let _ = told.send(outcome);
             }
         });
         hears.await.ok()
     }
 
-    /// Reads are immediate where the store can be reached, and come through once the link carries them; what JetStream
-    /// was asked while it answers nothing it never answers.
+    /// Waits until a read can proceed, which is immediately if the link is up. A read issued while JetStream is
+    /// unresponsive always times out.
     async fn reach(&self) -> Result<(), StoreError> {
         let drops = self.line.drops();
         if self.line.link() == Link::Down {

@@ -1,4 +1,4 @@
-//! What all nodes of a ring share: the store itself, what is wrong with it, and who watches.
+//! State shared by all nodes of a test ring: the store, its faults and the observer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,19 +20,19 @@ use crate::types::{Chance, Clock, Process};
 pub(super) struct World {
     pub(super) clock: SimulatedClock,
     pub(super) store: MemStore,
-    /// What is on its way belongs to no node.
+    /// Runs in-flight operations, which belong to no node.
     pub(super) process: Process,
     chance: Chance,
     watched: Watched,
     faults: Mutex<StoreFaults>,
-    /// No write is answered and no watch yields anything.
+    /// Whether JetStream is unresponsive: no write is acknowledged and watches stall.
     silent: AtomicBool,
     fired: Mutex<BTreeMap<FaultKind, u64>>,
     writes: AtomicU64,
     lines: Mutex<Vec<Weak<Line>>>,
 }
 
-/// What becomes of one write, decided as it is sent.
+/// The delay and fault of one write, chosen when it is sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fate {
     pub(super) way_out: Duration,
@@ -81,7 +81,7 @@ impl World {
         *locked(&self.fired).entry(kind).or_default() += 1;
     }
 
-    /// Removes a record, as long as it is the one of this revision.
+    /// Removes a record if it is still at this revision.
     pub(super) async fn remove(&self, key: &str, revision: Revision) -> Result<(), StoreError> {
         let there = self.store.get(key).await?.is_some_and(|entry| entry.revision == revision);
         self.store.remove(key, revision).await?;
@@ -123,7 +123,7 @@ impl World {
         Duration::from_millis(ms(from) + self.chance.up_to(ms(to).saturating_sub(ms(from))))
     }
 
-    /// How long one change takes to a watch.
+    /// Draws the delay of one change to a watch.
     pub(super) fn watch_lag(&self) -> Duration {
         let most = locked(&self.faults).watch_lag;
         let lag = self.within(Duration::ZERO, most);
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// What becomes of a write that is sent now, and how long its answer takes.
+    /// Draws the fate of a write sent now, and the delay of its response.
     pub(super) fn fate(&self, line: &Line) -> (Fate, Duration) {
         let (from, to) = line.delay();
         let faults = locked(&self.faults).clone();
@@ -163,7 +163,7 @@ impl World {
         (Fate { way_out, fault }, self.within(from, to))
     }
 
-    /// The write is at the store; `None` where nobody will hear what it did there.
+    /// Processes a write that has reached the store. Returns `None` if the write or its response is lost.
     pub(super) async fn decide(&self, write: &Write, fate: &Fate) -> Option<Result<Revision, CasError>> {
         let mut fault = fate.fault;
         if self.is_silent() {
@@ -177,7 +177,7 @@ impl World {
         }
         let outcome = match fault {
             Some(FaultKind::WriteConflict) => Err(CasError::Conflict),
-            // What it is told of the time-out is for the messages of its own faults only.
+            // The fake store uses the timeout only in the messages of its own injected faults.
             _ => self.store.cas(&write.key, write.expected, write.value.clone(), Duration::ZERO).await,
         };
         self.saw(&Observed::Decided { write, outcome: &outcome });

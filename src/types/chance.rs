@@ -1,6 +1,6 @@
-//! Where chance comes from: injected, so that a simulated run is the same twice.
+//! An injectable source of randomness, so that simulations are reproducible.
 //!
-//! In the product it is the operating system's; a [`Chance::seeded`] one answers the same each time.
+//! Production uses the operating system's entropy. [`Chance::seeded`] yields the same sequence on every run.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,24 +9,24 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
-/// A source of chance. Clones draw from the same.
+/// A random number generator. Clones share its state.
 #[derive(Debug, Clone, Default)]
 pub struct Chance {
     seeded: Option<Arc<Mutex<SmallRng>>>,
 }
 
 impl Chance {
-    /// The operating system's.
+    /// A generator seeded by the operating system.
     pub fn real() -> Self {
         Self::default()
     }
 
-    /// One that everything about is decided by `seed`.
+    /// A deterministic generator.
     pub fn seeded(seed: u64) -> Self {
         Self { seeded: Some(Arc::new(Mutex::new(SmallRng::seed_from_u64(seed)))) }
     }
 
-    /// Another source, which this one decides: what is drawn there changes nothing here.
+    /// Derives an independent generator. Drawing from it does not affect this one.
     #[must_use]
     pub fn fork(&self) -> Self {
         match &self.seeded {
@@ -35,7 +35,7 @@ impl Chance {
         }
     }
 
-    /// Any number.
+    /// A random `u64`.
     pub fn number(&self) -> u64 {
         match &self.seeded {
             Some(seeded) => locked(seeded).random(),
@@ -43,7 +43,7 @@ impl Chance {
         }
     }
 
-    /// A number from zero up to `most`.
+    /// A random number in `0..=most`.
     pub fn up_to(&self, most: u64) -> u64 {
         match &self.seeded {
             _ if most == 0 => 0,
@@ -52,7 +52,7 @@ impl Chance {
         }
     }
 
-    /// Whether something of this probability, 0 to 1, happens. What cannot happen draws nothing.
+    /// Returns true with this probability, from 0 to 1. A probability of 0 does not advance the generator.
     pub fn hits(&self, probability: f64) -> bool {
         let probability = probability.min(1.0);
         match &self.seeded {
@@ -62,7 +62,7 @@ impl Chance {
         }
     }
 
-    /// Between the half and the whole of a pause, so that not all who wait come back in one moment.
+    /// A random duration between half and all of `pause`, so that waiters do not all retry at once.
     pub fn jittered(&self, pause: Duration) -> Duration {
         let share = match &self.seeded {
             Some(seeded) => locked(seeded).random_range(0.5..1.0),
@@ -71,7 +71,7 @@ impl Chance {
         pause.mul_f64(share)
     }
 
-    /// An identifier that nothing else has.
+    /// A random version 4 UUID.
     pub fn uuid(&self) -> Uuid {
         let high = u128::from(self.number()) << 64;
         uuid::Builder::from_random_bytes((high | u128::from(self.number())).to_be_bytes()).into_uuid()

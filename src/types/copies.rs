@@ -1,6 +1,5 @@
-//! How many copies of a partition are asked for, and what has to have a write before it is answered.
-//!
-//! In: what operators and callers say. Out: checked values. Both are per ring; the second also per request.
+//! Validated replication settings: the replication factor, consistency level and loss policy. All are set per ring, and
+//! a request may override the consistency level.
 
 use std::fmt;
 use std::num::NonZeroU8;
@@ -8,12 +7,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The replication factor: copies of each partition, the owner's included. Never more are kept than there are nodes.
+/// The replication factor: the number of replicas of each partition, including the owner's. A ring never keeps more
+/// replicas than it has nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct Factor(NonZeroU8);
 
-/// Not a number of copies that can be asked for.
+/// An invalid replication factor.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid replica count {given}: expected a number from 1 to {}", Factor::MAX)]
 pub struct InvalidFactor {
@@ -21,12 +21,12 @@ pub struct InvalidFactor {
 }
 
 impl Factor {
-    /// What is asked for where nothing is said.
+    /// The default of three replicas.
     pub const DEFAULT: Self = Self(NonZeroU8::new(3).unwrap());
-    /// Most that can be asked for: every write goes to each of them.
+    /// The maximum factor. It is small because every write goes to every replica.
     pub const MAX: u8 = 7;
 
-    /// This many copies.
+    /// Validates a replication factor.
     ///
     /// # Errors
     /// [`InvalidFactor`] outside 1 to [`Factor::MAX`].
@@ -35,7 +35,7 @@ impl Factor {
         within.map(Self).ok_or_else(|| InvalidFactor { given: copies.to_string() })
     }
 
-    /// As a count.
+    /// The number of replicas.
     pub fn get(self) -> usize {
         usize::from(self.0.get())
     }
@@ -76,20 +76,20 @@ impl fmt::Display for Factor {
     }
 }
 
-/// What has to have a write before it is answered.
+/// Which replicas must have a write before it is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
-    /// The owner; its replicas get it in the background.
+    /// Only the owner. Replication happens in the background.
     #[default]
     Eventual,
-    /// Every in-sync member, and these are a majority of the replication factor.
+    /// Every in-sync replica, and these must be a majority of the replication factor.
     Quorum,
-    /// Every in-sync member, and these are the whole replication factor.
+    /// Every in-sync replica, and these must number the full replication factor.
     Strong,
 }
 
-/// Not a level of consistency.
+/// An invalid consistency level.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid consistency level '{given}': expected eventual, quorum or strong")]
 pub struct UnknownConsistency {
@@ -100,7 +100,7 @@ impl Consistency {
     /// All levels, the weakest first.
     pub const ALL: [Self; 3] = [Self::Eventual, Self::Quorum, Self::Strong];
 
-    /// How many copies in sync it takes, the owner's included, where `factor` are asked for.
+    /// The number of in-sync replicas that this level requires, including the owner's.
     pub const fn copies_needed(self, factor: usize) -> usize {
         match self {
             Self::Eventual => 1,
@@ -109,7 +109,7 @@ impl Consistency {
         }
     }
 
-    /// As it is spelled.
+    /// The level's name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Eventual => "eventual",
@@ -135,18 +135,18 @@ impl fmt::Display for Consistency {
     }
 }
 
-/// What becomes of a partition when every node that held a copy is gone.
+/// The policy for a partition that has lost all its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnLoss {
-    /// It starts empty.
+    /// The partition starts empty.
     #[default]
     Accept,
-    /// It waits for operators to accept the loss.
+    /// The partition is unavailable until an operator accepts the loss.
     Wait,
 }
 
-/// Not a way to meet a loss.
+/// An invalid loss policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid on-loss policy '{given}': expected accept or wait")]
 pub struct UnknownOnLoss {
@@ -154,7 +154,7 @@ pub struct UnknownOnLoss {
 }
 
 impl OnLoss {
-    /// As it is spelled.
+    /// The policy's name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Accept => "accept",
@@ -178,14 +178,14 @@ impl fmt::Display for OnLoss {
     }
 }
 
-/// What a ring keeps to with its copies: the ring's, not a node's.
+/// A ring's replication settings, shared by all its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct CopyRules {
-    /// Copies of each partition, the owner's included.
+    /// The number of replicas of each partition, including the owner's.
     pub replicas: Factor,
-    /// What has to have a write before it is answered, where the request does not say.
+    /// The consistency level of requests that specify none.
     pub consistency: Consistency,
-    /// What becomes of a partition whose copies are all gone.
+    /// The policy for a partition that has lost all its replicas.
     pub on_loss: OnLoss,
 }
 

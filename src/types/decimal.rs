@@ -1,4 +1,4 @@
-//! Numbers with a decimal point, added exactly: 0.1 and 0.2 are 0.3.
+//! Decimal numbers with exact addition: 0.1 + 0.2 is 0.3.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -6,41 +6,41 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Most digits behind the point.
+/// Maximum number of decimal places.
 const FRACTION_MAX: usize = 18;
-/// Most digits altogether: with as many behind the point, their sum still fits.
+/// Maximum number of digits, chosen so that a sum of two numbers with the same scale fits in an `i128`.
 const DIGITS_MAX: usize = 28;
 
-/// A number of at most 28 digits, at most 18 of them behind the point.
+/// A number with at most 28 digits, of which at most 18 are decimal places.
 ///
-/// Two that are equal are written alike: `1.50` is `1.5`.
+/// Values are normalised, so equal numbers format identically: `1.50` becomes `1.5`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decimal {
-    /// The number without its point.
+    /// The value multiplied by 10 to the power of `fraction`.
     digits: i128,
-    /// How many of its digits are behind the point; the last one is no zero.
+    /// The number of decimal places, without trailing zeros.
     fraction: u8,
 }
 
-/// A text that is no [`Decimal`].
+/// Text that is not a valid [`Decimal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected a number with at most {DIGITS_MAX} digits, at most {FRACTION_MAX} decimal places and no exponent")]
 pub struct InvalidDecimal;
 
 impl Decimal {
-    /// The sum; `None` where it has too many digits.
+    /// Returns the sum, or `None` if it has too many digits.
     pub fn checked_add(self, other: Self) -> Option<Self> {
         let fraction = self.fraction.max(other.fraction);
         let digits = self.digits_at(fraction)?.checked_add(other.digits_at(fraction)?)?;
         Self::checked(digits, fraction)
     }
 
-    /// The number, where it is an integer of 64 bits.
+    /// Returns the value if it is an integer that fits in an `i64`.
     pub fn to_i64(self) -> Option<i64> {
         i64::try_from(self.digits).ok().filter(|_| self.fraction == 0)
     }
 
-    /// Whether there is anything behind the point.
+    /// Whether the fractional part is zero.
     pub fn is_integer(self) -> bool {
         self.fraction == 0
     }
@@ -83,7 +83,7 @@ impl From<i64> for Decimal {
 impl FromStr for Decimal {
     type Err = InvalidDecimal;
 
-    /// As JSON writes numbers, without an exponent.
+    /// Parses a JSON number that has no exponent.
     fn from_str(text: &str) -> Result<Self, InvalidDecimal> {
         let unsigned = text.strip_prefix('-').unwrap_or(text);
         let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
@@ -99,7 +99,7 @@ impl FromStr for Decimal {
 }
 
 impl fmt::Display for Decimal {
-    /// As JSON writes numbers.
+    /// Formats the value as a JSON number.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let one = 10_u128.pow(u32::from(self.fraction));
         let (digits, width) = (self.digits.unsigned_abs(), usize::from(self.fraction));

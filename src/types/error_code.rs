@@ -1,64 +1,64 @@
-//! The codes of errors, and what follows from one of them: whether the request was executed, and the number that HTTP has for it.
+//! Error codes, with the HTTP status of each and whether the request was executed.
 
-/// Why a request has no result, for programs. Its name stands in `{"error":{"code":…}}`.
+/// The machine-readable reason why a request failed. Its name appears in `{"error":{"code":…}}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorCode {
-    /// The request is wrong in itself.
+    /// The request is invalid.
     BadRequest,
-    /// Who asks has not said who they are.
+    /// The caller is not authenticated.
     Unauthorized,
-    /// There is no such thing.
+    /// The resource does not exist.
     NotFound,
-    /// It cannot be done to that.
+    /// The resource does not support this method.
     MethodNotAllowed,
     /// The request did not arrive in time.
     Timeout,
-    /// It was executed before, and its answer is not kept.
+    /// The request was already executed, but its response is no longer retained.
     AnswerGone,
-    /// What the request asks of the entry does not hold.
+    /// The entry does not meet the request's condition.
     PreconditionFailed,
-    /// Over a limit of size.
+    /// A size limit was exceeded.
     TooLarge,
-    /// A patch of another kind.
+    /// The patch has an unsupported content type.
     UnsupportedMediaType,
-    /// Another request was executed under this name.
+    /// The request ID was already used for a different request.
     RequestIdReused,
-    /// A bound was reached.
+    /// A capacity limit was reached.
     Overloaded,
     /// The service failed.
     Internal,
-    /// The node does not serve yet.
+    /// The node is not serving yet.
     NotReady,
     /// There is no entry, and another caller is loading it.
     Loading,
-    /// There is no entry, and the database behind the cache did not give it.
+    /// There is no entry, and loading it from the backing database failed.
     LoadFailed,
-    /// The database behind the cache will not have it.
+    /// The backing database rejected the write.
     WriteRefused,
     /// No owner could be reached.
     Unavailable,
-    /// Too few copies are in sync. Soon there may be more.
+    /// Too few replicas are in sync. More may catch up soon.
     NotEnoughReplicas,
-    /// Sent to the owner, and not answered.
+    /// The request was sent to the owner, but no response arrived. It may have been executed.
     Unknown,
 }
 
-/// What became of a request that ended with an error.
+/// Whether a failed request was executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Executed {
-    /// It was not, and will not be as it is.
+    /// Not executed, and retrying it unchanged will not help.
     No,
-    /// It was not for now; another try may do.
+    /// Not executed, but a retry may succeed.
     NotNow,
-    /// Nobody here can tell.
+    /// The outcome is unknown.
     Perhaps,
-    /// It was, when it came first.
+    /// An earlier attempt was executed.
     Before,
 }
 
 impl ErrorCode {
-    /// All there are.
+    /// All codes.
     pub const ALL: [Self; 19] = [
         Self::BadRequest,
         Self::Unauthorized,
@@ -81,22 +81,22 @@ impl ErrorCode {
         Self::Unknown,
     ];
 
-    /// The code of this name. What a service calls its own errors is none of these.
+    /// Looks up a code by name. Returns `None` for a service's custom codes.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|code| code.as_str() == name)
     }
 
-    /// Its name.
+    /// The code's name.
     pub const fn as_str(self) -> &'static str {
         self.row().0
     }
 
-    /// Its HTTP status, which the micro-service headers of NATS have as well.
+    /// The HTTP status, which is also used in NATS micro-service headers.
     pub const fn http_status(self) -> u16 {
         self.row().1
     }
 
-    /// What became of the request.
+    /// Whether a request that failed with this code was executed.
     pub const fn executed(self) -> Executed {
         self.row().2
     }
@@ -132,7 +132,7 @@ impl From<ErrorCode> for String {
     }
 }
 
-/// The number for an error of this name, whoever raised it: what a service calls its own are its failures.
+/// The HTTP status for an error code. A service's custom codes map to 500.
 pub(crate) fn http_status_of(name: &str) -> u16 {
     ErrorCode::named(name).unwrap_or(ErrorCode::Internal).http_status()
 }

@@ -1,6 +1,7 @@
-//! From a key to its partition.
+//! Maps keys to partitions.
 //!
-//! Of a key with a hash tag, `{user:1}:orders`, only the tag is hashed: keys with the same tag share a partition. Then
+//! If a key has a hash tag, as in `{user:1}:orders`, only the tag is hashed, so keys with the same tag share a
+//! partition. There are two hash functions:
 //! - `xxh3`: XXH3-64 of the raw bytes (seed 0), then the jump consistent hash of Lamping and Veach, "A Fast, Minimal
 //!   Memory, Consistent Hash Algorithm" (2014), into the number of partitions;
 //! - `nats`: FNV-1a (32 bit) of the raw bytes, modulo the number of partitions, as the NATS server's own `{{partition(…)}}`.
@@ -25,11 +26,10 @@ pub enum KeyHash {
 }
 
 impl KeyHash {
-    /// Every key hash of this release.
+    /// All supported key hashes.
     pub const ALL: [Self; 2] = [Self::Xxh3, Self::Nats];
 
-    /// The partition of `key`. The bytes are taken as they are: no normalisation. Of a key with a hash tag, those of
-    /// the tag.
+    /// Returns the partition of `key`, or of its hash tag if it has one. The bytes are not normalised.
     pub fn partition(self, key: &[u8], count: PartitionCount) -> PartitionId {
         let hashed = hash_tag(key).unwrap_or(key);
         match self {
@@ -46,7 +46,7 @@ impl KeyHash {
     }
 }
 
-/// What is between the first `{` and the next `}` after it, unless that is nothing: the rule of Redis Cluster.
+/// The bytes between the first `{` and the next `}`, unless empty. This is the rule of Redis Cluster.
 fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     let from = key.iter().position(|byte| *byte == b'{')? + 1;
     let length = key[from..].iter().position(|byte| *byte == b'}')?;
@@ -55,7 +55,7 @@ fn hash_tag(key: &[u8]) -> Option<&[u8]> {
 
 fn jump(hash: u64, count: PartitionCount) -> PartitionId {
     let bucket = jump_consistent_hash::hash(hash, usize::from(count.get()));
-    // Below the count, which is a u16.
+    // Cannot fail: the result is less than the count, a `u16`.
     PartitionId::new(u16::try_from(bucket).unwrap_or(0))
 }
 
@@ -64,11 +64,11 @@ fn fnv1a_32(bytes: &[u8]) -> u32 {
 }
 
 fn modulo(hash: u32, count: PartitionCount) -> PartitionId {
-    // Below the count, which is a u16.
+    // Cannot fail: the result is less than the count, a `u16`.
     PartitionId::new(u16::try_from(hash % u32::from(count.get())).unwrap_or(0))
 }
 
-/// A key hash that this release does not know.
+/// An unsupported key hash name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid key hash '{0}': expected xxh3 or nats")]
 pub struct UnknownKeyHash(pub String);
@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn the_key_that_overflows_the_jump_crate_does_not_panic() {
-        // `wrapping_mul(..) + 1` overflows for this key; Cargo.toml switches the check off for that crate.
-        // Other implementations answer 0 for every number of partitions (tests/vectors/key_hash.txt).
+        // `wrapping_mul(..) + 1` overflows for this key, so Cargo.toml disables overflow checks for that crate. Other
+        // implementations return 0 for every partition count (tests/vectors/key_hash.txt).
         for count in [1, 2, 64, 100, 4096] {
             let partition = jump(2313046976756913067, PartitionCount::new(count).unwrap());
             assert_eq!(partition.get(), 0, "in {count} partitions");
@@ -106,13 +106,13 @@ mod tests {
     fn the_name_of_a_key_hash_is_read_back_and_others_are_refused() {
         for hash in KeyHash::ALL {
             assert_eq!(hash.to_string().parse(), Ok(hash));
-            // The same word is written into the ring's `meta`.
+            // The ring's `meta` record stores the same name.
             assert_eq!(serde_json::to_value(hash).unwrap(), hash.to_string());
         }
         assert_eq!("fnv1a".parse::<KeyHash>(), Err(UnknownKeyHash("fnv1a".into())));
     }
 
-    /// The examples of the Redis Cluster specification, section "Hash tags", and the odd ones around them.
+    /// The examples from the "Hash tags" section of the Redis Cluster specification, plus edge cases.
     #[test]
     fn a_tag_is_between_the_first_brace_and_the_next_closing_one_unless_that_is_nothing() {
         let tags: [(&str, Option<&str>); 12] = [

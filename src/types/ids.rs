@@ -13,7 +13,7 @@ use uuid::Uuid;
 /// Longest accepted ring or node name, in bytes.
 pub const NAME_MAX_BYTES: usize = 64;
 
-/// A name that cannot be one subject token and one KV key token.
+/// A name that is not valid as a single token of a subject and of a KV key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid {what} name '{given}': use 1 to {NAME_MAX_BYTES} of the characters a-z A-Z 0-9 - _ (the name becomes one \
@@ -22,7 +22,7 @@ pub const NAME_MAX_BYTES: usize = 64;
 pub struct InvalidName {
     /// `ring` or `node`.
     pub what: &'static str,
-    /// The text that was refused, cut to a printable length.
+    /// The rejected text, truncated for display.
     pub given: String,
 }
 
@@ -35,10 +35,12 @@ fn check_name(what: &'static str, text: &str) -> Result<(), InvalidName> {
     Err(InvalidName { what, given: text.chars().take(NAME_MAX_BYTES + 1).collect() })
 }
 
-/// The text of a name. Names are copied and compared all the time, and most differ, or end, within their first bytes.
+/// A name that is cheap to clone and compare. Both are frequent, and most names differ or end within their first eight
+/// bytes.
 #[derive(Clone)]
 struct Name {
-    /// The first eight bytes as a number, in the order of the texts. A shorter text has zeros at the end, as no name has.
+    /// The first eight bytes as a big-endian number, which sorts like the text. Shorter names are padded with zeros,
+    /// which no name contains.
     start: u64,
     text: Arc<str>,
 }
@@ -94,7 +96,7 @@ macro_rules! name_type {
             /// Checks that `text` is one subject token.
             ///
             /// # Errors
-            /// [`InvalidName`] where it is empty, too long, or has other characters.
+            /// [`InvalidName`] if it is empty, too long, or has invalid characters.
             pub fn new(text: impl AsRef<str>) -> Result<Self, InvalidName> {
                 check_name($what, text.as_ref())?;
                 Ok(Self(Name::new(text.as_ref())))
@@ -157,7 +159,7 @@ name_type!(
     "ring"
 );
 name_type!(
-    /// The name of a node: stays the same over restarts; at most one live process holds it.
+    /// The name of a node. It is stable across restarts, and at most one live process holds it.
     NodeName,
     "node"
 );
@@ -173,12 +175,12 @@ impl PartitionId {
         Self(number)
     }
 
-    /// Its number.
+    /// The partition number.
     pub const fn get(self) -> u16 {
         self.0
     }
 
-    /// Its number, for indexing a table of all partitions.
+    /// The partition number, for indexing a table of all partitions.
     pub const fn index(self) -> usize {
         self.0 as usize
     }
@@ -196,9 +198,9 @@ impl fmt::Display for PartitionId {
 pub struct PartitionCount(u16);
 
 impl PartitionCount {
-    /// The largest accepted count: the plan, one KV value, names every partition's owner.
+    /// The maximum count. It is limited because the plan, a single KV value, names every partition's owner.
     pub const MAX: u16 = 4096;
-    /// The count used where none is given.
+    /// The default count.
     pub const DEFAULT: Self = Self(64);
 
     /// A count of partitions, or `None` outside 1 to [`Self::MAX`].
@@ -235,7 +237,7 @@ impl From<PartitionCount> for u16 {
     }
 }
 
-/// Counts the owners a partition has had: grows by one at each change of owner.
+/// A partition's ownership counter, incremented at each change of owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(u64);
@@ -249,13 +251,13 @@ impl Epoch {
         Self(number)
     }
 
-    /// The lowest epoch of this generation: above all of those before it, so that no version and no token ever names two
-    /// things. The first generation begins at 1.
+    /// The first epoch of a generation. It exceeds all epochs of earlier generations, so versions and tokens are never
+    /// reused. The first generation starts at 1.
     pub const fn first_of(generation: Generation) -> Self {
         Self((generation.0.saturating_sub(1) << 32) + 1)
     }
 
-    /// Its number.
+    /// The epoch number.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -273,7 +275,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Counts how often the coordination store was found rolled back or re-created; orders fencing tokens before epochs do.
+/// Incremented whenever the coordination store is found rolled back or recreated. Fencing tokens are ordered by
+/// generation first, then by epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(u64);
@@ -284,7 +287,7 @@ impl Generation {
         Self(number)
     }
 
-    /// Its number.
+    /// The generation number.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -307,29 +310,30 @@ impl fmt::Display for Generation {
     }
 }
 
-/// One life of a node name: its start number, which only grows per name, and an identifier nobody else has.
+/// One period of a node's membership: a start number that increases per name, and a unique ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// How often this name was started, this time included.
+    /// The number of times this name has started, including this time.
     pub start: u64,
-    /// Unique per start, so that a rolled-back start number still tells two lives apart.
+    /// Unique per start, so incarnations stay distinct even if the start number is rolled back.
     pub id: Uuid,
 }
 
 impl Incarnation {
-    /// Whether this life goes on with the copies that `former`, another life of the same name, had: the first half of `id` names
-    /// the memory in which they are, and lives that share it share them. Releases before drew all of it anew each time.
+    /// Whether this incarnation inherits the replicas of `former`, another incarnation of the same name. The first half
+    /// of `id` identifies the memory that holds the replicas, so incarnations that share it share them. Earlier
+    /// versions randomise the whole ID on every start.
     pub fn continues(&self, former: &Self) -> bool {
         let (ours, theirs) = (self.id.as_u64_pair().0, former.id.as_u64_pair().0);
         self == former || (ours == theirs && ours != 0)
     }
 
-    /// A fresh `id` for the next life of the memory that `former` names.
+    /// Builds the `id` of an incarnation that inherits the replicas of `former`, with its second half from `drawn`.
     pub(crate) fn id_after(former: Uuid, drawn: Uuid) -> Uuid {
         Uuid::from_u64_pair(former.as_u64_pair().0, drawn.as_u64_pair().1)
     }
 
-    /// As one subject token.
+    /// Formats the incarnation as one subject token.
     pub fn token(&self) -> String {
         let mut id = Uuid::encode_buffer();
         [&*self.start.to_string(), "-", self.id.simple().encode_lower(&mut id)].concat()
@@ -342,12 +346,12 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// A node in one of its incarnations: what claims, plans and in-sync sets name.
+/// A specific incarnation of a node, as named in claims, plans and in-sync sets.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId {
     /// The node's name.
     pub node: NodeName,
-    /// Which of its lives.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
 }
 
@@ -363,13 +367,13 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// What an external store compares to refuse writes of a former owner.
+/// Identifies one period of ownership. An external store compares tokens to reject writes from a former owner.
 ///
-/// Tokens of one ring (same nonce) are ordered by generation, then epoch. Two tokens of the same generation and epoch
-/// with different incarnations contradict each other: the later one seen must be refused ([`FencingToken::admits`]).
+/// Tokens of one ring are ordered by generation, then epoch. Two tokens with the same generation and epoch but
+/// different incarnations conflict, and the one seen later must be rejected ([`FencingToken::admits`]).
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FencingToken {
-    /// The ring's random number, so that tokens of two rings are never compared.
+    /// The ring's random ID, which prevents comparing tokens of different rings.
     pub ring: Uuid,
     /// Store generation.
     pub generation: Generation,

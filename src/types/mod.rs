@@ -1,7 +1,7 @@
-//! The words of the ring as types: what every other layer speaks in.
+//! Basic types shared by all other layers.
 //!
-//! Nothing here does I/O. Identifiers are validated when they are made, so that a value of one of these types
-//! can be used in a subject, a KV key or a URL as it is.
+//! This module does no I/O. Identifiers are validated on construction, so they can be used unescaped in a subject, a KV
+//! key or a URL.
 
 mod chance;
 mod copies;

@@ -1,7 +1,6 @@
-//! What the tasks of one node run under, so that a test can freeze or kill a node as the operating system would a process.
+//! Spawns a node's tasks, so that a test can freeze or kill the node as the operating system would a process.
 //!
-//! In: tasks to be started. Out: started tasks. In the product it starts them and does nothing else; a
-//! [`Process::simulated`] one also stands between each task and whoever polls it.
+//! In production, tasks are simply spawned. A [`Process::simulated`] process also intercepts every poll of each task.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
@@ -12,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
 
-/// Starts a node's tasks. Clones are the same process.
+/// Spawns a node's tasks. Clones refer to the same process.
 #[derive(Debug, Clone, Default)]
 pub struct Process {
     switch: Option<Arc<Switch>>,
@@ -34,34 +33,34 @@ struct Switch {
 #[derive(Debug, Default)]
 struct State {
     mode: Mode,
-    /// The main loop alone stands still.
+    /// Whether only the main loop is stopped.
     wedged: bool,
-    /// Every task not ended, in the order they were started, and whom to wake when the mode changes.
+    /// The wakers of all live tasks, in spawn order. They are woken when the mode changes.
     tasks: BTreeMap<u64, Waker>,
     last: u64,
 }
 
 impl Process {
-    /// The process this program runs in: tasks are started, nothing more.
+    /// The real process, which only spawns tasks.
     pub fn real() -> Self {
         Self::default()
     }
 
-    /// One that can be frozen and killed.
+    /// A simulated process, which can be frozen and killed.
     pub fn simulated() -> Self {
         Self { switch: Some(Arc::default()) }
     }
 
-    /// Starts a task; answers `None` where it was killed before its end.
+    /// Spawns a task. It resolves to `None` if the process is killed first.
     pub fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<Option<T>> {
         match &self.switch {
             None => tokio::spawn(async move { Some(work.await) }),
-            // Boxed: a future is moved several times on its way into a task, and once more as it ends.
+            // Boxed, because a future is moved several times when it is spawned, and again when it ends.
             Some(switch) => tokio::spawn(seated(Seat::new(switch), Box::pin(work))),
         }
     }
 
-    /// Starts the task that all else depends on: the one that [`Process::set_wedged`] stops.
+    /// Spawns the main loop, the task that [`Process::set_wedged`] stops.
     pub fn spawn_main<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -72,11 +71,11 @@ impl Process {
         }
     }
 
-    /// Runs work that takes a thread's time, beside whatever else runs; where the process is simulated, right here, so
-    /// that it takes no simulated time and comes in the same order each time.
+    /// Runs `work` on a blocking thread. A simulated process runs it inline, so that it takes no simulated time and its
+    /// order is deterministic.
     ///
     /// # Errors
-    /// Where it panicked, or the runtime ends.
+    /// If `work` panics or the runtime shuts down.
     pub async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -87,7 +86,7 @@ impl Process {
         }
     }
 
-    /// Starts a task that `tracker` keeps count of.
+    /// Spawns a task on `tracker`.
     pub fn spawn_on(&self, tracker: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
         match &self.switch {
             None => drop(tracker.spawn(work)),
@@ -95,7 +94,7 @@ impl Process {
         }
     }
 
-    /// From now on no task gets on, as under SIGSTOP. The real process takes no notice.
+    /// Stops polling all tasks, like SIGSTOP. No effect on the real process.
     pub fn freeze(&self) {
         self.set(Mode::Frozen);
     }
@@ -105,20 +104,19 @@ impl Process {
         self.set(Mode::Runs);
     }
 
-    /// Stops the main loop alone, or lets it go on. The real process takes no notice.
+    /// Stops or resumes only the main loop. No effect on the real process.
     pub fn set_wedged(&self, wedged: bool) {
         let Some(switch) = &self.switch else { return };
         switch.state().wedged = wedged;
         switch.wake_all();
     }
 
-    /// Ends all tasks where they stand, and every later one before it begins, as SIGKILL does. The real process takes no
-    /// notice.
+    /// Aborts all current and future tasks, like SIGKILL. No effect on the real process.
     pub fn kill(&self) {
         self.set(Mode::Dead);
     }
 
-    /// How many tasks have not ended; zero for the real process, which does not count them.
+    /// The number of live tasks. Always zero for the real process, which does not count them.
     pub fn tasks(&self) -> usize {
         self.switch.as_ref().map_or(0, |switch| switch.state().tasks.len())
     }
@@ -146,12 +144,12 @@ impl Switch {
     }
 }
 
-/// A task's place among those of its process, until it ends.
+/// A task's registration with its process, removed on drop.
 struct Seat {
     switch: Arc<Switch>,
     number: u64,
     main: bool,
-    /// As it is known to the process.
+    /// The waker currently registered with the process.
     waker: Option<Waker>,
 }
 
@@ -172,7 +170,7 @@ impl Seat {
 
     fn look(&mut self, context: &Context<'_>) -> Mode {
         let mut state = self.switch.state();
-        // A task is polled with one and the same waker as long as it lives.
+        // A task normally keeps one waker for life, so this registers it only once.
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             self.waker = Some(context.waker().clone());
             state.tasks.insert(self.number, context.waker().clone());
@@ -187,7 +185,8 @@ impl Drop for Seat {
     }
 }
 
-/// The work is dropped before the seat: a process without tasks holds nothing any more.
+/// Polls `work` as the process's mode allows. `work` is dropped before its registration, so a process with no tasks
+/// holds no resources.
 async fn seated<T>(mut seat: Seat, mut work: Pin<Box<impl Future<Output = T>>>) -> Option<T> {
     poll_fn(|context| match seat.look(context) {
         Mode::Runs => work.as_mut().poll(context).map(Some),

@@ -1,27 +1,27 @@
-//! Who may answer a read at *eventual*.
+//! The read preference: which nodes may serve a read at `eventual` consistency.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Who may answer a read at *eventual*; at the other levels it is the owner in any case.
+/// Which nodes may serve a read at `eventual` consistency. At the other levels, only the owner does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ReadFrom {
-    /// The owner alone.
+    /// Only the owner.
     Owner,
-    /// The owner; where it does not answer, a copy.
+    /// The owner, or a replica if the owner does not respond.
     #[default]
     Available,
-    /// The copy of the process that is asked, where it has one; else whoever of those that have one, the owner included, answers soonest.
+    /// The local replica if there is one, otherwise the replica with the lowest latency, which may be the owner.
     Nearest,
-    /// Whoever has a copy, the owner included, by turns of chance: reads of one key are spread over them.
+    /// A random replica, which may be the owner. This spreads the reads of a hot key.
     Any,
 }
 
-/// Nobody that a read could come from.
+/// An invalid read preference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid read preference '{given}': expected owner, available, nearest or any")]
 pub struct UnknownReadFrom {
@@ -29,10 +29,10 @@ pub struct UnknownReadFrom {
 }
 
 impl ReadFrom {
-    /// All there are.
+    /// All read preferences.
     pub const ALL: [Self; 4] = [Self::Owner, Self::Available, Self::Nearest, Self::Any];
 
-    /// As it is spelled.
+    /// The preference's name.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Owner => "owner",

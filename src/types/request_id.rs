@@ -1,4 +1,4 @@
-//! The name of one request, the same each time it is sent: by it an owner knows what it has executed already.
+//! Request IDs. Every attempt of a request carries the same ID, so that the owner can detect a retry.
 
 use std::fmt;
 
@@ -7,43 +7,43 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Chance, Time};
 
-/// Longest name that a user may give a request, in bytes.
+/// Maximum length of a user-supplied request ID, in bytes.
 pub const REQUEST_NAME_MAX_BYTES: usize = 64;
 
-/// Names one request among all: 128 bits, drawn by who first takes it in, or made of what its user calls it.
+/// A 128-bit request ID, either generated where the request enters the ring or hashed from a user-supplied ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId(u128);
 
-/// A name of a request that is none.
+/// An invalid user-supplied request ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid request ID of {0} bytes: expected 1 to {REQUEST_NAME_MAX_BYTES} printable ASCII characters")]
 pub struct InvalidRequestName(usize);
 
 impl RequestId {
-    /// One that no other request has. Its first 16 bits are zero, which tells it from a user's.
+    /// Generates a random ID. Its top 16 bits are zero, to distinguish it from a user-supplied ID.
     pub fn draw(chance: &Chance) -> Self {
         Self((u128::from(chance.number() >> 16) << 64) | u128::from(chance.number()))
     }
 
-    /// The same with the millisecond in place of 32 of its 112 random bits. So one sender's names sort by age, and an owner's index of them
-    /// changes at its ends, which are in the processor's cache.
+    /// Like `draw`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then sort by
+    /// age, so the owner's index changes only at its ends, which stay in the CPU cache.
     pub(crate) fn draw_at(chance: &Chance, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
         Self((millisecond << RANDOM_BITS) | (Self::draw(chance).0 % (1 << RANDOM_BITS)))
     }
 
-    /// Whether it was drawn: only whoever drew it sends requests under it, and says so where one may be sent before. (Of users' names
-    /// one in 65536 looks as if.)
+    /// Whether the ID was generated. Only its creator sends such an ID, and it marks every retry. One in 65536
+    /// user-supplied IDs also looks generated.
     pub const fn is_drawn(self) -> bool {
         self.0 >> 112 == 0
     }
 
-    /// What a user calls a request of this operation for this key: the same name for another key or operation is another
-    /// request.
+    /// Hashes a user-supplied ID with the operation and key. The same `name` with a different key or operation is a
+    /// different request.
     ///
     /// # Errors
-    /// [`InvalidRequestName`] where it is empty, too long, or has other characters than printable ones of ASCII.
+    /// [`InvalidRequestName`] if `name` is empty, too long, or not printable ASCII.
     pub fn named(name: &[u8], operation: &str, key: &[u8]) -> Result<Self, InvalidRequestName> {
         let printable = name.iter().all(|byte| matches!(byte, b' '..=b'~'));
         if name.is_empty() || name.len() > REQUEST_NAME_MAX_BYTES || !printable {
@@ -57,7 +57,7 @@ impl RequestId {
         Ok(Self(hash.digest128()))
     }
 
-    /// The number.
+    /// The ID as a number.
     pub const fn get(self) -> u128 {
         self.0
     }
@@ -69,14 +69,14 @@ impl fmt::Display for RequestId {
     }
 }
 
-/// A request that may be sent more than once and is to be executed once.
+/// Deduplication data of a request that may be sent several times but must execute only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Once {
-    /// The same for each sending.
+    /// The ID, which is the same for every attempt.
     pub id: RequestId,
-    /// When it was first sent, on the clock of whoever holds this: on its way it has an age instead.
+    /// The time of the first attempt, on the local clock. It is sent over the network as an age.
     pub first_sent: Time,
-    /// Whether a sending before may have been executed. (A user who sends again does not say so.)
+    /// Whether an earlier attempt may have been executed. A user's own retry does not set this.
     pub again: bool,
 }
 

@@ -1,27 +1,27 @@
-//! Several of one thing, so that threads which use it all the time do not take its cache line from each other.
+//! Per-thread instances of a hot value, to avoid cache-line contention.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 const STRIPES: usize = 32;
 
-/// Processors fetch lines of 64 bytes in pairs.
+/// Aligned to 128 bytes, because processors fetch 64-byte cache lines in pairs.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Stripe<T>(T);
 
-/// One for each of 32 threads; further threads share them.
+/// One value for each of 32 threads. Additional threads share them.
 #[derive(Debug, Default)]
 pub(crate) struct Striped<T>(Box<[Stripe<T>; STRIPES]>);
 
 impl<T> Striped<T> {
-    /// This thread's.
+    /// The current thread's stripe.
     pub(crate) fn local(&self) -> &T {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static THREAD: usize = THREADS.fetch_add(1, Ordering::Relaxed));
         self.at(THREAD.with(|number| *number))
     }
 
-    /// The same one for the same number, on any thread.
+    /// The stripe for `number`, regardless of the thread.
     pub(crate) fn at(&self, number: usize) -> &T {
         &self.0[number % STRIPES].0
     }

@@ -1,11 +1,11 @@
-//! At most one in a span of time: for log lines about what others can cause as often as they like.
+//! Rate limiting for log lines that clients can trigger arbitrarily often.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::Time;
 
-/// Lets one through, then holds back for a while, and counts what it holds back.
+/// Allows one event per interval, and counts the suppressed ones.
 #[derive(Debug)]
 pub struct Throttle {
     every: Duration,
@@ -19,12 +19,13 @@ struct State {
 }
 
 impl Throttle {
-    /// One in each `every`.
+    /// Creates a throttle with the interval `every`.
     pub fn new(every: Duration) -> Self {
         Self { every, state: Mutex::default() }
     }
 
-    /// Whether this one may pass; if so, how many were held back since the last that did.
+    /// Returns `None` if this event is suppressed. Otherwise returns the number suppressed since the last allowed
+    /// event.
     pub fn pass(&self, now: Time) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.passed.is_some_and(|at| now.since(at) < self.every) {

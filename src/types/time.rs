@@ -1,4 +1,4 @@
-//! Monotonic time as a value, and the clock that is injected wherever it is read.
+//! Monotonic timestamps, and the injectable clock that provides them.
 
 use std::ops::{Add, Sub};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ impl Time {
         self.nanos
     }
 
-    /// How long after `earlier` this is; zero where it is not after it.
+    /// The time elapsed since `earlier`, saturating at zero.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.nanos.saturating_sub(earlier.nanos))
     }
@@ -48,25 +48,25 @@ impl Sub<Duration> for Time {
     }
 }
 
-/// Where the time comes from.
+/// A source of monotonic time.
 pub trait Clock: Send + Sync + 'static {
-    /// Now. Never goes back.
+    /// The current time, which never decreases.
     fn now(&self) -> Time;
 
-    /// How long the runtime's timers may be relied on at a time by whoever goes by this clock. They stand still while the
-    /// machine is suspended, and this clock may not.
+    /// The longest time to sleep before reading this clock again. The runtime's timers stop while the machine is
+    /// suspended, but this clock may keep running.
     fn longest_sleep(&self) -> Duration {
         Duration::from_millis(100)
     }
 }
 
-/// The system's monotonic clock that goes on while the machine is suspended (`CLOCK_BOOTTIME`), so that a node that
-/// slept past its lease knows it. Where the system has no such clock, the plain monotonic one.
+/// The system's monotonic clock including suspended time (`CLOCK_BOOTTIME`), so that a node that slept past its lease
+/// notices. Falls back to the plain monotonic clock on other systems.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
-/// The clock's zero lies a century before the machine's start: what is older than that has a moment too. Without one, a write that
-/// came while the machine was off would look as if it had been made just now, and live longer by so much.
+/// Puts the clock's zero a century before boot, so that earlier times are representable. Otherwise a write made while
+/// the machine was off would appear newer than it is, and expire late.
 const BEFORE_BOOT_NANOS: u64 = 100 * 365 * 24 * 3600 * 1_000_000_000;
 
 impl Clock for BootClock {
@@ -83,7 +83,7 @@ impl Clock for BootClock {
     }
 }
 
-/// A clock that moves only when told to: for tests and simulation.
+/// A clock that advances only manually, for tests and simulation.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     nanos: AtomicU64,

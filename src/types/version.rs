@@ -1,4 +1,4 @@
-//! The version of a write: which of all writes of a partition it is, and so where a copy of the partition stands.
+//! Write versions. A version identifies one write to a partition, and therefore also a replica's log position.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Epoch;
 
-/// Orders all writes of one partition: owners one after the other, each numbering its writes.
+/// Orders all writes to one partition: by the owner's epoch, then by sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Version {
     /// The epoch of the owner that executed the write.
@@ -37,7 +37,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// A `<epoch>.<sequence>` that is none, as nodes write it.
+/// Text that is not a canonical `<epoch>.<sequence>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid version: expected <epoch>.<number>, such as \"4.17\"")]
 pub struct VersionError;
@@ -45,7 +45,7 @@ pub struct VersionError;
 impl FromStr for Version {
     type Err = VersionError;
 
-    /// Only as it is displayed: `04.17` and `+4.17` name no version.
+    /// Accepts only the canonical form: `04.17` and `+4.17` are rejected.
     fn from_str(text: &str) -> Result<Self, VersionError> {
         let (epoch, sequence) = text.split_once('.').ok_or(VersionError)?;
         let number = |digits: &str| {

@@ -1,4 +1,4 @@
-//! A time-out for hot paths: what is ready at once costs neither a timer nor a look at the clock.
+//! A timeout for hot paths. A future that is immediately ready needs no timer and no clock read.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 
-/// `None` where the work is not done within so long after it first had to wait.
+/// Awaits `work`, or returns `None` if it does not finish within `limit` of first returning `Pending`.
 pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut work: F) -> Option<F::Output> {
     match poll_fn(|context| Poll::Ready(work.poll_unpin(context))).await {
         Poll::Ready(done) => Some(done),
-        // Boxed, so that it adds nothing to the size of who awaits this.
+        // Boxed, so that the timer does not enlarge the caller's future.
         Poll::Pending => Box::pin(tokio::time::timeout(limit, &mut work)).await.ok(),
     }
 }

@@ -1,4 +1,4 @@
-//! What the server does with requests for one partition.
+//! Per-partition request state of the server.
 
 use std::collections::VecDeque;
 
@@ -8,12 +8,12 @@ use crate::types::Epoch;
 
 #[derive(Debug, Default)]
 pub(super) enum Mode {
-    /// Owned elsewhere, or by nobody known: passed on, or held back until an owner is known.
+    /// Owned by another node, or the owner is unknown. Requests are forwarded, or parked until an owner is known.
     #[default]
     Remote,
-    /// Held back: on its way in or out, at this epoch.
+    /// Being acquired or handed off at this epoch. Requests are parked.
     Parked(Epoch),
-    /// Executed.
+    /// Owned by this node. Requests are executed.
     Serving(Grant),
 }
 

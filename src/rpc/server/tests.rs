@@ -1,8 +1,9 @@
-//! What the server answers for by itself, whatever the nodes around it know: that requests end, and go only forwards.
+//! Tests of the two forwarding rules that hold whatever other nodes believe: the hop limit, and that a request is never
+//! forwarded to an older epoch.
 //!
-//! The rest of the ring sees to it that neither is needed: a claimant holds requests back from before it sends its claim, so nobody is
-//! named who is behind, and a partition changes hands too seldom to use up the hops. So no simulation of whole rings shows these two
-//! rules; here they are switched off by themselves.
+//! Whole-ring simulations exercise neither rule. A claimant parks requests before it sends its claim, so no route names
+//! a node that is behind, and ownership changes too rarely to exhaust the hops. These tests disable each rule in
+//! isolation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::types::{FencingToken, Generation, Incarnation, ManualClock, NodeName,
 const PARTITION: PartitionId = PartitionId::new(0);
 const REPLY: &str = "reply";
 
-/// Says who answered.
+/// Responds with the name of its node.
 struct Named(&'static str);
 
 #[async_trait]
@@ -41,7 +42,7 @@ impl Service for Named {
     }
 }
 
-/// A server with what it listens to.
+/// A server and its subscription.
 struct Node {
     me: NodeId,
     server: Arc<Server>,
@@ -80,7 +81,7 @@ impl Node {
         Self { me, server, table, gate, messages }
     }
 
-    /// What this node believes.
+    /// Sets the owner in this node's routing table.
     fn learns(&self, owner: &NodeId, epoch: u64) {
         self.table.update([(PARTITION, Some((owner.clone(), Epoch::new(epoch))))]);
         self.server.routes_changed(&[PARTITION]);
@@ -123,7 +124,7 @@ impl Node {
             .await;
     }
 
-    /// Takes one request that was passed on to it; whether there was one.
+    /// Dispatches one forwarded request. Returns false if there was none.
     async fn takes_next(&mut self) -> bool {
         let Some(Some(message)) = self.messages.next().now_or_never() else { return false };
         let (head, _) = open::<CallHead>(&message.payload).unwrap();
@@ -132,7 +133,7 @@ impl Node {
     }
 }
 
-/// How often a request is passed on between the two before nothing more happens, `at_most` that often.
+/// Counts the forwards between the two nodes until they stop, up to `at_most`.
 async fn passed_on(one: &mut Node, other: &mut Node, at_most: usize) -> usize {
     let mut count = 0;
     while count < at_most && (one.takes_next().await || other.takes_next().await) {
@@ -147,7 +148,8 @@ async fn pair() -> (Node, Node, Subscription) {
     (Node::on(&switch, "a").await, Node::on(&switch, "bb").await, answers)
 }
 
-/// Each takes the other for the owner at the same epoch: nobody should, and a request ends all the same.
+/// Each node believes that the other is the owner at the same epoch. This should never happen, but the request must
+/// still terminate.
 async fn between_two_who_disagree() -> usize {
     let (mut a, mut b, mut answers) = pair().await;
     a.learns(&b.me, 5);
@@ -168,7 +170,7 @@ async fn a_request_between_nodes_that_disagree_is_refused_after_eight_hops() {
     assert_eq!(between_two_who_disagree().await, 100, "without the rule it never ends");
 }
 
-/// `bb` owns the partition at epoch 6, and does not know it yet; how often a request is passed on until it does.
+/// Counts the forwards while `bb` owns the partition at epoch 6 but does not know it yet.
 async fn to_an_owner_that_is_behind() -> usize {
     let (mut a, mut b, mut answers) = pair().await;
     a.learns(&b.me, 6);

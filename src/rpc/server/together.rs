@@ -1,4 +1,4 @@
-//! Executes requests that came in one message, and puts their answers into one.
+//! Executes a batch of requests received in one message, and returns their responses in one message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::rpc::table::Route;
 use crate::service::{Form, Request};
 use crate::types::{Epoch, Time};
 
-/// What goes around the answers.
+/// Bytes reserved for the envelope of the responses.
 const AROUND_BYTES: usize = 1024;
 
 impl Job {
-    /// A routed request as it arrived at this moment; `again`: it may have been executed before.
+    /// Builds a job from a routed request received at `now`. `again` means that it may already have been executed.
     pub fn arrived(head: CallHead, payload: Bytes, (now, again): (Time, bool), answer: Answer) -> Self {
         let (form, once) = (head.form(), head.once.map(|once| once.arrived(now, again)));
         let remaining = Duration::from_millis(u64::from(head.remaining_ms));
@@ -26,7 +26,7 @@ impl Job {
         Self { partition, epoch, hops, request, trace, deadline: now + remaining, answer }
     }
 
-    /// As it goes on its way to its owner at this moment.
+    /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
     pub(crate) fn passed_on(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
         let Request { operation, key, payload, form, once, .. } = &self.request;
         let head = CallHead {
@@ -45,7 +45,8 @@ impl Job {
 }
 
 impl Server {
-    /// The answers to all of them, in one payload. What does not fit is told to ask by itself.
+    /// Executes a batch and returns the responses in one payload. A response that does not fit is replaced by an error
+    /// that makes the caller retry that request individually.
     pub(crate) async fn execute_together(
         self: &Arc<Self>,
         payload: &Bytes,

@@ -1,5 +1,7 @@
-//! Requests that wait: held back while their partition is on its way, until their deadline; and for what their service needs before it executes
-//! them, or before they are answered. Meanwhile they are not under way, and their partition may move.
+//! Waiting requests: those parked until their partition has an owner or their deadline passes, and those waiting for a
+//! service dependency before execution or before the response.
+//!
+//! A waiting request does not count as running, so its partition may move meanwhile.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,13 +12,13 @@ use bytes::Bytes;
 use super::{Job, Refusal, Server};
 use crate::service::Preparation;
 
-/// How much earlier than its caller a request gives up.
+/// Maximum margin by which a request times out before its caller does.
 const HEAD_START: Duration = Duration::from_millis(200);
 
 impl Server {
-    /// Decides anew about a request once what it needs is there.
+    /// Dispatches the request again once `prepared` completes, or rejects it on failure or timeout.
     pub(super) async fn run_after(self: &Arc<Self>, prepared: Preparation, job: Job, left: Duration) {
-        // So that the reason arrives in time.
+        // Time out early, so that the error reaches the caller before its deadline.
         let left = left.saturating_sub((left / 10).min(HEAD_START));
         let refusal = match tokio::time::timeout(left, prepared).await {
             Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
@@ -28,12 +30,12 @@ impl Server {
         self.refuse(job, refusal).await;
     }
 
-    /// Waits until requests are held back that [`Server::expire_parked`] has not seen yet, or has left.
+    /// Waits until there are parked requests that [`Server::expire_parked`] has not yet seen, or has left parked.
     pub async fn something_parked(&self) {
         self.parked.notified().await;
     }
 
-    /// Answers what was held back beyond its deadline. To be called every so often while something is.
+    /// Rejects parked requests whose deadline has passed. Call periodically while any request is parked.
     pub async fn expire_parked(&self) {
         let now = self.parts.clock.now();
         for partition in self.parts.partitions.ids() {
@@ -56,7 +58,7 @@ impl Server {
     }
 }
 
-/// The answer, once what it has to wait for is done.
+/// Returns `result` once `until` completes. On timeout, the outcome is reported as unknown.
 pub(super) async fn answered_after(
     until: Preparation,
     result: Result<Bytes, Refusal>,

@@ -1,8 +1,7 @@
-//! W3C `traceparent`, from whoever asked to whoever answers: kept beside the task, so that a service that calls other
-//! keys passes on what it was called with.
+//! Propagates the W3C `traceparent` from caller to handler. It is stored in a task-local, so a service that calls other
+//! keys forwards the trace that it was called with.
 //!
-//! In: the text that came with a request. Out: the text that goes with the next. Where spans are recorded (`span`), what is
-//! *carried* has two more lines: `tracestate` and `baggage`.
+//! When spans are recorded (see `span`), the propagated context has two more lines: `tracestate` and `baggage`.
 
 #[cfg_attr(not(feature = "opentelemetry"), path = "no_span.rs")]
 mod span;
@@ -19,20 +18,20 @@ pub use span::record_spans;
 
 /// Name of the header, over HTTP and NATS.
 pub const TRACE_HEADER: &str = "traceparent";
-/// Longest text that is passed on. The format of today has 55 bytes; later ones may be longer.
+/// Maximum length of a propagated `traceparent`. The current format has 55 bytes, but later versions may be longer.
 const MAX_BYTES: usize = 128;
-/// With all its lines.
+/// Maximum length of the whole context, including `tracestate` and `baggage`.
 const CARRIED_MAX_BYTES: usize = 1024;
 
-/// What a span stands for.
+/// The kind of a span.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SpanRole {
-    /// A request from outside.
+    /// Serves an external request.
     #[cfg(feature = "opentelemetry")]
     Answers,
-    /// A request to a database.
+    /// Sends a request to a database.
     Asks,
-    /// A step between the two.
+    /// An internal step.
     Works,
 }
 
@@ -40,13 +39,13 @@ tokio::task_local! {
     static TRACE: String;
 }
 
-/// Runs `work` as part of this trace: calls by key that it makes carry it. Without one, or with a text that cannot be a
-/// `traceparent`, `work` runs as it is.
+/// Runs `work` within `trace`, so that the keyed calls it makes propagate the trace. If `trace` is `None` or cannot be
+/// a `traceparent`, `work` runs unchanged.
 pub fn traced<F: Future>(trace: Option<String>, work: F) -> impl Future<Output = F::Output> {
     carrying(trace.filter(|text| is_sound(text)), work)
 }
 
-/// The same with all that is carried.
+/// Like `traced`, but takes the whole context.
 pub(crate) fn carrying<F: Future>(carried: Option<String>, work: F) -> impl Future<Output = F::Output> {
     match carried.filter(|text| text.len() <= CARRIED_MAX_BYTES && is_sound(parent_of(text))) {
         Some(trace) => Either::Left(TRACE.scope(trace, work)),
@@ -54,17 +53,17 @@ pub(crate) fn carrying<F: Future>(carried: Option<String>, work: F) -> impl Futu
     }
 }
 
-/// The trace that the running task is part of.
+/// Returns the `traceparent` of the current task.
 pub fn current_trace() -> Option<String> {
     TRACE.try_with(|carried| parent_of(carried).to_owned()).ok()
 }
 
-/// What calls of the running task carry.
+/// Returns the context to propagate with the current task's calls.
 pub(crate) fn carried() -> Option<String> {
     TRACE.try_with(String::clone).ok().or_else(span::of_program)
 }
 
-/// The same, where spans of that trace are recorded.
+/// Returns the current context if spans are being recorded and the trace is sampled.
 pub(crate) fn sampled() -> Option<String> {
     let is_sampled = |carried: &String| {
         parent_of(carried)
@@ -81,12 +80,12 @@ fn parent_of(carried: &str) -> &str {
 }
 
 impl Span {
-    /// Within the trace of the running task.
+    /// Starts a span within the current task's trace.
     pub(crate) fn here(role: SpanRole, name: &'static str) -> Self {
         Self::below(sampled().as_deref(), role, || name.to_owned())
     }
 
-    /// It lasts as long as that, and fails with it.
+    /// Keeps the span open until `work` completes, and records its error, if any.
     pub(crate) fn around(
         self,
         work: impl Future<Output = Result<(), ServiceError>> + Send + 'static,
@@ -95,7 +94,7 @@ impl Span {
     }
 }
 
-/// The text, where it can be a `traceparent`: it comes from anybody, and goes into every request that follows.
+/// Returns `text` if it can be a `traceparent`. The header is untrusted and is copied into every subsequent request.
 pub fn sound_trace(text: &str) -> Option<String> {
     is_sound(text).then(|| text.to_owned())
 }

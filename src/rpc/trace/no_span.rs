@@ -1,4 +1,4 @@
-//! Stands in for `span` in builds without the feature `opentelemetry`: nothing is recorded.
+//! No-op replacement for `span` in builds without the `opentelemetry` feature.
 
 use std::fmt::Display;
 

@@ -1,4 +1,4 @@
-//! Records spans with the process's OpenTelemetry tracer. While that is off, a span is one load of a flag.
+//! Records spans with the process's OpenTelemetry tracer. While recording is off, a span costs one atomic load.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
@@ -13,19 +13,19 @@ use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
 use super::{CARRIED_MAX_BYTES, SpanRole, TRACE_HEADER};
 use crate::rpc::REQUEST_ID_HEADER;
 
-/// The lines of a context as it is carried.
+/// The lines of a propagated context, in order.
 const LINES: [&str; 3] = [TRACE_HEADER, "tracestate", "baggage"];
 const REQUEST_ID: &str = "request.id";
-/// What of the baggage is carried on, and is an attribute of every span. The rest may be anything.
+/// The baggage keys that are propagated and added to every span. Other keys may hold anything, and are dropped.
 const BAGGAGE: [&str; 2] = [REQUEST_ID, "user.id"];
 const BAGGAGE_VALUE_MAX_BYTES: usize = 128;
-/// Where the baggage names no request, the first of these does.
+/// Headers that supply the request ID if the baggage has none, in order of preference.
 const REQUEST_ID_HEADERS: [&str; 3] = ["x-request-id", "idempotency-key", REQUEST_ID_HEADER];
 
 static TRACER: OnceLock<BoxedTracer> = OnceLock::new();
 
-/// From now on the nodes of this process record spans, with OpenTelemetry's global tracer provider: set that first. Calls made within a
-/// current `opentelemetry::Context` become part of its trace.
+/// Makes the nodes of this process record spans with OpenTelemetry's global tracer provider, which must be set first.
+/// Calls made within a current `opentelemetry::Context` join its trace.
 pub fn record_spans() {
     let scope = InstrumentationScope::builder("nats-ring").with_version(env!("CARGO_PKG_VERSION")).build();
     TRACER.get_or_init(|| global::tracer_with_scope(scope));
@@ -64,7 +64,7 @@ impl Carrier {
     }
 }
 
-/// A value may have `=` in it, as base64 does; the SDK would end it there.
+/// Escapes `=` in baggage values, such as base64 padding. The SDK would truncate the value there.
 fn with_padding_escaped(baggage: &str) -> String {
     let members = baggage.split(',').filter_map(|member| member.split_once('='));
     members.map(|(name, value)| format!("{name}={}", value.replace('=', "%3D"))).collect::<Vec<_>>().join(",")
@@ -82,7 +82,7 @@ fn text_of(context: &Context) -> Option<String> {
     TraceContextPropagator::new().inject_context(context, &mut carrier);
     let baggage = Context::new().with_baggage(known_baggage(context).collect::<Baggage>());
     BaggagePropagator::new().inject_context(&baggage, &mut carrier);
-    // It goes into headers, and the SDK lets control characters through.
+    // The text goes into headers, and the SDK does not filter control characters.
     let is_printable = carrier.0[1].bytes().all(|byte| (b' '..=b'~').contains(&byte));
     if !is_printable || carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CARRIED_MAX_BYTES {
         carrier.0[1].clear();
@@ -90,12 +90,12 @@ fn text_of(context: &Context) -> Option<String> {
     (!carrier.0[0].is_empty()).then(|| carrier.0.join("\n").trim_end().to_owned())
 }
 
-/// The context of the program that embeds the node.
+/// The current context of the program that embeds the node.
 pub(super) fn of_program() -> Option<String> {
     TRACER.get().and_then(|_| Context::map_current(text_of))
 }
 
-/// A step of a request; it ends when it is dropped.
+/// A step of a request. The span ends when dropped.
 pub(crate) struct Span(Option<Box<Context>>);
 
 impl Span {
@@ -105,7 +105,7 @@ impl Span {
         TRACER.get().is_some()
     }
 
-    /// Where a request comes in; `lines` are those of a header.
+    /// Starts the server span of an incoming request. `lines` returns the values of a header.
     pub(crate) fn at_door<'h>(name: impl FnOnce() -> String, lines: impl Fn(&'static str) -> Vec<&'h str>) -> Self {
         let Some(tracer) = TRACER.get() else { return Self::NONE };
         let [parent, state, baggage] = LINES.map(|name| lines(name).join(","));
@@ -116,7 +116,7 @@ impl Span {
         Self::begin(tracer, &context.with_baggage(baggage), (name(), SpanRole::Answers))
     }
 
-    /// Within a trace, if there is one; an empty text begins a new one.
+    /// Starts a child span of `carried`, if given. An empty string starts a new trace.
     pub(crate) fn below(carried: Option<&str>, role: SpanRole, name: impl FnOnce() -> String) -> Self {
         let Some((carried, tracer)) = carried.zip(TRACER.get()) else { return Self::NONE };
         let mut lines = carried.lines();
@@ -134,7 +134,7 @@ impl Span {
         Self(Some(Box::new(parent.with_span(span.start_with_context(tracer, parent)))))
     }
 
-    /// What is done for it carries this.
+    /// The context to propagate to work done within this span.
     pub(crate) fn carried(&self) -> Option<String> {
         self.0.as_deref().and_then(text_of)
     }
@@ -151,7 +151,7 @@ impl Span {
         }
     }
 
-    /// Without the message, which may quote keys and values.
+    /// Marks the span as failed. Only the code is recorded, because the message may quote keys and values.
     pub(crate) fn fail(&self, code: &str) {
         if let Some(context) = &self.0 {
             self.set_text("error.type", &code);
@@ -164,7 +164,7 @@ impl Span {
 mod tests {
     use super::*;
 
-    /// It would be refused as a header, and the write with it.
+    /// Such a header would be rejected, and the write would fail with it.
     #[test]
     fn a_tracestate_with_a_control_character_is_not_carried() {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";

@@ -1,4 +1,6 @@
-//! The newest writes of a partition, in their order: what a copy a few writes behind is brought up to date from.
+//! The in-memory log of a partition's recent writes, from which a slightly lagging replica catches up.
+//!
+//! The log has no gaps and is bounded in bytes. A pin extends the bound while a follower still needs older writes.
 
 use std::collections::VecDeque;
 
@@ -7,45 +9,46 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Time, Version};
 
-/// What a change costs beside its body: its version and its slot.
+/// Fixed cost of a change in addition to its body: its version and its queue slot.
 pub(super) const CHANGE_BYTES: usize = 64;
-/// What the heap adds to each: the queue's room to grow, and what shares and rounds up the body.
+/// Estimated heap overhead per change: spare queue capacity, and the body's reference count and allocator rounding.
 const HEAP_BYTES: usize = 64;
-/// Fewer slots than this are not worth giving back.
+/// The queue is not shrunk at or below this capacity.
 const SLOTS_IGNORED: usize = 64;
 
 /// One write, as the owner executed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// Which write.
+    /// The version that identifies the write.
     pub version: Version,
-    /// When, on the clock of whoever holds this: on its way it has an age instead, which whoever carries it sees to.
+    /// When the write was executed, on the local clock. Not serialised: the transport sends an age and converts it
+    /// back.
     #[serde(skip)]
     pub made: Time,
-    /// What it did, in the service's own encoding.
+    /// The effect of the write, in the service's own encoding.
     pub body: Bytes,
 }
 
 impl Change {
-    /// What it counts against bounds.
+    /// The bytes that this change counts against size limits.
     pub fn weight(&self) -> usize {
         CHANGE_BYTES + self.body.len()
     }
 }
 
-/// Whether a write of version `next` can be the one right after `before`: the same owner's next number, or the first of a
-/// later owner.
+/// Whether `next` can directly follow `before`: it is the next sequence number of the same epoch, or the first version
+/// of a later epoch.
 pub(super) fn follows(before: Version, next: Version) -> bool {
     next == before.next() || (next.epoch > before.epoch && next == Version::first_of(next.epoch))
 }
 
-/// The newest writes of a partition, contiguous; bounded in bytes. The newest one is always kept, whatever its size.
+/// A contiguous run of a partition's latest writes, bounded in bytes. The newest write is retained whatever its size.
 #[derive(Debug, Clone)]
 pub struct Log {
-    /// What comes right before the oldest write kept.
+    /// The version just before the oldest retained write.
     base: Version,
     kept: VecDeque<Kept>,
-    /// Of all writes up to the base, as [`Kept::up_to`] counts.
+    /// The running byte total at `base`; see [`Kept::up_to`].
     up_to_base: u64,
     max_bytes: usize,
     pin: Option<Pin>,
@@ -54,11 +57,11 @@ pub struct Log {
 #[derive(Debug, Clone)]
 struct Kept {
     change: Change,
-    /// Bytes of all writes that ever were in the log, up to this one: what lies between two is a difference.
+    /// Running total of bytes appended, including this write. Subtracting two totals gives the size of a range.
     up_to: u64,
 }
 
-/// Writes that are kept beyond the log's own bound, because a follower still needs them.
+/// Retains writes beyond the log's normal bound, because a follower still needs them.
 #[derive(Debug, Clone, Copy)]
 struct Pin {
     after: Version,
@@ -66,49 +69,50 @@ struct Pin {
 }
 
 impl Log {
-    /// An empty log of a copy that has everything up to `base`.
+    /// Creates an empty log for a replica that has every write up to `base`.
     pub fn starting_at(base: Version, max_bytes: usize) -> Self {
         Self { base, kept: VecDeque::new(), up_to_base: 0, max_bytes, pin: None }
     }
 
-    /// The newest version; the base where nothing was written since.
+    /// The newest version, or the base if the log is empty.
     pub fn tail(&self) -> Version {
         self.kept.back().map_or(self.base, |newest| newest.change.version)
     }
 
-    /// What comes right before the oldest write kept.
+    /// The version just before the oldest retained write.
     pub fn base(&self) -> Version {
         self.base
     }
 
-    /// What is kept, in bytes.
+    /// Total weight of the retained writes.
     pub fn bytes(&self) -> usize {
         (self.up_to_tail() - self.up_to_base) as usize
     }
 
-    /// The memory that it takes.
+    /// Estimated memory use, including heap overhead.
     pub fn memory_bytes(&self) -> usize {
         self.bytes() + self.kept.len() * HEAP_BYTES
     }
 
-    /// Whether this is the base or the version of a write that is kept.
+    /// Whether `version` is the base or a retained write.
     pub fn contains(&self, version: Version) -> bool {
         self.index_after(version).is_some()
     }
 
-    /// Whether this can come next.
+    /// Whether `next` can directly follow the tail.
     pub fn accepts(&self, next: Version) -> bool {
         follows(self.tail(), next)
     }
 
-    /// Adds the next write, which [`Log::accepts`]; the oldest go.
+    /// Appends a write and trims the oldest ones. The caller must have checked [`Log::accepts`].
     pub fn push(&mut self, change: Change) {
         let up_to = self.up_to_tail() + change.weight() as u64;
         self.kept.push_back(Kept { change, up_to });
         self.trim();
     }
 
-    /// The writes right after `version`, as many as fit: the first always does. `None` where `version` is not contained.
+    /// Returns the writes after `version`, up to `max_bytes`; the first is included whatever its size. Returns `None`
+    /// if the log does not contain `version`.
     pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<Change>> {
         let start = self.index_after(version)?;
         let limit = self.up_to(start).saturating_add(max_bytes as u64);
@@ -117,12 +121,12 @@ impl Log {
         Some(batch.map(|(_, kept)| kept.change.clone()).collect())
     }
 
-    /// Bytes of the writes after `version`; `None` where it is not contained.
+    /// Total weight of the writes after `version`, or `None` if the log does not contain it.
     pub fn bytes_after(&self, version: Version) -> Option<usize> {
         Some((self.up_to_tail() - self.up_to(self.index_after(version)?)) as usize)
     }
 
-    /// Keeps what comes after a version beyond the log's own bound, up to `max_bytes` in all; `None` ends that.
+    /// Retains the writes after `after` beyond the normal bound, up to `max_bytes` in total. `None` removes the pin.
     pub(super) fn pin(&mut self, after: Option<Version>, max_bytes: usize) {
         self.pin = after.map(|after| Pin { after, max_bytes });
         self.trim();
@@ -137,14 +141,14 @@ impl Log {
             }
             (self.base, self.up_to_base) = (version, up_to);
             self.kept.pop_front();
-            // Much may have been kept for a while, and no more.
+            // Release capacity left over from a burst or a pin.
             if self.kept.capacity() > SLOTS_IGNORED.max(4 * self.kept.len()) {
                 self.kept.shrink_to(2 * self.kept.len());
             }
         }
     }
 
-    /// Bytes up to the write before this place in `kept`.
+    /// The running byte total just before index `start`.
     fn up_to(&self, start: usize) -> u64 {
         start.checked_sub(1).and_then(|at| self.kept.get(at)).map_or(self.up_to_base, |kept| kept.up_to)
     }
@@ -153,12 +157,12 @@ impl Log {
         self.kept.back().map_or(self.up_to_base, |newest| newest.up_to)
     }
 
-    /// Where in `kept` the writes after this version begin.
+    /// Index of the first write after `version`.
     fn index_after(&self, version: Version) -> Option<usize> {
         if version == self.base {
             return Some(0);
         }
-        // Mostly it is of the newest owner, whose numbers have no gaps.
+        // Fast path: sequence numbers within the latest epoch have no gaps, so the index can be computed.
         let tail = self.tail();
         if version.epoch == tail.epoch {
             let at = self

@@ -1,5 +1,6 @@
-//! What the copies of one partition say to each other. Sealed with `rpc::envelope`, in postcard: what it says of fields
-//! holds here.
+//! Replication messages between the replicas of one partition.
+//!
+//! They are encoded with postcard and sealed by `rpc::envelope`, whose compatibility rules for fields apply here.
 
 use std::time::Duration;
 
@@ -10,91 +11,93 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Change;
 use crate::types::{Epoch, NodeId, Version};
 
-/// So many chunks of a copy may be under way at a time; one further ahead of its turn is refused.
+/// Maximum number of full-sync chunks in flight. A chunk beyond this window is rejected.
 pub const CHUNK_WINDOW: u32 = 8;
 
-/// From an owner, or from who takes a partition over, to who holds a copy.
+/// A replication request. All but `Leave` go to a replica, from the owner or from a node that is taking over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// The writes right after `prev`; none: only asks where the follower stands.
+    /// Appends the writes that follow `prev`. With no changes, it only probes the follower's position.
     Append {
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Counts what this owner sends this follower: what comes late is told by it.
+        /// Increases with each message from this owner, so that the follower can detect a delayed one.
         number: u64,
-        /// What the owner takes the follower to have.
+        /// The position that the owner believes the follower has reached.
         prev: Version,
-        /// In their order, without a gap.
+        /// The writes, in order and without gaps.
         changes: Vec<Change>,
-        /// What every member has: what comes after it is kept, for whoever takes over may lack it. Travels behind all that the first
-        /// release read; the default where the owner does not say.
+        /// The version that every member has. The follower retains later writes, because a successor may lack them. For
+        /// compatibility it is sent after the original fields, and is the default if the owner omits it.
         #[serde(skip)]
         committed: Version,
     },
-    /// A copy begins: what is there is cleared.
+    /// Starts a full sync. The follower clears its replica.
     CopyBegin {
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Names the copy; counts as [`Ask::Append`]'s `number` does.
+        /// Identifies the full sync. Taken from the same counter as the `number` of [`Ask::Append`].
         stream: u64,
         /// The owner's tail before its snapshot began.
         since: Version,
     },
-    /// A part of a copy. Applied in order; a few may overtake each other; a repeated one is acknowledged again.
+    /// One chunk of a full sync. Chunks may arrive out of order within the window, but are applied in order. A
+    /// duplicate is acknowledged again.
     CopyChunk {
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Of which copy.
+        /// The full sync that the chunk belongs to.
         stream: u64,
-        /// From zero.
+        /// The chunk's index, from zero.
         number: u32,
         /// XXH3-64 of the body.
         checksum: u64,
-        /// How long ago it was made.
+        /// Time since the chunk was created.
         age_ms: u32,
-        /// In the service's own encoding.
+        /// The data, in the service's own encoding.
         body: Bytes,
     },
-    /// All of a copy was sent.
+    /// Ends a full sync.
     CopyEnd {
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Which copy.
+        /// The full sync that is ending.
         stream: u64,
-        /// How many chunks it had.
+        /// The total number of chunks.
         chunks: u32,
-        /// The owner's tail after its snapshot ended: chunks may hold what was written up to there.
+        /// The owner's tail after its snapshot ended. The chunks may reflect writes up to this version.
         until: Version,
     },
-    /// Takeover: refuse every lower epoch from now on, say where you stand.
+    /// Takeover: the replica must reject all lower epochs from now on, and report its position.
     Promise {
-        /// The new owner's.
+        /// The new owner's epoch.
         epoch: Epoch,
     },
-    /// Takeover: the writes after `after`, from a survivor that is ahead.
+    /// Takeover: fetches the writes after `after` from a surviving replica that is ahead.
     Fetch {
-        /// The new owner's.
+        /// The new owner's epoch.
         epoch: Epoch,
-        /// Where the new owner stands.
+        /// The new owner's position.
         after: Version,
     },
-    /// From a copy that belongs there no more to its owner: whether it may go. Nobody who is counted on may.
+    /// A node that is no longer assigned the replica asks the owner for permission to drop it. Denied while the owner
+    /// counts on that replica.
     Leave {
-        /// The owner's.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Whose copy.
+        /// The node that holds the replica.
         node: NodeId,
     },
 }
 
 impl Ask {
-    /// A chunk with its checksum.
+    /// Builds a chunk and computes its checksum.
     pub fn chunk(epoch: Epoch, stream: u64, number: u32, age: Duration, body: Bytes) -> Self {
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
         Self::CopyChunk { epoch, stream, number, checksum: xxh3_64(&body), age_ms, body }
     }
 
-    /// The epoch of who asks.
+    /// The epoch that the request carries.
     pub fn epoch(&self) -> Epoch {
         match self {
             Self::Append { epoch, .. }
@@ -108,30 +111,30 @@ impl Ask {
     }
 }
 
-/// The answer to an [`Ask`].
+/// The response to an [`Ask`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Told {
-    /// Has everything up to it, of the asker's history, and nothing else.
+    /// The replica has exactly the requester's history up to this version.
     At(Version),
-    /// Stands where the asker did not expect it; `None`: holds no whole copy.
+    /// The replica is not at the position that the requester expected.
     Elsewhere {
-        /// Where.
+        /// The actual position, or `None` if the replica is incomplete.
         at: Option<Version>,
     },
-    /// Part of a copy: taken.
+    /// The full-sync message was accepted.
     Accepted,
-    /// A later epoch is known here.
+    /// The replica knows of a later epoch.
     Stale {
-        /// Which.
+        /// The highest epoch that it knows.
         promised: Epoch,
     },
-    /// Lower epochs are refused from now on.
+    /// The replica will reject lower epochs from now on.
     Promised {
-        /// Where it stands; `None`: holds no whole copy.
+        /// The replica's position, or `None` if it is incomplete.
         at: Option<Version>,
     },
-    /// The writes asked for, as many as fit; none where it has none, or does not know that place.
+    /// The requested writes, as many as fit. Empty if there are none, or if the log does not contain the position.
     Fetched(Vec<Change>),
-    /// Not done: why, and what to do.
+    /// The request was rejected. The text gives the reason and the remedy.
     Refused(String),
 }

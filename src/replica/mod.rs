@@ -1,13 +1,15 @@
-//! Copies of one partition, pure: the owner's log and its view of its followers, and a follower's place.
+//! Replication of one partition, as pure state machines: start at `Leader` (the owner's side) and `Follower`.
 //!
-//! All copies of the in-sync set apply the writes of an epoch in order, from its one owner: they are prefixes of one
-//! history, told apart by their versions alone. A follower's copy is right for an owner whose log contains the
-//! follower's version; any other is cleared and copied anew. A copy is made while writes go on: it begins at the
-//! owner's tail of then, chunks may hold later writes, and once all writes up to the tail at its end are applied on
-//! top, it is exact.
+//! Every in-sync replica applies the writes of an epoch in order, from that epoch's single owner. The replicas are
+//! therefore prefixes of one history, and a version alone identifies a replica's state. A follower can continue if the
+//! owner's log contains its version; otherwise it is cleared and receives a full sync.
 //!
-//! In: times, writes, who is in the set, messages that came. Out: messages to send, what the service is to apply, what is
-//! committed. No I/O, no clock, no chance: the node drives it, and so does the simulation.
+//! A full sync runs concurrently with writes. It starts at the owner's current tail, and its chunks may reflect later
+//! writes. The replica becomes exact once it has replayed all writes up to the owner's tail at the end of the sync.
+//!
+//! The inputs are times, writes, membership and received messages. The outputs are messages to send, changes for the
+//! service to apply, and the committed version. There is no I/O, clock or randomness, so the node and the simulation
+//! drive the same code.
 
 mod away;
 mod confirm;
@@ -32,35 +34,35 @@ pub use log::{Change, Log};
 pub use message::{Ask, CHUNK_WINDOW, Told};
 pub use peer::{Progress, Standing};
 
-/// What a copy may take, in bytes and in time.
+/// Size and time limits for replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// Of the writes in one message. A single larger one goes alone.
+    /// Maximum bytes of writes in one message. A larger write is sent alone.
     pub batch_max_bytes: usize,
-    /// Of the newest writes that every copy keeps, so that one a little behind needs no new copy.
+    /// Bytes of recent writes that every replica retains, so that a slightly lagging one needs no full sync.
     pub log_bytes: usize,
-    /// Of the writes that an owner keeps while a follower still needs them.
+    /// Maximum bytes of writes that an owner retains while a follower still needs them.
     pub pinned_max_bytes: usize,
-    /// Of chunks that came before their turn.
+    /// Maximum bytes of buffered out-of-order chunks.
     pub held_max_bytes: usize,
-    /// A member is silent once something it was sent is unacknowledged for so long.
+    /// A member is reported as silent once a message to it has been unacknowledged for this long.
     pub silent_after: Duration,
-    /// Pause before something that was not answered or refused is sent again.
+    /// Delay before retrying a message that was rejected or got no response.
     pub resend_after: Duration,
-    /// Pause after a copy that failed; doubled with each in a row.
+    /// Backoff after a failed full sync, doubled with each consecutive failure.
     pub copy_pause: Duration,
-    /// The longest such pause.
+    /// Upper limit of that backoff.
     pub copy_pause_max: Duration,
-    /// For so long an owner keeps the writes that a node missed which left the set. Zero: not at all.
+    /// How long an owner retains the writes missed by a node that left the in-sync set. Zero disables this.
     pub return_delay: Duration,
 }
 
 impl Bounds {
-    /// The least that one partition may keep for who still needs it, and of its newest writes.
+    /// Per-partition floors for `pinned_max_bytes` and `log_bytes` when they are scaled down.
     const PINNED_MIN_BYTES: usize = 4 * 1024 * 1024;
     const LOG_MIN_BYTES: usize = 8 * 1024;
 
-    /// The same, in keeping with the memory that so many partitions have together.
+    /// Scales the log limits down to suit `memory_bytes` shared by `partitions` partitions.
     #[must_use]
     pub fn within(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
         let part = |of: u64| usize::try_from(memory_bytes / of).unwrap_or(usize::MAX);

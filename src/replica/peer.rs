@@ -1,4 +1,4 @@
-//! What an owner knows of one follower.
+//! The owner's replication state for one follower.
 
 use std::time::Duration;
 
@@ -6,23 +6,23 @@ use super::{Bounds, Log};
 use crate::types::guard::{Guard, holds};
 use crate::types::{NodeId, Time, Version};
 
-/// Where a follower stands, as far as its owner knows.
+/// A follower's log position, as far as the owner knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
-    /// To be asked.
+    /// The follower has to be probed.
     Unknown,
-    /// It has acknowledged everything up to here.
+    /// The follower has acknowledged every write up to this version.
     At(Version),
-    /// It has no copy that this owner's log goes on from.
+    /// The follower cannot catch up from the owner's log.
     NoCopy,
 }
 
-/// The one thing under way to a follower.
+/// The request in flight to a follower. There is at most one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flight {
-    /// Writes, or a question.
+    /// An append or a probe.
     Append { number: u64 },
-    /// A copy; it begins at `since` once it has begun.
+    /// A full sync. `since` is its starting version, set once it has begun.
     Copy { stream: u64, since: Option<Version> },
 }
 
@@ -30,25 +30,27 @@ pub(super) enum Flight {
 pub(super) struct Peer {
     pub(super) in_sync: bool,
     pub(super) pending: bool,
-    /// It was reported as caught up: from then on it counts, for the set may name it at any moment.
+    /// Reported as caught up. Commits wait for it from then on, because it may be added to the in-sync set at any
+    /// moment.
     pub(super) joining: bool,
     pub(super) place: Place,
-    /// Learners: the tail when it was first known where they stand. Up to there their copy may not be exact.
+    /// For a learner, the owner's tail when its position first became known. Its replica may be inexact until it gets
+    /// there.
     pub(super) goal: Version,
     pub(super) flight: Option<Flight>,
     pub(super) not_before: Time,
-    /// The next copy does not begin before.
+    /// Earliest start of the next full sync.
     pub(super) copy_not_before: Time,
-    /// Copies since it had last caught up.
+    /// Number of full syncs since the follower last caught up.
     pub(super) copies: u32,
-    /// When the first of what it has not acknowledged was sent.
+    /// When the oldest unacknowledged message was sent.
     pub(super) unanswered_since: Option<Time>,
-    /// The number of the last message that it answered with where it stands.
+    /// Number of the last message to which the follower replied with its position.
     pub(super) answered: u64,
-    /// The last message before a change that adds it, and is not settled, named it: what was answered up to then does not say
-    /// that its copy is there still.
+    /// Number of the last message sent before a pending set change added this follower. Replies up to that number do
+    /// not prove that its replica still exists.
     pub(super) named_after: Option<u64>,
-    /// It was reported as silent, and has acknowledged nothing since.
+    /// Reported as silent, with no acknowledgement since.
     pub(super) silent: bool,
 }
 
@@ -80,7 +82,7 @@ impl Peer {
         self.in_sync || (self.pending && holds(Guard::BothSets)) || (self.joining && holds(Guard::CaughtUpCounts))
     }
 
-    /// Whether it may be cleared: no set names it, nor may one at any moment.
+    /// Whether the replica may be cleared: it is in no in-sync set, and is not about to be added to one.
     pub(super) fn may_be_cleared(&self) -> bool {
         !self.is_member() && !self.joining
     }
@@ -92,7 +94,7 @@ impl Peer {
         }
     }
 
-    /// After which version the log is kept for it.
+    /// The version after which the log must be retained for this follower.
     pub(super) fn needs_after(&self, log: &Log) -> Option<Version> {
         let after = match (self.flight, self.place) {
             (Some(Flight::Copy { since, .. }), _) => since,
@@ -103,7 +105,8 @@ impl Peer {
         after.filter(|version| log.contains(*version))
     }
 
-    /// From when on there is something to send. `asked`: what was sent up to then confirms nothing to who asks now.
+    /// The earliest time to send, or `None` if nothing is due. Only a reply to a message numbered above `asked`
+    /// satisfies the current confirmation round.
     pub(super) fn sends_at(&self, tail: Version, asked: Option<u64>) -> Option<Time> {
         if self.flight.is_some() {
             return None;
@@ -119,14 +122,14 @@ impl Peer {
         }
     }
 
-    /// A copy has ended: the next one, should it need one before it has caught up, is put off.
+    /// Called when a full sync ends. Backs off the next one, in case the follower needs another before it catches up.
     pub(super) fn put_off_copy(&mut self, now: Time, bounds: &Bounds) {
         let pause = bounds.copy_pause.saturating_mul(1 << self.copies.min(16));
         self.copies = self.copies.saturating_add(1);
         self.copy_not_before = now + pause.min(bounds.copy_pause_max);
     }
 
-    /// When it counts as silent, unless it answers.
+    /// When the follower will count as silent unless it replies.
     pub(super) fn silent_at(&self, silent_after: Duration) -> Option<Time> {
         let judged = !self.silent && (self.is_member() || self.joining);
         self.unanswered_since.filter(|_| judged).map(|since| since + silent_after)
@@ -142,30 +145,30 @@ impl Peer {
     }
 }
 
-/// How a follower stands to its owner.
+/// A follower's replication state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Where it stands is not known yet.
+    /// Its position is not yet known.
     Asked,
-    /// It goes on from the owner's log.
+    /// It is replicating from the owner's log.
     Following,
-    /// It needs a copy.
+    /// It needs a full sync.
     Apart,
-    /// A copy is under way to it.
+    /// A full sync is in progress.
     Copying,
 }
 
-/// How far a follower is.
+/// A follower's replication progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// Who.
+    /// The follower.
     pub node: NodeId,
-    /// In the set, or named by a change of it that is not settled.
+    /// Whether it is in the in-sync set, or in a pending change to the set.
     pub member: bool,
-    /// How it stands.
+    /// Its replication state.
     pub standing: Standing,
-    /// What it has acknowledged everything up to.
+    /// The version up to which it has acknowledged every write.
     pub acknowledged: Option<Version>,
-    /// Bytes of writes that it has not acknowledged; `None` where the log does not go back so far.
+    /// Bytes of unacknowledged writes, or `None` if the log does not go back far enough.
     pub behind_bytes: Option<usize>,
 }

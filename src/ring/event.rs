@@ -1,4 +1,4 @@
-//! What happens to a node and its ring, as typed events: the source of log lines and of whatever else listens.
+//! Typed events about a node and its ring. Log lines and event subscribers are fed from these.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,345 +7,346 @@ use crate::health::AlertKind;
 use crate::service::Release;
 use crate::types::{Epoch, Incarnation, NodeName, PartitionId};
 
-/// How the reason of a failed hook begins where it was not `on_own` itself: handed-over state that could not be restored, or made.
+/// Prefixes of a failure reason when restoring or snapshotting handoff state failed, rather than `on_own` itself.
 pub(crate) const RESTORE_FAILED: &str = "restore failed: ";
 pub(crate) const SNAPSHOT_FAILED: &str = "snapshot failed: ";
 
-/// How a partition came to this node.
+/// How this node came to own a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Origin {
-    /// Nobody had it.
+    /// The partition had no owner.
     Initial,
-    /// Its owner is gone.
+    /// The previous owner is gone.
     Takeover,
-    /// Handed over by its owner.
+    /// The previous owner handed it off.
     Switch,
-    /// Kept: this node's own move was abandoned.
+    /// This node reclaimed it after abandoning its own handoff.
     Abandoned,
 }
 
-/// What became of another member.
+/// A change in another node's membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange {
-    /// In the plan for the first time.
+    /// The node was added to the plan.
     Joined,
-    /// Gives everything away.
+    /// The node is handing off all its partitions.
     Draining,
-    /// Not in the plan any more.
+    /// The node was removed from the plan.
     Gone,
 }
 
-/// How it ended that a node's places were kept.
+/// Why an offline node's replica assignments are no longer reserved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlacesEnd {
-    /// It is back.
+    /// The node returned.
     Returned,
-    /// It did not come back in time, or too few copies remained: they are made elsewhere.
+    /// The node did not return in time, or too few replicas remained. Its replicas are reassigned.
     GivenUp,
 }
 
 /// Why a node is no longer in a partition's in-sync set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RemovalReason {
-    /// It is not a member of the ring any more, in that incarnation.
+    /// That incarnation is no longer a member of the ring.
     Gone,
-    /// It did not acknowledge what it was sent.
+    /// It stopped acknowledging replication messages.
     Silent,
-    /// The plan wants the copy elsewhere.
+    /// The plan assigns the replica to another node.
     Unplanned,
 }
 
-/// Something an operator would want to know.
+/// An event of interest to an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// This node holds its name.
+    /// This node acquired the lease for its name.
     LeaseAcquired {
         /// Its new incarnation.
         incarnation: Incarnation,
     },
-    /// The name is held by an incarnation that does not renew it: waiting for its lease to run out.
+    /// Another incarnation holds this node's name but is not renewing its lease. This node is waiting for it to expire.
     LeaseWaiting {
-        /// How long at the most.
+        /// The maximum wait.
         at_most: Duration,
     },
-    /// No heartbeat got through for 3/4 of a lease: nothing is executed for now.
+    /// No heartbeat succeeded for 3/4 of a lease, so this node is suspended.
     Suspended,
-    /// A heartbeat got through and nobody had evicted this node: it goes on, same epochs.
+    /// A heartbeat succeeded before this node was evicted. It resumes with the same epochs.
     Resumed {
         /// How long it was suspended.
         after: Duration,
     },
-    /// This node was evicted: it owns nothing any more.
+    /// This node was evicted and no longer owns any partition.
     LeaseLost {
-        /// What was seen.
+        /// The evidence that the lease was lost.
         reason: String,
     },
     /// This node evicted another.
     Evicted {
-        /// Whom.
+        /// The evicted node.
         node: NodeName,
         /// How long it had not renewed its lease.
         silent: Duration,
     },
-    /// A member came, drains or went.
+    /// A member joined, began to drain or left.
     Member {
-        /// Who.
+        /// The member.
         node: NodeName,
-        /// What.
+        /// The change.
         change: MemberChange,
     },
-    /// A node is away and may come back: nobody else gets its places among the copies for now.
+    /// A node is offline and may return, so its replica assignments are reserved.
     PlacesKept {
-        /// Who.
+        /// The offline node.
         node: NodeName,
-        /// How many.
+        /// The number of reserved assignments.
         places: usize,
-        /// For how long.
+        /// How long they are reserved.
         within: Duration,
     },
-    /// A node's places are kept no longer.
+    /// A node's replica assignments are no longer reserved.
     PlacesEnded {
-        /// Whose.
+        /// The node.
         node: NodeName,
-        /// Why.
+        /// Why the reservation ended.
         end: PlacesEnd,
     },
-    /// This node began or ceased to write the plan.
+    /// This node became the coordinator (`true`) or ceased to be it (`false`).
     Coordinating(bool),
     /// This node wrote a plan.
     Planned {
-        /// Its version.
+        /// The plan's version.
         version: u64,
-        /// Its members.
+        /// The number of members.
         members: usize,
-        /// Partitions that change owner by it.
+        /// The number of partitions that change owner.
         moves: usize,
     },
-    /// Operators changed what the planner is told.
+    /// An operator changed the planner's configuration.
     Config {
-        /// Nothing moves between healthy members.
+        /// Whether rebalancing between healthy members is paused.
         paused: bool,
-        /// Nodes that get nothing new.
+        /// Nodes that receive no new partitions.
         cordoned: BTreeSet<NodeName>,
-        /// Where partitions are pinned to.
+        /// The node that each pinned partition is assigned to.
         pins: BTreeMap<PartitionId, NodeName>,
     },
-    /// `config` cannot be read: this node goes on with the last one that could.
+    /// The `config` record is unreadable. This node keeps using the last valid one.
     ConfigRefused {
-        /// Why.
+        /// The error.
         reason: String,
     },
-    /// The planner refused: a defect, or bad input.
+    /// The planner failed, because of a bug or invalid input.
     PlanFailed {
-        /// Why.
+        /// The error.
         reason: String,
     },
-    /// This node serves a partition.
+    /// This node began to serve a partition.
     Owned {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// At which epoch.
+        /// The epoch of this ownership.
         epoch: Epoch,
-        /// How it came here.
+        /// How this node acquired it.
         origin: Origin,
     },
     /// This node ceased to own a partition.
     Released {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// Its epoch here.
+        /// The epoch at which this node owned it.
         epoch: Epoch,
-        /// Why.
+        /// Why it was released.
         why: Release,
     },
-    /// A planned move began here.
+    /// This node began a handoff.
     MoveStarted {
-        /// What.
+        /// The partition.
         partition: PartitionId,
-        /// Where to.
+        /// The target node.
         to: NodeName,
     },
-    /// A planned move is done: the target owns the partition.
+    /// A handoff completed: the target owns the partition.
     MoveFinished {
-        /// What.
+        /// The partition.
         partition: PartitionId,
-        /// Where to.
+        /// The target node.
         to: NodeName,
-        /// From parking the first request until the target's claim was seen here.
+        /// Time from parking the first request until this node saw the target's claim.
         pause: Duration,
-        /// Bytes of state handed over.
+        /// Bytes of state transferred.
         bytes: u64,
     },
-    /// A planned move was given up; it will be tried again.
+    /// A handoff was abandoned and will be retried.
     MoveAbandoned {
-        /// What.
+        /// The partition.
         partition: PartitionId,
-        /// Where to.
+        /// The target node.
         to: NodeName,
-        /// Why.
+        /// Why it was abandoned.
         reason: String,
-        /// For how long requests had been parked by then.
+        /// How long requests had been parked.
         pause: Duration,
     },
-    /// A node is in the in-sync set of a partition owned here from now on.
+    /// A node joined the in-sync set of a partition that this node owns.
     ReplicaAdded {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Who.
+        /// The added node.
         node: NodeName,
     },
-    /// A node is not in the in-sync set of a partition owned here any more.
+    /// A node left the in-sync set of a partition that this node owns.
     ReplicaRemoved {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Who.
+        /// The removed node.
         node: NodeName,
-        /// Why.
+        /// Why it was removed.
         why: RemovalReason,
     },
-    /// This node begins to make a whole copy of a partition for another node.
+    /// This node began a full sync of a partition to another node.
     CopyStarted {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// For whom.
+        /// The receiving node.
         to: NodeName,
-        /// About how much there is to send, where the service says.
+        /// Estimated total size, if the service reports one.
         of_bytes: Option<u64>,
     },
-    /// How far a copy is that takes long: told every few seconds.
+    /// Progress of a long full sync, emitted every few seconds.
     CopyProgress {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// For whom.
+        /// The receiving node.
         to: NodeName,
-        /// Acknowledged so far.
+        /// Bytes acknowledged so far.
         bytes: u64,
-        /// About how many there are to send, where the service says.
+        /// Estimated total size, if the service reports one.
         of_bytes: Option<u64>,
-        /// Over the time it has taken.
+        /// Average rate since the start.
         bytes_per_second: Option<u64>,
-        /// What is left, at this rate.
+        /// Estimated time remaining at that rate.
         remaining: Option<Duration>,
     },
-    /// The copy is there; the writes since its beginning follow.
+    /// A full sync completed. The writes made since it began are replicated next.
     CopyDone {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// For whom.
+        /// The receiving node.
         to: NodeName,
-        /// What was sent.
+        /// Bytes sent.
         bytes: u64,
-        /// How long that took.
+        /// Duration of the full sync.
         took: Duration,
     },
-    /// The copy was given up. It begins anew where it is still wanted.
+    /// A full sync was abandoned. It restarts if the replica is still wanted.
     CopyFailed {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// For whom.
+        /// The receiving node.
         to: NodeName,
-        /// What was acknowledged of it.
+        /// Bytes acknowledged before the failure.
         bytes: u64,
-        /// Why.
+        /// Why it failed.
         reason: String,
     },
-    /// While the copy arrived, live entries had to make room at the node it was made for: its memory is too small.
+    /// The receiver of a full sync had to evict live entries, because its memory limit is too small.
     CopyShort {
-        /// Which partition.
+        /// The partition.
         partition: PartitionId,
-        /// Where.
+        /// The receiving node.
         to: NodeName,
-        /// How many entries, of whichever partitions that node holds.
+        /// The number of entries evicted, across all of that node's partitions.
         evicted: u64,
-        /// What this node, the owner, holds of the partition.
+        /// The partition's size on this node, the owner.
         wanted_bytes: u64,
-        /// What all that is held there may take.
+        /// The receiver's memory limit.
         bound_bytes: u64,
     },
-    /// This node took a partition over and gathers its state from the surviving replicas.
+    /// This node took over a partition and is recovering its state from the surviving replicas.
     Recovering {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
     },
-    /// This node took a partition over, but what it has of it is no whole copy: another member goes on, if there is one.
+    /// This node took over a partition, but its replica is incomplete. Another member takes over, if there is one.
     RecoveryFailed {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// Why.
+        /// Why recovery failed.
         reason: String,
     },
-    /// No copy of a partition survived.
+    /// No replica of a partition survived.
     Lost {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// Whether it starts empty here; else it waits for operators to accept the loss.
+        /// Whether the partition restarts empty on this node. If not, it waits for an operator to accept the loss.
         accepted: bool,
     },
-    /// Nobody is left of the set of a partition, which may be cut off and go on by itself: this node starts it empty only then.
+    /// No member of a partition's in-sync set remains in the ring, but the set may be isolated and still serving. This
+    /// node waits for that to end before it restarts the partition empty.
     StartsEmptyLater {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// From now.
+        /// The remaining wait.
         after: Duration,
     },
-    /// The store went back, and sets of before may go on by themselves, cut off from it: this node plans nothing before all
-    /// members of the last plan are here again, or so long.
+    /// After metadata loss, in-sync sets of the previous generation may be isolated and still serving. This node writes
+    /// no plan until all members of the last plan have rejoined, or `after` has passed.
     FormerSets {
-        /// Who is not here yet; nobody where this node does not know who was in the ring.
+        /// Members that have not rejoined. Empty if this node does not know the previous membership.
         missing: Vec<NodeName>,
-        /// At most.
+        /// The maximum wait.
         after: Duration,
     },
     /// A hook returned an error.
     HookFailed {
         /// `on_own`, `on_release`, `snapshot` or `restore`.
         hook: &'static str,
-        /// For which partitions.
+        /// The affected partitions.
         partitions: Vec<PartitionId>,
-        /// What it said.
+        /// The error.
         reason: String,
     },
-    /// A hook runs for longer than expected.
+    /// A hook is taking longer than expected.
     HookSlow {
         /// `on_own` or `on_release`.
         hook: &'static str,
-        /// For which partitions.
+        /// The affected partitions.
         partitions: Vec<PartitionId>,
-        /// For how long by now.
+        /// How long it has been running.
         running: Duration,
     },
-    /// A hook met its limit: this node gives up its lease.
+    /// A hook reached its time limit, so this node gives up its lease.
     HookHung {
         /// `on_own` or `on_release`.
         hook: &'static str,
-        /// For which partitions.
+        /// The affected partitions.
         partitions: Vec<PartitionId>,
         /// The limit.
         limit: Duration,
     },
     /// Drain began.
     Draining,
-    /// Nothing is owned any more and the lease is given up.
+    /// This node owns no partitions and has given up its lease.
     Left,
-    /// A background task ended and is started again.
+    /// A background task ended and is being restarted.
     TaskRestarted {
         /// Its name.
         task: &'static str,
         /// Why it ended.
         reason: String,
-        /// How often within the window.
+        /// The number of restarts within the window.
         restarts: u32,
     },
     /// This node raised an alert, about itself or the ring.
     AlertRaised {
-        /// Which.
+        /// The alert.
         alert: AlertKind,
-        /// What was seen.
+        /// The observed condition.
         detail: String,
     },
-    /// Its condition holds no longer.
+    /// An alert's condition no longer holds.
     AlertResolved {
-        /// Which.
+        /// The alert.
         alert: AlertKind,
         /// How long it was active.
         after: Duration,

@@ -1,4 +1,4 @@
-//! What goes into the machine and what comes out: the whole surface between the pure ring and the world.
+//! The inputs and outputs of the ring state machine: its entire interface to the outside world.
 
 use std::time::Duration;
 
@@ -7,50 +7,51 @@ use crate::coord::{CasError, Key, Record, Revision, Update, WatchScope};
 use crate::service::Release;
 use crate::types::{Consistency, Epoch, NodeId, PartitionId, Time};
 
-/// Names one thing the machine asked for, so that its outcome finds the way back.
+/// Correlates an action with the input that reports its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// The owner asks the planned target to take over: everything up to the tail is with the target.
+/// An owner's request that the handoff target claim a partition. The target already has all state up to the tail.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Offer {
-    /// What.
+    /// The partition.
     pub partition: PartitionId,
     /// The owner's epoch.
     pub epoch: Epoch,
-    /// The revision of the owner's claim: where the target's claim must be set.
+    /// The revision of the owner's claim, which the target's compare-and-set must expect.
     pub revision: Revision,
-    /// Who offers.
+    /// The current owner.
     pub from: NodeId,
-    /// The in-sync set, which the target is in: what its claim records. Empty where the state was sent instead.
+    /// The in-sync set for the target's claim to record, including the target. Empty if the state was transferred
+    /// instead.
     pub replicas: Vec<NodeId>,
 }
 
-/// Who has copies of a partition, as its owner is to hold it: whole, each time anything of it changed.
+/// The replica membership that a partition's owner must enforce. Sent in full whenever any part changes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct CopySet {
     /// The recorded set, the owner first.
     pub in_sync: Vec<NodeId>,
-    /// The set that is being recorded instead. Until it is known which of the two is, both have to have each write.
+    /// The set being written to replace it. Until the outcome is known, every write must reach both sets.
     pub pending: Option<Vec<NodeId>>,
-    /// Who is to be brought up to date.
+    /// Replicas that are to catch up.
     pub learners: Vec<NodeId>,
-    /// Copies asked for: what levels of consistency count against.
+    /// The configured replication factor, against which consistency levels are evaluated.
     pub factor: usize,
-    /// The level of requests that do not name one.
+    /// The default consistency level for requests.
     pub consistency: Consistency,
 }
 
-/// What happened.
+/// An input to the state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
-    /// Nothing but time.
+    /// Time has passed.
     Wake,
-    /// The state of the ring at the start of the watch or after a relist: applied as one unit.
+    /// The ring's records at the start of the watch or after a relist. Applied atomically.
     RingSnapshot(Vec<Update>),
     /// One record of the ring changed.
     RingChange(Update),
-    /// The leases of the watch's scope; `all` where the scope is every lease.
+    /// All leases in the watch's scope.
     LeaseSnapshot {
         /// Whether the scope is every lease.
         all: bool,
@@ -59,120 +60,123 @@ pub enum Input {
     },
     /// One lease changed.
     LeaseChange(Update),
-    /// A compare-and-set has its outcome.
+    /// A compare-and-set completed.
     Cas {
-        /// Which.
+        /// The operation.
         op: OpId,
         /// Its outcome.
         result: Result<Revision, CasError>,
     },
-    /// A hook is done.
+    /// A hook returned.
     Hook {
-        /// Which.
+        /// The operation.
         op: OpId,
-        /// What it returned.
+        /// The hook's result.
         result: Result<(), String>,
     },
-    /// Requests for the partition are parked and none runs any more.
+    /// The partition's requests are parked, and none is still executing.
     Idle {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// At which epoch it was parked.
+        /// The epoch at which it was parked.
         epoch: Epoch,
     },
-    /// Three quarters of the parked bound are taken.
+    /// Parked requests have reached three quarters of their limit.
     Pressure {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
     },
-    /// The state of a partition was streamed to the target of its move, or not.
+    /// The transfer of a partition's state to a handoff target succeeded or failed.
     Transferred {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
         /// The move's epoch.
         epoch: Epoch,
         /// Bytes acknowledged by the target.
         result: Result<u64, String>,
     },
-    /// What recovering a partition came to.
+    /// Recovery of a partition ended.
     Recovered {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// Recovered at this epoch.
+        /// The epoch of the recovery.
         epoch: Epoch,
-        /// The survivors that have everything this node has now, itself may be left out; or why this node has nothing to go on
-        /// from.
+        /// The survivors that have all of this node's writes, which may omit this node itself; or the reason why this
+        /// node has no usable replica.
         result: Result<Vec<NodeId>, String>,
     },
-    /// A copy of the partition begins to arrive here.
+    /// This node began to receive a full sync.
     CopyBegun {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
     },
-    /// A learner has nearly everything; one that is in the pending set, and not in the recorded one, has all that was
-    /// written when that was told. The first is told once, the second once for each [`Action::Replicate`] that names it
-    /// so: at once, where each write has waited for it since it was told to have caught up.
+    /// A follower has caught up.
+    ///
+    /// For a learner, this is reported once, when it has nearly all writes. For a node that is in the pending set but
+    /// not the recorded one, it is reported once per [`Action::Replicate`] that lists it that way, when it has every
+    /// write made before that action. That is immediate if every write has waited for the node since it was first
+    /// reported.
     CaughtUp {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
         /// The owner's epoch.
         epoch: Epoch,
-        /// Who.
+        /// The follower.
         node: NodeId,
-        /// The last [`Action::Replicate`] that had been carried out then: who is taken out and put back in between
-        /// has to catch up anew.
+        /// The last [`Action::Replicate`] executed before this report. A node that was removed and added again since
+        /// then must catch up again.
         op: OpId,
     },
-    /// A member or learner does not acknowledge what it is sent.
+    /// A member or learner is not acknowledging replication messages.
     Silent {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
         /// The owner's epoch.
         epoch: Epoch,
-        /// Who.
+        /// The follower.
         node: NodeId,
     },
-    /// A member that was silent acknowledges what it is sent.
+    /// A silent member is acknowledging messages again.
     Heard {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
         /// The owner's epoch.
         epoch: Epoch,
-        /// Who.
+        /// The follower.
         node: NodeId,
     },
-    /// A peer offers a partition; its state has arrived whole.
+    /// A peer offers a partition, whose state has fully arrived.
     Offered {
-        /// Answer by this.
+        /// Identifies the offer in the reply.
         op: OpId,
-        /// What is offered.
+        /// The offer.
         offer: Offer,
     },
-    /// The target refused an offer. (Acceptance shows as its claim.)
+    /// The target rejected an offer. Acceptance is observed through the target's claim instead.
     OfferRefused {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
         /// The move's epoch.
         epoch: Epoch,
-        /// Why.
+        /// Why it was rejected.
         reason: String,
     },
     /// The connection that carries requests and claims went up or down.
     Connection(bool),
-    /// Another life of the store, or one that went back, or another generation in `meta`.
+    /// The store was recreated or rolled back, or `meta` names another generation.
     StoreReset(String),
-    /// Give everything away and leave; to come back where the settings say so.
+    /// Drain and leave, with the intention to return if the settings say so.
     Drain,
-    /// Give everything away and leave for good.
+    /// Drain and leave permanently.
     DrainForGood,
-    /// Every subscription was let go of.
+    /// All subscriptions have been released.
     LetGone,
-    /// Leave as on [`Input::Drain`]: something on this node is beyond repair.
+    /// Drain and leave because of an unrecoverable local failure.
     GiveUp(String),
 }
 
 impl Input {
-    /// Whether it tells of partitions and their copies alone, and nothing of members, leases or plans.
+    /// Whether the input concerns only partitions and replicas, and not members, leases or plans.
     pub(crate) fn is_about_partitions(&self) -> bool {
         let is_claim = |update: &Update| matches!(update.key, Key::Own(_));
         match self {
@@ -187,177 +191,184 @@ impl Input {
 /// How an incarnation ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// Drained: owns nothing, lease given up.
+    /// The node drained: it owns nothing and gave up its lease.
     Left,
-    /// Asked to leave, but the drain did not finish in time; the lease is given up.
+    /// The drain timed out, and the lease was given up.
     DrainIncomplete,
-    /// Evicted: may start again as a new incarnation.
+    /// The node was evicted. It may restart as a new incarnation.
     Evicted,
-    /// The store is another one, or went back: may start again, under a new generation.
+    /// The store was recreated or rolled back. The node may restart in a new generation.
     StoreReset(String),
     /// The name is held by a live process.
     NameLive {
         /// Which incarnation holds it.
         holder: NodeId,
     },
-    /// A hook met its limit; the lease is given up. The process must end, for the hook may still run.
+    /// A hook reached its time limit, and the lease was given up. The process must exit, because the hook may still be
+    /// running.
     HookHung,
-    /// Gave up; the lease is given up.
+    /// The node left because of an unrecoverable failure, and gave up its lease.
     GaveUp(String),
 }
 
-/// What to do. Actions of one step are carried out in order; none of them waits for the outside.
+/// An effect for the driver to perform. The actions of one step are executed in order, and none of them blocks on I/O.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Compare-and-set, on the heartbeat's connection where `heartbeat`, else on the data connection.
+    /// Compare-and-set a record.
     Cas {
-        /// Outcome as [`Input::Cas`].
+        /// Identifies the resulting [`Input::Cas`].
         op: OpId,
-        /// Where.
+        /// The key to write.
         key: Key,
-        /// At which revision.
+        /// The expected revision.
         expected: Revision,
-        /// What.
+        /// The new record.
         record: Record,
-        /// Which connection.
+        /// Whether to use the heartbeat connection rather than the data connection.
         heartbeat: bool,
-        /// Subscribe to the partition's subject first, on the same connection: the acknowledgement proves it.
+        /// Subscribe to this partition's subject first, on the same connection, so that the acknowledgement also
+        /// confirms the subscription.
         subscribe: Option<PartitionId>,
         /// How long to wait for the acknowledgement.
         timeout: Duration,
     },
-    /// Follow these leases from now on; yields [`Input::LeaseSnapshot`].
+    /// Watch these leases from now on. Yields [`Input::LeaseSnapshot`].
     WatchLeases(WatchScope),
-    /// This node may act until then.
+    /// Allow this node to act until the given time.
     OpenGate(Time),
-    /// This node may not act.
+    /// Stop this node from acting.
     CloseGate,
-    /// Who owns a partition, as far as known: for routing.
+    /// Update the routing table with a partition's owner.
     Route {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
         /// Its owner and epoch; `None` while it has none.
         owner: Option<(NodeId, Epoch)>,
     },
-    /// Hold requests for the partition back; yields [`Input::Idle`] once none runs.
+    /// Park the partition's requests. Yields [`Input::Idle`] once none is executing.
     Park {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// At which epoch.
+        /// The owner's epoch.
         epoch: Epoch,
     },
     /// Execute requests for the partition, under the grant of this epoch.
     Serve {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// At which epoch.
+        /// The owner's epoch.
         epoch: Epoch,
     },
-    /// Send requests for the partition to its owner, those held back first.
+    /// Forward the partition's requests to its owner, parked ones first.
     Forward {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
     },
-    /// The grant of the partition holds no longer.
+    /// Revoke the partition's grant.
     Revoke {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
     },
-    /// Let go of the partition's subject, without losing a message.
+    /// Unsubscribe from the partition's subject without losing a message.
     Unsubscribe {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
     },
-    /// Restore what was handed over, if anything, then call `on_own`; yields [`Input::Hook`].
+    /// Restore any state received in a handoff, then call `on_own`. Yields [`Input::Hook`].
     OnOwn {
-        /// Outcome as [`Input::Hook`].
+        /// Identifies the resulting [`Input::Hook`].
         op: OpId,
-        /// For these.
+        /// The partitions and their epochs.
         grants: Vec<(PartitionId, Epoch)>,
-        /// How they came.
+        /// How they were acquired.
         origin: Origin,
     },
     /// Call `on_release`; yields [`Input::Hook`].
     OnRelease {
-        /// Outcome as [`Input::Hook`].
+        /// Identifies the resulting [`Input::Hook`].
         op: OpId,
-        /// For these.
+        /// The partitions and their epochs.
         grants: Vec<(PartitionId, Epoch)>,
-        /// Why.
+        /// Why they are released.
         why: Release,
     },
-    /// The set of copies of a partition owned here, from now on.
+    /// Set the replica membership of a partition that this node owns.
     Replicate {
-        /// Names it in [`Input::CaughtUp`]; grows.
+        /// Identifies this action in [`Input::CaughtUp`]. Increases monotonically.
         op: OpId,
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// At which epoch.
+        /// The owner's epoch.
         epoch: Epoch,
-        /// Who.
+        /// The new membership.
         copies: CopySet,
     },
-    /// Taken over, not started: have every survivor refuse earlier epochs, this node first, take the longest of their
-    /// copies, send the others what they lack; yields [`Input::Recovered`] within a time, with whoever answered. A
-    /// survivor that could only be copied anew is left out instead: until then its copy has all that is committed.
+    /// Recover a partition after a takeover, before serving it.
+    ///
+    /// Every survivor, starting with this node, promises to reject earlier epochs. This node adopts the longest replica
+    /// and sends the others the writes they lack. Yields [`Input::Recovered`] within a time limit, with the survivors
+    /// that responded. A survivor that would need a full sync is left out rather than cleared, because its replica
+    /// still has every committed write.
     Recover {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
-        /// At which epoch.
+        /// The new epoch.
         epoch: Epoch,
-        /// The recorded members that live, this node first.
+        /// The live members of the recorded set, this node first.
         survivors: Vec<NodeId>,
     },
-    /// Not the owner: whether a copy belongs here, by the plan and by the claim of this epoch. One that does not is
-    /// dropped where it was fed under earlier epochs only, and kept where a later one feeds it; fed under this one, the
-    /// owner is asked first, and the answer counts if nothing came from it meanwhile. (It may be recording this node as
-    /// a member right now.)
+    /// On a non-owner, say whether the plan or the claim of this epoch wants a replica here.
+    ///
+    /// An unwanted replica is dropped if it was fed only in earlier epochs, and retained if a later epoch feeds it. If
+    /// it was fed in this epoch, the owner is asked first, because it may be adding this node to the set right now. The
+    /// reply counts only if nothing else arrived from the owner in the meantime.
     Copy {
-        /// Of which partition.
+        /// The partition.
         partition: PartitionId,
         /// The claim's epoch.
         epoch: Epoch,
-        /// Whether it belongs here.
+        /// Whether this node should hold a replica.
         wanted: bool,
     },
-    /// Stream the partition's state to the target, or wait until it is there; yields [`Input::Transferred`].
+    /// Stream the partition's state to the target, or wait until the target has it. Yields [`Input::Transferred`].
     Transfer {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
         /// The move's epoch.
         epoch: Epoch,
-        /// Where to.
+        /// The target node.
         to: NodeId,
-        /// Whether the target is in the in-sync set: nothing is sent then, but every member acknowledges the tail.
+        /// Whether the target is in the in-sync set. If so, no state is sent; the owner waits for every member to
+        /// acknowledge the tail.
         in_sync: bool,
     },
     /// Tell the target that it may claim; may yield [`Input::OfferRefused`].
     SendOffer {
-        /// Whom.
+        /// The target node.
         to: NodeId,
-        /// What.
+        /// The offer.
         offer: Offer,
     },
-    /// Answer a peer's offer.
+    /// Reply to a peer's offer.
     AnswerOffer {
-        /// Which.
+        /// The offer's operation ID.
         op: OpId,
-        /// Refusal with its reason, or acceptance.
+        /// Acceptance, or the reason for rejection.
         result: Result<(), String>,
     },
-    /// Let go of every subscription that plain clients reach this node by, then have all peers know the owners there are
-    /// now; yields [`Input::LetGone`].
+    /// Release every subscription through which plain clients reach this node, then make sure that all peers know the
+    /// current owners. Yields [`Input::LetGone`].
     LetGo {
         /// The other members.
         peers: Vec<NodeId>,
     },
-    /// What the service holds for the partition can go.
+    /// Discard the service's state for the partition.
     Discard {
-        /// Which.
+        /// The partition.
         partition: PartitionId,
     },
-    /// Tell whoever listens.
+    /// Publish an event.
     Emit(Event),
-    /// This incarnation is over.
+    /// End this incarnation.
     Finish(Outcome),
 }

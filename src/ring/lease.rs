@@ -1,7 +1,7 @@
-//! Leases, both sides: keeping one's own, and judging others'.
+//! Lease timing: `OwnLease` renews this node's lease, and `Observer` detects the expiry of other nodes' leases.
 //!
-//! In: acknowledgements and sightings with the time they came. Out: when to renew, until when to act, whose lease has
-//! run out. Only this node's monotonic clock is used; clocks of two nodes are never compared.
+//! Both work from the local times at which acknowledgements and lease updates arrived. Only this node's monotonic clock
+//! is used; the clocks of two nodes are never compared.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,6 @@ use crate::coord::{Lease, Revision};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeName, Time};
 
-/// A heartbeat on its way.
 #[derive(Debug, Clone, Copy, Hash)]
 struct InFlight {
     op: OpId,
@@ -23,13 +22,12 @@ struct InFlight {
 /// This node's own lease, once it has one.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct OwnLease {
-    /// Whose life it is.
     pub(crate) incarnation: Incarnation,
-    /// Revision at which it was created: this node's age.
+    /// The revision at which the lease was created, which orders members by age.
     pub(crate) since: Revision,
-    /// Last revision known to be this node's.
+    /// The last revision known to have been written by this node.
     pub(crate) revision: Revision,
-    /// Counts renewals.
+    /// The number of renewals sent.
     pub(crate) beat: u64,
     acked_sent: Time,
     acked_at: Time,
@@ -50,7 +48,7 @@ impl OwnLease {
         Self { incarnation, since: revision, revision, beat: 0, acked_sent: sent, acked_at: now, next, in_flight: None }
     }
 
-    /// Until when this node may act: its last acknowledged heartbeat's *sending* plus three quarters of the lease.
+    /// The self-fencing deadline: three quarters of a lease after the last acknowledged heartbeat was *sent*.
     pub(crate) fn act_until(&self, timing: &Timing) -> Time {
         let act = if guard::holds(Guard::SelfFence) { timing.act() } else { timing.act() * 1000 };
         self.acked_sent + act
@@ -66,36 +64,36 @@ impl OwnLease {
         self.in_flight.is_none() && now >= self.next
     }
 
-    /// Whether a renewal is on its way.
+    /// Whether a renewal is in flight.
     pub(crate) fn is_renewing(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    /// When to look again; `None` while a renewal is on its way.
+    /// When the next renewal is due, or `None` while one is in flight.
     pub(crate) fn next_wake(&self) -> Option<Time> {
         self.in_flight.is_none().then_some(self.next)
     }
 
-    /// Not now: look again after `pause`.
+    /// Postpones the next renewal to `until`.
     pub(crate) fn postpone(&mut self, until: Time) {
         self.next = until;
     }
 
-    /// A renewal was sent.
+    /// Records that a renewal was sent.
     pub(crate) fn sent(&mut self, op: OpId, now: Time, timing: &Timing) {
         self.beat += 1;
         self.in_flight = Some(InFlight { op, sent: now });
         self.next = now + timing.beat();
     }
 
-    /// Whether `op` is the renewal on its way; if so it is no longer.
+    /// If `op` is the renewal in flight, clears it and returns when it was sent.
     pub(crate) fn take(&mut self, op: OpId) -> Option<Time> {
         let in_flight = self.in_flight.filter(|f| f.op == op)?;
         self.in_flight = None;
         Some(in_flight.sent)
     }
 
-    /// The renewal sent at `sent` was acknowledged; answers the gap since the acknowledgement before it.
+    /// Records the acknowledgement of the renewal sent at `sent`. Returns the time since the previous acknowledgement.
     pub(crate) fn acked(&mut self, revision: Revision, sent: Time, now: Time) -> Duration {
         let gap = now.since(self.acked_at);
         self.revision = self.revision.max(revision);
@@ -105,7 +103,7 @@ impl OwnLease {
     }
 }
 
-/// What this node saw of others' leases, and since when it may judge them.
+/// Tracks when this node last saw each other node's lease renewed.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct Observer {
     received: BTreeMap<NodeName, (Revision, Time)>,
@@ -113,7 +111,7 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    /// A lease was seen at `revision`.
+    /// Records that a lease was seen at `revision`.
     pub(crate) fn saw(&mut self, node: &NodeName, revision: Revision, now: Time) {
         match self.received.get(node) {
             Some((known, _)) if *known >= revision => {}
@@ -123,61 +121,62 @@ impl Observer {
         }
     }
 
-    /// A lease is looked for that was not seen so far.
+    /// Starts waiting for a lease, unless it is already tracked.
     pub(crate) fn looks_for(&mut self, node: &NodeName, now: Time) {
         if !self.received.contains_key(node) {
             self.received.insert(node.clone(), (Revision::NONE, now));
         }
     }
 
-    /// Only these leases are known still. Any other that was seen was removed, and is looked for since it was seen last.
+    /// Treats every tracked lease that is not in `known` as removed, and as missing since it was last seen.
     pub(crate) fn looks_beyond(&mut self, known: &BTreeMap<NodeName, Seen<Lease>>) {
         let removed = self.received.iter_mut().filter(|(node, _)| !known.contains_key(*node));
         removed.for_each(|(_, (revision, _))| *revision = Revision::NONE);
     }
 
-    /// From when on a moment counts: not from before all timers were started again.
+    /// Clamps `moment` to the last restart of the timers.
     pub(crate) fn judged_from(&self, moment: Time) -> Time {
         moment.max(self.judging_since)
     }
 
-    /// This lease was removed, and nobody looks for it.
+    /// Stops tracking a lease that was removed and is no longer expected.
     pub(crate) fn forget(&mut self, node: &NodeName) {
         self.received.remove(node);
     }
 
-    /// Since when leases are looked for that were not seen, as far as this node can tell.
+    /// For each expected lease that has not been seen, the time since which it has been missing.
     pub(crate) fn missing(&self) -> impl Iterator<Item = Time> {
         let unseen = self.received.values().filter(|(revision, _)| *revision == Revision::NONE);
         unseen.map(|(_, at)| self.judged_from(*at))
     }
 
-    /// The same of one of them; `None` where it was seen, or is not looked for.
+    /// Since when this lease has been missing, or `None` if it was seen or is not expected.
     pub(crate) fn missing_since(&self, node: &NodeName) -> Option<Time> {
         let (revision, at) = self.received.get(node)?;
         (*revision == Revision::NONE).then(|| self.judged_from(*at))
     }
 
-    /// Starts all timers again at that moment: after a gap of one's own, a reconnect, or a conflict. What was granted before stays.
+    /// Restarts all expiry timers at `at`, after a local heartbeat gap, a reconnect or a conflict. Never shortens a
+    /// timer.
     pub(crate) fn restart(&mut self, at: Time) {
         self.judging_since = self.judging_since.max(at);
     }
 
-    /// When the lease runs out, if it is not seen renewed.
+    /// When the lease expires unless a renewal is seen.
     pub(crate) fn expires_at(&self, node: &NodeName, lease: &Seen<Lease>) -> Time {
         let received = self.received.get(node).map_or(self.judging_since, |(_, at)| *at);
         let lease = Duration::from_millis(lease.record.lease_ms);
         received.max(self.judging_since) + if guard::holds(Guard::FullLeaseSilence) { lease } else { lease / 2 }
     }
 
-    /// For how long it was not seen renewed.
+    /// Time since the last renewal was seen.
     pub(crate) fn silent_for(&self, node: &NodeName, now: Time) -> Duration {
         self.received.get(node).map_or(Duration::ZERO, |(_, at)| now.since(*at))
     }
 }
 
 impl Lease {
-    /// About how long it was held after this renewal: there are six in its length.
+    /// Estimates how long the lease was held after renewal number `beat`, at six renewals per lease duration.
     pub(crate) fn held_since(&self, beat: u64) -> Duration {
         Duration::from_millis(self.beat.saturating_sub(beat).saturating_mul(self.lease_ms) / 6)
     }

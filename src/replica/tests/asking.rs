@@ -1,4 +1,4 @@
-//! Requests to an owner whose lease nobody renews for the moment: executed, then answered once all have confirmed its
+//! Simulates requests to a suspended owner, which executes each one but responds only after all members confirm its
 //! epoch.
 
 use rand::RngExt;
@@ -9,16 +9,16 @@ use crate::replica::Ticket;
 use crate::types::guard::{Guard, holds};
 use crate::types::{NodeId, Version};
 
-/// How long a request is on its way to its execution, and its answer is waited for.
+/// Maximum delay before a request is executed, and the timeout for its response.
 const UNTIL_EXECUTED_MS: u64 = 25;
 const PATIENCE_MS: u64 = 400;
 
-/// An answer that waits.
+/// An executed request whose response awaits confirmation.
 #[derive(Debug)]
 pub(super) struct Question {
     ticket: Ticket,
     executed_ms: u64,
-    /// What it saw.
+    /// The owner's tail at execution.
     tail: Version,
 }
 
@@ -51,7 +51,7 @@ impl World {
         self.drive(node)
     }
 
-    /// Answers what is confirmed by now.
+    /// Responds to the requests that have been confirmed.
     pub(super) fn confirmed(&mut self, node: usize) -> Result<(), String> {
         let now = self.now_ms;
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
@@ -66,7 +66,7 @@ impl World {
         if late > 0 {
             self.count("not confirmed in time");
         }
-        // What is committed is told to the judge with the reports.
+        // The checker normally learns of commits with the reports, which may not have been processed yet.
         let Role::Owner(owner) = &self.nodes[node].role else { return Ok(()) };
         let committed = owner.leader.committed();
         if !covered.is_empty() && committed > owner.committed {

@@ -1,4 +1,4 @@
-//! Everybody confirms the epoch: who is asked, when an answer counts, and when nobody can be asked.
+//! Epoch confirmation: which followers must confirm, which replies count, and when confirmation is impossible.
 
 use super::following::{change, v};
 use super::leading::{leader, members, ms, nodes};
@@ -14,7 +14,7 @@ fn all_at(leader: &mut Leader, sent: &[(NodeId, u64)], at: Version) {
     sent.iter().for_each(|(to, number)| leader.told(ms(1), to, *number, Ok(Told::At(at))));
 }
 
-/// Two followers, at the tail.
+/// A leader with two followers, both at the tail.
 fn at_rest() -> Leader {
     let mut leader = leader(&members(&[1, 2], None, &[]));
     let asked = due(&mut leader, 0);

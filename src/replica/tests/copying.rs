@@ -1,4 +1,5 @@
-//! An owner's node streams a copy: chunks made while writes go on, a window of them under way.
+//! Simulates the sending side of a full sync: chunks are created concurrently with writes, with a window of them in
+//! flight.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,6 @@ use crate::types::{NodeId, Version};
 
 const TRIES_MAX: u32 = 8;
 
-/// A chunk that is not acknowledged.
 #[derive(Debug, Clone)]
 struct Sent {
     body: Bytes,
@@ -24,7 +24,7 @@ pub(super) struct Outgoing {
     pub(super) stream: u64,
     since: Version,
     begun: bool,
-    /// The key to go on with.
+    /// The next key to send.
     cursor: Option<u8>,
     next: u32,
     sent: BTreeMap<u32, Sent>,
@@ -33,7 +33,6 @@ pub(super) struct Outgoing {
 }
 
 impl World {
-    /// A copy begins.
     pub(super) fn copy(&mut self, node: usize, from: &Asker, to: &NodeId, stream: u64) -> Result<(), String> {
         self.count("copy begun");
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
@@ -47,7 +46,7 @@ impl World {
         Ok(())
     }
 
-    /// An answer to a part of a copy, or none.
+    /// Handles the response to a full-sync message, or its absence.
     pub(super) fn copy_answered(&mut self, node: usize, me: &Asker, from: &NodeId, tag: Tag, answer: Option<Told>) {
         let Some(outgoing) = self.nodes[node].copies.get_mut(from) else { return };
         match (tag, answer) {

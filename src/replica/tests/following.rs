@@ -1,4 +1,4 @@
-//! A log's and a follower's rules, one by one.
+//! Unit tests of the log and the follower.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn ask(follower: &mut Follower, ask: Ask) -> (Vec<Apply>, Told) {
     follower.ask(Time::ZERO, ask)
 }
 
-/// A follower of epoch 1 that was copied, and has everything up to 1.3.
+/// A follower in epoch 1 that has completed a full sync and has every write up to 1.3.
 fn at_three() -> Follower {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
     assert_eq!(ask(&mut follower, begin(1, 1, v(1, 1))), (vec![Apply::Clear], Told::Accepted));
@@ -50,7 +50,7 @@ fn at_three() -> Follower {
     follower
 }
 
-/// Whoever takes over may lack it, and nobody else have it.
+/// A successor may lack these writes, and no other replica may have them.
 #[test]
 fn what_is_not_committed_stays_in_a_follower_s_log_beyond_its_bound() {
     let mut follower = at_three();
@@ -61,7 +61,7 @@ fn what_is_not_committed_stays_in_a_follower_s_log_beyond_its_bound() {
     let fetch = |after| Ask::Fetch { epoch: Epoch::new(2), after };
     let (_, Told::Fetched(kept)) = ask(&mut follower, fetch(v(1, 3))) else { panic!("it answers with writes") };
     assert_eq!(kept.first().map(|change| change.version), Some(v(1, 4)));
-    // Once it is committed the log has its own bound again.
+    // Once the writes are committed, the normal bound applies again.
     let committed = v(1, 3 + many);
     ask(&mut follower, Ask::Append { epoch: Epoch::new(2), number: 1, prev: committed, changes: vec![], committed });
     let (_, told) = ask(&mut follower, fetch(v(1, 3)));
@@ -75,7 +75,7 @@ fn what_is_let_go_is_not_brought_back_by_an_owner_that_is_known_to_be_replaced()
     let stale = Told::Stale { promised: Epoch::new(5) };
     assert_eq!(ask(&mut left, begin(3, 9, v(3, 1))), (vec![], stale), "frozen, it has not heard of its successors");
     assert_eq!(ask(&mut left, begin(5, 1, v(5, 1))), (vec![Apply::Clear], Told::Accepted));
-    // What was promised already stays promised.
+    // The promised epoch never decreases.
     assert_eq!(left.let_go(Epoch::new(4)).promised(), Epoch::new(5));
 }
 
@@ -118,7 +118,7 @@ fn a_follower_elsewhere_says_where_and_applies_nothing() {
     let mut follower = at_three();
     let told = ask(&mut follower, append(1, 3, v(1, 7), &[change(1, 8)]));
     assert_eq!(told, (vec![], Told::Elsewhere { at: Some(v(1, 3)) }));
-    // The owner of epoch 2 has 1.2 and then writes of its own: 1.3 is not of its history.
+    // The owner of epoch 2 continued from 1.2, so 1.3 is not in its history.
     let told = ask(&mut follower, append(2, 1, v(1, 2), &[change(2, 1)]));
     assert_eq!(told, (vec![], Told::Elsewhere { at: Some(v(1, 3)) }));
     let gap = ask(&mut follower, append(2, 2, v(1, 3), &[change(2, 2)]));
@@ -210,7 +210,7 @@ fn a_copy_that_may_hold_later_writes_is_worth_nothing_to_the_next_owner() {
     assert_eq!(follower.promise(Epoch::new(2)), Some(v(1, 3)));
 }
 
-/// Written by one release and read by the next: postcard does not describe itself.
+/// Postcard is not self-describing, and one release must be able to read another's messages.
 #[test]
 fn messages_are_encoded_as_they_were_in_the_first_release_that_had_them() {
     let encoded = |ask: &Ask| postcard::to_stdvec(ask).unwrap();

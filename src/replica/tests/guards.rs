@@ -1,11 +1,11 @@
-//! The world without one rule: which of the rules of copies it needs to stay sound, and the seed that shows it.
+//! Disables each replication guard in turn, to show that the simulation fails without it.
 
 use std::collections::BTreeMap;
 
 use super::{number, play};
 use crate::types::guard::{Guard, without};
 
-/// The rules of this room and of what it asks of a service, each with the lowest seed that breaks without it.
+/// The guards of this module and of its service contract, each with the lowest seed that fails without it.
 const CAUGHT: &[(Guard, u64)] = &[
     (Guard::ReplicaPrev, 1),
     (Guard::ReplicaPromise, 65),
@@ -32,8 +32,8 @@ fn without_a_rule_of_copies_a_seed_breaks_that_is_sound_with_it() {
     }
 }
 
-/// `REPLICA_GUARDS=<n> cargo test --lib search_for_seeds -- --nocapture` searches `n` seeds for each guard: what breaks, in
-/// how many of them, and the lowest.
+/// `REPLICA_GUARDS=<n> cargo test --lib search_for_seeds -- --nocapture` tries `n` seeds per guard. It prints each
+/// violation with its count and lowest seed.
 #[test]
 fn search_for_seeds_that_show_a_rule_of_copies_to_be_needed() {
     let Some(seeds) = number("REPLICA_GUARDS") else { return };

@@ -1,4 +1,4 @@
-//! What holds of all copies together, judged from outside: from what was written, and what each service holds.
+//! Checks the invariants across all replicas, using only the write history and each service's contents.
 
 use std::collections::BTreeMap;
 
@@ -6,26 +6,26 @@ use super::service::{Entries, Service};
 use crate::replica::Change;
 use crate::types::{Epoch, Version};
 
-/// A write: after which one, and what there is once it is applied.
+/// A write's predecessor, and the entries after applying the write.
 #[derive(Debug)]
 struct Written {
     after: Version,
     entries: Entries,
 }
 
-/// All that was ever written.
+/// Records every write, and checks replicas against that history.
 #[derive(Debug, Default)]
 pub(super) struct Judge {
     history: BTreeMap<Version, Written>,
-    /// The newest write that was called committed. Those before it in its history are as well.
+    /// The newest write reported as committed. Its ancestors are committed too.
     committed: Option<Version>,
-    /// When the owners began to serve.
+    /// When each epoch's owner began to serve.
     began: BTreeMap<Epoch, u64>,
     pub(super) commits: u64,
 }
 
 impl Judge {
-    /// An owner has written, after what it had.
+    /// Records a write that an owner made on top of `after`.
     pub(super) fn wrote(&mut self, after: Version, change: &Change) -> Result<(), String> {
         let mut service = Service { entries: self.entries_at(after).cloned().unwrap_or_default() };
         service.change(change);
@@ -36,12 +36,12 @@ impl Judge {
         }
     }
 
-    /// What there is at this version; nothing at the beginning.
+    /// The entries at `version`, or `None` before the first write.
     fn entries_at(&self, version: Version) -> Option<&Entries> {
         self.history.get(&version).map(|written| &written.entries)
     }
 
-    /// Whether a history up to `version` goes through `through`.
+    /// Whether the history up to `version` includes `through`.
     pub(super) fn has(&self, version: Version, through: Version) -> bool {
         let mut at = version;
         while at > through {
@@ -51,7 +51,7 @@ impl Judge {
         at == through
     }
 
-    /// An owner calls everything up to here committed.
+    /// Records a commit, and checks that it does not diverge from earlier ones.
     pub(super) fn committed(&mut self, version: Version) -> Result<(), String> {
         let before = self.committed.unwrap_or_default();
         if self.committed.is_none() || self.has(version, before) {
@@ -65,12 +65,12 @@ impl Judge {
         Err(format!("what is committed stays: {before} was, and {version} is now, which does not come after it"))
     }
 
-    /// The owner of this epoch serves.
+    /// Records that the owner of `epoch` began to serve.
     pub(super) fn began(&mut self, epoch: Epoch, at_ms: u64) {
         self.began.entry(epoch).or_insert(at_ms);
     }
 
-    /// What the owner of `epoch` executed then is answered.
+    /// Checks a response to a request that the owner of `epoch` executed at `executed_ms`.
     pub(super) fn answered(&self, epoch: Epoch, executed_ms: u64, tail: Version) -> Result<(), String> {
         let later = self.began.range(epoch.next()..).find(|(_, at_ms)| **at_ms < executed_ms);
         if let Some((later, at_ms)) = later {
@@ -85,12 +85,12 @@ impl Judge {
         }
     }
 
-    /// No copy survived: it all begins anew.
+    /// Resets the committed version, because no replica survived.
     pub(super) fn all_lost(&mut self) {
         self.committed = None;
     }
 
-    /// Whether a copy at this place has all that is committed.
+    /// Checks that a replica at `at` has every committed write.
     pub(super) fn has_committed(&self, at: Version) -> Result<(), String> {
         match self.committed {
             Some(committed) if !self.has(at, committed) => Err(format!("{committed} is committed, and not in {at}")),
@@ -98,7 +98,7 @@ impl Judge {
         }
     }
 
-    /// Whether this is what there is at that version: each write once, in order.
+    /// Checks that the service holds exactly the state at `at`: every write applied once, in order.
     pub(super) fn is_exact(&self, at: Version, service: &Service) -> Result<(), String> {
         let nothing = Entries::new();
         let expected = self.entries_at(at).unwrap_or(&nothing);

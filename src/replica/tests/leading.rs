@@ -1,4 +1,4 @@
-//! An owner's rules, one by one.
+//! Unit tests of the leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +34,7 @@ fn due(leader: &mut Leader, at_ms: u64) -> Vec<(NodeId, u64)> {
     leader.due(ms(at_ms)).into_iter().map(|due| (due.to, due.number)).collect()
 }
 
-/// Everybody in it is asked, and is where this says.
+/// Probes every follower, and has each one reply with position `at`.
 fn placed(leader: &mut Leader, at: Version) {
     for (to, number) in due(leader, 0) {
         leader.told(ms(0), &to, number, Ok(Told::At(at)));
@@ -153,7 +153,7 @@ fn a_copy_begins_at_the_tail_and_keeps_the_log_up_to_its_bound() {
     assert_eq!(leader.copy_begins(&to, again[0].number), None, "nobody in the set is cleared");
 }
 
-/// Nothing is written, so that nothing else would be sent to it.
+/// There are no writes, so the probe is the only reason to send the follower anything.
 #[test]
 fn who_joins_says_once_more_where_it_stands_after_the_change_has_named_it() {
     for (told, joins) in [(Told::At(v(1, 5)), true), (Told::Elsewhere { at: None }, false)] {
@@ -273,7 +273,7 @@ fn a_member_that_came_by_a_copy_is_not_silent_for_what_it_was_asked_before_it() 
     assert_eq!((leader.next_wake(), leader.due(much_later), leader.reports()), (None, vec![], vec![]));
 }
 
-/// Writes far beyond what is kept for anybody else, which all that follow acknowledge; the last.
+/// Writes far more than the normal log bound, with every follower acknowledging. Returns the tail.
 fn write_much(leader: &mut Leader) -> Version {
     for _ in 0..3 * BOUNDS.log_bytes / change(2, 1).weight() {
         let version = leader.next_version();

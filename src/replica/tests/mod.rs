@@ -1,4 +1,4 @@
-//! Copies of one partition in a simulated world; the room's rules one by one.
+//! Replication tests: a seeded simulation of one partition's replicas, and unit tests of each rule.
 
 mod asking;
 mod confirming;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use world::World;
 
-/// Seeds run unless told otherwise. Unoptimised, as the checks of every change run them, a tenth; `make rules` plays all.
+/// Default number of seeds. Debug builds, which check every change, run a tenth; `make rules` runs them all.
 const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 300 };
 
 fn number(name: &str) -> Option<u64> {
@@ -32,7 +32,7 @@ fn play(seed: u64) -> Result<BTreeMap<&'static str, u64>, String> {
     Ok(world.counts)
 }
 
-/// `REPLICA_SEEDS=<n>` says how many.
+/// `REPLICA_SEEDS=<n>` sets the number of seeds.
 #[test]
 fn seeds_keep_what_is_committed_and_all_copies_come_to_be_equal() {
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();

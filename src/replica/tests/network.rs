@@ -1,4 +1,4 @@
-//! Between the nodes: what is sent arrives, or does not, once or twice, now or much later; what was asked is done.
+//! The simulated network, which drops, duplicates and delays messages, and the handling of delivered requests.
 
 use rand::RngExt;
 
@@ -8,7 +8,7 @@ use crate::replica::{Apply, Ask};
 use crate::types::NodeId;
 
 impl World {
-    /// On its way: mostly quick, sometimes so late that it is given up meanwhile.
+    /// A delivery delay: usually short, but sometimes longer than the sender's timeout.
     pub(super) fn delay(&mut self) -> u64 {
         if self.troubled() && self.chance(0.05) {
             return self.rng.random_range(20..=400);
@@ -30,7 +30,7 @@ impl World {
         }
     }
 
-    /// How often what is sent arrives.
+    /// How many times a message is delivered.
     fn times(&mut self) -> usize {
         let loss = self.loss;
         match self.troubled() {
@@ -66,7 +66,7 @@ impl World {
         self.check(node)
     }
 
-    /// The service does what it is told to, or some of it.
+    /// Applies the changes to the service, omitting the last one if `fails`.
     fn done(&mut self, node: usize, ask: &Ask, apply: &[Apply], fails: bool) {
         let at = &mut self.nodes[node];
         let done = if fails { apply.len().saturating_sub(1) } else { apply.len() };

@@ -1,4 +1,4 @@
-//! A node that owns: it writes, drives its leader, and changes the set as the ring's rules say.
+//! A simulated owner: it writes, drives its `Leader`, and changes the in-sync set by the ring's rules.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub(super) enum Phase {
         until_ms: u64,
     },
     Serving,
-    /// No more writes until all are committed, to hand over.
+    /// Preparing a handoff: writes are paused until all are committed.
     Parking {
         until_ms: u64,
     },
@@ -33,12 +33,12 @@ pub(super) struct Owner {
     pub(super) members: Members,
     pub(super) caught_up: BTreeSet<NodeId>,
     pub(super) silent: BTreeSet<NodeId>,
-    /// A change of the set that is not settled.
+    /// Whether a change of the in-sync set has an unknown outcome.
     pub(super) unsettled: bool,
     pub(super) committed: Version,
-    /// Takeover: who promised, where they stood.
+    /// In a takeover, the nodes that promised and their positions.
     pub(super) promised: Vec<(NodeId, Version)>,
-    /// What was executed while suspended, and is not answered yet.
+    /// Requests executed while suspended that still await confirmation.
     pub(super) questions: Vec<Question>,
 }
 
@@ -108,7 +108,7 @@ impl World {
         self.steer(node)
     }
 
-    /// What the leader has to send and to report.
+    /// Sends the leader's due messages and processes its reports.
     pub(super) fn drive(&mut self, node: usize) -> Result<(), String> {
         let (now, id) = (self.time(), self.nodes[node].id.clone());
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
@@ -175,7 +175,7 @@ impl World {
 
     fn caught_up(&mut self, node: usize, learner: NodeId) -> Result<(), String> {
         self.count("caught up");
-        // Of an owner that was replaced without knowing nothing comes: its change of the set is refused.
+        // Skip the check for an owner that was replaced unawares: its set change will be rejected.
         let is_owner = self.nodes[node].id == self.claim.owner;
         if let Some(at) = self.index(&learner).filter(|at| is_owner && !self.nodes[*at].failed) {
             let copy = self.nodes[at].at().ok_or("caught up without a copy")?;
@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// Recovery comes to its end, the set is changed, ownership is handed over.
+    /// Advances recovery, in-sync set changes and handoffs.
     fn steer(&mut self, node: usize) -> Result<(), String> {
         let id = self.nodes[node].id.clone();
         let wanted: BTreeSet<NodeId> =
@@ -304,7 +304,7 @@ impl World {
         node.map_or(Ok(true), |node| self.check(node).map(|()| true))
     }
 
-    /// The owner knows what became of its change: it is written, or never will be.
+    /// The owner learns the outcome of its set change: it has been written, or never will be.
     pub(super) fn cas_settles(&mut self, by: &Asker, write: Claim) -> Result<(), String> {
         let Some(node) = self.index(&by.id) else { return Ok(()) };
         if !matches!(&self.nodes[node].role, Role::Owner(owner) if owner.leader.epoch() == by.epoch) {
@@ -350,7 +350,7 @@ impl World {
         self.at(delay, Event::SwitchArrives { from, target, revision, tail });
     }
 
-    /// The target claims, or the owner does, under a new epoch.
+    /// The target claims the partition at a new epoch. If it cannot, the current owner does.
     pub(super) fn switch_arrives(
         &mut self,
         from: &Asker,
@@ -392,7 +392,7 @@ impl World {
         self.check(node)
     }
 
-    /// A former owner sees that it was replaced as it had asked for: its copy stays.
+    /// A former owner sees that its handoff succeeded, and keeps its replica as a follower.
     pub(super) fn superseded(&mut self, id: &NodeId, epoch: crate::types::Epoch) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
         match std::mem::replace(&mut self.nodes[node].role, Role::Between) {

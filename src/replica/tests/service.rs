@@ -1,4 +1,4 @@
-//! The service of the world: a map of small keys, each entry with the version that wrote it.
+//! The simulated service: a map of small keys, in which each entry records the version that wrote it.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,6 @@ use crate::replica::{Apply, Change};
 use crate::types::Version;
 use crate::types::guard::{Guard, holds};
 
-/// What a write does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Op {
     Set { key: u8, value: i64, padding: Vec<u8> },
@@ -25,7 +24,6 @@ impl Op {
 
 pub(super) type Entries = BTreeMap<u8, (Version, i64)>;
 
-/// What it holds.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Service {
     pub(super) entries: Entries,
@@ -63,7 +61,7 @@ impl Service {
         };
     }
 
-    /// The next few entries of a snapshot, as they are now, and the key that it goes on with.
+    /// Returns up to `most` current entries from key `from` as a snapshot chunk, and the next key.
     pub(super) fn chunk(&self, from: u8, most: usize) -> (Bytes, Option<u8>) {
         let mut rest = self.entries.range(from..);
         let entries: Vec<_> =

@@ -1,4 +1,4 @@
-//! What goes wrong, and what follows: an owner is gone, a member of its set takes over.
+//! Fault injection for the simulation, and takeover by an in-sync replica when the owner fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::types::{Epoch, NodeId, Version};
 const COLLECT_MS: u64 = 150;
 const PUSH_MS: u64 = 300;
 
-/// A member that takes over: it collects what the others have.
+/// State of a member that is taking over and collecting the survivors' writes.
 #[derive(Debug)]
 pub(super) struct Recovery {
     pub(super) follower: Follower,
@@ -25,7 +25,7 @@ pub(super) struct Recovery {
 }
 
 impl World {
-    /// Something goes wrong, and time goes on; in the end everything heals.
+    /// Injects a random fault. After the fault period, restarts all failed nodes instead.
     pub(super) fn trouble(&mut self) -> Result<(), String> {
         let every = self.trouble_every_ms;
         self.at(every, Event::Trouble);
@@ -69,8 +69,8 @@ impl World {
         Ok(())
     }
 
-    /// A copy that nobody wants is dropped: not before its owner has let go of it, for the record may name it later than
-    /// its owner had meant to.
+    /// Drops an unwanted replica, but only once no owner tracks it: a delayed claim write could still add it to the
+    /// set.
     fn discard(&mut self, node: usize) {
         let (epoch, id) = (self.claim.epoch, &self.nodes[node].id);
         let lists = self.nodes.iter().filter(|at| at.alive).any(|at| {
@@ -116,7 +116,7 @@ impl World {
         Ok(())
     }
 
-    /// Whoever the record lists and has a copy, claims what nobody owns.
+    /// If the owner is gone, a member of the recorded set that has a replica claims the partition.
     fn take_over(&mut self) -> Result<(), String> {
         if !self.owner_gone || self.chance(0.7) {
             return Ok(());
@@ -129,7 +129,7 @@ impl World {
         let epoch = self.claim.epoch.next();
         let revision = self.claim.revision + 1;
         if able.is_empty() && self.index(&gone).is_some() {
-            // An operator's word is that what is lost is lost, not that an owner acts no more.
+            // Accepting data loss does not imply that the old owner has stopped acting.
             return Ok(());
         }
         self.owner_gone = false;
@@ -161,7 +161,7 @@ impl World {
         Ok(())
     }
 
-    /// No copy is left: as an operator said it should, the partition starts empty.
+    /// No replica survives: the partition restarts empty, as if an operator had accepted the loss.
     fn start_empty(&mut self, epoch: Epoch, revision: u64) -> Result<(), String> {
         let gone = self.claim.owner.clone();
         let Some(node) = (0..self.nodes.len()).find(|node| self.nodes[*node].alive && self.nodes[*node].id != gone)
@@ -231,7 +231,7 @@ impl World {
         self.collected(node)
     }
 
-    /// With what the others have: the newest is fetched first, then the partition is led.
+    /// Once the promises are in, fetches from the most advanced survivor, then becomes the leader.
     fn collected(&mut self, node: usize) -> Result<(), String> {
         let now = self.now_ms;
         let id = self.nodes[node].id.clone();
@@ -250,7 +250,7 @@ impl World {
             return Ok(());
         };
         let Some(leader) = recovery.follower.into_leader(epoch) else {
-            // Somebody else takes over from it already, and it has promised that one its epoch.
+            // Another node is already taking over, and this one has promised it a later epoch.
             let replaced = self.claim.owner != id || self.nodes[node].failed;
             return if replaced { self.vanish(&id) } else { Err("who takes over has a copy".to_owned()) };
         };
@@ -259,7 +259,7 @@ impl World {
         owner.promised = recovery.promised.into_iter().collect();
         for (survivor, told) in &owner.promised {
             let Some(at) = self.index(survivor).and_then(|at| self.nodes[at].at()) else { continue };
-            // Unless somebody else has taken over from this one meanwhile, and it follows that one.
+            // The survivor may have moved on if a later takeover has replaced this one.
             let replaced = self.claim.epoch > epoch;
             if !replaced && at != *told && !self.judge.has(owner.leader.tail(), at) {
                 return Err(format!("who has promised follows nobody else: {survivor} was at {told} and is at {at}"));
@@ -270,7 +270,7 @@ impl World {
         self.check(node)
     }
 
-    /// The set is those who have everything, or who had time enough.
+    /// Once all survivors have the tail, or the deadline passes, records those that have it as the in-sync set.
     pub(super) fn recovery_goes_on(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
         let now = self.now_ms;
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };

@@ -1,8 +1,8 @@
-//! The copies of one partition in a simulated world, decided by one seed: nodes, the record of who owns it, a network that
-//! drops, delays, repeats and reorders.
+//! Deterministic simulation of one partition: its nodes, its claim, and a network that drops, delays, duplicates and
+//! reorders messages.
 //!
-//! In: a seed. Out: nothing, or what was broken. First things go wrong, then everything heals, and all copies must come
-//! to be equal.
+//! A run is determined by its seed and returns the first violated invariant. Faults are injected first; then everything
+//! heals, and all replicas must converge. Start at `World::run`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -29,13 +29,13 @@ pub(super) const BOUNDS: Bounds = Bounds {
     copy_pause_max: Duration::from_millis(100),
     return_delay: Duration::from_millis(200),
 };
-/// How long an answer is waited for.
+/// Request timeout.
 pub(super) const TIMEOUT_MS: u64 = 30;
 const TROUBLE_MS: u64 = 2500;
 const WRITES_UNTIL_MS: u64 = 3200;
 const END_MS: u64 = 6000;
 
-/// Which request an answer belongs to.
+/// Correlates a response with its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tag {
     Append(u64),
@@ -46,14 +46,14 @@ pub(super) enum Tag {
     Fetch(Version),
 }
 
-/// One side of a conversation: an incarnation, in what it does at an epoch.
+/// The sender of a request: an incarnation, acting at an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Asker {
     pub(super) id: NodeId,
     pub(super) epoch: Epoch,
 }
 
-/// The record in the store.
+/// The partition's claim in the simulated store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Claim {
     pub(super) owner: NodeId,
@@ -63,7 +63,6 @@ pub(super) struct Claim {
     pub(super) revision: u64,
 }
 
-/// What happens next.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
     Ask {
@@ -72,7 +71,7 @@ pub(super) enum Event {
         tag: Tag,
         ask: Ask,
     },
-    /// `None`: none came in time. `Some(None)`: nobody listens there.
+    /// `answer` is `None` for a timeout, and `Some(None)` for no responders.
     Answer {
         to: Asker,
         from: NodeId,
@@ -85,11 +84,11 @@ pub(super) enum Event {
     Write {
         id: NodeId,
     },
-    /// A request comes to an owner whose lease nobody renews for the moment.
+    /// A client request arrives at a suspended owner.
     Arrives {
         id: NodeId,
     },
-    /// It is executed. With the ticket that was drawn before, where that rule is off.
+    /// The request is executed. `early` is a ticket taken before execution, if that guard is disabled.
     Executes {
         by: Asker,
         early: Option<Ticket>,
@@ -122,12 +121,12 @@ pub(super) enum Event {
 }
 
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant)] // A handful of them, in tests.
+#[allow(clippy::large_enum_variant)] // There are only a few of these, in tests.
 pub(super) enum Role {
     Follower(Follower),
     Recovering(super::takeover::Recovery),
     Owner(super::owner::Owner),
-    /// Only while it changes.
+    /// Placeholder while the role is being replaced.
     Between,
 }
 
@@ -137,9 +136,9 @@ pub(super) struct Node {
     pub(super) alive: bool,
     pub(super) role: Role,
     pub(super) service: Service,
-    /// Its service failed, and it got no copy since.
+    /// The service failed to apply a change, and has had no full sync since.
     pub(super) failed: bool,
-    /// What it streams, as an owner.
+    /// Outgoing full syncs, while this node is the owner.
     pub(super) copies: BTreeMap<NodeId, Outgoing>,
 }
 
@@ -153,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Where it stands, if its service holds exactly that.
+    /// The node's position, if its service holds exactly the state at that position.
     fn sharp_at(&self) -> Option<Version> {
         match &self.role {
             Role::Follower(follower) if !follower.is_sharp() => None,
@@ -170,9 +169,9 @@ pub(super) struct World {
     events: BTreeMap<usize, Event>,
     pub(super) nodes: Vec<Node>,
     pub(super) claim: Claim,
-    /// The owner's incarnation is out: others may take over, whether or not it knows.
+    /// The owner was evicted, so others may take over whether or not it knows.
     pub(super) owner_gone: bool,
-    /// Who is to hold copies.
+    /// The nodes that the plan assigns replicas to.
     pub(super) row: BTreeSet<usize>,
     pub(super) factor: usize,
     pub(super) judge: Judge,
@@ -262,7 +261,7 @@ impl World {
         }
     }
 
-    /// Something happens so many milliseconds from now.
+    /// Schedules `event` to occur in `in_ms` milliseconds.
     pub(super) fn at(&mut self, in_ms: u64, event: Event) {
         self.order += 1;
         let key = self.order as usize;
@@ -270,12 +269,12 @@ impl World {
         self.agenda.push(Reverse((self.now_ms + in_ms, self.order, key)));
     }
 
-    /// The node of this incarnation, if it lives.
+    /// The index of the node with this incarnation, if it is alive.
     pub(super) fn index(&self, id: &NodeId) -> Option<usize> {
         self.nodes.iter().position(|node| node.id == *id && node.alive)
     }
 
-    /// Where a node stands, its service holds exactly that; the set has all that is committed.
+    /// Checks that the node's service matches its position, and that every in-sync member has all committed writes.
     pub(super) fn check(&self, node: usize) -> Result<(), String> {
         let at = &self.nodes[node];
         if let Some(version) = at.sharp_at() {
@@ -296,7 +295,7 @@ impl World {
         Ok(())
     }
 
-    /// Until the end, or the first thing that is broken.
+    /// Runs to the end, or to the first violated invariant.
     pub(super) fn run(&mut self) -> Result<(), String> {
         while let Some(Reverse((at, _, key))) = self.agenda.pop() {
             self.now_ms = at;

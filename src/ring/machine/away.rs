@@ -1,8 +1,8 @@
-//! Places that are kept for a while for nodes that are away and may come back.
+//! Reserves the replica assignments of offline nodes that may return.
 //!
-//! In: the plan, who lives, and the clock of this node alone. Out: whose places the next plan is to keep, and until when. Every
-//! member counts from when it first saw in the plan that somebody is away, so that whoever comes to write the plan
-//! goes on; one that has only just joined begins anew. No two clocks are compared.
+//! From the plan and the live members, this decides which reservations the next plan keeps, and for how long. Every
+//! member times an absence from when it first saw it in the plan, so a new coordinator continues the countdown; only a
+//! node that has just joined starts it again. Clocks of different nodes are never compared.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,21 +13,21 @@ use crate::coord::{KeptPlaces, MemberState, PlanRecord};
 use crate::ring::event::PlacesEnd;
 use crate::types::{NodeId, NodeName, PartitionId, Time};
 
-/// Since when this node knows that somebody is away, or is back.
+/// When this node first saw that a member was offline or, if `back`, had returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Absence {
     since: Time,
     back: bool,
 }
 
-/// Whose places are kept, and for how long, as this node knows.
+/// The replica assignments reserved for one offline node, as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlacesReport {
-    /// Who is away.
+    /// The offline node.
     pub node: NodeName,
-    /// How many places.
+    /// The number of reserved assignments.
     pub places: usize,
-    /// For how long yet, by the clock of the node that was asked; where it has not left yet, from then on.
+    /// Time left, by the reporting node's clock. The full delay if the node has not left yet.
     pub remaining: Duration,
 }
 
@@ -40,7 +40,7 @@ impl Machine {
         self.current_plan().map_or(&[], |plan| &plan.kept)
     }
 
-    /// Whether somebody with kept places is away (`false`) or back (`true`); `None` while it drains.
+    /// Whether the node has returned (`true`) or is offline (`false`). `None` while it is still draining.
     fn is_back(&self, places: &KeptPlaces) -> Option<bool> {
         match self.view.plan_member(&places.id.node) {
             None => Some(false),
@@ -48,7 +48,7 @@ impl Machine {
         }
     }
 
-    /// Counts from the moment at which the plan has somebody away, or back; and tells of it.
+    /// Starts a timer and emits an event when the plan shows that a node went offline or returned.
     pub(super) fn note_absences(&mut self) {
         if self.kept_places().is_empty() && self.coordination.absences.is_empty() {
             return;
@@ -81,8 +81,8 @@ impl Machine {
         events.into_iter().for_each(|event| self.emit(event));
     }
 
-    /// Whose places the next plan of these members is to keep, where that is safe: of those that the plan keeps now, whose time
-    /// is not over; and of those that have gone since, or drain to come back.
+    /// The reservations that the next plan should include, if the planner finds them safe: current ones that have not
+    /// ended, and new ones for members that have gone or are draining in order to return.
     pub(super) fn places_to_keep(&self, live: &[Live<'_>]) -> Vec<KeptPlaces> {
         let Some(plan) = self.current_plan() else { return Vec::new() };
         let mut kept: BTreeMap<&NodeName, KeptPlaces> = BTreeMap::new();
@@ -100,7 +100,7 @@ impl Machine {
             if return_ms == 0 || kept.get(name).is_some_and(|places| places.id == member.id) {
                 continue;
             }
-            // A plan gives none to who drains.
+            // A plan assigns no replicas to a draining member.
             let partitions = if member.draining { Vec::new() } else { places_in(plan, name) };
             kept.remove(name);
             if !partitions.is_empty() {
@@ -116,9 +116,9 @@ impl Machine {
         Some(absence.since + Duration::from_millis(places.return_ms))
     }
 
-    /// Whether its time is over, or it is back and has caught up everywhere.
+    /// Whether the reservation has expired, or its node has returned and caught up on every partition.
     fn is_over(&self, places: &KeptPlaces) -> bool {
-        // It has announced itself, and is about to be planned.
+        // The node has announced itself and is about to be added to the plan.
         let is_coming = || self.coordination.newcomers.keys().any(|id| id.node == places.id.node);
         let late = self.ends_at(places).is_some_and(|at| self.now >= at);
         match self.is_back(places) {
@@ -132,7 +132,7 @@ impl Machine {
         let (Some(plan), Some(id)) = (self.current_plan(), self.view.plan_member(&places.id.node)) else { return true };
         let planned = |p: &PartitionId| plan.rows.get(p.index()).is_some_and(|row| row.contains(&id.node));
         let in_sync = |p: &PartitionId| self.view.claims.get(p).is_some_and(|seen| seen.record.replicas.contains(id));
-        // They catch up from the first on: what lacks is found soonest from the last.
+        // Partitions catch up in order, so a reverse scan finds a lagging one soonest.
         places.partitions.iter().rev().filter(|p| planned(p)).all(in_sync)
     }
 
@@ -140,7 +140,7 @@ impl Machine {
         self.kept_places().iter().filter_map(|places| self.ends_at(places))
     }
 
-    /// Whose places are kept while they are away.
+    /// Reports the reservations of nodes that have not returned.
     pub(super) fn places_reports(&self) -> Vec<PlacesReport> {
         let vacant = self.kept_places().iter().filter(|places| self.is_back(places) != Some(true));
         let report = |places: &KeptPlaces| PlacesReport {
@@ -152,7 +152,7 @@ impl Machine {
     }
 }
 
-/// Where the plan has a place for this node.
+/// The partitions of which the plan assigns this node a replica.
 fn places_in(plan: &PlanRecord, name: &NodeName) -> Vec<PartitionId> {
     let rows = plan.rows.iter().enumerate().filter(|(_, row)| row.contains(name));
     rows.filter_map(|(index, _)| u16::try_from(index).ok().map(PartitionId::new)).collect()

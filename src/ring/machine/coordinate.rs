@@ -1,8 +1,8 @@
-//! Judging others and planning.
+//! The coordinator's role: evicting failed members and writing the plan. Start at `Machine::coordinate`.
 //!
-//! Members are ordered by age, the creation of their incarnation's lease. Whoever finds everybody older gone or silent
-//! evicts the silent ones and writes the plan: no election. Two nodes that both think so do no harm: an eviction is a
-//! compare-and-set at the revision last seen, and so is a plan.
+//! There is no election. Members are ordered by the creation of their lease, and a node coordinates when all older
+//! members are gone or silent. Two nodes may safely do so at once, because evictions and plans are both
+//! compare-and-sets at the last seen revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,44 +19,44 @@ use crate::ring::plan::{Planned, Wishes};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName, Time};
 
-/// What the judging and planning side remembers.
+/// State for failure detection and planning.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Coordination {
     scope: Option<WatchScope>,
-    /// Where all leases are to be watched: which ones were before.
+    /// The previous watch scope, if the current one is all leases.
     scope_before: Option<WatchScope>,
     pub(super) all_leases_seen: bool,
     coordinating: bool,
-    /// Until then nothing but partitions changes for who does not plan, unless something else is heard.
+    /// A non-coordinator skips the membership check until this time, unless an input may affect membership.
     settled_until: Time,
-    /// Whom, and how long it had been silent.
+    /// Evictions in flight: the target, and how long it had been silent.
     evictions: BTreeMap<OpId, (NodeId, Duration)>,
     plan_op: Option<PlanWrite>,
     plan_retry_at: Time,
     pub(super) newcomers: BTreeMap<NodeId, Time>,
-    /// Members of the plan whose leases were not seen yet, and since when that is so.
+    /// Members of the plan whose leases have not been seen yet, and since when.
     pub(super) awaited: BTreeMap<NodeId, Time>,
     known_members: BTreeMap<NodeName, bool>,
     plan_failed: bool,
     pub(super) absences: BTreeMap<NodeId, Absence>,
-    /// The plan at this revision is known to be what this node would plan with nobody frozen. Any other is computed
-    /// again once nobody is.
+    /// The revision of a plan known to be what this node would compute with no member frozen. Any other plan is
+    /// recomputed once no member is frozen.
     pub(super) sound_at: Option<Revision>,
-    /// What the plan was found to be right for, last time.
+    /// The inputs for which the plan was last found to be up to date.
     pub(super) right_for: Option<Circumstances>,
-    /// Degraded members, who get nothing new.
+    /// Degraded members, which get no new assignments.
     pub(super) spared: BTreeSet<NodeName>,
 }
 
 impl Coordination {
-    /// The plan is computed again, also one that is on its way to the store.
+    /// Forces the plan to be recomputed, including one that is being written.
     pub(super) fn doubt_plan(&mut self) {
         (self.sound_at, self.right_for) = (None, None);
         self.plan_op.iter_mut().for_each(|written| written.sound = false);
     }
 }
 
-/// All that a plan depends on.
+/// Everything that a plan depends on.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub(super) struct Circumstances {
     members: Vec<PlanMember>,
@@ -68,16 +68,16 @@ pub(super) struct Circumstances {
     kept: Vec<KeptPlaces>,
 }
 
-/// A plan on its way to the store.
+/// A plan write in flight.
 #[derive(Debug, Clone, Hash)]
 struct PlanWrite {
     op: OpId,
     plan: PlanRecord,
-    /// Whether nobody was frozen when its rows were computed.
+    /// Whether no member was frozen when the rows were computed.
     sound: bool,
 }
 
-/// A member by age.
+/// A member older than this node. Sorts oldest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Elder<'a> {
     since: Revision,
@@ -86,7 +86,7 @@ struct Elder<'a> {
 }
 
 impl Machine {
-    /// Something that is not about partitions alone was heard: members are looked at again.
+    /// Forces a membership check, after an input that concerns more than partitions.
     pub(super) fn unsettle(&mut self) {
         self.coordination.settled_until = Time::ZERO;
     }
@@ -122,19 +122,19 @@ impl Machine {
         }
     }
 
-    /// Whether this node writes the plan, as it believes itself.
+    /// Whether this node believes that it is the coordinator.
     pub(super) fn is_coordinating(&self) -> bool {
         self.coordination.coordinating
     }
 
-    /// The oldest member that is not known to be gone: who writes the plan, as far as is known here.
+    /// The coordinator as seen by this node: the oldest member that is not known to be gone.
     pub(super) fn coordinator(&self) -> Option<NodeId> {
         let elders = self.elders();
         let elder = elders.iter().find(|elder| !self.has_ended(elder) && !self.is_missing(elder));
         elder.map(|elder| NodeId { node: elder.node.clone(), incarnation: elder.incarnation }).or_else(|| self.id())
     }
 
-    /// Members older than this node, oldest first: those of the plan, and those that only announced themselves.
+    /// Members older than this node, oldest first, whether in the plan or only announced.
     fn elders(&self) -> Vec<Elder<'_>> {
         let Some(own) = &self.lease else { return Vec::new() };
         let planned = self.view.plan.iter().flat_map(|plan| &plan.record.members);
@@ -145,26 +145,28 @@ impl Machine {
         let mut elders = Vec::with_capacity(2 * self.view.members.len());
         elders.extend(older.map(|(since, node, incarnation)| Elder { since, node, incarnation }));
         elders.sort_unstable();
-        // Who is both is of the same age in both.
+        // A member that is both planned and announced has the same age in both, so its entries are equal.
         elders.dedup();
         elders
     }
 
-    /// The elders up to the first that seems to live; and as many more as do not. So of many that died at once the last is known
-    /// after a few leases, and not each a lease after the one before it. `None` where none seems to live: this node plans.
+    /// The older members whose leases to watch, or `None` if none seems alive and this node should coordinate.
+    ///
+    /// These are the silent ones before the first live one, that one, and as many again as are silent. Doubling the
+    /// window detects many simultaneous failures within a few leases, rather than one per lease.
     fn elders_to_watch(&self) -> Option<Vec<NodeName>> {
         let mut left = self.elders();
         left.retain(|elder| !self.has_ended(elder));
         let silent = left.iter().take_while(|elder| !self.may_plan(elder)).count();
         (silent < left.len()).then(|| {
-            // With room for one more name: this node's own.
+            // Leave room for this node's own name.
             let mut names = Vec::with_capacity(2 * silent + 2);
             names.extend(left.iter().take(2 * silent + 1).map(|elder| elder.node.clone()));
             names
         })
     }
 
-    /// Their leases, and this node's own.
+    /// A watch scope covering the leases of `names` and of this node.
     fn scope_with(&mut self, mut names: Vec<NodeName>) -> WatchScope {
         names.iter().for_each(|elder| self.observer.looks_for(elder, self.now));
         names.push(self.who.node.clone());
@@ -183,8 +185,8 @@ impl Machine {
         self.out.push(Action::WatchLeases(scope));
     }
 
-    /// A live lease that a watch of it does not tell is not there any more. (A watch that is about to be replaced may tell
-    /// its own once more: what is forgotten by that, the next one tells.)
+    /// Forgets live leases that are in the watch's scope but absent from its snapshot. A watch that is being replaced
+    /// may deliver one more snapshot; the next watch restores any lease wrongly forgotten because of it.
     pub(super) fn forget_removed_leases(&mut self, all: bool, told: &[Update]) {
         let (own, scope) = (&self.who.node, &self.coordination.scope);
         let in_scope = |node: &NodeName| matches!(scope, Some(WatchScope::Leases(names)) if names.contains(node));
@@ -196,15 +198,16 @@ impl Machine {
         self.view.has_ended(elder.node, elder.incarnation)
     }
 
-    /// Whether this elder, who is not over, is waited for to plan.
+    /// Whether to defer to this older member, which has not ended, as the coordinator.
     fn may_plan(&self, elder: &Elder<'_>) -> bool {
         !self.is_silent(elder.node, elder.incarnation) && !self.is_missing(elder)
     }
 
-    /// Whether the lease of this elder, who is not over, was looked for and not seen for a whole lease. That proves nothing
-    /// about it: nobody is evicted or replaced for it. But a lease that somebody removed is never seen, and two that plan do
-    /// no harm. Where the store went back, that of an earlier start may be there instead, and the elder be known by what it
-    /// said of itself, which landed after that.
+    /// Whether this older member's lease has been expected but not seen for a whole lease duration.
+    ///
+    /// This is no proof of failure, so the member is neither evicted nor replaced. But a deleted lease never appears,
+    /// and two coordinators are harmless. After a store rollback, the lease of an earlier incarnation may be there
+    /// instead, with the member known only from an announcement that landed after the rollback.
     fn is_missing(&self, elder: &Elder<'_>) -> bool {
         match self.view.leases.get(elder.node) {
             Some(seen) if seen.record.incarnation != elder.incarnation => {
@@ -214,7 +217,7 @@ impl Machine {
         }
     }
 
-    /// Whether this incarnation holds a live lease that was not seen renewed for the whole of it.
+    /// Whether this incarnation's lease is live, but no renewal has been seen for its whole duration.
     pub(super) fn is_silent(&self, node: &NodeName, incarnation: Incarnation) -> bool {
         self.view.leases.get(node).is_some_and(|seen| {
             let lease = &seen.record;
@@ -224,20 +227,23 @@ impl Machine {
         })
     }
 
-    /// An observer judges only while its own heartbeats get through: shortly after one was acknowledged.
+    /// A node may declare others failed only while its own heartbeats succeed: shortly after an acknowledgement.
     fn may_judge(&self) -> bool {
         self.may_act()
             && (!guard::holds(Guard::JudgeWhileHeard)
                 || self.lease.as_ref().is_some_and(|lease| self.now.since(lease.acked_at()) <= self.timing.beat()))
     }
 
-    /// Whether this node plans, hears of all leases, and may judge them now.
+    /// Whether this node coordinates, has seen all leases, and may currently declare them expired.
     pub(super) fn judges_all(&self) -> bool {
         self.coordination.coordinating && self.coordination.all_leases_seen && self.may_judge()
     }
 
-    /// Whether this lease is heard of: until all are told, only those watched before are. Of any other an old state may be
-    /// known. Its eviction would be refused, and elders without a lease be waited for anew: this node might never plan.
+    /// Whether the view of this lease is current. Until the snapshot of all leases arrives, only the previously watched
+    /// ones are.
+    ///
+    /// An eviction based on a stale lease would conflict and restart the timers for older members without a lease, so
+    /// this node might never plan.
     fn is_watched(&self, node: &NodeName) -> bool {
         let Coordination { all_leases_seen, scope_before, .. } = &self.coordination;
         *all_leases_seen || matches!(scope_before, Some(WatchScope::Leases(names)) if names.contains(node))
@@ -287,7 +293,8 @@ impl Machine {
                 if written.sound {
                     self.coordination.sound_at = Some(*revision);
                 }
-                // The acknowledgement may be ahead of the watch: without this the same plan would be written again.
+                // The acknowledgement may arrive before the watch update. Without this, the same plan would be written
+                // again.
                 self.view.apply(Key::Plan, *revision, Record::Plan(written.plan));
             }
             Err(_) => self.coordination.plan_retry_at = self.now + self.timing.beat(),
@@ -304,7 +311,7 @@ impl Machine {
                 }
                 self.emit(Event::Evicted { node: id.node.clone(), silent });
             }
-            // It was renewed meanwhile, or somebody else evicted it, or nobody knows: judge anew.
+            // The lease was renewed, another node evicted it, or the outcome is unknown. Restart the timers.
             Err(_) if guard::holds(Guard::ObserverConflict) => self.observer.restart(self.now),
             Err(_) => {}
         }
@@ -336,7 +343,8 @@ impl Machine {
                 && !self.outdated_by_a_claim(&plan.record, plan.revision)
         });
         let sound = if kept.is_some() { was_sound } else { !frozen };
-        // `None`: as they are, neither copied nor compared, for this is asked whenever a claim changes.
+        // `None` means that the rows are unchanged. This runs on every claim change, so avoid cloning or comparing
+        // them.
         let planned = match kept.is_some() {
             true => Ok(None),
             false => self.plan_rows(&members, Wishes { config: &config, kept: &places }).map(Some),
@@ -372,7 +380,7 @@ impl Machine {
         }
     }
 
-    /// Whether [`Machine::circumstances`] are still these: asked at each step.
+    /// Whether [`Machine::circumstances`] would still equal `then`. Called on every step, so it does not allocate.
     fn is_as_then(&self, then: &Circumstances, (live, kept): (&[Live<'_>], &[KeptPlaces])) -> bool {
         let Circumstances { members: known, frozen, leases, claims_version, plan, config, kept: known_kept } = then;
         let now = self.view.leases.iter().map(|(name, seen)| (name, seen.record.incarnation, seen.record.state));
@@ -406,10 +414,10 @@ impl Machine {
         }
     }
 
-    /// A plan that leaves things where they are is wrong about what landed after it was made: a move that was under way
-    /// as operators paused the ring or cordoned its target.
+    /// Whether a claim written after the plan contradicts the plan's intent to leave partitions in place. This happens
+    /// when a handoff was in flight as an operator paused the ring or cordoned its target.
     fn outdated_by_a_claim(&self, plan: &PlanRecord, made: Revision) -> bool {
-        // Most of the time; and this is asked whenever a claim changes.
+        // Fast path: this is the usual case, and it runs on every claim change.
         if !plan.config.paused && plan.config.cordoned.is_empty() {
             return false;
         }
@@ -448,13 +456,13 @@ impl Machine {
         });
     }
 
-    /// Incarnations that claims still name and that are proven gone. Rebuilt from leases and claims each time, so
-    /// that it is the same whoever coordinates.
+    /// Incarnations that are proven gone but that claims still name. Rebuilt from leases and claims each time, so that
+    /// every coordinator gets the same result.
     fn gone_but_named(&self) -> Vec<NodeId> {
         self.view.named().filter(|id| self.view.is_gone(id) || self.is_of_former(id)).cloned().collect()
     }
 
-    /// Tells of members that came, drain or went, by the plan.
+    /// Emits events for members that joined, began to drain or left, according to the plan.
     fn note_member_changes(&mut self) {
         let Some(plan) = &self.view.plan else { return };
         let (members, known) = (&plan.record.members, &self.coordination.known_members);

@@ -1,9 +1,13 @@
-//! The in-sync set of a partition that is owned here: who is in it, who is brought up to date, and how it changes.
+//! Maintains the in-sync set and the learners of each partition that this node owns. Start at `Machine::tend`.
 //!
-//! In: the plan, and what is told of the followers. Out: the set as the owner is to hold it ([`Action::Replicate`]), and
-//! one compare-and-set at a time that records another. First both sets have to have each write; then who is added has all
-//! that was written before; only then it is sent, and both sets go on until it is settled. Like a claim, one without an
-//! answer is settled by its acknowledgement or a later revision only.
+//! From the plan and the reports about followers, this emits the membership to enforce ([`Action::Replicate`]) and
+//! records set changes, one compare-and-set at a time. A change proceeds in this order:
+//!
+//! 1. Every write is required to reach both the old and the new set.
+//! 2. Added members acknowledge all earlier writes.
+//! 3. The change is sent. Both sets remain required until its outcome is known.
+//!
+//! As with a claim, only an acknowledgement or a later revision settles a change; a timeout does not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,57 +19,57 @@ use crate::ring::io::CopySet;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
-/// The same claim with another set or state, on its way to the store.
+/// A pending update to the in-sync set or state of an existing claim.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct ClaimChange {
     pub(super) op: Option<OpId>,
     pub(super) expected: Revision,
     pub(super) claim: Claim,
     pub(super) retry_at: Time,
-    /// Added members that do not have all yet that was written before they were named as such: it is not sent before.
+    /// Added members that still lack writes from before they were added. The change is not sent until this is empty.
     pub(super) awaits: BTreeSet<NodeId>,
-    /// The [`Action::Replicate`] that named them.
+    /// The [`Action::Replicate`] that first listed the added members.
     pub(super) told: Option<OpId>,
 }
 
-/// Who is brought up to date.
+/// A replica that is catching up.
 #[derive(Debug, Clone, Default, Hash)]
 struct Learner {
-    /// The [`Action::Replicate`] it was first named by.
+    /// The [`Action::Replicate`] that first listed it.
     since: Option<OpId>,
     caught_up: bool,
 }
 
-/// When a follower was last reported silent.
+/// A follower's most recent silence report.
 #[derive(Debug, Clone, Hash)]
 struct Silence {
-    /// It has not caught up since.
+    /// The follower has not recovered since.
     lasts: bool,
     failures: u32,
     at: Time,
-    /// It does not learn again before.
+    /// The follower may not become a learner again before this time.
     until: Time,
 }
 
-/// What is remembered of a partition's copies.
+/// Replication state of one partition.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Copies {
     pub(super) change: Option<ClaimChange>,
     learners: BTreeMap<NodeId, Learner>,
     silent: BTreeMap<NodeId, Silence>,
     told: Option<(Epoch, CopySet)>,
-    /// Not the owner: the claim's epoch, and whether a copy belongs here, as last told.
+    /// On a non-owner, the last reported claim epoch and whether a replica is wanted here.
     kept: Option<(Epoch, bool)>,
-    /// The claim whose set is gone altogether, as last told.
+    /// The revision of the claim whose whole set was last reported as lost.
     pub(super) loss_told: Option<Revision>,
-    /// The claim whose owner is gone, and since when that is known here.
+    /// The revision of a claim whose owner is gone, and when this node learned that.
     pub(super) orphaned: Option<(Revision, Time)>,
-    /// Nobody is left of its set: until when it is waited for all the same, as last told.
+    /// If no member of the set remains, the last reported time at which the partition may restart empty.
     pub(super) empty_at: Option<Time>,
 }
 
 impl Copies {
-    /// The next moments that it waits for.
+    /// The pending deadlines.
     pub(super) fn wakes(&self) -> impl Iterator<Item = Time> {
         let change = self.change.as_ref().filter(|change| change.op.is_none()).map(|change| change.retry_at);
         change
@@ -74,13 +78,13 @@ impl Copies {
             .chain(self.silent.values().filter(|silence| silence.lasts).map(|silence| silence.until))
     }
 
-    /// A new ownership begins.
+    /// Resets the state for a new ownership, retaining the silence history.
     pub(super) fn begin(&mut self) {
         let silent = std::mem::take(&mut self.silent);
         *self = Self { silent, ..Self::default() };
     }
 
-    /// Who is brought up to date, and whether it has everything.
+    /// Each learner, and whether it has caught up.
     pub(super) fn learners(&self) -> impl Iterator<Item = (&NodeId, bool)> {
         self.learners.iter().map(|(id, learner)| (id, learner.caught_up))
     }
@@ -95,20 +99,20 @@ impl Copies {
 }
 
 impl Machine {
-    /// Whether partitions have copies: all members of the plan know how to keep them.
+    /// Whether replication is active, which requires all members of the plan to support it.
     pub(super) fn is_replicating(&self) -> bool {
         let plan = self.view.plan.as_ref().filter(|_| self.who.replicates && self.plan_is_current());
         plan.is_some() && self.view.all_replicate
     }
 
-    /// The set the claim records, where this node holds it.
+    /// The recorded in-sync set, or an empty slice if this node does not hold the claim.
     pub(super) fn own_set(&self, partition: PartitionId) -> &[NodeId] {
         let held =
             self.view.claims.get(&partition).filter(|seen| seen.record.holder().is_some_and(|id| self.is_me(id)));
         held.map_or(&[], |seen| &seen.record.replicas)
     }
 
-    /// Whether it is a member of the set of a partition owned here, so that it can be moved there.
+    /// Whether `id` is in the in-sync set of a partition owned here, and so can receive it in a handoff.
     pub(super) fn is_member(&self, partition: PartitionId, id: &NodeId) -> bool {
         self.own_set(partition).contains(id)
     }
@@ -119,8 +123,8 @@ impl Machine {
         self.id().into_iter().chain(others).collect()
     }
 
-    /// Who the plan wants copies at, this node included where it is; `None` where it says nothing: nobody could be
-    /// planned for, as when all seem to be suspended.
+    /// The live nodes to which the plan assigns a replica, possibly including this one. `None` if the plan assigns
+    /// none, as when all members appear suspended.
     fn wanted(&self, partition: PartitionId) -> Option<BTreeSet<&NodeId>> {
         if !self.is_replicating() {
             return Some(BTreeSet::new());
@@ -130,7 +134,7 @@ impl Machine {
         Some(members.filter(|id| self.is_live_target(id)).collect())
     }
 
-    /// Brings a partition that is served here, and its set, towards the plan.
+    /// Moves a partition that this node serves, and its in-sync set, towards the plan.
     pub(super) fn tend(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) {
         self.choose_learners(partition);
         self.drop_vain_change(partition);
@@ -139,12 +143,13 @@ impl Machine {
         } else {
             let next = self.next_set(partition);
             let broken = next.as_ref().is_some_and(|_| self.has_unfit_member(partition));
-            // Who does not answer would hold the move up.
+            // An unresponsive member would stall the handoff.
             if !broken {
                 self.consider_move(partition, epoch, revision);
             }
             let serving = matches!(self.slot(partition).phase, Phase::Serving { .. });
-            // With time to hear what became of it: until that is settled, both sets have to have each write.
+            // Start only with enough lease time left to learn the outcome, because until then every write must reach
+            // both sets.
             if let Some(next) = next.filter(|_| serving && self.may_claim()) {
                 self.begin_change(partition, revision, next);
             }
@@ -152,7 +157,7 @@ impl Machine {
         self.tell_copies(partition);
     }
 
-    /// What this node wrote itself goes on from there; answers the revision of its claim.
+    /// Adopts a newer revision of this node's own claim, if there is one. Returns the claim's revision.
     pub(super) fn adopt_change(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) -> Revision {
         let Some(seen) = self.view.claims.get(&partition) else { return revision };
         let (claim, newest) = (&seen.record, seen.revision);
@@ -191,15 +196,15 @@ impl Machine {
         }
     }
 
-    /// The set there should be instead of the one recorded, if any: without who is gone or silent, with the learners
-    /// that have everything, and without who is not wanted once all are there that are.
+    /// The set that should replace the recorded one, if any. Gone and silent members are removed, and caught-up
+    /// learners added. Unplanned members are removed only once all planned ones are in the set.
     fn next_set(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
         if !self.plan_is_current() {
             return None;
         }
         let (members, copies) = (self.own_set(partition), &self.slot(partition).copies);
         if self.has_unfit_member(partition) {
-            // Nobody waits for those longer than it takes to record that.
+            // Remove unfit members first, so that writes stop waiting for them as soon as possible.
             let fit = members.iter().filter(|id| self.is_fit(partition, id));
             return Some(self.set_of(fit.cloned()));
         }
@@ -228,8 +233,8 @@ impl Machine {
         self.send_change(partition);
     }
 
-    /// What was not sent yet is given up where it waits for a node that should not be added any more, or where somebody
-    /// is to be removed at once.
+    /// Cancels an unsent change if it waits for a node that should no longer be added, or if a member must be removed
+    /// at once.
     fn drop_vain_change(&mut self, partition: PartitionId) {
         let Some(change) = &self.slot(partition).copies.change else { return };
         if change.awaits.is_empty() {
@@ -255,12 +260,13 @@ impl Machine {
         }
     }
 
-    /// Whether it is to be sent, once more or for the first time.
+    /// Whether the change should be sent or resent now.
     pub(super) fn is_due(&self, change: &ClaimChange) -> bool {
         change.awaits.is_empty() && change.op.is_none() && self.now >= change.retry_at && self.may_act()
     }
 
-    /// Outcome of a change of the set. A refusal says nothing: one sent before may have landed, the watch tells.
+    /// Handles the result of a set change. An error settles nothing: an earlier attempt may have landed, which the
+    /// watch will show.
     pub(super) fn change_done(&mut self, partition: PartitionId, result: &Result<Revision, CasError>) {
         let retry_at = self.now + self.timing.beat();
         let copies = &mut self.slots[partition.index()].copies;
@@ -276,7 +282,7 @@ impl Machine {
         }
     }
 
-    /// Tells of the set of a partition owned here, where anything of it changed.
+    /// Emits the replica membership of an owned partition if it has changed.
     pub(super) fn tell_copies(&mut self, partition: PartitionId) {
         let Some(epoch) = self.owned_epoch(partition).filter(|_| self.who.replicates) else { return };
         let in_sync = self.own_set(partition).to_vec();
@@ -306,7 +312,7 @@ impl Machine {
         }
     }
 
-    /// Events for who came and who went since the set was told last.
+    /// Emits events for the members added and removed since the set was last published.
     fn tell_of_members(&mut self, partition: PartitionId, now: Option<&CopySet>) {
         let copies = &self.slot(partition).copies;
         let (Some(now), Some((_, before))) = (now, &copies.told) else { return };
@@ -323,7 +329,7 @@ impl Machine {
         events.into_iter().for_each(|event| self.emit(event));
     }
 
-    /// At which epoch the partition is owned here.
+    /// The epoch at which this node owns the partition, if it does.
     pub(super) fn owned_epoch(&self, partition: PartitionId) -> Option<Epoch> {
         match &self.slot(partition).phase {
             Phase::Owned { epoch, .. } | Phase::Starting { epoch, .. } | Phase::Serving { epoch, .. } => Some(*epoch),
@@ -352,7 +358,8 @@ impl Machine {
         }
     }
 
-    /// A follower does not answer: it leaves the set or the learners, and learns again after a while.
+    /// Marks a follower as silent. It is removed from the set or the learners, and becomes a learner again after a
+    /// backoff.
     pub(super) fn silent(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId) {
         if !self.who.partitions.contains(partition) || self.owned_epoch(partition) != Some(epoch) {
             return;
@@ -360,7 +367,7 @@ impl Machine {
         let (now, calm) = (self.now, self.timing.backoff_max);
         let (view, slots) = (&self.view, &mut self.slots);
         let silent = &mut slots[partition.index()].copies.silent;
-        // Of a name that has come back nobody asks for the incarnation before.
+        // Drop the records of incarnations that have been superseded.
         silent.retain(|id, _| view.plan_member(&id.node).is_none_or(|known| known == id));
         let before = silent.get(node).filter(|silence| now.since(silence.at) < calm);
         let failures = before.map_or(0, |silence| silence.failures) + 1;
@@ -371,7 +378,7 @@ impl Machine {
         }
     }
 
-    /// A member answers again: while nobody could record that it did not, it stayed one.
+    /// Clears the silence of a member that responds again before its removal could be recorded.
     pub(super) fn heard(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId) {
         let owned = self.who.partitions.contains(partition) && self.owned_epoch(partition) == Some(epoch);
         if !owned || !self.is_member(partition, node) {
@@ -382,7 +389,7 @@ impl Machine {
         }
     }
 
-    /// Not the owner: tells whether a copy belongs here, where that or the claim's epoch changed.
+    /// On a non-owner, reports whether a replica is wanted here, if that or the claim's epoch has changed.
     pub(super) fn tell_kept(&mut self, partition: PartitionId) {
         let Some(me) = self.id().filter(|_| self.who.replicates) else { return };
         let claim = self.view.claims.get(&partition).map(|seen| &seen.record);
@@ -390,8 +397,8 @@ impl Machine {
         let is_mine = |id: &NodeId| id.node == me.node && me.incarnation.continues(&id.incarnation);
         let listed = claim.is_some_and(|claim| claim.replicas.iter().any(is_mine));
         let wanted = listed || (self.is_replicating() && self.is_planned_copy(partition, &me));
-        // A plan that does not know this incarnation says nothing of its copies: it has not joined yet, or is taken for gone and
-        // comes back as the next one, which goes on from what is here.
+        // A plan that omits this incarnation says nothing about its replicas. Either it has not joined yet, or it is
+        // presumed gone and its next incarnation will reuse them.
         if !wanted && self.view.plan_member(&me.node) != Some(&me) {
             return;
         }
@@ -401,8 +408,8 @@ impl Machine {
         }
     }
 
-    /// An owner sends a copy by a plan that it has seen, and that may be over here: then its copy has been let go of already.
-    /// So whether one belongs here is told once more.
+    /// The owner may be acting on an outdated plan, after this node has already dropped the replica. So report again
+    /// whether the replica is wanted.
     pub(super) fn copy_begun(&mut self, partition: PartitionId) {
         if self.who.partitions.contains(partition) {
             self.slots[partition.index()].copies.kept = None;
@@ -414,19 +421,19 @@ impl Machine {
         row.is_some_and(|row| row.contains(&id.node)) && self.view.plan_member(&id.node) == Some(id)
     }
 
-    /// Whether any claim names this node as one that has a copy: it does not leave before that is over.
+    /// Whether any claim lists this node as a replica. A draining node does not leave until none does.
     pub(super) fn is_listed_anywhere(&self) -> bool {
         self.who.replicates && self.id().is_some_and(|me| self.view.is_listed(&me))
     }
 }
 
 impl ClaimChange {
-    /// This claim instead of the one at `expected`, to be sent at once.
+    /// A change that replaces the claim at revision `expected`, due immediately.
     pub(super) fn new(expected: Revision, claim: Claim, now: Time) -> Self {
         Self { op: None, expected, claim, retry_at: now, awaits: BTreeSet::new(), told: None }
     }
 
-    /// As it is sent.
+    /// The compare-and-set action for this change.
     pub(super) fn write(&self, partition: PartitionId, timeout: std::time::Duration) -> Action {
         Action::Cas {
             op: self.op.unwrap_or(OpId(0)),

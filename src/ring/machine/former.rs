@@ -1,12 +1,16 @@
-//! A new generation of the ring: when partitions may be given out that sets of the one before may still serve.
+//! Decides when a new generation may assign partitions that the previous generation's in-sync sets could still be
+//! serving.
 //!
-//! In: what this node's life before knew, and what the leases of this generation say of the others'. Out: whether the first plan
-//! may be written, and who owned in a generation before only.
+//! The inputs are what this node's previous incarnation knew, and what this generation's leases say about the other
+//! nodes' previous incarnations.
 //!
-//! A set that is cut off from the store, and has not heard that it went back, goes on by itself for ten leases at most. So the
-//! first plan waits for twelve, since within one everybody has heard or renews nothing any more; but not where everybody is here
-//! that could be in such a set: each member of the newest plan that anybody remembers, in the life after the one it had there,
-//! and those that it counts as gone while claims name them. Nobody but one of its members can have written a newer plan.
+//! A set that is isolated from the store and unaware of the rollback keeps serving for at most ten leases. Within one
+//! lease, every node has either seen the rollback or stopped renewing. The first plan therefore waits twelve leases,
+//! unless every node that could be in such a set has rejoined.
+//!
+//! Those nodes are the members of the newest plan that any node remembers, and the nodes that it lists as gone but
+//! still named by claims. Each must be back as the direct successor of its incarnation in that plan. Only one of those
+//! members can have written a newer plan.
 
 use super::{Event, Machine};
 use crate::coord::{Claim, Knew, Lease, LeaseState, PlanRecord, Resumed};
@@ -15,7 +19,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{NodeId, NodeName, Time};
 
 impl Machine {
-    /// What the next life is to know of this one and those before.
+    /// The state that the next incarnation needs from this one and its predecessors.
     pub fn former(&self) -> Option<Former> {
         let before = self.who.former.clone();
         let (Some(lease), Some(plan)) = (&self.lease, self.view.plan.as_ref().map(|plan| &plan.record)) else {
@@ -29,7 +33,8 @@ impl Machine {
         Some(Former { generation: plan.generation, version: plan.version, members, was: lease.incarnation })
     }
 
-    /// What this node's lease says of its life before; nothing where there was none to speak of.
+    /// What this node's lease records about its previous incarnation. `None` in a first generation or without
+    /// replication.
     pub(super) fn resumed(&self) -> Option<Resumed> {
         let knew = |former: &Former| Knew { generation: former.generation, plan: former.version, was: former.was };
         let generation = self.who.generation;
@@ -37,29 +42,34 @@ impl Machine {
         (generation.has_former() && self.who.replicates).then_some(resumed)
     }
 
-    /// When no set of the generation before serves any more: whoever has not heard of this one within a lease renews nothing.
+    /// When all sets of the previous generation have stopped serving. A node that has not seen this generation within
+    /// one lease can no longer renew.
     fn former_sets_end_at(&self) -> Time {
         self.began + self.timing.lease + self.timing.set_ends_after()
     }
 
-    /// Since when, at the latest, the owner in this claim, who is gone, has renewed nothing any more.
+    /// The latest time at which the departed owner of this claim can have renewed its lease.
     pub(super) fn unrenewed_since(&self, claim: &Claim) -> Time {
         let former = self.began + self.timing.lease;
         if claim.generation < self.who.generation { former.min(self.now) } else { self.now }
     }
 
-    /// Whether it owned in a generation before only: no claim of this one names it, and it holds no lease that could still be
-    /// renewed. Who plans in this generation took its lease once nobody of those before could act any more. A claim that was sent
-    /// before the store went back may land after it, and then no lease ever tells that its owner is gone.
+    /// Whether `id` belongs only to an earlier generation: no claim of this generation names it, and it has no
+    /// renewable lease.
+    ///
+    /// This generation's coordinator took its lease only after earlier nodes could no longer act. The check is needed
+    /// because a claim sent before a rollback may land after it, and then no lease would ever show that its owner is
+    /// gone.
     pub(super) fn is_of_former(&self, id: &NodeId) -> bool {
         let names = |claim: &Claim| claim.holder() == Some(id) || claim.replicas.contains(id);
         let mut claims = self.view.claims.values().map(|seen| &seen.record);
-        // Asked of all that claims name, most of whom live.
+        // Check the lease first: this is called for every node that claims name, and most are alive.
         !self.holds_lease(&id.node, id.incarnation)
             && claims.all(|claim| claim.generation < self.who.generation || !names(claim))
     }
 
-    /// Whether no set of the generation before serves any more, as far as this generation's first plan is concerned.
+    /// Whether the previous generation's sets have stopped serving, so that this generation's first plan may be
+    /// written.
     pub(super) fn have_former_sets_ended(&mut self) -> bool {
         let concerned = self.who.generation.has_former() && self.who.replicates && !self.plan_is_current();
         if !concerned || self.now >= self.former_sets_end_at() || !guard::holds(Guard::FormerSetsEnd) {
@@ -73,8 +83,8 @@ impl Machine {
         false
     }
 
-    /// Who has not come back, of the newest plan that anybody remembers; nobody's names where this node does not know that
-    /// plan. `None` where all have.
+    /// The members of the newest remembered plan that have not rejoined, or `None` if all have. Empty if this node does
+    /// not know that plan.
     fn missing_of_former(&self) -> Option<Vec<NodeName>> {
         let generation = self.who.generation;
         let resumed = self.view.leases.iter().filter_map(|(node, seen)| {
@@ -84,7 +94,7 @@ impl Machine {
         let back: std::collections::BTreeMap<&NodeName, Knew> = resumed.collect();
         let newest = back.values().map(|knew| (knew.generation, knew.plan)).max();
         let knew = self.who.former.as_ref().map(|known| ((known.generation, known.version), known.members.clone()));
-        // A newcomer goes by what others have put back.
+        // A joining node relies on the plan that other nodes have restored.
         let there = self
             .view
             .plan
@@ -97,7 +107,8 @@ impl Machine {
         (!missing.is_empty()).then_some(missing)
     }
 
-    /// Whether the members that are back can be planned for: a plan without one would give away what only that one has.
+    /// Whether all rejoined members have announced themselves. A plan that omitted one would reassign data that only
+    /// that member holds.
     fn have_all_announced_themselves(&self) -> bool {
         let resumed = |lease: &Lease| lease.resumed.is_some_and(|resumed| resumed.generation == self.who.generation);
         let back =
@@ -106,13 +117,13 @@ impl Machine {
         back.all(|(node, life)| self.view.members.get(node).is_some_and(|member| member.record.incarnation == life))
     }
 
-    /// When to look again at the latest.
+    /// The deadline of the wait for the previous generation, if it applies.
     pub(super) fn former_wake(&self) -> Option<Time> {
         (self.who.generation.has_former() && !self.plan_is_current()).then(|| self.former_sets_end_at())
     }
 }
 
-/// Its members, and who was gone by it while claims named them.
+/// The plan's members, and the nodes that it lists as gone but still named by claims.
 fn concerned(plan: &PlanRecord) -> Vec<NodeId> {
     plan.members.iter().map(|member| &member.id).chain(&plan.gone).cloned().collect()
 }

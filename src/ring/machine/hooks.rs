@@ -1,6 +1,7 @@
-//! The hooks of the service: called, waited for, watched over in time.
+//! Calls the service's hooks, handles their results and enforces their time limits.
 //!
-//! Per partition calls never overlap and come in epoch order: the phase a partition is in says which hook runs.
+//! The calls for one partition never overlap and are made in epoch order. The partition's phase records which hook is
+//! running.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +18,8 @@ impl Machine {
         Hook { op: self.op(), since: self.now, reported: false }
     }
 
-    /// Calls `on_own` for all partitions that came with this step, those of one origin together. Not while suspended:
-    /// they may be somebody else's by now.
+    /// Calls `on_own` for the partitions acquired in this step, batched by origin. Deferred while suspended, because
+    /// another node may own them by now.
     pub(super) fn flush_hooks(&mut self, partitions: &[PartitionId]) {
         if !self.may_act() && guard::holds(Guard::NoHookWhileSuspended) {
             return;
@@ -51,7 +52,7 @@ impl Machine {
         if let Err(reason) = &result
             && let Some((hook, _)) = concerned.first().and_then(|p| self.slot(*p).hook())
         {
-            // What was handed over is restored on the way to `on_own`.
+            // Handoff state is restored as part of the `on_own` action.
             let hook = if reason.starts_with(RESTORE_FAILED) { "restore" } else { hook };
             self.emit(Event::HookFailed { hook, partitions: concerned.clone(), reason: reason.clone() });
         }
@@ -75,7 +76,8 @@ impl Machine {
         self.tell_losses_done();
     }
 
-    /// A batch failed: the hook is idempotent, so each partition gets its own call and only those that fail go back.
+    /// Retries a failed batch with one call per partition, so that only the failing ones are released. This is safe
+    /// because the hook is idempotent.
     pub(super) fn retry_one_by_one(&mut self, partitions: &[PartitionId]) -> bool {
         let mut again = Vec::new();
         for partition in partitions {
@@ -109,7 +111,7 @@ impl Machine {
         }
     }
 
-    /// Reports a hook that runs for long; one that meets its limit costs the node its lease.
+    /// Reports a slow hook, and gives up the lease if a hook reaches its time limit.
     pub(super) fn check_hook(&mut self, partition: PartitionId) {
         let Some((name, hook)) = self.slot(partition).hook().map(|(name, hook)| (name, *hook)) else { return };
         let running = self.now.since(hook.since);

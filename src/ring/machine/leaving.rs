@@ -1,4 +1,6 @@
-//! How an incarnation ends: drained, evicted, given up.
+//! Ends an incarnation, by draining, by eviction or by giving up the lease.
+//!
+//! The gate is closed before the lease is marked as left, because other nodes may take over as soon as they see that.
 
 use super::life::Stage;
 use super::{Action, Event, Machine, Outcome};
@@ -16,8 +18,8 @@ impl Machine {
         self.leave_without_lease();
     }
 
-    /// Until when a node that is to leave tries to get a lease all the same: a new generation waits twelve leases for a member of the one
-    /// before, unless a lease says that it has heard of it.
+    /// When a node that was asked to drain stops trying to acquire a lease. A member of the previous generation keeps
+    /// trying for a while: without its lease as evidence, the new generation would wait twelve leases for it.
     pub(super) fn leaves_without_lease_at(&self) -> Option<Time> {
         let asked = self.drain_asked_at.filter(|_| self.lease.is_none() && self.stage != Stage::Over)?;
         let was_member = self.who.former.as_ref().is_some_and(|former| former.generation < self.who.generation);
@@ -36,7 +38,7 @@ impl Machine {
         self.drain_asked();
     }
 
-    /// Leaves once nothing is owned here any more and nothing is under way.
+    /// Leaves once this node owns nothing and has nothing in flight.
     pub(super) fn advance_leaving(&mut self) {
         let Some(asked) = self.drain_asked_at else { return };
         match self.stage {
@@ -50,7 +52,7 @@ impl Machine {
             }
             Stage::Lingering { since, let_go } => {
                 let lingered = self.now.since(since);
-                // Nobody may still route here, and nothing may be on its way to a subscription of this node.
+                // Wait until no peer routes here and no message is in flight to this node's subscriptions.
                 if (lingered >= self.timing.linger && let_go) || lingered >= self.timing.let_go_limit {
                     self.give_up(self.leaving_because.clone().map_or(Outcome::Left, Outcome::GaveUp));
                 }
@@ -70,7 +72,7 @@ impl Machine {
         }
     }
 
-    /// Something on this node is beyond repair: leaves as if asked to, and says why in the end.
+    /// Drains after an unrecoverable local failure, and reports `reason` in the outcome.
     pub(super) fn leave_because(&mut self, reason: String) {
         self.leaving_because.get_or_insert(reason);
         self.drain_for_good();
@@ -81,7 +83,7 @@ impl Machine {
         self.slots.are_all_away() && !self.is_listed_anywhere() && !self.id().as_ref().is_some_and(owns)
     }
 
-    /// Gives the lease up at once, as positive evidence for the others, and ends.
+    /// Gives up the lease immediately, so that other nodes need not wait for it to expire, and ends the incarnation.
     pub(super) fn give_up(&mut self, outcome: Outcome) {
         if matches!(self.stage, Stage::GivingUp { .. } | Stage::Over) {
             return;
@@ -97,7 +99,8 @@ impl Machine {
         self.advance_giving_up();
     }
 
-    /// Writes the lease as left, at each revision of it once: a heartbeat on its way is waited for, it would win.
+    /// Marks the lease as left, trying once per revision. Waits for a heartbeat in flight, which would win the
+    /// compare-and-set.
     pub(super) fn advance_giving_up(&mut self) {
         let Stage::GivingUp { op: None, tried, .. } = &self.stage else { return };
         let Some(lease) = self.lease.as_ref().filter(|lease| !lease.is_renewing()) else { return };
@@ -114,18 +117,18 @@ impl Machine {
 
     pub(super) fn given_up(&mut self, result: &Result<Revision, CasError>) {
         match (&mut self.stage, result) {
-            // An earlier heartbeat landed: the watch tells at which revision.
+            // An earlier heartbeat landed. The watch will deliver its revision.
             (Stage::GivingUp { op, .. }, Err(CasError::Conflict)) => *op = None,
             _ => self.finish_now(),
         }
     }
 
-    /// Whether this node gives up its lease: nothing here is its own any more, and the service is told nothing.
+    /// Whether this node is giving up its lease. It then owns nothing, and the service is not notified.
     pub(super) fn is_giving_up(&self) -> bool {
         matches!(self.stage, Stage::GivingUp { .. })
     }
 
-    /// A courtesy for people who look at the members; nobody decides by it.
+    /// Marks the member record as left. This is only for operators; no decision depends on it.
     fn say_left(&mut self, incarnation: Incarnation) {
         let Some(seen) = self.view.members.get(&self.who.node) else { return };
         if seen.record.incarnation == incarnation {
@@ -134,7 +137,7 @@ impl Machine {
         }
     }
 
-    /// Not a node of the ring any more: nothing may act, and the service is told.
+    /// Handles the loss of membership: closes the gate and notifies the service.
     pub(super) fn lose(&mut self, outcome: Outcome, reason: String) {
         self.out.push(Action::CloseGate);
         self.emit(Event::LeaseLost { reason });
@@ -145,7 +148,7 @@ impl Machine {
     }
 
     pub(super) fn store_reset(&mut self, reason: String) {
-        // While its service is told of an eviction: the life after this one is of another generation all the same.
+        // The service is still being notified of an eviction, but the next incarnation must join a new generation.
         if let Stage::Losing { outcome, .. } = &mut self.stage
             && *outcome == Outcome::Evicted
         {
@@ -159,7 +162,7 @@ impl Machine {
         }
     }
 
-    /// In `Losing`: ends when the service has been told of every loss.
+    /// In `Losing`, ends the incarnation once the service has been notified of every lost partition.
     pub(super) fn losses_told(&mut self) {
         if matches!(self.stage, Stage::Losing { .. }) {
             self.finish_now();
@@ -170,7 +173,7 @@ impl Machine {
         match std::mem::replace(&mut self.stage, Stage::Over) {
             Stage::GivingUp { outcome, .. } => self.finish(outcome),
             Stage::Losing { outcome, until } => {
-                // A hook that still runs at its limit makes this process unfit to own anything again.
+                // A hook still running at its limit makes this process unsafe to own partitions again.
                 let hung = self.now >= until;
                 self.finish(if hung { Outcome::HookHung } else { outcome });
             }

@@ -1,4 +1,7 @@
-//! This node's own life: getting its lease, renewing it, announcing itself.
+//! The lifecycle of this node's incarnation: acquiring and renewing its lease, and publishing its member record.
+//!
+//! `Stage` lists the states; start at `Machine::advance_life`. The right to act is always measured from when a lease
+//! write was sent, never from its acknowledgement.
 
 use std::time::Duration;
 
@@ -8,42 +11,42 @@ use crate::ring::lease::OwnLease;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, Incarnation, NodeId, Time};
 
-/// How many renewals of somebody else's lease of this name are taken as proof that it is live. One may have been on
-/// its way when its holder died.
+/// Renewals by another holder of this node's name that prove it alive. One is not enough: it may have been in flight
+/// when the holder died.
 const LIVE_AFTER_BEATS: u32 = 2;
 
-/// Where this incarnation stands.
+/// The lifecycle stage of this incarnation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Stage {
-    /// Lets the gates of a former generation close before it takes a lease.
+    /// Waiting for the previous generation's gates to close before taking a lease.
     HoldingOff { until: Time },
-    /// Waits for what the store says of its name, or for another holder's lease to run out.
+    /// Waiting to read the lease of this node's name, or for another holder's lease to expire.
     Seeking { beats: u32, announced: bool },
-    /// Creating its lease.
+    /// Creating the lease.
     Acquiring(Acquisition),
-    /// Holds its lease, suspended or not.
+    /// Holding the lease, possibly suspended.
     Running,
-    /// Owns nothing, lets go of its subscriptions, still forwards.
+    /// Drained and releasing subscriptions, but still forwarding requests.
     Lingering { since: Time, let_go: bool },
-    /// Giving its lease up. `tried` is the revision at which that was last written.
+    /// Giving up the lease. `tried` is the expected revision of the last attempt.
     GivingUp { op: Option<OpId>, tried: Revision, outcome: Outcome, until: Time },
-    /// Evicted or reset: telling the service.
+    /// Evicted or reset, and notifying the service.
     Losing { outcome: Outcome, until: Time },
-    /// Over.
+    /// The incarnation has ended.
     Over,
 }
 
-/// The creation of this node's lease, on its way.
+/// An attempt to create this node's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Acquisition {
     op: Option<OpId>,
     expected: Revision,
     incarnation: Incarnation,
-    /// Several may have been sent; which of them landed is not always known.
+    /// The write may be sent several times, and it is not always known which attempt landed.
     first_sent: Time,
     last_sent: Time,
     unsettled: bool,
-    /// Nothing of it landed: what was seen of this name is not the newest.
+    /// No attempt landed: the view of this name's lease is stale.
     refused: bool,
     retry_at: Time,
 }
@@ -53,12 +56,12 @@ impl Machine {
         self.view.leases.get(&self.who.node).map(|seen| seen.record.incarnation)
     }
 
-    /// The record of this node's own name changed.
+    /// Handles a change to the lease of this node's name. `before` is the previous holder.
     pub(super) fn own_lease_changed(&mut self, before: Option<Incarnation>) {
         let Some(seen) = self.view.leases.get(&self.who.node) else { return };
         let (holder, state, revision) = (seen.record.incarnation, seen.record.state, seen.revision);
         match &mut self.stage {
-            // A first sight says nothing; only renewals of what was seen before do.
+            // Seeing a lease for the first time proves nothing; only renewals count.
             Stage::Seeking { beats, .. } if before == Some(holder) && state == LeaseState::Live => *beats += 1,
             Stage::Running | Stage::Lingering { .. } => {
                 let Some(lease) = &mut self.lease else { return };
@@ -70,7 +73,7 @@ impl Machine {
                         "evicted: other nodes saw no heartbeat from this node for a full lease".to_owned(),
                     );
                 } else if holder == lease.incarnation || !guard::holds(Guard::OwnIncarnation) {
-                    // A renewal that timed out and landed all the same: the next one goes on from there.
+                    // A renewal may have timed out but landed. The next one must expect its revision.
                     lease.revision = lease.revision.max(revision);
                 }
             }
@@ -111,21 +114,23 @@ impl Machine {
         }
     }
 
-    /// Whether nobody can act any more by the generation before: there was none, or a plan of this one was written, by
-    /// somebody who held off before it took its lease. Who finds `meta` without such a plan may come right after it was
-    /// written, and a node that has not heard of it may act for 3/4 of a lease.
+    /// Whether no node can still act under the previous generation: there was none, or this generation has a plan,
+    /// whose author held off before taking its lease.
+    ///
+    /// `meta` alone is not enough. It may have only just been written, and a node that has not seen it can act for 3/4
+    /// of a lease.
     fn is_generation_under_way(&self) -> bool {
         !self.who.generation.has_former() || self.plan_is_current() || !guard::holds(Guard::HoldOff)
     }
 
-    /// Takes the lease of this name, unless somebody else may still hold it.
+    /// Acquires the lease of this node's name, unless another process may still hold it.
     fn seek(&mut self) {
         let Some(seen) = self.view.leases.get(&self.who.node).cloned() else {
             return self.acquire(Revision::NONE, self.first_start());
         };
         let mut start = seen.record.incarnation.start + u64::from(guard::holds(Guard::StartGrows));
         if self.who.generation.has_former() {
-            // Later ones may have been lost as the store went back.
+            // A store rollback may have lost later start numbers.
             start = start.max(self.first_start());
         }
         if seen.record.state != LeaseState::Live {
@@ -137,7 +142,7 @@ impl Machine {
             let holder = NodeId { node: self.who.node.clone(), incarnation: seen.record.incarnation };
             return self.finish(Outcome::NameLive { holder });
         }
-        // While cut off nothing would be seen of a holder that renews it; after that, a full lease is observed anew.
+        // Renewals cannot be seen while disconnected. After a reconnect, a full lease is observed again.
         let observed = self.now >= expires_at && self.disconnected_at.is_none();
         if observed || !guard::holds(Guard::NameObserved) {
             return self.acquire(seen.revision, start);
@@ -147,9 +152,11 @@ impl Machine {
         }
     }
 
-    /// The start number of a name without a lease: above that of any life whose lease was removed, for each is at most the revision
-    /// at which it was written; and above all of the generations before, whose revisions count no more. In the first one nothing
-    /// was removed yet where there is no plan.
+    /// The start number for a name that has no lease.
+    ///
+    /// It exceeds that of any incarnation whose lease was deleted, because a start number is at most the revision at
+    /// which it was written. It also exceeds those of earlier generations, whose revisions are not comparable. In a
+    /// first generation without a plan, nothing has been deleted yet.
     fn first_start(&self) -> u64 {
         let generation = self.who.generation;
         if !guard::holds(Guard::StartGrows) || (self.view.plan.is_none() && !generation.has_former()) {
@@ -194,7 +201,7 @@ impl Machine {
         });
     }
 
-    /// Outcome of a write to this node's own lease, if `op` is one.
+    /// Handles the result of a write to this node's lease. Returns whether `op` was such a write.
     pub(super) fn life_cas_done(&mut self, op: OpId, result: &Result<Revision, CasError>) -> bool {
         match &self.stage {
             Stage::Acquiring(acquisition) if acquisition.op == Some(op) => self.acquired(result),
@@ -225,23 +232,23 @@ impl Machine {
                 let (incarnation, sent) = (acquisition.incarnation, acquisition.last_sent);
                 self.hold(incarnation, *revision, sent);
             }
-            // The watch will tell what there is; asked again at once the store would refuse again, until then.
+            // Wait for the watch to deliver the current lease; an immediate retry would conflict again.
             Err(CasError::Conflict) if !acquisition.unsettled => {
                 (acquisition.refused, acquisition.retry_at) = (true, retry_at);
             }
-            // One sent before may have landed, as the watch will tell; or it was lost, and a change of the store's leader
-            // refused this one: the same write again settles that.
+            // An earlier attempt may have landed, which the watch will show. Or it was lost, and a store leader change
+            // rejected this one; repeating the write settles that.
             Err(CasError::Conflict) => acquisition.retry_at = retry_at,
             Err(error) => {
-                // It may still land: the same write again settles it, or the watch does.
+                // The write may still land. A retry or the watch settles it.
                 acquisition.unsettled |= matches!(error, CasError::Unknown(_));
                 acquisition.retry_at = retry_at;
             }
         }
     }
 
-    /// When to try again what was sent at `sent`: at once after a time-out, which was pause enough, else after a little
-    /// while. That nobody answers may be told at once too, and while JetStream elects a leader it is.
+    /// When to retry a write sent at `sent`: immediately after a timeout, otherwise after a short pause. An unknown
+    /// outcome can also be reported at once, as during a JetStream leader election, so the pause is a minimum.
     fn after_failure(&self, sent: Time, result: &Result<Revision, CasError>) -> Time {
         let pause = self.timing.beat() / 4;
         match result {
@@ -250,7 +257,7 @@ impl Machine {
         }
     }
 
-    /// A creation without an answer is settled by a later revision of the key, or sent again.
+    /// Settles an unacknowledged lease creation from a later revision of the key, or resends it.
     fn advance_acquisition(&mut self) {
         let Stage::Acquiring(acquisition) = &mut self.stage else { return };
         if acquisition.op.is_some() {
@@ -259,7 +266,7 @@ impl Machine {
         let later = self.view.leases.get(&self.who.node).filter(|seen| seen.revision > acquisition.expected);
         if let Some(seen) = later {
             let mine = seen.record.incarnation == acquisition.incarnation && seen.record.state == LeaseState::Live;
-            // Any of those sent may be the one that landed: what counts is when the first was sent.
+            // Any attempt may be the one that landed, so time the lease from the first.
             let (incarnation, revision, sent) = (acquisition.incarnation, seen.revision, acquisition.first_sent);
             return match mine {
                 true => self.hold(incarnation, revision, sent),
@@ -291,12 +298,12 @@ impl Machine {
         self.stage = Stage::Running;
         self.observer.restart(self.now);
         self.emit(Event::LeaseAcquired { incarnation });
-        // The watch may have been ahead of the acknowledgement: whoever was stopped in between was evicted meanwhile.
+        // The watch may be ahead of the acknowledgement: a node that was paused in between may already be evicted.
         self.own_lease_changed(Some(incarnation));
     }
 
-    /// Renews the lease. Nothing is renewed while the data connection has been down for half a lease: a node that
-    /// cannot be reached must not keep what it owns.
+    /// Renews the lease when due. Renewals stop once the data connection has been down for half a lease, because an
+    /// unreachable node must not keep its partitions.
     fn beat_if_due(&mut self) {
         let cut_off = self.disconnected_at.is_some_and(|at| self.now.since(at) >= self.timing.lease / 2);
         let (now, beat) = (self.now, self.timing.beat());
@@ -322,14 +329,15 @@ impl Machine {
                 let gap = lease.acked(*revision, sent, self.now);
                 let until = lease.act_until(&self.timing);
                 if gap > self.timing.lease / 3 && guard::holds(Guard::ObserverGap) {
-                    // They come back one after the other, this one perhaps first.
+                    // After an outage, nodes recover one by one and this one may be first. Allow the others extra time.
                     self.observer.restart(self.now + gap.min(self.timing.lease));
                 }
                 self.out.push(Action::OpenGate(until));
                 self.notice_resumption();
             }
-            // A conflict is settled by what is seen of this node's own lease, in the watch or looked up because of it: an
-            // earlier renewal landed late, or it was evicted. What was never sent is no reason to hurry: it fails as fast as it is tried.
+            // A conflict means that an earlier renewal landed late or that this node was evicted; the watch, or the
+            // lookup that the conflict triggers, shows which. A write that was never sent fails instantly, so pause
+            // before retrying.
             Err(_) => lease.postpone(retry_at),
         }
     }
@@ -361,7 +369,7 @@ impl Machine {
         }
     }
 
-    /// Writes this node's member record where it is not what it should be.
+    /// Writes this node's member record if it is out of date.
     pub(super) fn announce(&mut self) {
         let known = self.view.members.get(&self.who.node);
         if known.is_some_and(|seen| self.is_as_it_should_be(&seen.record)) || self.member_op.is_some() {
@@ -371,13 +379,14 @@ impl Machine {
             return;
         }
         let Some(wanted) = self.member_record() else { return };
-        // A record may have been removed since it was seen (a clean-up): what is refused at its revision is tried as new.
+        // Clean-up may have deleted the record since it was seen. After a conflict at its revision, try creating it.
         let seen_at = known.map_or(Revision::NONE, |seen| seen.revision);
         let expected = if self.member_refused_at == Some(seen_at) { Revision::NONE } else { seen_at };
         self.write_member(expected, wanted);
     }
 
-    /// The member record was not written: the next try is at the other of the two revisions it may have.
+    /// Handles a failed write of the member record. After conflicts, attempts alternate between updating and creating
+    /// it.
     pub(super) fn member_refused(&mut self, error: &CasError) {
         self.member_retry_at = self.now + self.timing.beat();
         if *error == CasError::Conflict {
@@ -413,12 +422,12 @@ impl Machine {
         u64::try_from(returns.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Whether this node leaves with its copies, for its next process.
+    /// Whether this node is draining with its replicas retained for its next process.
     pub(super) fn comes_back(&self) -> bool {
         self.who.replicates && self.is_draining() && self.return_ms() > 0
     }
 
-    /// Whether it is what [`Machine::member_record`] answers: asked at each step.
+    /// Whether `known` equals [`Machine::member_record`]. Called on every step, so it does not allocate.
     fn is_as_it_should_be(&self, known: &Member) -> bool {
         let Member { incarnation, since, state, zone, weight, http, version, excluded, replicates, return_ms } = known;
         let who = &self.who;

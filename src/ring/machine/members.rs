@@ -1,7 +1,7 @@
-//! Who is planned for: live members, by their own records and leases.
+//! Selects the members of the next plan from their member records and leases.
 //!
-//! In: the view. Out: members for the next plan, oldest first. Newcomers wait a little for others. A member of the plan of which
-//! nothing is seen is kept for a lease: absence proves nothing, and leases and plans come by different watches.
+//! Joining nodes are debounced. A planned member whose lease has not been seen is retained for one lease duration:
+//! absence proves nothing, because leases and plans arrive through different watches.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use crate::coord::{LeaseState, Member, MemberState, PlanMember};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName, Time};
 
-/// Who is there, and what it says of itself.
+/// A live node's name and member record.
 pub(super) type Live<'a> = (&'a NodeName, &'a Member);
 
-/// Whether the plan would know it as this: [`PlanMember::announced`], without making one.
+/// Whether `known` equals [`PlanMember::announced`] for this member, without allocating.
 pub(super) fn is_known_as(known: &PlanMember, (node, member): Live<'_>) -> bool {
     let PlanMember { id, since, draining, zone, weight, excluded, replicates, return_ms } = known;
     (&id.node, id.incarnation, *since) == (node, member.incarnation, member.since)
@@ -23,14 +23,14 @@ pub(super) fn is_known_as(known: &PlanMember, (node, member): Live<'_>) -> bool 
 }
 
 impl Machine {
-    /// Notes since when newcomers, and leases not seen yet, are waited for.
+    /// Updates the timers for joining nodes and for leases not yet seen.
     pub(super) fn await_members(&mut self) {
         self.coordination.awaited = self.awaited();
         self.coordination.newcomers = self.newcomers();
     }
 
-    /// Live members, oldest first. Newcomers count once they were seen for the debounce, so that nodes that start together
-    /// are planned together.
+    /// Live members, oldest first. Joining nodes are included only after the debounce, so that nodes that start
+    /// together are planned together.
     pub(super) fn live_members(&self) -> Vec<Live<'_>> {
         let waits = self.waits_for_newcomers();
         let mut live: Vec<Live<'_>> = self.announced().filter(|live| !waits || self.is_in_the_plan(*live)).collect();
@@ -51,7 +51,7 @@ impl Machine {
         self.view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation)
     }
 
-    /// Whether it holds its lease, as far as is known here.
+    /// Whether the member holds its lease, or its lease is still awaited.
     fn is_live(&self, (node, member): Live<'_>) -> bool {
         let is_it = |id: &NodeId| id.node == *node && id.incarnation == member.incarnation;
         let awaited = || self.coordination.awaited.iter().find(|(id, _)| is_it(id));
@@ -64,7 +64,8 @@ impl Machine {
         lease.is_some_and(|lease| lease.state == LeaseState::Live && lease.incarnation == incarnation)
     }
 
-    /// Of whom the plan of this generation knows, and nothing else does yet, and since when. Its author saw their leases.
+    /// Members of this generation's plan whose leases this node has not seen, and since when. The plan's author did see
+    /// them.
     fn awaited(&self) -> BTreeMap<NodeId, Time> {
         let current = self.plan_is_current() && guard::holds(Guard::AbsentLease);
         let unseen = self.plan_members().filter(|id| current && !self.holds_lease(&id.node, id.incarnation));
@@ -73,7 +74,7 @@ impl Machine {
         unseen.map(|id| (id.clone(), since(id))).collect()
     }
 
-    /// A lease that somebody removed is never seen.
+    /// The wait is bounded, because a deleted lease never appears.
     fn awaited_until(&self, since: Time) -> Time {
         self.observer.judged_from(since) + self.timing.lease
     }
@@ -88,7 +89,7 @@ impl Machine {
         newcomers
     }
 
-    /// Every further newcomer extends the wait a little, up to four times the debounce.
+    /// Whether the join debounce is running. Each further joining node extends it, up to four times its length.
     fn waits_for_newcomers(&self) -> bool {
         let newcomers = &self.coordination.newcomers;
         let (first, last) = (newcomers.values().min().copied(), newcomers.values().max().copied());
@@ -96,7 +97,7 @@ impl Machine {
         first.zip(last).is_some_and(|(first, last)| self.now < (last + debounce).min(first + debounce * 4))
     }
 
-    /// When to look again at who is planned for.
+    /// The deadlines at which the selection may change.
     pub(super) fn member_wakes(&self) -> impl Iterator<Item = Time> + '_ {
         let debounce = self.timing.join_debounce;
         let newcomers = self.coordination.newcomers.values();

@@ -1,12 +1,16 @@
-//! The ring's rules as a pure state machine: one per incarnation of a node.
+//! The ring protocol as a pure state machine, one per incarnation of a node.
 //!
-//! `step(now, input) -> actions`, and [`Machine::next_wake`] says when to call it again at the latest. No I/O, no clock,
-//! no randomness. Every step applies its input, then brings everything towards the plan that can be: the machine is
-//! level-triggered, as controllers are, so that an input lost or repeated changes nothing but the time it takes.
+//! `step(now, input)` returns actions, and [`Machine::next_wake`] gives the deadline for the next call. There is no
+//! I/O, clock or randomness. Each step applies its input and then reconciles towards the plan. The machine is
+//! level-triggered, so a lost or repeated input affects only timing. Start at `Machine::advance`.
 //!
-//! `life` is this node's lease from first sight on, `leaving` how it ends, `coordinate` judging others and planning, `rows` what is planned,
-//! `away` whose places are kept, `stale` whose records can go, `former` when a new generation may begin, `restore` what it gets back of the one before,
-//! `partition` and `moves` the phases of each partition here, `copies` its set of replicas, `recovery` taking it over.
+//! - `life`, `leaving`: acquiring and renewing this node's lease, and ending the incarnation.
+//! - `coordinate`, `members`, `rows`: failure detection and planning.
+//! - `away`: reserved replica assignments of offline nodes.
+//! - `stale`: clean-up of departed nodes' records.
+//! - `former`, `restore`: starting a new generation after metadata loss.
+//! - `partition`, `moves`, `hooks`, `slots`: each partition's phases on this node.
+//! - `copies`, `recovery`: the in-sync set, and takeover.
 
 mod away;
 mod coordinate;
@@ -50,7 +54,7 @@ use restore::Restoring;
 use slots::Slots;
 pub(crate) use stale::Stale;
 
-/// What bringing a partition towards the plan depends on beside the partition itself: where it changes, all are looked at.
+/// Node-wide state that reconciliation depends on. When it changes, every partition is reconciled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Footing {
     plan: Option<Revision>,
@@ -58,14 +62,15 @@ struct Footing {
     draining: bool,
 }
 
-/// What the lease allows. It changes with each late heartbeat: only those are looked at for which it matters.
+/// What the lease currently permits. This changes with every late heartbeat, so only the affected partitions are
+/// reconciled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Allowed {
     to_act: bool,
     to_claim: bool,
 }
 
-/// The next of many moments to wake at.
+/// Collects deadlines and keeps the earliest one in the future.
 struct Wakes {
     now: Time,
     next: Option<Time>,
@@ -77,7 +82,7 @@ impl Extend<Time> for Wakes {
     }
 }
 
-/// One incarnation of a node.
+/// The ring state machine of one incarnation of a node.
 #[derive(Debug, Clone)]
 pub struct Machine {
     who: Identity,
@@ -95,7 +100,7 @@ pub struct Machine {
     leaving_because: Option<String>,
     member_op: Option<(OpId, Member)>,
     member_retry_at: Time,
-    /// The revision of the member record at which the last write of it was refused.
+    /// The expected revision of the last member record write that conflicted.
     member_refused_at: Option<Revision>,
     observer: Observer,
     coordination: Coordination,
@@ -105,13 +110,13 @@ pub struct Machine {
     restoring: Restoring,
     former_told: bool,
     last_op: u64,
-    /// How far the store was when it was last looked at.
+    /// The highest store revision seen.
     reached: Revision,
     out: Vec<Action>,
 }
 
 impl Machine {
-    /// A node that has done nothing yet.
+    /// Creates the machine for a node that is starting.
     pub fn new(who: Identity, timing: Timing, now: Time) -> Self {
         let slots = Slots::new(who.partitions);
         let stage = Stage::HoldingOff { until: now + timing.lease };
@@ -145,17 +150,18 @@ impl Machine {
         }
     }
 
-    /// The scope to watch leases in at the start.
+    /// The initial scope of the lease watch.
     pub fn first_scope(&self) -> WatchScope {
         WatchScope::Leases(vec![self.who.node.clone()])
     }
 
-    /// The store has come so far: told before what was seen of it.
+    /// Records the store's revision. Call this before passing in the records read at that revision.
     pub(crate) fn store_reached(&mut self, revision: Revision) {
         self.reached = self.reached.max(revision);
     }
 
-    /// Takes in what happened and answers what to do, in order.
+    /// Applies an input and returns the actions to execute, in order. Inputs are ignored once the incarnation has
+    /// ended.
     pub fn step(&mut self, now: Time, input: Input) -> Vec<Action> {
         self.now = self.now.max(now);
         if self.stage != Stage::Over {
@@ -260,7 +266,7 @@ impl Machine {
         self.out.push(Action::Route { partition, owner });
     }
 
-    /// Brings everything towards the plan that can be brought.
+    /// Advances the lifecycle, coordination and every partition that needs reconciling.
     fn advance(&mut self) {
         if !matches!(self.stage, Stage::Losing { .. } | Stage::GivingUp { .. }) {
             self.restore();
@@ -281,7 +287,7 @@ impl Machine {
         while let Some(partition) = self.slots.next_touched(looked_at.last().copied(), self.timing.parallel_moves) {
             self.reconcile(partition);
             looked_at.push(partition);
-            // A hook that met its limit ends it all.
+            // A hook that reached its time limit ends the incarnation.
             if !self.takes_part() {
                 return;
             }
@@ -297,7 +303,8 @@ impl Machine {
         }
         if let Some((_, member)) = self.member_op.take_if(|(known, _)| *known == op) {
             match result {
-                // The acknowledgement may be ahead of the watch: without this it would be written again.
+                // The acknowledgement may arrive before the watch update. Without this, the record would be written
+                // again.
                 Ok(revision) => {
                     _ = self.view.apply(Key::Member(self.who.node.clone()), revision, Record::Member(member))
                 }
@@ -308,7 +315,7 @@ impl Machine {
         self.partition_cas_done(op, &result);
     }
 
-    /// When to call [`Machine::step`] again at the latest, whatever else happens.
+    /// The latest time at which to call [`Machine::step`] again, even without new input.
     pub fn next_wake(&self) -> Option<Time> {
         let mut wakes = Wakes { now: self.now, next: None };
         self.life_wakes(&mut wakes);
@@ -327,7 +334,7 @@ impl Machine {
         self.out.push(Action::Emit(event));
     }
 
-    /// This node in this incarnation; `None` before it has its lease.
+    /// The ID of this incarnation, or `None` before it has its lease.
     pub fn id(&self) -> Option<NodeId> {
         let lease = self.lease.as_ref()?;
         Some(NodeId { node: self.who.node.clone(), incarnation: lease.incarnation })
@@ -338,7 +345,7 @@ impl Machine {
         self.lease.as_ref().map(OwnLease::acked_at)
     }
 
-    /// The `id` of this life, and how often it has renewed its lease.
+    /// This incarnation's UUID and its number of lease renewals.
     pub(crate) fn renewals(&self) -> Option<(uuid::Uuid, u64)> {
         self.lease.as_ref().map(|lease| (lease.incarnation.id, lease.beat))
     }
@@ -351,18 +358,18 @@ impl Machine {
         matches!(self.stage, Stage::Running | Stage::Lingering { .. })
     }
 
-    /// Whether this node may act now: it holds its lease, and three quarters of it are not over.
+    /// Whether this node may act now: it holds its lease, and less than three quarters of it have elapsed.
     fn may_act(&self) -> bool {
         self.takes_part() && self.lease.as_ref().is_some_and(|lease| self.now < lease.act_until(&self.timing))
     }
 
-    /// Whether half a lease is left to act in: asked for before anything is claimed.
+    /// Whether this node may act for at least half a lease more, which is required before making a claim.
     fn may_claim(&self) -> bool {
         let half = if guard::holds(Guard::HalfLeaseToClaim) { self.timing.lease / 2 } else { Duration::ZERO };
         self.may_act() && self.lease.as_ref().is_some_and(|lease| self.now + half <= lease.act_until(&self.timing))
     }
 
-    /// Partitions are looked at again for which something beside them has changed.
+    /// Marks for reconciliation the partitions affected by a change in node-wide state.
     fn touch_concerned(&mut self) {
         let plan = self.view.plan.as_ref().map(|plan| plan.revision);
         let footing = Footing { plan, takes_part: self.takes_part(), draining: self.is_draining() };
@@ -387,7 +394,7 @@ impl Machine {
         self.slots.set_phase(partition, phase);
     }
 
-    /// The plan's owner-to-be, where the plan is of this generation and knows it by its incarnation.
+    /// The incarnation that the plan names as the partition's owner, if it is a member of the plan.
     fn planned(&self, partition: PartitionId) -> Option<NodeId> {
         let name = self.view.planned_owner(partition)?;
         self.view.plan_member(name).cloned()

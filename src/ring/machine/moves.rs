@@ -1,7 +1,9 @@
-//! Planned moves, both sides: park, finish what runs, release, hand the state over, offer; and the target's claim.
+//! Both sides of a handoff. The owner parks requests, waits for running ones, calls `on_release`, transfers the state
+//! and sends an offer. The target then claims the partition.
 //!
-//! The owner never reopens an epoch it has offered: it abandons a switch only by claiming the next epoch at the same
-//! revision, so that either it or the target wins. Whatever happens, the claim in the store says who.
+//! The owner never reopens an epoch that it has offered. It abandons such a handoff only by claiming the next epoch at
+//! the same revision as the target, so that only one of them wins. The claim in the store decides. Start at
+//! `Machine::consider_move`.
 
 use super::partition::{Bid, Hook, Phase};
 use super::{Action, Event, Machine, OpId};
@@ -12,23 +14,23 @@ use crate::service::Release;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
-/// How far a move is.
+/// The current step of a handoff.
 #[derive(Debug, Clone, Hash)]
 pub(super) enum Step {
-    /// New requests are parked, those running finish; idle once none runs.
+    /// New requests are parked while running ones finish. `idle` is set once none is running.
     Parking { idle: bool },
-    /// `on_release(Handoff)` runs.
+    /// `on_release(Handoff)` is running.
     Releasing { hook: Hook },
     /// The state is streamed to the target.
     Transferring,
-    /// The target may claim: this epoch is given away.
+    /// The target may claim the partition, so this epoch is never served again.
     Offering,
 }
 
-/// A move away from this node.
+/// An outgoing handoff.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct Move {
-    /// The target; `None` gives the partition back to nobody (the last node leaves).
+    /// The target, or `None` if the last node is leaving and releases the partition.
     pub(super) to: Option<NodeId>,
     pub(super) epoch: Epoch,
     pub(super) revision: Revision,
@@ -36,12 +38,12 @@ pub(super) struct Move {
     pub(super) started: Time,
     pub(super) deadline: Time,
     pub(super) bytes: u64,
-    /// The target is one of those that have a copy: nothing is sent.
+    /// The target is an in-sync replica, so no state is sent.
     pub(super) in_sync: bool,
 }
 
 impl Machine {
-    /// Begins a move where the plan wants the partition elsewhere.
+    /// Starts a handoff if the plan assigns the partition to another node.
     pub(super) fn consider_move(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) {
         if !self.plan_is_current() || !self.may_act() || self.now < self.slot(partition).move_retry_at {
             return;
@@ -53,11 +55,11 @@ impl Machine {
         let to = match self.planned(partition) {
             Some(target) if self.is_me(&target) => return,
             Some(target) if self.is_live_target(&target) => Some(target),
-            // Only a node that leaves gives back what nobody is planned for, and nobody is left to take.
+            // Release a partition without a successor only when draining and no remaining member could take it.
             None if row_is_empty && self.is_draining() && !self.somebody_stays(partition) => None,
             _ => return,
         };
-        // Where copies are kept the target is one of those that have one, or becomes it first.
+        // With replication, the target must first join the in-sync set.
         if self.is_replicating() && to.as_ref().is_some_and(|target| !self.is_member(partition, target)) {
             return;
         }
@@ -76,8 +78,9 @@ impl Machine {
         self.set_phase(partition, Phase::Moving(moving));
     }
 
-    /// Whether a member that does not leave could own the partition, though the plan gives it to nobody: it was silent when
-    /// the plan was made, as all are right after NATS was away. It is planned for again, or it is evicted.
+    /// Whether a non-draining member could own the partition although the plan assigns it to no node. That happens if
+    /// the member was silent at planning time, as all are just after a NATS outage. It will be either planned again or
+    /// evicted.
     fn somebody_stays(&self, partition: PartitionId) -> bool {
         let members = self.view.plan.iter().flat_map(|plan| &plan.record.members);
         members
@@ -85,8 +88,8 @@ impl Machine {
             .any(|member| !member.excluded.contains(&partition))
     }
 
-    /// Whether the plan leaves things where they are and was made before this node had the partition: it lands here from
-    /// a move that was under way, and the next plan will leave it here.
+    /// Whether the partition arrived after a plan that leaves partitions in place (paused or cordoned). It came by a
+    /// handoff that was already in flight, and the next plan will leave it here.
     fn stays_for_now(&self, partition: PartitionId, revision: Revision) -> bool {
         let Some(plan) = &self.view.plan else { return false };
         let config = &plan.record.config;
@@ -103,7 +106,7 @@ impl Machine {
         }
     }
 
-    /// Nothing runs any more for the parked partition.
+    /// Records that no request is still executing for the parked partition.
     pub(super) fn idle(&mut self, partition: PartitionId, parked_epoch: Epoch) {
         let Some(moving) = self.moving(partition) else { return };
         if moving.epoch == parked_epoch
@@ -113,7 +116,7 @@ impl Machine {
         }
     }
 
-    /// Tells the service to flush as the owner: only while this node is known to be that.
+    /// Calls `on_release` so that the service can flush as the owner. Deferred while this node is suspended.
     fn begin_release(&mut self, partition: PartitionId, epoch: Epoch) {
         if !self.may_act() && guard::holds(Guard::NoHookWhileSuspended) {
             return;
@@ -126,7 +129,7 @@ impl Machine {
         self.out.push(Action::OnRelease { op: hook.op, grants: vec![(partition, epoch)], why: Release::Handoff });
     }
 
-    /// `on_release(Handoff)` is done (an error was reported; the handoff goes on).
+    /// Continues the handoff after `on_release(Handoff)` returns, even with an error, which has already been reported.
     pub(super) fn move_released(&mut self, partition: PartitionId) {
         let now = self.now;
         let Some(moving) = self.moving(partition) else { return };
@@ -137,7 +140,8 @@ impl Machine {
         let (to, epoch, revision, in_sync) = (moving.to.clone(), moving.epoch, moving.revision, moving.in_sync);
         match to {
             Some(to) => self.out.push(Action::Transfer { partition, epoch, to, in_sync }),
-            // All leave, to come back with their copies: who is back first is to have everything.
+            // All nodes are leaving and will return with their replicas. Flush to all of them, so that whichever
+            // returns first has every write.
             None if self.comes_back() => {
                 let Some(to) = self.id() else { return };
                 self.out.push(Action::Transfer { partition, epoch, to, in_sync: true });
@@ -146,7 +150,7 @@ impl Machine {
         }
     }
 
-    /// The state is with the target: offer. From here on this epoch is never served here again.
+    /// Handles the result of the transfer. On success, sends the offer; this epoch is never served here again.
     pub(super) fn transferred(&mut self, partition: PartitionId, epoch: Epoch, result: Result<u64, String>) {
         let from = self.id();
         let set = self.own_set(partition).to_vec();
@@ -184,7 +188,8 @@ impl Machine {
         }
     }
 
-    /// Requests pile up: the move is given up; where `on_release` runs, as soon as it is done.
+    /// Abandons the handoff because parked requests are piling up. If `on_release` is running, that happens when it
+    /// returns.
     pub(super) fn pressure(&mut self, partition: PartitionId) {
         let now = self.now;
         if let Some(moving) = self.moving(partition) {
@@ -193,7 +198,7 @@ impl Machine {
         }
     }
 
-    /// A member that does not answer would hold the move up: given up, unless all have everything already.
+    /// Abandons a handoff that an unresponsive member would stall, unless the offer has already been sent.
     pub(super) fn move_held_up(&mut self, partition: PartitionId, by: &NodeId) {
         let now = self.now;
         if let Some(moving) = self.moving(partition)
@@ -210,7 +215,7 @@ impl Machine {
         let claim = self.view.claims.get(&partition);
         if claim.is_some_and(|seen| seen.revision > moving.revision) {
             let moving = moving.clone();
-            // Whoever took it before it was offered took it over: this node was evicted and does not know it yet.
+            // A newer claim before the offer is a takeover: this node was evicted and does not know it yet.
             return match moving.step {
                 Step::Offering => self.handed_over(partition, moving),
                 _ => self.lose_partition(partition),
@@ -226,10 +231,10 @@ impl Machine {
         }
     }
 
-    /// Gives the move up. Before `on_release` the partition is simply served on; after it, only under a new epoch.
+    /// Abandons the handoff. Before `on_release`, serving resumes at the same epoch; after it, only at a new one.
     fn abandon(&mut self, partition: PartitionId, reason: String) {
         let Phase::Moving(moving) = self.slot(partition).phase.clone() else { return };
-        // A hook that runs is waited for: calls for one partition never overlap.
+        // Wait for the running hook, because calls for one partition must not overlap.
         if matches!(moving.step, Step::Releasing { .. }) {
             return;
         }
@@ -253,7 +258,8 @@ impl Machine {
         }
     }
 
-    /// The claim is somebody else's: forward what was parked, and let go.
+    /// Completes the handoff once another node holds the claim: forwards the parked requests and releases the
+    /// partition.
     pub(super) fn handed_over(&mut self, partition: PartitionId, moving: Move) {
         self.slots[partition.index()].move_failures = 0;
         self.emit(Event::Released { partition, epoch: moving.epoch, why: Release::Handoff });
@@ -264,11 +270,11 @@ impl Machine {
         self.step_aside(partition);
     }
 
-    /// In the middle of a move this node lost everything: tells whether the service is still to be told.
+    /// Handles losing the partition during a handoff. Returns its grant if `on_release` still has to be called.
     pub(super) fn lose_move(&mut self, partition: PartitionId, moving: Move) -> Option<(PartitionId, Epoch)> {
         match moving.step {
             Step::Parking { .. } => Some((partition, moving.epoch)),
-            // `on_release(Handoff)` runs: it was told, and is waited for.
+            // `on_release(Handoff)` is running, so the service already knows. Wait for it.
             Step::Releasing { hook } => {
                 self.set_phase(partition, Phase::Losing { hook });
                 None
@@ -280,13 +286,14 @@ impl Machine {
         }
     }
 
-    /// A peer offers a partition whose state is here: claim it, if this node is free to.
+    /// Handles a peer's offer of a partition whose state has arrived, and claims it if this node can.
     pub(super) fn offered(&mut self, op: OpId, offer: &Offer) {
         let result = self.may_accept(offer);
         let accepted = result.is_ok();
         self.out.push(Action::AnswerOffer { op, result });
         if accepted {
-            // An offer may come ahead of the plan that it follows: by the older one, the partition would go straight back.
+            // An offer may arrive before the plan that caused it. Under the older plan, the partition would be handed
+            // straight back.
             if !self.planned(offer.partition).is_some_and(|planned| self.is_me(&planned)) {
                 self.slots[offer.partition.index()].move_retry_at = self.now + self.timing.backoff;
             }

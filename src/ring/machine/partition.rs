@@ -1,8 +1,9 @@
-//! One partition at this node: claiming it, starting and serving it, giving it back, losing it.
+//! The lifecycle of one partition on this node: claiming, starting, serving, releasing and losing it. Start at
+//! `Machine::reconcile`.
 //!
-//! The claim in the store is the truth; a phase is where this node stands towards it. Each change of owner is one
-//! compare-and-set at the revision last seen. One that timed out may still land: until a later revision of the key is
-//! seen, or the same write is acknowledged or refused, the partition stays parked.
+//! The claim in the store is authoritative; `Phase` is this node's progress relative to it. Every change of owner is
+//! one compare-and-set at the last seen revision. A write that timed out may still land, so requests stay parked until
+//! a later revision is seen or the write is definitely acknowledged or rejected.
 
 use super::copies::{ClaimChange, Copies};
 use super::moves::{Move, Step};
@@ -24,19 +25,19 @@ pub(super) struct Claiming {
     pub(super) origin: Origin,
     pub(super) unsettled: bool,
     pub(super) retry_at: Time,
-    /// The move that is being abandoned by this claim, if so: should the target win, it is finished after all.
+    /// The handoff that this claim abandons, if any. If the target wins instead, the handoff completes after all.
     pub(super) abandoned: Option<Move>,
 }
 
 impl Claiming {
-    /// Whether a conflict is no proof that it lost: one sent before may have won, and a switch is not taken for made
-    /// on a refusal that a change of the store's leader may have caused.
+    /// Whether a conflict is inconclusive. An earlier attempt may have won; or, when abandoning a handoff, a store
+    /// leader change may have caused the conflict, so it does not prove that the target won.
     fn awaits_the_watch(&self) -> bool {
         self.unsettled || (self.abandoned.is_some() && guard::holds(Guard::ConflictOfAbandoned))
     }
 }
 
-/// A claim to be made: at which revision, of which epoch, and what it is to record. Without replicas: this node alone.
+/// The parameters of a claim to write. Empty `replicas` means this node alone.
 pub(super) struct Bid {
     pub(super) expected: Revision,
     pub(super) epoch: Epoch,
@@ -46,7 +47,6 @@ pub(super) struct Bid {
     pub(super) abandoned: Option<Move>,
 }
 
-/// A hook that runs.
 #[derive(Debug, Clone, Copy, Hash)]
 pub(super) struct Hook {
     pub(super) op: OpId,
@@ -54,40 +54,40 @@ pub(super) struct Hook {
     pub(super) reported: bool,
 }
 
-/// Where this node stands towards a partition.
+/// This node's state for one partition.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) enum Phase {
-    /// Not the owner, nothing under way.
+    /// Not the owner, with nothing in progress.
     #[default]
     Away,
-    /// Its claim is on the way; requests are parked.
+    /// The claim is being written, and requests are parked.
     Claiming(Claiming),
-    /// The claim is recovering: the state is gathered, then the set that has it is recorded.
+    /// Collecting state from the survivors, then recording the set of those that have it.
     Recovering { epoch: Epoch, revision: Revision, origin: Origin, held: Option<Box<ClaimChange>> },
-    /// The claim is held, `on_own` waits for the end of this step to be called with others.
+    /// The claim is held. `on_own` is deferred to the end of this step, to be batched.
     Owned { epoch: Epoch, revision: Revision, origin: Origin },
-    /// `on_own` runs.
+    /// `on_own` is running.
     Starting { hook: Hook, epoch: Epoch, revision: Revision, origin: Origin },
     /// Requests are executed.
     Serving { epoch: Epoch, revision: Revision },
-    /// A planned move away is under way.
+    /// A handoff is in progress.
     Moving(Move),
-    /// Being given back to nobody: the claim is written as released.
+    /// The claim is being written as released, with no successor.
     Releasing { op: Option<OpId>, expected: Revision, claim: Claim, retry_at: Time },
-    /// Lost while `on_own` runs: `on_release` must wait for it.
+    /// Lost while `on_own` is running. `on_release` must wait for it.
     LostWhileStarting { hook: Hook, epoch: Epoch },
-    /// `on_release(Lost)` runs.
+    /// `on_release(Lost)` is running.
     Losing { hook: Hook },
 }
 
-/// A partition at this node.
+/// Everything that this node tracks for one partition.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Slot {
     pub(super) phase: Phase,
-    /// No move is begun before.
+    /// Earliest start of the next handoff.
     pub(super) move_retry_at: Time,
     pub(super) move_failures: u32,
-    /// A claim at this revision was refused; wait for the watch to show a later one, or for the time to pass.
+    /// A claim at this revision was rejected. Retry only at a later revision or after this time.
     refused_at: Option<(Revision, Time)>,
     pub(super) excluded_until: Option<Time>,
     start_failures: u32,
@@ -108,7 +108,7 @@ impl Slot {
         }
     }
 
-    /// The next moment after `now` that it waits for.
+    /// The partition's next deadline after `now`.
     pub(super) fn next_wake(&self, timing: &Timing, now: Time) -> Option<Time> {
         let hook = self.hook().map(|(_, hook)| {
             let after = if hook.reported { timing.hook_limit } else { timing.hook_slow.min(timing.hook_limit) };
@@ -129,7 +129,7 @@ impl Slot {
 }
 
 impl Machine {
-    /// Brings one partition a step towards the plan.
+    /// Moves one partition a step towards the plan.
     pub(super) fn reconcile(&mut self, partition: PartitionId) {
         self.check_hook(partition);
         match &self.slot(partition).phase {
@@ -164,15 +164,15 @@ impl Machine {
         }
     }
 
-    /// Whether a later revision of the claim names somebody else: not this node's to serve any more, whatever it
-    /// believed. Its lease has ended then, and it cannot act: it only has not heard of that yet (`docs/internals/guards.md`).
+    /// Whether a later revision of the claim no longer names this node as its holder. If so, this node's lease has
+    /// already ended and it cannot act, although it may not know that yet. See `docs/internals/guards.md`.
     fn superseded(&self, partition: PartitionId, revision: Revision) -> bool {
         let later = self.view.claims.get(&partition).filter(|seen| seen.revision > revision);
         later.is_some_and(|seen| !seen.record.holder().is_some_and(|id| self.is_me(id)))
     }
 
-    /// Claims what the plan gives this node and nobody owns: never claimed, given back, or its owner's incarnation in
-    /// the plan's list of those gone. Nothing else is evidence enough.
+    /// Claims an unowned partition that this node should own. A partition is unowned only if it was never claimed, was
+    /// released, or the plan lists its owner's incarnation as gone. No other evidence is sufficient.
     fn consider_claiming(&mut self, partition: PartitionId) {
         let Some(me) = self.id() else { return };
         let (seen, first) = (self.view.claims.get(&partition), Epoch::first_of(self.who.generation));
@@ -182,7 +182,7 @@ impl Machine {
                 let next = seen.record.epoch.next().max(first);
                 match seen.record.holder() {
                     None => (seen.revision, next, Origin::Initial),
-                    // A write of this node that landed late: take it up again under a new epoch.
+                    // An earlier write by this node landed late. Reclaim the partition at a new epoch.
                     Some(id) if *id == me => (seen.revision, next, Origin::Abandoned),
                     Some(id) if self.may_take_over(id) => (seen.revision, next, Origin::Takeover),
                     Some(_) => return,
@@ -197,7 +197,7 @@ impl Machine {
         if self.slot(partition).is_excluded(self.now) {
             return;
         }
-        // Who leaves takes nothing but what would be lost with it.
+        // A draining node claims only a partition whose data would otherwise be lost.
         let is_lost_else = matches!(estate, Estate::Survivors(_)) && !self.is_left_to_return(partition);
         if self.is_draining() && !own_already && !is_lost_else {
             return;
@@ -218,7 +218,7 @@ impl Machine {
         self.view.plan_says_gone(owner) || (!guard::holds(Guard::TakeoverByPlan) && seems_gone())
     }
 
-    /// Sends the claim of a partition for this node; requests for it are parked from here on.
+    /// Parks the partition's requests and writes this node's claim.
     pub(super) fn claim(&mut self, partition: PartitionId, bid: Bid) {
         let Some(me) = self.id() else { return };
         let Bid { expected, epoch, origin, replicas, state, abandoned } = bid;
@@ -306,7 +306,7 @@ impl Machine {
         }
     }
 
-    /// The claim is in the store: this node owns the partition.
+    /// Handles a successful claim: this node now owns the partition.
     fn claimed(&mut self, partition: PartitionId, revision: Revision) {
         let Phase::Claiming(claiming) = self.slots.set_phase(partition, Phase::Away) else { return };
         let (epoch, origin, state) = (claiming.claim.epoch, claiming.origin, claiming.claim.state);
@@ -316,7 +316,7 @@ impl Machine {
         if state == ClaimState::Recovering {
             return self.begin_recovery(partition, epoch, revision, origin);
         }
-        // Whatever lies here of it is no copy of what this node begins with.
+        // The partition starts empty, so any local state is from another history.
         if self.who.replicates && matches!(origin, Origin::Initial | Origin::Takeover) {
             self.out.push(Action::Discard { partition });
         }
@@ -324,7 +324,7 @@ impl Machine {
         self.tell_copies(partition);
     }
 
-    /// Somebody else's claim is in the store.
+    /// Handles losing the race for a claim.
     fn claim_lost(&mut self, partition: PartitionId) {
         let Phase::Claiming(claiming) = self.slots.set_phase(partition, Phase::Away) else { return };
         match claiming.abandoned {
@@ -337,7 +337,7 @@ impl Machine {
         }
     }
 
-    /// Not the owner: requests go where the claim says, and nothing is kept but a copy that belongs here.
+    /// Becomes a non-owner: forwards requests, and retains local state only as a wanted replica.
     pub(super) fn step_aside(&mut self, partition: PartitionId) {
         self.set_phase(partition, Phase::Away);
         self.out.push(Action::Forward { partition });
@@ -356,15 +356,15 @@ impl Machine {
         self.emit(Event::Owned { partition, epoch, origin });
     }
 
-    /// `on_own` failed: the partition goes back, and this node is not given it again for a while.
+    /// Releases a partition whose `on_own` failed, and excludes this node from it for a while.
     pub(super) fn give_back_failed(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) {
         self.exclude_for_now(partition);
-        // Who has copies is remembered: one of them goes on with it.
+        // Keep the in-sync set in the claim, so that one of its members takes over.
         let kept = if self.who.replicates { self.own_set(partition).to_vec() } else { Vec::new() };
         self.release_claim(partition, (epoch, revision), kept);
     }
 
-    /// This node is not given it for a while, longer with each time in a row.
+    /// Excludes this node from the partition, with a backoff that grows with consecutive failures.
     pub(super) fn exclude_for_now(&mut self, partition: PartitionId) {
         let slot = &mut self.slots[partition.index()];
         slot.start_failures += 1;
@@ -372,7 +372,7 @@ impl Machine {
         self.slots.exclude(partition, until);
     }
 
-    /// Writes the claim as released: nobody owns it, whoever is planned may claim it.
+    /// Writes the claim as released, so that the planned owner may claim it.
     pub(super) fn release_claim(&mut self, partition: PartitionId, held: (Epoch, Revision), replicas: Vec<NodeId>) {
         let Some(me) = self.id() else { return };
         let ((epoch, revision), generation) = (held, self.who.generation);
@@ -413,7 +413,7 @@ impl Machine {
         self.step_aside(partition);
     }
 
-    /// Every partition is lost at once: eviction, or another life of the store.
+    /// Loses all partitions at once, after an eviction or a store reset.
     pub(super) fn lose_partitions(&mut self) {
         let mut lost = Vec::new();
         for partition in self.who.partitions.ids() {
@@ -428,7 +428,7 @@ impl Machine {
         self.call_lost(lost.into_iter().collect());
     }
 
-    /// Takes the partition out of service; answers whether the service is to be told right away.
+    /// Takes the partition out of service. Returns its grant if `on_release` should be called now.
     fn begin_loss(&mut self, partition: PartitionId) -> Option<(PartitionId, Epoch)> {
         let phase = self.slot(partition).phase.clone();
         if !matches!(phase, Phase::Away | Phase::Losing { .. } | Phase::LostWhileStarting { .. }) {
@@ -442,7 +442,7 @@ impl Machine {
                 self.set_phase(partition, Phase::LostWhileStarting { hook, epoch });
                 None
             }
-            // Claimed and never started, or already released: the service knows nothing of it.
+            // Never started, or already released, so the service needs no notification.
             Phase::Owned { .. } | Phase::Recovering { .. } | Phase::Claiming(_) | Phase::Releasing { .. } => {
                 self.step_aside(partition);
                 None
@@ -451,7 +451,7 @@ impl Machine {
         }
     }
 
-    /// The members of the plan, for messages.
+    /// Whether this incarnation is a member of the plan and is not listed as gone.
     pub(super) fn is_live_target(&self, id: &NodeId) -> bool {
         self.view.plan_member(&id.node) == Some(id) && !self.view.plan_says_gone(id)
     }

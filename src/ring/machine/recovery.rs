@@ -1,8 +1,8 @@
-//! Taking over what an owner left behind: who may, and gathering the state from the members that survive.
+//! Takeover: decides which node may claim a partition whose owner is gone or released it, and recovers its state.
 //!
-//! In: a claim whose owner is gone, or that was given back, and the plan. Out: a claim that is *recovering*, then the
-//! survivors' state together ([`Action::Recover`]), then the claim held with the set that has it all. A recovering claim
-//! whose owner dies is taken over the same way: every survivor it records still has all that was committed.
+//! The successor writes a *recovering* claim, merges the survivors' state ([`Action::Recover`]), and then writes a held
+//! claim with the set of replicas that have all of it. If it dies first, the recovering claim is taken over in the same
+//! way, because every survivor that it records still has all committed writes. Start at `Machine::estate`.
 
 use std::time::Duration;
 
@@ -15,26 +15,26 @@ use crate::ring::event::Origin;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, PartitionId};
 
-/// What there is to take over.
+/// The data that a new owner inherits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Estate {
-    /// Nothing that anybody has a copy of.
+    /// There are no replicas to recover from.
     Nothing,
-    /// There were copies, and all of them are gone.
+    /// There were replicas, but all are gone.
     Lost,
-    /// These members survive.
+    /// These members of the in-sync set survive.
     Survivors(Vec<NodeId>),
 }
 
 impl Machine {
-    /// What this node would take over with the partition; `None` where it is not this node's to claim.
+    /// The data that this node would inherit, or `None` if it may not claim the partition now.
     pub(super) fn estate(&mut self, partition: PartitionId, me: &NodeId, own_already: bool) -> Option<Estate> {
         let planned = self.plan_is_current() && self.planned(partition).as_ref() == Some(me);
         if planned && !own_already && self.who.replicates && self.awaits_return(partition) {
             return None;
         }
         let seen = self.view.claims.get(&partition).filter(|_| self.who.replicates);
-        // Nobody was left to take it as its last owner left: there were copies, and all of them are gone.
+        // The last owner left with no successor, so all replicas are gone.
         let given_up = seen.filter(|seen| self.is_given_up(&seen.record)).map(|seen| seen.revision);
         if let Some(revision) = given_up.filter(|_| planned && self.waits_for_operators()) {
             self.tell_loss(partition, revision);
@@ -72,7 +72,7 @@ impl Machine {
         }
     }
 
-    /// Whether its last owner gave it back as it left, to come back with its copy.
+    /// Whether the last owner released the partition on leaving, and intends to return with its replica.
     pub(super) fn is_left_to_return(&self, partition: PartitionId) -> bool {
         let given_back = self.view.claims.get(&partition).filter(|seen| seen.record.holder().is_none());
         let owner = given_back.map(|seen| &seen.record.owner);
@@ -83,8 +83,8 @@ impl Machine {
         })
     }
 
-    /// Whether nobody who had a copy of what was given back is here, and one of them said, as it left, that it comes back with it.
-    /// By this node's own clock, from its start on.
+    /// Whether to wait for a released partition's data: no replica holder is present, but one left with the intention
+    /// to return. Timed by this node's clock, from its own start.
     fn awaits_return(&mut self, partition: PartitionId) -> bool {
         let Some(seen) = self.view.claims.get(&partition).filter(|seen| seen.record.holder().is_none()) else {
             return false;
@@ -95,10 +95,10 @@ impl Machine {
         let returns = |id: &NodeId| {
             let member = &self.view.members.get(&id.node)?.record;
             let delay = Duration::from_millis(member.return_ms);
-            // A later life may have left again before anything was planned.
+            // A later incarnation may have left again before any plan included it.
             let has_left_again = member.return_ms > 0 && member.incarnation.continues(&id.incarnation);
             let is_it = (member.incarnation == id.incarnation || has_left_again) && member.state == MemberState::Left;
-            // It is here again, and about to be planned.
+            // The node is back, and about to be added to the plan.
             let comes = member.state != MemberState::Left && member.incarnation.continues(&id.incarnation);
             (is_it || comes).then_some(self.began + delay.max(self.timing.returns_after_leaving))
         };
@@ -111,9 +111,11 @@ impl Machine {
         true
     }
 
-    /// Whether nobody can go on any more with what a set had whose owner is gone. One that is cut off from the store may, by
-    /// what all its members confirm; not the owner alone. Who is merely recovering may have claimed without having promised
-    /// anything to the set before: that one may go on.
+    /// Whether the in-sync set of a departed owner can no longer be serving.
+    ///
+    /// A set that is isolated from the store can keep serving while all its members confirm; an owner alone cannot. A
+    /// recovering owner may have claimed without obtaining any promise from the previous set, so that set may still be
+    /// serving too.
     fn has_set_ended(&mut self, partition: PartitionId, claim: &Claim, revision: Revision) -> bool {
         if cannot_go_on(claim) || !guard::holds(Guard::WaitBeforeEmptyStart) {
             return true;
@@ -129,20 +131,22 @@ impl Machine {
         self.now >= since + self.timing.set_ends_after()
     }
 
-    /// What partitions wait for of which every copy is lost. There is none while nobody is gone.
+    /// Reports the wait of each partition whose replicas are all lost.
     pub fn all_waits(&self) -> Vec<(PartitionId, WaitReport)> {
         let any_gone = self.view.plan.as_ref().is_some_and(|plan| !plan.record.gone.is_empty());
         if !any_gone && !self.waits_for_operators() {
             return Vec::new();
         }
-        // Asked several times a second: sets are looked into only while one of them names somebody who is gone.
+        // Called several times a second, so the gone nodes are collected once. Sets are examined further only if all
+        // their members are gone.
         let gone: Vec<&NodeId> = self.view.named().filter(|id| self.view.plan_says_gone(id)).collect();
         let lost = self.view.claims.iter().filter(|(_, seen)| seen.record.replicas.iter().all(|id| gone.contains(&id)));
         let lost = lost.map(|(partition, _)| *partition).filter(|partition| self.who.partitions.contains(*partition));
         lost.filter_map(|partition| Some((partition, self.waits(partition)?))).collect()
     }
 
-    /// What a partition without an owner waits for, whichever node is to start it: all that its claim records are gone.
+    /// What an ownerless partition is waiting for, if every replica in its claim is gone. Applies whichever node is to
+    /// start it.
     pub fn waits(&self, partition: PartitionId) -> Option<WaitReport> {
         let seen = self.view.claims.get(&partition)?;
         let claim = &seen.record;
@@ -163,13 +167,13 @@ impl Machine {
         waits.then_some(WaitReport { wait: Wait::EmptyStart { left }, lost })
     }
 
-    /// Whether a loss is not accepted, where there are copies.
+    /// Whether replication is active and an operator must accept any data loss.
     fn waits_for_operators(&self) -> bool {
         let plan = self.view.plan.as_ref().filter(|_| self.is_replicating());
         plan.is_some_and(|plan| plan.record.config.on_loss == OnLoss::Wait)
     }
 
-    /// Tells, once, until when it is waited for a set of which nobody is left. No.
+    /// Reports, once, the deadline of the wait for a set with no remaining member. Always returns `false`.
     fn tell_wait(&mut self, partition: PartitionId) -> bool {
         let copies = &self.slot(partition).copies;
         let at = copies.orphaned.map(|(_, since)| since + self.timing.set_ends_after());
@@ -180,7 +184,8 @@ impl Machine {
         false
     }
 
-    /// Who had all of it. The first release records no set as the last owner leaves, though that one takes its copy along.
+    /// The nodes that had a complete replica. The first version records no set when the last owner leaves, although
+    /// that owner retains its replica.
     fn keepers<'a>(&self, claim: &'a Claim) -> &'a [NodeId] {
         let owner = &claim.owner;
         let has_kept = |member: &Member| match member.incarnation == owner.incarnation {
@@ -194,12 +199,13 @@ impl Machine {
         &claim.replicas
     }
 
-    /// Whether it records no set, and its last owner is not back with a copy.
+    /// Whether the claim records no set, and its last owner has not returned with a replica.
     fn is_given_up(&self, claim: &Claim) -> bool {
         claim.replicas.is_empty() && self.survivors(claim).is_empty()
     }
 
-    /// The recorded members that live by the plan, as they are now: in that incarnation, or in one that goes on with its copies.
+    /// The recorded members that are alive according to the plan, as their current incarnations: the recorded one, or a
+    /// successor that inherited its replicas.
     fn survivors(&self, claim: &Claim) -> Vec<NodeId> {
         if !guard::holds(Guard::MemberByIncarnation) {
             let named = claim.replicas.iter().filter_map(|id| self.view.plan_member(&id.node));
@@ -212,14 +218,17 @@ impl Machine {
         let survivors: Vec<NodeId> = self.keepers(claim).iter().filter_map(now).collect();
         let others = claim.replicas.iter().filter(|id| **id != claim.owner).count();
         let living = survivors.iter().filter(|id| id.node != claim.owner.node).count();
-        // Of what only others tell, somebody may have been taken out of the set since: who is left of it is among all of them.
+        // A second-hand claim may list a node that has since been removed from the set. Only if all are present is an
+        // in-sync one certain to be among them.
         let is_doubted = self.is_hearsay(claim) && living < others;
-        // An owner's last word may be old, too: only the others know whether they took it over since.
+        // A claim restored by its owner may be stale too: only the other members know whether one of them has taken
+        // over since.
         let is_unwitnessed = claim.generation < self.who.generation && others >= 2 && living == 0;
         if is_doubted || (is_unwitnessed && self.waits_for_operators()) { Vec::new() } else { survivors }
     }
 
-    /// Who of the survivors takes over: the first of them in the plan's row, else one that could start it and stays.
+    /// The survivor that takes over: the first one in the plan's row, or else preferably one that is neither excluded
+    /// nor draining.
     fn heir<'a>(&self, partition: PartitionId, survivors: &'a [NodeId]) -> Option<&'a NodeId> {
         let plan = self.view.plan.as_ref()?;
         let row = plan.record.rows.get(partition.index())?;
@@ -239,7 +248,7 @@ impl Machine {
         }
     }
 
-    /// The claim to send for what is taken over.
+    /// Builds the claim to write for a takeover.
     pub(super) fn bid_for(
         &mut self,
         partition: PartitionId,
@@ -259,7 +268,7 @@ impl Machine {
         Bid { expected, epoch, origin, replicas, state, abandoned: None }
     }
 
-    /// A recovering claim is this node's: gathers the state.
+    /// Starts collecting the survivors' state, after this node's recovering claim has succeeded.
     pub(super) fn begin_recovery(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision, origin: Origin) {
         let survivors = self.own_set(partition).to_vec();
         self.set_phase(partition, Phase::Recovering { epoch, revision, origin, held: None });
@@ -267,7 +276,7 @@ impl Machine {
         self.out.push(Action::Recover { partition, epoch, survivors });
     }
 
-    /// The state is here and at these survivors: the set from now on, once it is recorded.
+    /// Handles the result of recovery. On success, prepares to record the up-to-date survivors as the in-sync set.
     pub(super) fn recovered(&mut self, partition: PartitionId, epoch: Epoch, result: Result<Vec<NodeId>, String>) {
         if !self.who.partitions.contains(partition) {
             return;
@@ -290,7 +299,7 @@ impl Machine {
         }
     }
 
-    /// What this node has is no copy: another member goes on, if there is one.
+    /// Releases the claim because this node's replica is unusable, so that another member, if any, can take over.
     fn give_up_recovery(&mut self, partition: PartitionId, held: (Epoch, Revision), reason: String) {
         let others: Vec<NodeId> = self.own_set(partition).iter().filter(|id| !self.is_me(id)).cloned().collect();
         let accepted = self.view.plan.as_ref().is_some_and(|plan| plan.record.config.on_loss == OnLoss::Accept);
@@ -327,7 +336,7 @@ impl Machine {
         }
     }
 
-    /// Outcome of recording the recovered set.
+    /// Handles the result of recording the recovered set.
     pub(super) fn recovery_done(&mut self, partition: PartitionId, result: &Result<Revision, CasError>) {
         let retry_at = self.now + self.timing.beat();
         let Phase::Recovering { held: Some(held), .. } = &mut self.slots[partition.index()].phase else { return };
@@ -339,7 +348,8 @@ impl Machine {
     }
 }
 
-/// Whether the claim's set cannot go on by itself once its owner is gone: it was given back, or was the owner alone.
+/// Whether the claim's set cannot keep serving once its owner is gone: the claim was released, or the owner was its
+/// only member.
 fn cannot_go_on(claim: &Claim) -> bool {
     claim.state == ClaimState::Released || (claim.state == ClaimState::Held && claim.replicas.len() < 2)
 }

@@ -1,4 +1,4 @@
-//! What the machine knows, for people and programs to look at.
+//! Read-only status reports of the machine's state.
 
 use std::time::Duration;
 
@@ -10,31 +10,31 @@ use super::partition::Phase;
 use crate::coord::{ClaimState, LeaseState, Member, MemberState};
 use crate::types::{Consistency, CopyRules, Epoch, NodeId, NodeName, PartitionId, ReadFrom};
 
-/// Where a partition stands, as far as this node knows.
+/// A partition's status, as seen by this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Nobody owns it.
+    /// It has no owner.
     Unowned,
-    /// Claimed here, not served yet.
+    /// It is claimed but not yet being served.
     Starting,
-    /// Owned.
+    /// Its owner is serving it.
     Serving,
-    /// Owned here, on its way to another node.
+    /// This node owns it and is handing it off.
     Moving,
     /// Its owner is gone.
     Orphaned,
 }
 
-/// A move away from this node.
+/// An outgoing handoff.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MoveReport {
-    /// What.
+    /// The partition.
     pub partition: PartitionId,
-    /// Where to; `None`: back to nobody.
+    /// The target, or `None` if the partition is being released with no successor.
     pub to: Option<NodeName>,
-    /// How far.
+    /// The current step.
     pub step: &'static str,
-    /// For how long.
+    /// Time since the handoff began.
     pub elapsed: Duration,
 }
 
@@ -45,60 +45,60 @@ pub struct MemberReport {
     pub node: NodeName,
     /// `joining`, `active`, `draining`, `left`, `unreachable`.
     pub state: &'static str,
-    /// What it says of itself.
+    /// Its member record.
     pub member: Member,
     /// How many partitions it owns.
     pub owned: usize,
-    /// Whether it writes the plan.
+    /// Whether it is the coordinator.
     pub coordinator: bool,
 }
 
-/// Who has copies of a partition, as this node knows.
+/// A partition's replicas, as seen by this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopiesReport {
     /// The set its claim records, the owner first.
     pub in_sync: Vec<NodeName>,
-    /// How many of these are members of the plan as the same start.
+    /// How many of those are members of the plan in the same incarnation.
     pub live: usize,
-    /// The set that its owner, this node, is recording instead.
+    /// The set being written to replace it. Known only on the owner.
     pub pending: Option<Vec<NodeName>>,
-    /// Who is brought up to date by its owner, this node, and whether it has everything.
+    /// Each learner, and whether it has caught up. Known only on the owner.
     pub learners: Vec<(NodeName, bool)>,
 }
 
-/// What a partition waits for that all its copies are lost of.
+/// What a partition is waiting for after losing all its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// It starts empty, once a set that is merely cut off can go on by itself no more.
+    /// It restarts empty once its old set, if merely isolated, can no longer be serving.
     EmptyStart {
-        /// From now, as far as this node can tell.
+        /// The estimated remaining wait.
         left: Duration,
     },
-    /// Operators are to accept the loss; for ever.
+    /// It waits indefinitely for an operator to accept the loss.
     Acceptance,
 }
 
-/// A partition that waits.
+/// The state of a partition that has lost all its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitReport {
-    /// For what.
+    /// What it is waiting for.
     pub wait: Wait,
-    /// Who had a copy, by its claim: all of them are gone.
+    /// The nodes that its claim lists as replicas, all of which are gone.
     pub lost: Vec<NodeName>,
 }
 
-/// Everything at once.
+/// A snapshot of this node's status and its view of the ring.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Report {
     /// Start number; zero before this node has its lease.
     pub start: u64,
     /// Whether it has its lease and is in the plan.
     pub joined: bool,
-    /// Whether its lease ran out for now.
+    /// Whether it has a lease but currently may not act.
     pub suspended: bool,
-    /// Whether it is on its way out.
+    /// Whether it is draining.
     pub draining: bool,
-    /// Whether it is out.
+    /// Whether the incarnation has ended or is ending.
     pub over: bool,
     /// How long it may act without a further heartbeat.
     pub lease_margin: Duration,
@@ -106,26 +106,26 @@ pub struct Report {
     pub plan_version: u64,
     /// Members by name.
     pub members: Vec<MemberReport>,
-    /// Owner, epoch and standing of each partition.
+    /// The owner, epoch and status of each partition.
     pub partitions: Vec<(Option<NodeName>, Epoch, Standing)>,
-    /// Copies of each partition.
+    /// The replicas of each partition.
     pub copies: Vec<CopiesReport>,
-    /// What partitions wait for of which every copy is lost.
+    /// The partitions that have lost all their replicas.
     pub waits: Vec<(PartitionId, WaitReport)>,
-    /// What is asked for of copies.
+    /// The configured replication settings.
     pub rules: CopyRules,
-    /// How many copies of each partition there can be of those asked for: not more than members that stay.
+    /// The replication factor, capped at the number of non-draining members.
     pub copies_wanted: usize,
-    /// Whose places among the copies are kept, because they may come back.
+    /// Replica assignments reserved for nodes that may return.
     pub places_kept: Vec<PlacesReport>,
-    /// Moves away from here.
+    /// Outgoing handoffs.
     pub moves: Vec<MoveReport>,
-    /// Whether the state of the ring was read.
+    /// Whether the ring's initial state has been read.
     pub table_seen: bool,
 }
 
 impl Machine {
-    /// What this node knows right now.
+    /// Returns this node's current status and view of the ring.
     pub fn report(&self) -> Report {
         Report {
             partitions: self.who.partitions.ids().map(|p| self.partition_report(p)).collect(),
@@ -137,7 +137,7 @@ impl Machine {
         }
     }
 
-    /// The same without what is said of each partition.
+    /// Like `report`, without the per-partition details.
     pub(crate) fn brief_report(&self) -> Report {
         Report {
             start: self.lease.as_ref().map_or(0, |lease| lease.incarnation.start),
@@ -194,26 +194,26 @@ impl Machine {
             (Phase::Moving(_), _) => Standing::Moving,
             (Phase::Recovering { .. } | Phase::Owned { .. } | Phase::Starting { .. }, _) => Standing::Starting,
             (_, None) => Standing::Unowned,
-            // A move is given up, or the partition given back: until the store has said so, requests are held back.
+            // A handoff is being abandoned or the partition released. Requests are parked until the store confirms it.
             (phase, Some(id)) if self.is_me(id) && !matches!(phase, Phase::Serving { .. }) => Standing::Starting,
-            // A process before this one.
+            // An earlier incarnation of this node.
             (_, Some(id)) if id.node == self.who.node && !self.is_me(id) => Standing::Orphaned,
-            // By its lease, before there is a plan that says so, or by the plan.
+            // The owner is gone according to the plan, or to its lease if no plan says so yet.
             (_, Some(id)) if !self.is_me(id) && (self.view.is_gone(id) || !self.is_planned(id)) => Standing::Orphaned,
-            // Whoever takes it over from a lost owner serves once it has what the other copies have.
+            // The successor serves only after it has recovered the other replicas' writes.
             (_, Some(_)) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => Standing::Starting,
             (_, Some(_)) => Standing::Serving,
         };
         (holder.map(|id| id.node.clone()), epoch, standing)
     }
 
-    /// How many partitions are owned here that the plan gives to others.
+    /// The number of partitions owned here that the plan assigns to other nodes.
     pub(crate) fn moves_due(&self) -> usize {
         let owned = self.view.claims.iter().filter(|(_, seen)| seen.record.holder().is_some_and(|id| self.is_me(id)));
         owned.filter(|(id, _)| self.view.planned_owner(**id).is_some_and(|planned| *planned != self.who.node)).count()
     }
 
-    /// How many partitions have fewer live copies than there can be. Cheap enough to be asked every second.
+    /// The number of partitions with fewer live replicas than are attainable. Cheap enough to call every second.
     pub(crate) fn under_replicated(&self) -> usize {
         let (wanted, all) = (self.copies_wanted(), usize::from(self.who.partitions.get()));
         let unplanned: Vec<&NodeId> = self.view.named().filter(|id| !self.is_planned(id)).collect();
@@ -222,28 +222,28 @@ impl Machine {
         if wanted == 0 { 0 } else { all.saturating_sub(whole) }
     }
 
-    /// What operators have asked for.
+    /// The ring configuration in force.
     pub(crate) fn config(&self) -> crate::coord::RingConfig {
         self.view.config_in_force()
     }
 
-    /// Whether its lease was ended for it, as far as is known here.
+    /// Whether the node's last seen lease is marked as evicted.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
         self.view.leases.get(node).is_some_and(|seen| seen.record.state == LeaseState::Evicted)
     }
 
-    /// How long entries live that are stored without a time to live, and whether reads renew that.
+    /// The TTL of entries stored without one, and whether reads renew it.
     pub(crate) fn default_ttl(&self) -> (Option<Duration>, bool) {
         let config = self.view.config_in_force();
         (config.default_ttl_ms.map(Duration::from_millis), config.sliding)
     }
 
-    /// Who answers reads at *eventual*, where the request does not say.
+    /// The default read preference for *eventual* reads.
     pub(crate) fn read_from(&self) -> ReadFrom {
         self.view.config_in_force().read_from
     }
 
-    /// A member whose program is of a release before this one, `major.minor`, if there is one.
+    /// A member that runs a version older than `release` (major, minor), if any.
     pub(crate) fn outdated(&self, release: (u32, u32)) -> Option<NodeName> {
         let plan = self.view.plan.as_ref()?;
         let is_older = |node: &NodeName| {
@@ -254,17 +254,17 @@ impl Machine {
         plan.record.members.iter().map(|member| &member.id.node).find(|node| is_older(node)).cloned()
     }
 
-    /// The consistency of requests that do not say it.
+    /// The default consistency level.
     pub(crate) fn consistency(&self) -> Consistency {
         self.view.config_in_force().consistency
     }
 
-    /// Who has a copy of the partition in sync, its owner included.
+    /// The partition's in-sync set, including its owner.
     pub(crate) fn holders(&self, partition: PartitionId) -> Vec<NodeId> {
         self.view.claims.get(&partition).map(|seen| seen.record.replicas.clone()).unwrap_or_default()
     }
 
-    /// Who has copies of a partition.
+    /// Reports the replicas of a partition.
     pub fn copies_report(&self, partition: PartitionId) -> CopiesReport {
         let names = |ids: &[NodeId]| ids.iter().map(|id| id.node.clone()).collect();
         let claim = self.view.claims.get(&partition).map(|seen| &seen.record);

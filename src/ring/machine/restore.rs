@@ -1,11 +1,11 @@
-//! Putting back what the coordination store has forgotten of the generation before: its claims, its last plan, and what operators wanted.
+//! Restores the previous generation's claims, last plan and configuration after metadata loss.
 //!
-//! In: what this node remembers, and what the store has now. Out: one compare-and-set for each claim, and for the plan, that is
-//! missing there, or older there. With that, taking over goes as after any loss of an owner: by a member of the recorded set, from its copy.
+//! Each remembered record that is missing from the store, or older there, is written with one compare-and-set. Takeover
+//! then proceeds as after any owner failure: a member of the recorded set recovers from its replica.
 //!
-//! An owner puts back its own claims, as given back, before it takes its lease: so whoever plans once all former members have
-//! theirs sees them all. What others owned is put back at once where nobody else will, and after three leases where its
-//! owner may come and know better.
+//! An owner restores its own claims, as released, before it takes its lease. A coordinator that has seen the leases of
+//! all former members therefore sees all their claims. Other nodes' claims are restored at once if their owner was
+//! already gone, and otherwise after three leases, because the owner may return with a newer version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,21 +15,23 @@ use crate::ring::remembered::{Remembered, age, made};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, PartitionId, Time};
 
-/// Writes on their way at once.
+/// Maximum number of restore writes in flight.
 const AT_ONCE: usize = 256;
-/// Leases after which what others owned is put back for them.
+/// How many leases to wait before restoring other owners' claims.
 const OWNERS_LEASES: u32 = 3;
-/// Leases for which a node puts off taking its own for this: then the store takes no claims for another reason.
+/// How many leases restoring may delay acquiring this node's lease. Beyond that, the store must be rejecting claims for
+/// another reason.
 const PUT_OFF_LEASES: u32 = 3;
 
-/// What is remembered, and how much of it is yet to be put back.
+/// The remembered records, and those still to be restored.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Restoring {
     known: Remembered,
     left: BTreeSet<Key>,
     writes: BTreeMap<OpId, Key>,
     retry_at: Time,
-    /// The `config` that goes with the plan which this node replaces: none that operators have written since.
+    /// The revision of the `config` that belongs to the plan being replaced. A `config` that an operator wrote since is
+    /// never overwritten.
     outdated_config: Option<Revision>,
 }
 
@@ -43,14 +45,14 @@ impl Restoring {
         }
     }
 
-    /// Whether its owner, who lived as it was seen last, is to put it back first.
+    /// Whether the claim's owner was alive when last seen, and so gets the first chance to restore it.
     fn waits_for_owner(&self, key: &Key) -> bool {
         matches!(key, Key::Own(partition) if self.known.claims.get(partition).is_some_and(|known| known.owner_lived))
     }
 }
 
 impl Machine {
-    /// The same, with what the life before remembered.
+    /// Seeds the machine with the records that the previous incarnation remembered.
     #[must_use]
     pub(crate) fn with_remembered(mut self, remembered: Remembered) -> Self {
         let next = Incarnation { start: 0, id: self.who.incarnation_id };
@@ -65,24 +67,24 @@ impl Machine {
         self
     }
 
-    /// What the next life is to remember.
+    /// The records for the next incarnation to remember.
     pub(crate) fn remembered(&self) -> Remembered {
         self.restoring.known.clone().and_seen(&self.view)
     }
 
-    /// Changes whenever what is remembered does.
+    /// A value that changes whenever the remembered records do.
     pub(crate) fn remembered_version(&self) -> (u64, Option<Revision>) {
         let (plan, config) = (self.view.plan.as_ref(), self.view.config.as_ref());
         (self.view.claims_version, plan.map(|seen| seen.revision).max(config.map(|seen| seen.revision)))
     }
 
-    /// Whether its claim names no life of this node.
+    /// Whether the partition has a claim that names no incarnation of this node.
     pub(crate) fn went_on_without_me(&self, partition: PartitionId) -> bool {
         let claim = self.view.claims.get(&partition).map(|seen| &seen.record);
         claim.is_some_and(|claim| claim.replicas.iter().chain([&claim.owner]).all(|id| id.node != self.who.node))
     }
 
-    /// Whether all is back that nobody else puts back, or that has been waited for long enough.
+    /// Whether every record that this node is responsible for has been restored, or the time limit has passed.
     pub(super) fn has_restored(&self) -> bool {
         let restoring = &self.restoring;
         let given_up_at = self.began + self.timing.lease * (1 + PUT_OFF_LEASES);
@@ -90,7 +92,8 @@ impl Machine {
         self.now >= given_up_at || is_back()
     }
 
-    /// By then everybody has heard that another generation has begun, who would take the old records for its own ring's.
+    /// When restoring may begin. By then every node has seen the new generation, and will not mistake the old records
+    /// for current ones.
     fn restores_from(&self) -> Time {
         self.began + self.timing.lease / 2
     }
@@ -99,7 +102,7 @@ impl Machine {
         self.began + self.timing.lease * OWNERS_LEASES
     }
 
-    /// At which revision this is to replace what the store has; `None` where that is as new.
+    /// The revision to overwrite, or `None` if the stored record is at least as new.
     fn replaces(&self, record: &Record, key: &Key) -> Option<Revision> {
         let (revision, older) = match (record, key) {
             (Record::Own(claim), Key::Own(partition)) => {
@@ -127,7 +130,7 @@ impl Machine {
         }
     }
 
-    /// Of the `config` in the store, unless that was changed after the plan there was made.
+    /// The revision of the stored `config`, unless it was changed after the stored plan was made.
     fn config_of_plan(&self) -> Option<Revision> {
         let config = self.view.config.as_ref()?;
         self.view
@@ -137,7 +140,7 @@ impl Machine {
             .then_some(config.revision)
     }
 
-    /// Writes what is due and not there.
+    /// Writes the records that are due and are missing or older in the store.
     pub(super) fn restore(&mut self) {
         let begins = self.restores_from().max(self.restoring.retry_at);
         if !self.ring_seen || self.restoring.left.is_empty() || self.now < begins {
@@ -165,20 +168,20 @@ impl Machine {
         }
     }
 
-    /// Outcome of such a write, if `op` is one.
+    /// Handles the result of a restore write. Returns whether `op` was such a write.
     pub(super) fn restored(&mut self, op: OpId, result: &Result<Revision, CasError>) -> bool {
         let Some(key) = self.restoring.writes.remove(&op) else { return false };
         match (result, self.restoring.record(&key)) {
             (Ok(revision), Some(record)) => {
                 match &key {
                     Key::Own(partition) => self.slots.touch(*partition),
-                    // Who knows the later plan knows the later wishes.
+                    // The node with the newer plan also has the newer configuration.
                     Key::Plan if self.restoring.known.config.is_some() => _ = self.restoring.left.insert(Key::Config),
                     _ => {}
                 }
                 self.view.apply(key, *revision, record);
             }
-            // The watch shows what is there instead.
+            // The watch will deliver the record that is stored instead.
             _ => {
                 self.restoring.left.insert(key);
                 self.restoring.retry_at = self.now + self.timing.beat();
@@ -187,7 +190,7 @@ impl Machine {
         true
     }
 
-    /// Whether a claim of a generation before is what others saw of it, and not its owner's last word.
+    /// Whether a claim of an earlier generation is another node's observation, rather than its owner's final version.
     pub(super) fn is_hearsay(&self, claim: &Claim) -> bool {
         claim.generation < self.who.generation && claim.state != ClaimState::Released
     }

@@ -1,4 +1,4 @@
-//! Computes the rows of a plan from what this node knows of the members: who seems frozen, and who says that it is degraded.
+//! Computes a plan's rows, taking account of members that appear frozen or report themselves degraded.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use crate::ring::plan::{self, Planned, Wishes};
 use crate::types::NodeName;
 
 impl Machine {
-    /// These nodes are to get nothing new; in force with the next step. Where they are more than half of the members nobody is spared: the
-    /// rest would be the next.
+    /// Sets the degraded nodes, which get no new assignments from the next step on. Ignored if they are more than half
+    /// of the members, because the rest would be overloaded in turn.
     pub(crate) fn spare(&mut self, mut degraded: BTreeSet<NodeName>) {
         degraded.retain(|node| self.view.plan_member(node).is_some());
         if degraded.len() * 2 > self.view.plan.as_ref().map_or(0, |plan| plan.record.members.len()) {
@@ -31,7 +31,8 @@ impl Machine {
             .map_err(|error| error.to_string())
     }
 
-    /// Not renewed for half a lease: may be suspended. It keeps what it has and gets nothing new.
+    /// Whether the member has not renewed its lease for half its duration, and so may be suspended. It keeps its
+    /// assignments but gets no new ones.
     pub(super) fn is_frozen(&self, member: &PlanMember) -> bool {
         let silent = self.observer.silent_for(&member.id.node, self.now);
         member.id.node != self.who.node && silent > self.timing.lease / 2

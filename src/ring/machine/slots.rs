@@ -1,9 +1,11 @@
-//! The partitions at this node, and which of them are to be looked at.
+//! Per-partition state, with dirty tracking of the partitions that need reconciling.
 //!
-//! A partition is brought towards the plan by looking at its slot, its claim, the plan, and what this node may do. Where
-//! none of these has changed since it was last looked at, and nothing it waits for is due, another look does nothing: so
-//! there is none, and a step costs what it changes, not the number of partitions. What is asked of all of them together
-//! (which one an outcome belongs to, how many are moving) is kept as they change, for the same reason.
+//! Reconciling a partition depends only on its slot, its claim, the plan and what the lease permits. If none of these
+//! has changed and no deadline is due, the partition is skipped, so the cost of a step depends on what changed and not
+//! on the number of partitions. For the same reason, aggregates such as the number of handoffs are maintained
+//! incrementally.
+//!
+//! Mutable indexing marks a slot as touched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
@@ -22,27 +24,27 @@ pub(super) struct Slots {
     partitions: PartitionCount,
     touched: BTreeSet<PartitionId>,
     all_touched: bool,
-    /// Those that would begin to move if fewer were moving: looked at as soon as there is room.
+    /// Partitions waiting for a free handoff slot. Reconciled as soon as there is one.
     waiting: BTreeSet<PartitionId>,
-    /// Those that would be claimed if more of the lease were left: looked at once what the lease allows has changed.
+    /// Partitions not claimed for lack of lease time. Reconciled when the lease's permissions change.
     unclaimed: BTreeSet<PartitionId>,
-    /// When each is to be looked at, as of its last look.
+    /// Each partition's next deadline, as of its last reconciliation.
     wakes: Vec<Option<Time>>,
-    /// The same in the order of time.
+    /// The same deadlines, ordered by time.
     due: BTreeSet<(Time, PartitionId)>,
     index: Derived,
 }
 
-/// What follows from the slots.
+/// Indexes derived from the slots.
 #[derive(Debug, Clone, Default)]
 struct Derived {
     moving: usize,
     not_away: BTreeSet<PartitionId>,
-    /// Whose write an outcome is of. One whose outcome is of no interest any more stays until it comes.
+    /// The partition of each write in flight. An entry stays until its result arrives, even if that no longer matters.
     writes: BTreeMap<OpId, PartitionId>,
-    /// Which partitions a hook was called for.
+    /// The partitions of each running hook call.
     hooks: BTreeMap<OpId, Vec<PartitionId>>,
-    /// Those that were ever excluded.
+    /// Partitions that have ever been excluded.
     excluded: BTreeSet<PartitionId>,
 }
 
@@ -70,13 +72,13 @@ impl Slots {
         self.all_touched = true;
     }
 
-    /// The lease allows more than before, or less: nothing of the others depends on that.
+    /// Touches the partitions affected by a change in the lease's permissions.
     pub(super) fn touch_leased(&mut self) {
         self.touched.extend(&self.index.not_away);
         self.touched.append(&mut self.unclaimed);
     }
 
-    /// What is due by now is to be looked at too.
+    /// Touches the partitions whose deadlines have passed.
     pub(super) fn touch_due(&mut self, now: Time) {
         while let Some((_, partition)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
             self.wake_at(partition, None);
@@ -87,8 +89,8 @@ impl Slots {
         }
     }
 
-    /// The next one after that to be looked at now: they are gone through in their order, each once, and while there is room
-    /// for another move those that wait for it are among them.
+    /// Takes the next partition after `after` to reconcile, in ascending order. Partitions waiting for a handoff slot
+    /// are included while one is free.
     pub(super) fn next_touched(&mut self, after: Option<PartitionId>, moves_at_most: usize) -> Option<PartitionId> {
         let first = |of: &BTreeSet<PartitionId>| match after {
             Some(after) => of.range((Excluded(after), Unbounded)).next().copied(),
@@ -102,17 +104,17 @@ impl Slots {
         Some(next)
     }
 
-    /// It would begin to move if there were room.
+    /// Marks a partition as waiting for a free handoff slot.
     pub(super) fn wait_for_room(&mut self, partition: PartitionId) {
         self.waiting.insert(partition);
     }
 
-    /// It would be claimed if more of the lease were left.
+    /// Marks a partition as waiting for enough lease time to claim it.
     pub(super) fn wait_for_lease(&mut self, partition: PartitionId) {
         self.unclaimed.insert(partition);
     }
 
-    /// These were looked at: what they wait for is waited for.
+    /// Schedules the next deadlines of partitions that have just been reconciled.
     pub(super) fn looked_at(&mut self, partitions: &[PartitionId], now: Time, timing: &Timing) {
         for partition in partitions {
             self.wake_at(*partition, self.all[partition.index()].next_wake(timing, now));
@@ -127,14 +129,15 @@ impl Slots {
         }
     }
 
-    /// When a partition is to be looked at again at the latest.
+    /// The earliest deadline of any partition.
     pub(super) fn next_wake(&self, timing: &Timing, now: Time) -> Option<Time> {
         let of_touched = self.touched.iter().filter_map(|p| self.all[p.index()].next_wake(timing, now));
         let later = (Excluded((now, PartitionId::new(u16::MAX))), Unbounded);
         of_touched.chain(self.due.range(later).next().map(|(at, _)| *at)).min()
     }
 
-    /// The only way from one phase to another; answers the one before.
+    /// Sets the phase, maintains the indexes and returns the previous phase. Any change to or from `Away` or `Moving`
+    /// must go through here.
     pub(super) fn set_phase(&mut self, partition: PartitionId, phase: Phase) -> Phase {
         let is_away = |phase: &Phase| matches!(phase, Phase::Away);
         let is_moving = |phase: &Phase| matches!(phase, Phase::Moving(_));
@@ -149,7 +152,7 @@ impl Slots {
         before
     }
 
-    /// How many are moving.
+    /// The number of handoffs in progress.
     pub(super) fn moving(&self) -> usize {
         self.index.moving
     }
@@ -166,7 +169,7 @@ impl Slots {
         self.index.writes.remove(&op)
     }
 
-    /// A hook was called for them, which are in their order.
+    /// Records a hook call for `partitions`, which must be in ascending order.
     pub(super) fn hook_called(&mut self, op: OpId, partitions: Vec<PartitionId>) {
         self.index.hooks.insert(op, partitions);
     }
@@ -177,7 +180,7 @@ impl Slots {
         concerned
     }
 
-    /// Whom that hook runs for.
+    /// The partitions for which this hook call is still running.
     pub(super) fn with_hook(&self, op: OpId) -> Vec<PartitionId> {
         let called = self.index.hooks.get(&op).into_iter().flatten();
         called.copied().filter(|p| self.all[p.index()].hook().is_some_and(|(_, hook)| hook.op == op)).collect()
@@ -194,7 +197,7 @@ impl Slots {
 }
 
 impl Hash for Slots {
-    /// What follows from the rest tells nothing more.
+    /// Omits the derived fields.
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self { all, partitions, touched, all_touched, waiting, unclaimed, wakes, due: _, index: _ } = self;
         (all, partitions, touched, all_touched, waiting, unclaimed, wakes).hash(state);

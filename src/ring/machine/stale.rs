@@ -1,8 +1,8 @@
-//! Records that nobody needs any more: those of nodes that ended long ago, as pods do whose names never come back.
+//! Finds the lease and member records of long-departed nodes, such as pods whose names are never reused, for the
+//! coordinator to delete.
 //!
-//! In: the view of whoever plans, and how long a record is kept. Out: leases, with the members' records beside them, that can be
-//! removed. An ended lease proves that its holder never acts again, so it stays for as long as the plan or a claim names
-//! that node. A name without a lease begins above all that were removed.
+//! An ended lease proves that its holder will never act again, so it is retained while the plan or any claim names that
+//! node. A name without a lease gets a start number above those of all deleted leases.
 
 use std::time::Duration;
 
@@ -11,20 +11,19 @@ use crate::coord::{LeaseState, PlanRecord, Revision};
 use crate::types::NodeName;
 use crate::types::guard::{self, Guard};
 
-/// What there is of a node that ended long ago.
+/// The records of a node that departed long ago.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stale {
-    /// Its name.
     pub(crate) node: NodeName,
-    /// Where its lease was written last.
+    /// The revision of its lease.
     pub(crate) lease: Revision,
-    /// Where its own record was, if there is one.
+    /// The revision of its member record, if any.
     pub(crate) member: Option<Revision>,
 }
 
 impl Machine {
-    /// Takes out of the view what can be removed from the store: leases that ended, and were not written for `kept`. What is not
-    /// removed after all is told by the next watch, and counts from then on.
+    /// Removes from the view, and returns, the records of ended leases that have not been written for `kept`. If
+    /// deleting one fails, the next watch delivers it again and its timer restarts.
     pub(crate) fn take_stale(&mut self, kept: Duration) -> Vec<Stale> {
         let stale = self.stale(kept);
         for Stale { node, .. } in &stale {

@@ -1,7 +1,7 @@
-//! The machine, proven without I/O: action lists step by step, and whole rings in a simulated world.
+//! Tests of the state machine without I/O, from single steps to whole simulated rings.
 //!
-//! `rig` drives one machine by hand and shortens what is looked at; `world` runs several against a store that delays,
-//! loses and reorders, and `explore` follows every interleaving of a small one; `invariants` is what both are judged by.
+//! `rig` drives one machine step by step. `world` runs several against a store that delays, drops and reorders
+//! operations, and `explore` follows every interleaving of a small ring. Both are checked against `invariants`.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod away;

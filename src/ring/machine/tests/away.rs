@@ -1,4 +1,4 @@
-//! Places that are kept for who may come back: what the coordinator plans, and until when.
+//! Tests of reserved replica assignments: what the coordinator plans for a node that may return, and for how long.
 
 use super::rig::{LEASE_MS, Rig, id, lease, member, name};
 use crate::coord::{
@@ -17,7 +17,7 @@ fn said(node: &str, start: u64, state: MemberState, return_ms: u64) -> (Key, Rec
     (key, Record::Member(crate::coord::Member { state, return_ms, replicates: true, ..record }))
 }
 
-/// `n1` plans for the others, which are younger and have what it has planned; itself it gets nothing.
+/// A rig in which `n1` is the cordoned coordinator, and the younger nodes hold the claims that it planned.
 fn coordinating(consistency: Consistency, evicted_ms: u64) -> Rig {
     let cordoned = [name("n1")].into();
     let mut config = RingConfig::default();
@@ -31,7 +31,7 @@ fn coordinating(consistency: Consistency, evicted_ms: u64) -> Rig {
     rig
 }
 
-/// Others renew their leases, and the plan is carried out.
+/// Lets the other nodes renew their leases, and applies the plan.
 fn settle(rig: &mut Rig) {
     for _ in 0..4 {
         let until = rig.ms + LEASE_MS / 4;
@@ -61,7 +61,7 @@ fn plan_of(rig: &Rig) -> PlanRecord {
     rig.machine.view.plan.as_ref().unwrap().record.clone()
 }
 
-/// Claims as the plan has it.
+/// Writes claims that match the plan.
 fn carry_out(rig: &mut Rig) {
     let plan = plan_of(rig);
     let id_of = |name: &crate::types::NodeName| {
@@ -75,7 +75,7 @@ fn carry_out(rig: &mut Rig) {
     }
 }
 
-/// The plan that is on its way, once it has landed.
+/// Acknowledges the pending plan write and returns the plan.
 fn planned(rig: &mut Rig) -> PlanRecord {
     rig.ack_after_watch("plan");
     plan_of(rig)
@@ -95,7 +95,7 @@ fn leaves(rig: &mut Rig, node: &str) {
     rig.see((Key::Lease(name(node)), Record::Lease(crate::coord::Lease { state: LeaseState::Left, ..seen })));
 }
 
-/// Those without a place of `node` are as they were; where it had one, the others keep theirs, and nobody is new.
+/// Asserts that each row of `after` has the same nodes as in `before`, minus `node`.
 fn assert_only_without(before: &PlanRecord, after: &PlanRecord, node: &str) {
     for (before, after) in before.rows.iter().zip(&after.rows) {
         let mut rest: Vec<_> = before.iter().filter(|other| **other != name(node)).collect();
@@ -106,7 +106,7 @@ fn assert_only_without(before: &PlanRecord, after: &PlanRecord, node: &str) {
     }
 }
 
-/// `n3` drains to come back, and leaves.
+/// Drains `n3` with the intention to return. Returns the plans before and after.
 fn left_to_return(rig: &mut Rig) -> (PlanRecord, PlanRecord) {
     let before = plan_of(rig);
     rig.see(said("n3", 1, MemberState::Draining, DELAY_MS));
@@ -149,7 +149,7 @@ fn a_node_that_is_back_in_time_gets_the_places_it_had_and_nobody_else_gets_any()
     live_until(&mut rig, nearly, &NODES);
     rig.see(lease("n3", 2, 1, LeaseState::Live));
     rig.see(said("n3", 2, MemberState::Active, 0));
-    // Its time is over while it waits to be planned.
+    // The reservation expires while the node is waiting to be planned.
     let until = rig.ms + 600;
     live_until(&mut rig, until, &NODES);
     let back = planned(&mut rig);
@@ -158,7 +158,7 @@ fn a_node_that_is_back_in_time_gets_the_places_it_had_and_nobody_else_gets_any()
     assert_eq!(back.kept, left.kept, "it has not caught up yet");
     assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: PlacesEnd::Returned }));
     assert!(rig.machine.report().places_kept.is_empty());
-    // Another coordinator's view of it: nothing of it is in sync, and it stays planned there.
+    // Recompute as a new coordinator would. The node has no in-sync replica, but keeps its assignments.
     rig.machine.coordination.sound_at = None;
     live_until(&mut rig, until + LEASE_MS, &NODES);
     assert!(rig.pending.is_empty(), "{:?}", rig.pending);
@@ -190,7 +190,7 @@ fn an_evicted_node_is_replaced_at_once_unless_it_said_otherwise() {
     }
 }
 
-/// A strong write needs every copy.
+/// A strong write needs every replica.
 #[test]
 fn where_writes_are_strong_nobody_is_waited_for() {
     let mut rig = coordinating(Consistency::Strong, DELAY_MS);
@@ -199,7 +199,7 @@ fn where_writes_are_strong_nobody_is_waited_for() {
     assert!(after.kept.is_empty() && after.rows.iter().all(|row| row.len() == 3), "{after:?}");
 }
 
-/// A quorum could not be had with one of three.
+/// One replica of three cannot form a quorum.
 #[test]
 fn who_goes_second_is_replaced_where_one_copy_would_be_left() {
     let mut rig = coordinating(Consistency::Quorum, 0);
@@ -207,18 +207,18 @@ fn who_goes_second_is_replaced_where_one_copy_would_be_left() {
     rig.see(said("n4", 1, MemberState::Draining, DELAY_MS));
     let after = planned(&mut rig);
     let missing: Vec<usize> = after.rows.iter().map(|row| 3 - row.len()).collect();
-    // Two members are left: each partition has a copy at both, and what is kept withholds nothing.
+    // Two members remain. Each partition has a replica on both, so a reservation would withhold nothing.
     assert_eq!(missing, [1; PARTITIONS as usize], "{after:?}");
     assert!(after.kept.is_empty(), "{after:?}");
 }
 
-/// Whoever comes to write the plan goes on counting from when it saw it itself.
+/// A new coordinator continues the countdown from when it first saw the absence itself.
 #[test]
 fn a_new_coordinator_gives_up_no_later_than_the_delay_after_it_saw_the_absence() {
     let mut rig = coordinating(Consistency::Quorum, 0);
     let (_, left) = left_to_return(&mut rig);
     let began = rig.ms;
-    // Another one's plan, which says the same.
+    // An identical plan from another author.
     let again = PlanRecord { version: left.version + 1, author: id("n2", 1), ..left };
     live_until(&mut rig, began + DELAY_MS / 2, &NODES);
     rig.see((Key::Plan, Record::Plan(again)));

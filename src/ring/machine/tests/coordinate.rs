@@ -1,4 +1,4 @@
-//! Joining, judging others, planning.
+//! Tests of joining, failure detection and planning.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::types::guard::{Guard, without};
 
-/// `n1`, younger than `n2` (and `n3`, if asked for), in their ring.
+/// A rig in which `n1` has joined a ring of the given older members.
 fn younger(elders: &[&str]) -> Rig {
     let mut records = Vec::new();
     let mut members = Vec::new();
@@ -27,7 +27,7 @@ fn evictions(actions: &[String]) -> Vec<&str> {
     actions.iter().filter(|action| action.ends_with("Evicted")).map(String::as_str).collect()
 }
 
-/// All leases are told, and are as they were known.
+/// A snapshot of all leases, unchanged from the machine's view.
 fn all_leases(rig: &Rig) -> Input {
     let leases = rig.machine.view.leases.iter().map(|(node, seen)| crate::coord::Update {
         key: Key::Lease(node.clone()),
@@ -37,7 +37,7 @@ fn all_leases(rig: &Rig) -> Input {
     Input::LeaseSnapshot { all: true, leases: leases.collect() }
 }
 
-/// When the leases of others would run out, had they been seen just now.
+/// When a lease seen now would expire.
 fn expiry(rig: &Rig) -> u64 {
     rig.ms + LEASE_MS
 }
@@ -132,7 +132,7 @@ fn an_observer_whose_own_beats_failed_for_more_than_a_third_of_a_lease_starts_an
     rig.wake_at(start + LEASE_MS);
     rig.ms = start + LEASE_MS + 10;
     assert!(evictions(&rig.ack("lease.n1")).is_empty(), "it cannot tell whose fault the silence is");
-    // A whole lease, and as much more as it heard nothing itself.
+    // It waits a full lease plus the length of its own gap.
     let acknowledged = start + LEASE_MS + 10;
     assert!(evictions(&rig.beat_until(acknowledged + LEASE_MS + LEASE_MS / 3)).is_empty());
     assert_eq!(evictions(&rig.beat_until(acknowledged + LEASE_MS * 2)).len(), 1);
@@ -143,7 +143,7 @@ fn nobody_is_evicted_by_an_observer_without_a_fresh_acknowledgement_of_its_own()
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
     rig.beat_until(at - BEAT_MS - 20);
-    // The beats go out and stay unanswered.
+    // Heartbeats are sent but not acknowledged.
     for ms in at - BEAT_MS - 20..at + 2 * LEASE_MS {
         let actions = rig.wake_at(ms);
         let fresh = ms <= at - BEAT_MS - 20 + BEAT_MS;
@@ -184,7 +184,7 @@ fn the_third_evicts_both_elders_if_both_are_silent_and_none_while_the_second_liv
 
 #[test]
 fn an_elder_whose_lease_was_removed_is_not_waited_for_beyond_a_lease_and_neither_evicted_nor_replaced() {
-    // Its lease is not in the store, its claim and the plan that knows it are.
+    // The store has the claim of n2 and a plan that lists it, but not its lease.
     let planned = [(id("n2", 1), 1), (id("n1", 1), 5)];
     let records = [member("n2", 1, 1), claim(0, id("n2", 1), 1, ClaimState::Held), plan(1, &planned, &[], "n2")];
     let mut rig = Rig::joined(1, records.into());
@@ -213,7 +213,7 @@ fn an_elder_whose_lease_was_seen_and_removed_since_is_not_waited_for_beyond_a_le
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
     assert_eq!(evictions(&rig.beat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
-    // In vain: its record is not there any more, as all leases tell before the store refuses.
+    // The eviction fails because the lease was deleted. The snapshot shows that before the conflict arrives.
     let own = rig.own_lease();
     rig.feed(Input::LeaseSnapshot { all: true, leases: vec![own.clone()] });
     rig.fail("lease.n2", CasError::Conflict);
@@ -226,7 +226,7 @@ fn an_elder_whose_lease_was_seen_and_removed_since_is_not_waited_for_beyond_a_le
 
 #[test]
 fn an_elder_that_announced_itself_after_the_store_lost_its_lease_is_not_waited_for_beyond_a_lease() {
-    // The lease of its second start is lost, and that of its first is there again; its member record was on its way.
+    // A rollback replaced the second incarnation's lease with the first's, while its member record was in flight.
     let first = || lease("n2", 1, 1, LeaseState::Evicted);
     let mut rig = Rig::joined(1, vec![first(), member("n2", 2, 1)]);
     let at = expiry(&rig);
@@ -244,7 +244,7 @@ fn a_removed_lease_of_an_elder_is_evicted_in_vain_once() {
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
     assert_eq!(evictions(&rig.beat_until(at)).len(), 1);
-    // The store refuses before all leases are told, so that n2 is waited for, and its lease watched, anew.
+    // The conflict arrives before the snapshot of all leases, so n1 defers to n2 and watches its lease again.
     rig.fail("lease.n2", CasError::Conflict);
     let own = rig.own_lease();
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![own] });
@@ -254,7 +254,7 @@ fn a_removed_lease_of_an_elder_is_evicted_in_vain_once() {
 
 #[test]
 fn a_lease_that_was_not_watched_is_judged_only_once_all_leases_are_told() {
-    // Nobody has the lease of n2 any more. That of n3 was seen once, and n3 has renewed it since.
+    // The lease of n2 no longer exists. That of n3 was seen once, and has been renewed since.
     let mut rig = Rig::joined(1, vec![member("n2", 1, 1), lease("n3", 1, 1, LeaseState::Live)]);
     let at = expiry(&rig);
     assert_eq!(rig.beat_until(at), ["watch all leases"], "evicted in vain, n3 would make n1 wait for n2 anew");
@@ -313,7 +313,7 @@ fn a_plan_made_while_somebody_was_frozen_is_made_again_until_the_better_one_is_a
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     let since = rig.last;
     rig.see(member("n2", 1, since));
-    // Silent for more than half a lease by the time it is planned: it gets nothing.
+    // By planning time n2 has been silent for over half a lease, so it gets no partition.
     rig.beat_until(rig.ms + LEASE_MS / 2 - 101);
     rig.pending.retain(|pending| pending.key != Key::Plan);
     let mut frozen = plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n1 n1");
@@ -334,7 +334,7 @@ fn a_live_lease_that_is_not_among_all_leases_any_more_is_neither_evicted_nor_pla
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     let since = rig.last;
     rig.see(member("n2", 1, since));
-    // Somebody removed its record, long after its node had ended.
+    // The lease record was deleted, long after its node had stopped.
     rig.feed(Input::LeaseSnapshot { all: true, leases: vec![] });
     let actions = rig.beat_until(3 * LEASE_MS);
     assert!(!actions.iter().any(|action| action.starts_with("cas lease.n2")), "{actions:?}");
@@ -346,7 +346,7 @@ fn a_live_lease_that_is_not_among_all_leases_any_more_is_neither_evicted_nor_pla
     assert_eq!(members.collect::<Vec<_>>(), [1], "this node alone");
 }
 
-/// Who is in the newest plan that was sent.
+/// The members of the latest pending plan.
 fn planned_for(rig: &Rig) -> Vec<String> {
     let mut plans = rig.pending.iter().filter_map(|pending| match &pending.record {
         Record::Plan(plan) => Some(plan),
@@ -360,7 +360,8 @@ fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_leas
     let mut rig = Rig::joined(2, vec![]);
     rig.beat_until(500);
     rig.ack("plan");
-    // n2, younger, planned as well; its plan and what it said of itself came, its lease is on another watch.
+    // The younger n2 also wrote a plan. The plan and its member record have arrived, but its lease comes through
+    // another watch.
     let since = rig.last;
     rig.see(member("n2", 1, since));
     rig.see(plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n2"));
@@ -373,7 +374,7 @@ fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_leas
     assert_eq!(planned_for(&rig), ["n1"], "nobody renews it: it was removed");
 }
 
-/// Long after `n2` ended, while a claim names it still.
+/// A rig in which `n2` has been evicted, but a claim still names it.
 fn with_a_dead_owner() -> Rig {
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);

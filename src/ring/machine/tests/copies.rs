@@ -1,4 +1,4 @@
-//! The in-sync set of a partition owned here, moves to members, and what is kept elsewhere: as lists of actions.
+//! Tests of in-sync set changes, handoffs to members and replicas on non-owners, asserted as lists of actions.
 
 use super::rig::{LEASE_MS, Rig, id, lease, member, no_answer, plan};
 use crate::coord::{CasError, Claim, ClaimState, Key, LeaseState, Record, Revision, RingConfig};
@@ -9,7 +9,7 @@ use crate::types::{Epoch, Generation, NodeId, PartitionId};
 pub(super) const HELD: ClaimState = ClaimState::Held;
 const P: PartitionId = PartitionId::new(0);
 
-/// Members that keep copies; each row lists names by commas.
+/// A plan whose members all replicate. `row` is a comma-separated list of names.
 pub(super) fn planned(
     version: u64,
     members: &[NodeId],
@@ -51,7 +51,7 @@ fn offer_to(rig: &mut Rig, set: &[NodeId]) -> Vec<String> {
     rig.feed(Input::Offered { op: OpId(1 << 62), offer })
 }
 
-/// `n1` serves at epoch 4 with `n2` in sync and `n3` learning, as planned.
+/// `n1` serves at epoch 4, with `n2` in sync and `n3` as a learner, as planned.
 fn serving() -> Rig {
     let set = [id("n2", 1), id("n1", 1)];
     let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n2,n3"));
@@ -82,18 +82,18 @@ fn heard(rig: &mut Rig, node: &str) -> Vec<String> {
 #[test]
 fn a_member_that_was_silent_while_nobody_could_record_it_stays_one_once_it_answers() {
     let mut rig = serving();
-    // The gate is nearly closed: a change would not be settled before.
+    // Too little of the lease remains to start a set change.
     rig.ms += LEASE_MS / 2;
     let mut others = silent(&mut rig, "n2");
     others.extend(heard(&mut rig, "n2"));
     rig.ack("lease.n1");
     others.extend(rig.beat_until(rig.ms + LEASE_MS / 4));
     assert!(!others.iter().any(|action| action.starts_with("cas own.0")), "{others:?}");
-    // Without that it is taken out.
+    // Without a response, it is removed.
     assert!(silent(&mut rig, "n2").iter().any(|action| action.starts_with("cas own.0")));
 }
 
-/// The change that adds `n3` is on its way, at this revision.
+/// A rig with the change that adds `n3` in flight, and the revision that the change expects.
 fn adding() -> (Rig, u64) {
     let mut rig = serving();
     assert_eq!(caught_up(&mut rig, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n2#1 n3#1 of 3"]);
@@ -164,11 +164,11 @@ fn a_change_that_loses_against_a_takeover_ends_with_the_partition() {
 fn a_learner_that_dies_while_it_is_added_holds_nothing_up() {
     let left = [id("n2", 1), id("n1", 1)];
     let without = planned(2, &left, &[id("n3", 1)], "n1,n2", RingConfig::default());
-    // Not sent yet: given up.
+    // An unsent change is cancelled.
     let mut before = serving();
     caught_up(&mut before, "n3");
     assert_eq!(before.see(without.clone()), ["replicate 0 e4 n1#1 n2#1 of 3"]);
-    // Sent: settled first, then it is removed.
+    // A sent change is settled first, and then the node is removed.
     let (mut after, _) = adding();
     assert!(after.see(without).is_empty());
     let revision = after.last + 1;
@@ -208,7 +208,7 @@ fn who_is_not_wanted_any_more_leaves_only_once_all_are_members_that_are() {
     assert_eq!(caught_up(&mut rig, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n3#1 of 3"]);
     let revision = rig.last;
     assert_eq!(caught_up(&mut rig, "n3"), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n3#1]")]);
-    // While nobody can be planned for, everybody stays.
+    // While the plan assigns no nodes, all members stay.
     let mut frozen = full();
     assert!(frozen.see(wants(2, "-")).is_empty());
 }
@@ -228,12 +228,12 @@ fn a_partition_moves_only_to_a_member_and_with_its_set() {
     assert_eq!(rig.feed(super::moves::transferred(4)), ["revoke 0".to_owned(), offer]);
     let set = [id("n3", 1), id("n1", 1), id("n2", 1)];
     assert_eq!(rig.see(claim(5, &set, HELD)), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
-    // The new owner drops it once the plan does not want it; here it is asked for first.
+    // The new owner removes the replica from the set once it is unplanned. Only then does this node ask to drop it.
     rig.see(wants(3, "n3,n2"));
     assert_eq!(rig.see(claim(5, &[id("n3", 1), id("n2", 1)], HELD)), ["drop copy 0 e5"]);
 }
 
-/// Its owner saw a plan that wants it here later than this node did, which knows the one after that as well.
+/// The owner acts on a plan that assigns the replica here, after this node has already seen the next plan.
 #[test]
 fn a_copy_that_begins_after_it_was_let_go_of_is_let_go_of_again() {
     let set = [id("n3", 1), id("n2", 1)];

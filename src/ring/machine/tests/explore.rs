@@ -1,12 +1,12 @@
-//! Every interleaving of a small ring, exhausted.
+//! Exhaustive model checking of a small ring, using the real state machines.
 //!
-//! Two nodes that own one partition each, a third that joins, and a budget of mishaps: a crash, a pause, a time-out of
-//! the store. The machines are the real ones; `moves` says what may happen next, `search` follows every possibility, and
-//! `canon` says when two situations are the same. In every one the invariants of `invariants` hold, and from every one
-//! the ring comes to rest with every partition at a live owner if nothing further goes wrong. `docs/internals/exploration.md` says
-//! what is explored and what is not.
+//! Two nodes own one partition each and a third joins, with a budget of faults: a crash, a pause and a store timeout.
+//! `moves` enumerates the transitions, `search` follows them all, and `canon` identifies equivalent states. Every state
+//! must satisfy `invariants`. From every state, the ring must converge to a live owner for each partition if no further
+//! fault occurs. `docs/internals/exploration.md` describes the scope.
 //!
-//! `make explore` runs all scenarios as far as is sensible, `EXPLORE=<name>` one of them; without it the beginnings of two.
+//! `make explore` runs all scenarios up to a practical limit, and `EXPLORE=<name>` runs one. By default only the first
+//! states of two are explored.
 
 mod act;
 mod canon;
@@ -37,7 +37,7 @@ const fn scenario(name: &'static str, budget: Budget) -> Scenario {
     Scenario { name, budget, owners: 2, weight: 2, lag_ms: 0, returns: true, in_turn: false }
 }
 
-/// A second node joins one that owns all.
+/// A scenario in which a second node joins one that owns every partition.
 const fn second(name: &'static str, budget: Budget) -> Scenario {
     Scenario { owners: 1, weight: 1, ..scenario(name, budget) }
 }
@@ -80,7 +80,7 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// The time it takes is told, nothing goes by it.
+/// The wall clock is used only for reporting.
 #[allow(clippy::disallowed_methods)]
 fn run(scenario: &'static Scenario, limit: u64, off: &[Guard]) -> Found {
     let start = Instant::now();
@@ -89,7 +89,7 @@ fn run(scenario: &'static Scenario, limit: u64, off: &[Guard]) -> Found {
     found
 }
 
-/// Explored to its end, with nothing broken, and all of this seen on the way.
+/// Asserts that the scenario is explored exhaustively with no violation, and that every event in `seen` occurred.
 fn holds_to_the_end(name: &str, seen: &[Seen]) {
     let found = run(named(name), u64::MAX, &[]);
     assert_eq!(found.broken, None, "{name}");
@@ -114,13 +114,13 @@ fn a_heartbeat_of_two_is_lost_or_late_at_any_moment() {
     holds_to_the_end("pair-timeout", &[Seen::TimedOut, Seen::StrayLanded]);
 }
 
-/// What takes too long to exhaust here, as far as there is time.
+/// Scenarios too large to exhaust in a normal test run, and their state limit.
 const BEGINNINGS: (&[&str], u64) = (&["pair-pause", "all"], if cfg!(debug_assertions) { 2_000 } else { 10_000 });
 
-/// Situations of one scenario: some 2 GB, and half an hour.
+/// State limit for one scenario in a full run: about 2 GB and half an hour.
 const SENSIBLE: u64 = 20_000_000;
 
-/// `EXPLORE=every` goes through all scenarios, `EXPLORE=<name>` through one; `EXPLORE_LIMIT` says how far.
+/// `EXPLORE=every` runs all scenarios and `EXPLORE=<name>` runs one. `EXPLORE_LIMIT` sets the state limit.
 #[test]
 fn nothing_breaks_whatever_goes_wrong_as_far_as_is_asked() {
     let (names, limit) = match std::env::var("EXPLORE").as_deref() {
@@ -133,10 +133,11 @@ fn nothing_breaks_whatever_goes_wrong_as_far_as_is_asked() {
     }
 }
 
-/// Rules of the machine whose absence is found, and where.
+/// Guards whose removal the exploration detects, and the scenario that detects it.
 const FOUND: &[(Guard, &str)] = &[(Guard::SelfFence, "pair-pause"), (Guard::FullLeaseSilence, "pair-crash")];
 
-/// `EXPLORE_RULES=<situations>` also prints, for every rule, where its absence is found: what `FOUND` is taken from.
+/// `EXPLORE_RULES=<states>` also prints, for every guard, which scenarios detect its removal. `FOUND` is taken from
+/// that output.
 #[test]
 fn without_a_rule_the_exploration_finds_what_breaks() {
     for (guard, name) in FOUND {

@@ -1,4 +1,5 @@
-//! What machines ask for, carried out: what the node's loop, server and hooks, and the store do in the real world.
+//! Executes the machines' actions in the model, standing in for the node's event loop, server and hooks, and for the
+//! store.
 
 use super::state::{Mode, Node, Part, Pending, State, Thing, Watched, Writing, follows};
 use super::tally::{Seen, Tally};
@@ -7,7 +8,7 @@ use crate::ring::io::{Action, Input, OpId, Outcome};
 use crate::ring::machine::tests::invariants::{Checked, Truth, lease_follows};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
-/// The number of a renewal is told, nothing goes by it.
+/// Zeroes a lease's renewal count, which is informational and must not distinguish states.
 pub(super) fn without_count(record: Record) -> Record {
     match record {
         Record::Lease(lease) => Record::Lease(Lease { beat: 0, ..lease }),
@@ -16,14 +17,15 @@ pub(super) fn without_count(record: Record) -> Record {
 }
 
 impl State {
-    /// What a machine counts, and keeps without ever using it again, does not tell situations apart.
+    /// Resets the machine's counters and dead cache entries, so that they do not distinguish states.
     pub(super) fn forget_counts(&mut self, index: usize) {
         let node = self.nodes[index].change();
         let Some(machine) = &mut node.machine else { return };
         if let Some(lease) = &mut machine.lease {
             lease.beat = 0;
         }
-        // What a plan was right for is only asked to be equal: with other claims or another plan it never is again.
+        // The cached plan inputs are only compared for equality, and never match again once the claims or the plan have
+        // changed.
         let (claims, plan) = (machine.view.claims_version, machine.view.plan.as_ref().map(|plan| plan.revision));
         let right_for = &mut machine.coordination.right_for;
         right_for.take_if(|then| then.claims_version != claims || then.plan != plan);
@@ -31,12 +33,12 @@ impl State {
         machine.view.claims_version = 0;
     }
 
-    /// A machine takes in an input.
+    /// Feeds an input to a machine and executes its actions.
     pub(super) fn step(&mut self, index: usize, input: Input, tally: &mut Tally) -> Checked {
         self.step_answering(index, input, tally).map(drop)
     }
 
-    /// The same; tells why it refused an offer, if it did.
+    /// Like `step`, but returns the reason if the machine rejected an offer.
     pub(super) fn step_answering(
         &mut self,
         index: usize,
@@ -74,7 +76,7 @@ impl State {
                     self.writes.push(writing);
                     return Ok(());
                 }
-                // A renewal along with something else: see `tick`.
+                // A plain renewal that accompanies other actions completes at once; see `tick`.
                 let revision = self.kv.change().put(&writing.key, &writing.record, self.now);
                 self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
                 let Writing { key, record, .. } = writing;
@@ -132,7 +134,7 @@ impl State {
     fn set_mode(&mut self, index: usize, partition: PartitionId, mode: Mode) {
         let node = self.node(index);
         node.parts[partition.index()].mode = mode;
-        // An outcome of an earlier parking is known as such.
+        // Drop the idle notification of an earlier parking, which would be recognised as stale.
         node.inbox.retain(|pending| !matches!(&pending.what, Thing::Idle { partition: p, .. } if *p == partition));
     }
 
@@ -140,7 +142,7 @@ impl State {
         let before = self.nodes[index].parts[partition.index()].mode;
         let running = matches!(before, Mode::Serve | Mode::Park { running: true });
         self.set_mode(index, partition, Mode::Park { running });
-        // With nothing running the machine has no use for being told so: it only waits for that before it hands over.
+        // The machine waits for `Idle` only before a handoff, so it needs none if nothing is running.
         if running {
             self.post(index, self.now, Thing::Idle { partition, epoch });
         }
@@ -192,7 +194,7 @@ impl State {
         Ok(())
     }
 
-    /// Revisions only grow: a stray write at an older one can do nothing any more.
+    /// Drops stray writes that can no longer succeed, since revisions only increase.
     fn drop_hopeless(&mut self) {
         let kv = &self.kv;
         self.writes.retain(|writing| !writing.stray || kv.revision(&writing.key) <= writing.expected);
@@ -226,8 +228,8 @@ impl State {
         Ok(())
     }
 
-    /// A lease's change goes to those that watch it. One that is a mere renewal (`quiet`) is seen at once where nothing
-    /// is due or on its way that it could overtake.
+    /// Delivers a lease change to its watchers. A plain renewal (`quiet`) is delivered at once if it cannot overtake
+    /// anything due or queued.
     pub(super) fn publish_lease(&mut self, update: &Update, quiet: bool, tally: &mut Tally) -> Checked {
         let Key::Lease(name) = &update.key else { return Ok(()) };
         for index in 0..self.nodes.len() {
@@ -244,8 +246,8 @@ impl State {
         Ok(())
     }
 
-    /// Of renewals of one lease that wait for a node the last is kept: all would be seen at the same moment, and only the
-    /// newest counts.
+    /// Queues a lease change, coalescing renewals of the same lease: they would all be seen at the same instant, and
+    /// only the newest matters.
     fn queue_lease(&mut self, index: usize, update: &Update) {
         let live = |update: &Update| matches!(&update.record, Record::Lease(lease) if lease.state == LeaseState::Live);
         let (from, by) = (self.now, self.by());
@@ -260,7 +262,7 @@ impl State {
         }
     }
 
-    /// The incarnation is over; one that was evicted may start again.
+    /// Ends an incarnation. An evicted node may restart.
     fn finished(&mut self, index: usize, outcome: &Outcome, tally: &mut Tally) -> Checked {
         let life = self.nodes[index].session;
         let Outcome::Evicted = outcome else {
@@ -271,7 +273,7 @@ impl State {
         if self.scenario.returns { self.start(index, tally) } else { Ok(()) }
     }
 
-    /// The machine and all that was on its way to it are gone. What it wrote may still land.
+    /// Removes a machine and everything in flight to it. Its pending writes may still land.
     pub(super) fn end(&mut self, index: usize) {
         let node = self.node(index);
         let life = node.session;
@@ -286,7 +288,7 @@ impl State {
         self.drop_hopeless();
     }
 
-    /// Which nodes own what, for people to read.
+    /// The owner of each partition, for diagnostics.
     pub(super) fn owners(&self) -> Vec<Option<NodeId>> {
         super::state::PARTITIONS.ids().map(|p| self.kv.claim(p).and_then(|claim| claim.holder()).cloned()).collect()
     }

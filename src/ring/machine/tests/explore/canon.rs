@@ -1,11 +1,15 @@
-//! When two situations are the same: their fingerprint.
+//! Canonical fingerprints, which decide when two model states are equivalent.
 //!
-//! Behaviour depends on spans of time, not on moments; on the order of the revisions of one key, not on their numbers; on
-//! which operation an outcome belongs to, not on what it is called. All these numbers are marked in their upper byte, so
-//! a hasher can tell them from others and put in their place what counts: a span from now (nothing is older than a lease
-//! to the rules), a distance from the store's last revision, epoch or plan, the order in which an operation is met.
+//! Behaviour depends on durations rather than absolute times, on the order of a key's revisions rather than their
+//! values, and on which operation a result belongs to rather than its ID. Each such number is tagged in its top byte,
+//! so that the hasher can replace it with a canonical value:
 //!
-//! A part that did not change is not hashed again: all of it but the marked numbers is one number since it was told first.
+//! - a time, with its offset from now (the rules treat all times older than a lease alike);
+//! - a revision, with its rank among the key's known revisions;
+//! - an epoch or plan version, with its distance from the store's latest;
+//! - an operation ID, with its order of first appearance.
+//!
+//! An unchanged part is not rehashed: everything but its tagged numbers is cached as one hash.
 
 use std::hash::{Hash, Hasher};
 
@@ -18,27 +22,27 @@ use crate::ring::machine::Machine;
 use crate::ring::machine::tests::invariants::{Checker, Truth};
 use crate::types::Time;
 
-/// Marks a moment.
+/// Tags a time.
 pub(super) const TIMES: u64 = 0x10 << 56;
-/// Marks a moment that is now once it is past.
+/// Tags a time that is equivalent to now once it has passed.
 const FUTURES: u64 = 0x11 << 56;
-/// Marks a moment of which only counts whether it is past.
+/// Tags a time for which it matters only whether it has passed.
 const DUES: u64 = 0x12 << 56;
-/// Marks a revision of anything but a lease: the key's number, then a count.
+/// Tags the revision of a non-lease key: the key's number, then a counter.
 pub(super) const REVISIONS: u64 = 0x20 << 56;
-/// Marks a revision of a lease: its birth, then a count. They are in the order of births.
+/// Tags a lease's revision: the lease's creation index, then a counter. These sort in order of creation.
 pub(super) const LEASES: u64 = 0x21 << 56;
-/// Marks an operation.
+/// Tags an operation ID.
 pub(super) const OPS: u64 = 0x30 << 56;
-/// Marks an epoch: its partition, then a count.
+/// Tags an epoch: its partition, then a counter.
 pub(super) const EPOCHS: u64 = 0x40 << 56;
-/// Marks a plan's version.
+/// Tags a plan's version.
 pub(super) const VERSIONS: u64 = 0x41 << 56;
 
 const MARK: u64 = 0xff << 56;
 const COUNT: u64 = u32::MAX as u64;
 
-/// A number per key that is not a lease's.
+/// The number that identifies a key within its tagged revisions.
 pub(super) fn key_number(key: &Key) -> u64 {
     match key {
         Key::Meta => 0,
@@ -49,32 +53,32 @@ pub(super) fn key_number(key: &Key) -> u64 {
     }
 }
 
-/// Which birth a lease's revision is of.
+/// The creation index of the lease that a revision belongs to.
 pub(super) fn birth(revision: u64) -> usize {
     usize::try_from((revision & !MARK) >> 32).expect("fits")
 }
 
-/// What was hashed: one number, and the marked words, which count by what surrounds them.
+/// The hash of a value's untagged data, and its tagged words, whose canonical form depends on the whole state.
 #[derive(Debug)]
 pub(super) struct Words {
     fixed: u128,
     marked: Vec<u64>,
 }
 
-/// A part, told.
+/// The hashed form of one part of a state.
 #[derive(Debug)]
 pub(super) struct Told {
     body: Words,
-    /// What may arrive in any order has none.
+    /// Items whose order is irrelevant, because they may arrive in any order.
     set: Vec<Words>,
 }
 
-/// Can be told.
+/// A part of a state that can be fingerprinted.
 pub(super) trait Tell {
     fn tell(&self) -> Told;
 }
 
-/// Takes down what is hashed.
+/// A hasher that records its input, setting tagged words aside.
 #[derive(Default)]
 struct Recorder {
     bytes: Vec<u8>,
@@ -98,7 +102,7 @@ impl Hasher for Recorder {
 
     fn write_u64(&mut self, word: u64) {
         let told = match word & MARK {
-            // The first of its birth is the node's age as well, and stays what it is.
+            // A lease's first revision is also the node's age, so it is hashed as it is.
             LEASES if word & COUNT == 0 => word,
             mark @ (TIMES | FUTURES | DUES | REVISIONS | LEASES | OPS | EPOCHS | VERSIONS) => {
                 self.marked.push(word);
@@ -110,12 +114,13 @@ impl Hasher for Recorder {
     }
 
     fn write_isize(&mut self, number: isize) {
-        // Only which of an enum's variants it is.
+        // Only enum discriminants are hashed as `isize`, so one byte suffices.
         self.bytes.push(number as u8);
     }
 }
 
-/// Everything of a machine that its behaviour depends on. Its own time is not: no wake may be past but one that is due.
+/// Hashes everything that a machine's behaviour depends on. Its own clock is omitted, because a deadline can be in the
+/// past only if it is due.
 fn hash_machine(machine: &Machine, words: &mut Recorder) {
     let Machine {
         who,
@@ -138,7 +143,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         coordination,
         slots,
         looked_at_with,
-        // Of later generations only, of which there is none here.
+        // These matter only in later generations, which the model does not have.
         began: _,
         restoring: _,
         former_told: _,
@@ -152,7 +157,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
     (member_op, member_retry_at, member_refused_at, observer, coordination, slots, looked_at_with).hash(words);
 }
 
-/// What is overdue is overdue.
+/// Hashes a pending item. All overdue times are equivalent.
 fn hash_pending<T: Hash>(pending: &Pending<T>, words: &mut Recorder) {
     pending.what.hash(words);
     [pending.from, pending.by].iter().for_each(|at| words.write_u64(remarked(*at, FUTURES)));
@@ -206,13 +211,13 @@ fn tell_writing(writing: &Writing) -> Words {
     })
 }
 
-/// Puts marked words as they count, and so tells situations apart.
+/// Rewrites tagged words into canonical form while building a fingerprint.
 struct Canon {
     now: Time,
-    /// All that are known anywhere, in their order: what counts is the place among them.
+    /// Every revision in the state, sorted. Only a revision's rank matters.
     revisions: Vec<u64>,
     version: u64,
-    /// By partition.
+    /// The latest epoch of each partition.
     epochs: Vec<u64>,
     ops: Vec<u64>,
     bytes: Vec<u8>,
@@ -256,8 +261,8 @@ impl Canon {
         }
     }
 
-    /// From a lease ago; all that was earlier is one. So is all that is many leases ahead: only the limits of hooks are,
-    /// and no hook runs for so long here.
+    /// The offset from one lease ago, clamped at both ends. Only hook limits lie many leases ahead, and no hook runs
+    /// that long in the model.
     fn span(&self, word: u64) -> u64 {
         let (past, never) = ((self.now - LEASE).as_nanos(), (LEASE * 8).as_nanos() as u64);
         word.saturating_sub(past).min(never)
@@ -271,7 +276,7 @@ impl Canon {
         }
     }
 
-    /// In an order that does not depend on how they came.
+    /// Appends the items in an order that is independent of their arrival.
     fn put_set(&mut self, set: &[Words]) {
         let mut sorted: Vec<(Vec<u8>, &Words)> = set.iter().map(|words| (self.alone(words), words)).collect();
         sorted.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
@@ -279,7 +284,8 @@ impl Canon {
         sorted.iter().for_each(|(_, words)| self.put(words));
     }
 
-    /// What it would be as the next: an operation that nobody waits for any more, and that is met here first, has no place yet.
+    /// The bytes that `words` would produce if appended next. Operation IDs first seen here, which no machine awaits
+    /// any more, are not registered.
     fn alone(&mut self, words: &Words) -> Vec<u8> {
         let (start, known) = (self.bytes.len(), self.ops.len());
         self.put(words);
@@ -289,8 +295,8 @@ impl Canon {
 }
 
 impl State {
-    /// What tells this situation from those that are not the same. 128 bits: two that differ share one with a chance of
-    /// less than 10^-22 among 10^8.
+    /// A 128-bit fingerprint, equal for equivalent states. The chance of any collision among 10^8 states is below
+    /// 10^-22.
     pub(super) fn fingerprint(&self) -> u128 {
         let Self { now, nodes, kv, writes, left, checker, scenario: _ } = self;
         let mut parts: Vec<&Told> = nodes.iter().map(Kept::told).collect();

@@ -1,13 +1,12 @@
-//! Parts of a situation that most moves leave alone.
-//!
-//! In: a part. Out: the same, shared by all situations that have it, and told once for all of their fingerprints.
+//! Copy-on-write sharing for the parts of a model state that most moves leave unchanged, so that each part is hashed
+//! only once.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use super::canon::{Tell, Told};
 
-/// A part, and how it was told; whoever changes it makes that void.
+/// A shared part and its cached digest, which mutation invalidates.
 #[derive(Debug, Clone)]
 pub(super) struct Kept<T> {
     part: Arc<T>,
@@ -21,7 +20,7 @@ impl<T> Kept<T> {
 }
 
 impl<T: Clone> Kept<T> {
-    /// For changing it: situations that share the part keep theirs.
+    /// Returns a mutable reference, cloning the part first if other states share it.
     pub(super) fn change(&mut self) -> &mut T {
         self.told = OnceLock::new();
         Arc::make_mut(&mut self.part)

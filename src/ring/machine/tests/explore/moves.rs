@@ -1,8 +1,7 @@
-//! What can happen next in a situation, and the situation after it.
+//! The model's transitions: the moves possible in a state, and the state or invariant violation that each leads to.
 //!
-//! In: a situation. Out: each of its moves, and where a move leads, or the invariant that it breaks. Whatever is on its
-//! way to different places arrives in any order; time goes on only when nothing is overdue. Where two orders surely lead
-//! to the same situation, one is explored; each such place says why.
+//! Messages to different destinations arrive in any order, and time advances only when nothing is overdue. Where two
+//! orders certainly lead to the same state, only one is explored; a comment justifies each such reduction.
 
 use super::kept::Kept;
 use super::state::{BEAT, Mode, Node, Pending, State, Thing, Watched, Writing};
@@ -11,45 +10,44 @@ use crate::coord::{CasError, Key, LeaseState, Record, Update};
 use crate::ring::io::{Action, Input, OpId};
 use crate::types::Time;
 
-/// Operations of the explorer's own.
+/// An operation ID reserved for the explorer.
 const OFFERED: OpId = OpId(1);
 
-/// What can happen next.
+/// A transition of the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Move {
-    /// A node sees what its watch of the ring has next.
+    /// A node receives the next update from its ring watch.
     Ring(u8),
-    /// The same of leases.
+    /// A node receives the next update from its lease watch.
     Leases(u8),
-    /// Something else that was on its way to a node arrives.
+    /// A node receives an item from its inbox.
     Inbox(u8, u8),
-    /// A node that stood still past a write's deadline gives up on it, though its answer is there.
+    /// A node that was paused past a write's deadline times out, although the response has arrived.
     GiveUpOn(u8, u8),
-    /// A node does what is due by its clock.
+    /// A node handles its due timers.
     Wake(u8),
     /// A write reaches the store.
     Arrive(u8),
-    /// A write reaches the store, its answer does not come back. (Time-out.)
+    /// A write reaches the store, but its response is lost. Uses a timeout fault.
     Unanswered(u8),
-    /// A write stays on its way past its time-out, for as long as it likes. (Time-out.)
+    /// A write stays in flight past its timeout, for arbitrarily long. Uses a timeout fault.
     Defer(u8),
-    /// Time goes on to when something is due next.
+    /// Time advances to the next deadline.
     Tick,
-    /// The same, and the heartbeat that is due then is deferred. (Time-out.)
+    /// Like `Tick`, and the node's due heartbeat is deferred. Uses a timeout fault.
     TickDeferring(u8),
-    /// The same, and the node stops between its heartbeat and the answer. (Pause.)
+    /// Like `Tick`, and the node pauses between its heartbeat and the response. Uses a pause fault.
     TickPausing(u8),
     /// The third node starts.
     Join,
     /// A process dies.
     Crash(u8),
-    /// A process stands still.
+    /// A process pauses.
     Pause(u8),
-    /// It goes on.
+    /// A paused process resumes.
     Resume(u8),
 }
 
-/// What becomes of a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Beat {
     /// Acknowledged at once.
@@ -63,7 +61,8 @@ fn byte(index: usize) -> u8 {
 }
 
 impl State {
-    /// Everything that can happen next. Where all goes in turn, only the first of what is on its way: no order but one.
+    /// All possible moves. An `in_turn` scenario explores only one delivery order, so it keeps only the first ordinary
+    /// move.
     pub(super) fn moves(&self) -> Vec<Move> {
         let mut moves = self.possible();
         if self.scenario.in_turn {
@@ -76,7 +75,7 @@ impl State {
         moves
     }
 
-    /// Whether the move is something that goes wrong, or an outside wish.
+    /// Whether the move is a fault or an external event.
     pub(super) fn is_mishap(&self, step: Move) -> bool {
         match step {
             Move::Unanswered(_) | Move::Defer(_) | Move::TickDeferring(_) | Move::TickPausing(_) => true,
@@ -93,7 +92,8 @@ impl State {
             idle &= !self.deliveries(byte(index), node, &mut moves);
         }
         let (writes_idle, overdue) = self.arrivals(&mut moves);
-        // What else is overdue would come before time goes on, and does not see whether the write is late by then.
+        // Defer only the sole overdue item. Any other would be handled before time advances, and cannot observe whether
+        // this write is late.
         if idle && overdue.len() == 1 && self.left.timeouts > 0 {
             moves.push(Move::Defer(overdue[0]));
         }
@@ -110,7 +110,7 @@ impl State {
         moves
     }
 
-    /// What can reach this node now; tells whether any of it is overdue.
+    /// Adds the deliveries possible at this node. Returns whether any is overdue.
     fn deliveries(&self, index: u8, node: &Node, moves: &mut Vec<Move>) -> bool {
         let mut overdue = false;
         for (queue, step) in [(&node.ring, Move::Ring(index)), (&node.leases, Move::Leases(index))] {
@@ -134,7 +134,7 @@ impl State {
         overdue
     }
 
-    /// Writes that can reach the store; tells whether none is overdue, and which are.
+    /// Adds the arrivals of writes at the store. Returns whether none is overdue, and the overdue ones.
     fn arrivals(&self, moves: &mut Vec<Move>) -> (bool, Vec<u8>) {
         let mut overdue = Vec::new();
         for (number, writing) in self.writes.iter().enumerate() {
@@ -148,8 +148,10 @@ impl State {
         (overdue.is_empty(), overdue)
     }
 
-    /// A process that stops, or starts, a little earlier or later makes no difference to the others' moves as long as
-    /// nothing could have reached it in between: it stops only where something could, or where time would go on.
+    /// Adds joins, crashes, pauses and resumes.
+    ///
+    /// Stopping a process slightly earlier or later makes no difference unless something could reach it in between. So
+    /// it stops only where something could, or where time would advance.
     fn mishaps(&self, idle: bool, moves: &mut Vec<Move>) {
         if self.left.joins > 0 {
             moves.push(Move::Join);
@@ -178,7 +180,7 @@ impl State {
 
     fn can_arrive(&self, pending: &Pending<Thing>) -> bool {
         let there = match &pending.what {
-            // The target acknowledges chunks: not while it stands still.
+            // A paused target cannot acknowledge chunks.
             Thing::Transferred { to, .. } => {
                 !self.nodes.iter().any(|node| node.paused && node.id().as_ref() == Some(to))
             }
@@ -187,7 +189,7 @@ impl State {
         pending.from <= self.now && there
     }
 
-    /// When anything is due next.
+    /// The next deadline in the model.
     fn next_instant(&self) -> Option<Time> {
         let mut instants: Vec<Time> = self.writes.iter().filter(|w| !w.stray).map(|writing| writing.by).collect();
         for node in self.nodes.iter().filter(|node| node.runs()) {
@@ -198,7 +200,7 @@ impl State {
         instants.into_iter().filter(|at| *at > self.now).min()
     }
 
-    /// Where a move leads.
+    /// Returns the state after `step`, or the invariant that it violates.
     pub(super) fn after(&self, step: Move, tally: &mut Tally) -> Result<Self, String> {
         let mut next = self.clone();
         next.carry(step, tally)?;
@@ -274,7 +276,7 @@ impl State {
         self.nodes[index].change().paused = true;
     }
 
-    /// The answer will not come: the machine is told so when its time is over.
+    /// Times a write out: the machine gets an unknown outcome at the write's deadline.
     fn time_out(&mut self, mut writing: Writing, tally: &mut Tally) -> Writing {
         self.left.timeouts -= 1;
         tally.count(Seen::TimedOut);
@@ -320,10 +322,12 @@ impl State {
         self.step(index, input, tally)
     }
 
-    /// Time goes on. Heartbeats of nodes that renewed their lease a beat ago, and do nothing else now, are sent,
-    /// acknowledged and seen in this same move. They change no decision: whether such a node may act, claim or judge,
-    /// and whether others find it silent, is the same by this renewal and by the one before, for the whole beat; so their
-    /// order among each other and with all else at this moment makes no difference.
+    /// Advances time. If a node renewed its lease one heartbeat ago and has nothing else due, its heartbeat is sent,
+    /// acknowledged and observed within this move.
+    ///
+    /// Such a renewal changes no decision. For the whole heartbeat interval, it and the previous one agree on whether
+    /// the node may act, claim or evict, and on whether others find it silent. Its order relative to other events at
+    /// this instant is therefore irrelevant.
     fn tick(&mut self, special: Option<(usize, Beat)>, tally: &mut Tally) -> Result<(), String> {
         let Some(next) = self.next_instant() else { return Ok(()) };
         self.now = next;
@@ -340,7 +344,7 @@ impl State {
         Ok(())
     }
 
-    /// Sends what is due at a node if that is a mere renewal.
+    /// Performs a node's due action if it is only a plain lease renewal.
     fn beat_quietly(&mut self, index: usize, fate: Beat, tally: &mut Tally) -> Result<Option<Update>, String> {
         let mut node = Node::clone(&self.nodes[index]);
         let Some(machine) = &mut node.machine else { return Ok(None) };
@@ -375,7 +379,8 @@ impl State {
         Ok(Some(Update { key, revision, record }))
     }
 
-    /// Whether this write renews a lease that its holder renewed one beat ago, with nothing else on its way to it.
+    /// Whether this write renews a lease that its holder renewed one heartbeat ago, with no other write to that key in
+    /// flight.
     pub(super) fn is_mere_renewal(
         &self,
         index: usize,

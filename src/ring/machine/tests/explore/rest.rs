@@ -1,13 +1,11 @@
-//! Judging a situation: whether more than one executes, and whether the ring is at rest.
-//!
-//! In: a situation. Out: what is broken, or what keeps the ring from being at rest.
+//! Checks a model state for safety (at most one node executes each partition) and for convergence.
 
 use super::state::{PARTITIONS, State};
 use crate::coord::{Key, Record};
 use crate::types::PartitionId;
 
 impl State {
-    /// At most one executes, and it is the one that the store names.
+    /// Checks that at most one node executes each partition, and that the store names it as the owner.
     pub(super) fn judge(&mut self) -> Result<(), String> {
         for partition in PARTITIONS.ids() {
             let executing: Vec<_> = self.nodes.iter().filter_map(|node| node.executes(partition, self.now)).collect();
@@ -18,7 +16,7 @@ impl State {
         Ok(())
     }
 
-    /// Why the ring is not at rest, if it is not.
+    /// The reason why the ring has not converged, if any.
     pub(super) fn unrest(&self) -> Option<String> {
         if self.writes.iter().any(|writing| !writing.stray) {
             return Some("a write is on its way".to_owned());
@@ -30,7 +28,7 @@ impl State {
                 return Some(format!("{} is paused, or something is on its way to it", node.name));
             }
         }
-        // With nobody left there is nothing to wait for.
+        // With no live node, there is nothing to wait for.
         live().next()?;
         for node in live() {
             let report = node.machine.as_ref()?.report();

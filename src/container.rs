@@ -1,16 +1,17 @@
-//! The limits of the container that the process runs in, on memory and processors, and what fits them.
+//! Container memory and CPU limits, and the node memory budget that fits them.
 //!
-//! In: the process's control groups, as Linux tells them (version 2, and 1). Out: the lowest limit of the own group and those around
-//! it; `None` where there is none, or the system is another one.
+//! Reads the Linux cgroups (v2 and v1) of the process. The effective limit is the lowest of its own cgroup and all
+//! ancestors. It is `None` if there is no limit, or on other systems.
 
 use std::path::{Component, Path, PathBuf};
 
 /// Where control groups are mounted.
 const GROUPS: &str = "/sys/fs/cgroup";
-/// Version 1 tells "none" as the highest number of whole pages.
+/// cgroup v1 reports "unlimited" as the largest multiple of the page size.
 const NO_LIMIT: u64 = 1 << 60;
 const MIB: u64 = 1024 * 1024;
-/// What a node may take beside the memory it was given: a fifth of that, or this where it is more.
+/// Minimum overhead allowed beyond a node's memory budget. The allowance is the larger of this and a fifth of the
+/// budget.
 const BESIDE_BYTES: u64 = 64 * MIB;
 
 /// Whether this process seems to run in a container.
@@ -19,7 +20,7 @@ pub(crate) fn is_container() -> bool {
     marks || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
-/// The memory that the container may take.
+/// The container's memory limit, in bytes.
 pub(crate) fn memory_limit() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     lowest_limit(Path::new(GROUPS), &groups)
@@ -30,31 +31,31 @@ pub(crate) fn machine_memory_bytes() -> Option<u64> {
     field_bytes(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
 }
 
-/// What this process has of it.
+/// The resident set size of this process.
 pub(crate) fn resident_bytes() -> Option<u64> {
     field_bytes(&std::fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }
 
-/// Of a line such as `VmRSS:  100 kB`.
+/// Parses a line such as `VmRSS:  100 kB`.
 fn field_bytes(text: &str, field: &str) -> Option<u64> {
     let kibibytes: u64 =
         text.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().next()?.parse().ok()?;
     Some(kibibytes * 1024)
 }
 
-/// How many cores the process can keep busy. The standard library knows of quotas, and makes 1 of half a core.
+/// Number of cores available to the process. The standard library honours quotas, but rounds half a core up to 1.
 pub(crate) fn cores() -> f64 {
     let whole = std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64);
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     lowest_quota(Path::new(GROUPS), &groups).map_or(whole, |quota| quota.min(whole))
 }
 
-/// The limit that a node needs which is given so much memory.
+/// The container limit needed by a node with this memory budget.
 pub(crate) fn limit_for(memory_bytes: u64) -> u64 {
     memory_bytes.saturating_add((memory_bytes / 5).max(BESIDE_BYTES))
 }
 
-/// The most that can be given to a node under this limit, in whole MiB.
+/// The largest memory budget that fits this limit, rounded down to whole MiB.
 pub(crate) fn memory_within(limit_bytes: u64) -> u64 {
     (limit_bytes / 6 * 5).min(limit_bytes.saturating_sub(BESIDE_BYTES)) / MIB * MIB
 }
@@ -65,7 +66,7 @@ fn lowest_limit(mounted: &Path, groups: &str) -> Option<u64> {
     folders(mounted, groups, "memory").iter().filter_map(limit).filter(|limit| *limit < NO_LIMIT).min()
 }
 
-/// In cores.
+/// The lowest CPU quota, in cores.
 fn lowest_quota(mounted: &Path, groups: &str) -> Option<f64> {
     let quota = |folder: &PathBuf| {
         let of_version_1 = || number(folder, "cpu.cfs_quota_us", 0).zip(number(folder, "cpu.cfs_period_us", 0));
@@ -75,13 +76,14 @@ fn lowest_quota(mounted: &Path, groups: &str) -> Option<f64> {
     folders(mounted, groups, "cpu").iter().filter_map(quota).reduce(f64::min)
 }
 
-/// `None` for `max` and `-1`, too, which say that there is no limit.
+/// Parses the `word`th word of a file. Also returns `None` for `max` and `-1`, which mean unlimited.
 fn number(folder: &Path, file: &str, word: usize) -> Option<u64> {
     std::fs::read_to_string(folder.join(file)).ok()?.split_whitespace().nth(word)?.parse().ok()
 }
 
-/// Of the own group and those around it. `groups` is a process's `/proc/<pid>/cgroup`: lines such as `0::/a/b` (version 2) and
-/// `4:memory:/a/b`. In a container the group's path may be that of the machine, and what is mounted the container's own: not all are there.
+/// Directories of the process's cgroup and its ancestors. `groups` is the content of `/proc/<pid>/cgroup`, with lines
+/// such as `0::/a/b` (v2) and `4:memory:/a/b` (v1). Some may not exist: in a container the path may be the host's while
+/// the mount is the container's own.
 fn folders(mounted: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
     let of_line = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
@@ -117,7 +119,7 @@ mod tests {
         assert_eq!(lowest_limit(root, "0::/a/b\n"), Some(1_000_000));
         write(&root.join("a/b"), "memory.max", "2000000\n");
         assert_eq!(lowest_limit(root, "0::/a/b\n"), Some(1_000_000));
-        // As in a container: what is mounted is its own group.
+        // As in a container, where the mount root is the process's own cgroup.
         write(root, "memory.max", "500000\n");
         assert_eq!(lowest_limit(root, "0::/\n"), Some(500_000));
         assert_eq!(lowest_limit(root, "0::/../elsewhere\n"), Some(500_000));

@@ -1,7 +1,6 @@
-//! What a connection is made from: servers, credentials, TLS, and the times that bound it.
+//! Connection options: servers, credentials, TLS and timeouts.
 //!
-//! In: text as people write it in flags and files. Out: the client's own options, or a [`ConnectError`] naming the
-//! field that cannot be used.
+//! Converts user-supplied text into `async_nats` options. An unusable field yields a [`ConnectError`] that names it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,17 +11,17 @@ use super::{ConnectError, Tls};
 #[cfg(feature = "nkeys")]
 use crate::text_file;
 
-/// Who this process says it is.
+/// Credentials for authenticating to NATS.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Credentials {
-    /// Nobody in particular.
+    /// No authentication.
     #[default]
     None,
     /// User name and password.
     UserPassword {
         /// The user.
         user: String,
-        /// Its password.
+        /// The user's password.
         password: String,
     },
     /// A token.
@@ -46,29 +45,28 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// How to connect.
+/// Options for connecting to NATS.
 #[derive(Clone)]
 pub struct ConnectOptions {
     /// Servers of one cluster; each entry may hold several, comma-separated.
     pub servers: Vec<String>,
-    /// Who this process says it is.
+    /// Credentials. Unless `None`, they override any in the server URLs.
     pub credentials: Credentials,
-    /// Encryption.
+    /// TLS settings.
     pub tls: Tls,
-    /// First tokens of the subjects that answers come back on, where they are not `_INBOX`: accounts that let each
-    /// user listen to its own answers alone need it.
+    /// Prefix of reply subjects, in place of `_INBOX`. Needed by accounts that restrict each user to its own inbox.
     pub inbox_prefix: Option<String>,
     /// Name of the connection, as server monitoring shows it.
     pub name: String,
-    /// How long to wait for an absent server, or for a cluster that has no leader yet.
+    /// How long to wait for an unreachable server, or for a cluster that has no leader yet.
     pub wait: Duration,
-    /// How long one attempt at one server may take.
+    /// Timeout for one connection attempt to one server.
     pub connection_timeout: Duration,
-    /// Longest pause between two attempts to reconnect; the first follows at once.
+    /// Maximum delay between reconnect attempts. The first attempt is immediate.
     pub reconnect_delay_max: Duration,
-    /// How often an idle server is asked whether it lives; after three unanswered the connection is given up.
+    /// Interval between pings to an idle server. The connection is dropped after three unanswered pings.
     pub ping_interval: Duration,
-    /// How many messages of one subscription may wait unread in this process; what arrives beyond is dropped.
+    /// Maximum number of unread messages buffered per subscription. Further messages are dropped.
     pub subscription_capacity: usize,
 }
 
@@ -100,7 +98,7 @@ impl ConnectOptions {
         }
     }
 
-    /// The servers as they were given, but for the users that their URLs name: to be shown, and to be typed again.
+    /// Returns the server URLs as given but without credentials, for display and for reuse in suggested commands.
     pub(crate) fn servers_without_users(&self) -> String {
         let texts = self.servers.iter().flat_map(|entry| entry.split(','));
         let shown = texts.map(|text| match (text.split_once("://"), text.rsplit_once('@')) {
@@ -111,7 +109,7 @@ impl ConnectOptions {
         shown.collect::<Vec<_>>().join(",")
     }
 
-    /// The servers as the client wants them, one address each.
+    /// Parses the server list into one address per server.
     fn addresses(&self) -> Result<Vec<ServerAddr>, ConnectError> {
         let texts =
             self.servers.iter().flat_map(|entry| entry.split(',')).map(str::trim).filter(|text| !text.is_empty());
@@ -128,8 +126,8 @@ impl ConnectOptions {
         Ok(addresses)
     }
 
-    /// The servers without the users that their URLs name, and who this process says it is: credentials that are given,
-    /// else the user of the URLs. The client itself uses neither part of a URL, and logs both.
+    /// Returns the addresses without credentials, and the credentials to use: the explicit ones, or else those in the
+    /// URLs. `async_nats` ignores the user and password in a URL, but logs both.
     pub(super) fn login(&self) -> Result<(Vec<ServerAddr>, Credentials), ConnectError> {
         let addresses = self.addresses()?;
         let mut named: Vec<Credentials> = addresses.iter().filter_map(named_in_url).collect();
@@ -147,7 +145,7 @@ impl ConnectOptions {
         Ok((addresses, login))
     }
 
-    /// The client's options, but for what needs a connection's own state.
+    /// Builds the `async_nats` options, except those that need per-connection state.
     pub(super) async fn client_options(
         &self,
         login: &Credentials,
@@ -163,7 +161,7 @@ impl ConnectOptions {
         if let Some(prefix) = &self.inbox_prefix {
             options = options.custom_inbox_prefix(prefix);
         }
-        // Asked for at one server it holds for all, also for those that the client hears of from that one.
+        // If one URL requires TLS, require it for all servers, including those discovered through that one.
         let required = self.tls.required || addresses.iter().any(ServerAddr::tls_required);
         let options = Tls { required, ..self.tls.clone() }.applied_to(options)?;
         with_credentials(login, options).await
@@ -197,13 +195,13 @@ async fn with_credentials(
     })
 }
 
-/// Addresses as messages show them: host and port, never a password.
+/// Formats addresses for messages: host and port, never a password.
 pub(super) fn shown(addresses: &[ServerAddr]) -> String {
     let texts: Vec<_> = addresses.iter().map(|a| format!("{}:{}", a.host(), a.port())).collect();
     texts.join(", ")
 }
 
-/// `user:password@` of a URL, or `token@`.
+/// Extracts credentials from the `user:password@` or `token@` part of a URL.
 fn named_in_url(address: &ServerAddr) -> Option<Credentials> {
     let plain = |text: &str| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
     let user = plain(address.username()?);
@@ -222,7 +220,7 @@ fn without_user(address: &ServerAddr) -> Result<ServerAddr, ConnectError> {
     url.parse().map_err(|error: std::io::Error| ConnectError::BadUrl { url, reason: error.to_string() })
 }
 
-/// A server's text without the part that may hold a password.
+/// Removes the part of a URL that may contain a password.
 fn redacted(text: &str) -> String {
     match text.rsplit_once('@') {
         Some((_, host)) => format!("…@{host}"),
@@ -230,7 +228,7 @@ fn redacted(text: &str) -> String {
     }
 }
 
-/// Grows from 10 ms to `longest`; jittered, so that the nodes of a ring do not all come back in one moment.
+/// Exponential backoff from 10 ms to `longest`, with jitter so that the nodes of a ring do not all reconnect at once.
 pub(super) fn reconnect_delay(attempt: usize, longest: Duration) -> Duration {
     if attempt <= 1 {
         return Duration::ZERO;

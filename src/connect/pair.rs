@@ -1,16 +1,17 @@
-//! The two connections of a process: one for data, and one for heartbeats alone, so that bulk data cannot delay them.
-//! Any number of nodes, of as many rings, and of clients share a pair. Both leave a server that is cut off from the others
-//! (`server_change`). Nodes have a third one beside them, which only listens (`listener`).
+//! The connection pair of a process: one for data and one only for heartbeats, so that bulk data cannot delay them.
+//!
+//! Any number of nodes and clients, of any number of rings, can share a pair. Both connections leave a server that is
+//! isolated from its cluster (see `server_change`). Nodes also use a third, receive-only connection (see `listener`).
 
 use std::time::Duration;
 
 use super::{ConnectError, ConnectOptions, Connection, Listener, server_change};
 
-/// Messages that may wait unread in one subscription of the data connection.
+/// Maximum number of unread messages buffered per subscription of the data connection.
 pub const SUBSCRIPTION_CAPACITY: usize = 65_536;
 
-/// Heartbeats that JetStream may leave unanswered until another server is tried; they come a sixth of a lease apart, as far as
-/// the longest pause between two attempts to reconnect is one.
+/// Number of unanswered heartbeats after which another server is tried. Heartbeats are a sixth of a lease apart, and
+/// `reconnect_delay_max` stands in for that interval.
 const UNANSWERED_MAX: u32 = 2;
 
 /// Two connections to the same servers. Cheap to clone; closed when the last clone is dropped.
@@ -23,13 +24,13 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// Opens both, named `<name> data` and `<name> heartbeat` after [`ConnectOptions::name`].
+    /// Opens both connections, named `<name> data` and `<name> heartbeat` after [`ConnectOptions::name`].
     ///
-    /// [`ConnectOptions::reconnect_delay_max`] should be at most a sixth of the shortest lease of the nodes that will share
-    /// them: the default does for leases of three seconds and more.
+    /// [`ConnectOptions::reconnect_delay_max`] should be at most a sixth of the shortest lease among the nodes that
+    /// share them. The default suits leases of three seconds or more.
     ///
     /// # Errors
-    /// [`ConnectError`], with what to do about it.
+    /// [`ConnectError`] if either connection fails. The message suggests a remedy.
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let named = |what: &str| ConnectOptions { name: format!("{} {what}", options.name), ..options.clone() };
         let data_options = ConnectOptions { subscription_capacity: SUBSCRIPTION_CAPACITY, ..named("data") };
@@ -39,17 +40,18 @@ impl Connections {
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
     }
 
-    /// Over two clients of one's own, made with whatever options and logins, and used for other things beside. Two, so that bulk data cannot
-    /// delay the heartbeats: nothing else should go over the second.
+    /// Wraps two existing clients, which may have any options and credentials. The application may keep using `data`,
+    /// but should send nothing over `heartbeat`, so that bulk data cannot delay heartbeats.
     ///
-    /// The client library gives a connection up at a message that it cannot read, such as one whose subject is not UTF-8, and any client can
-    /// send one. Connections that are made here ([`Self::open`]) have that happen to nobody else.
+    /// `async_nats` drops a connection when it receives a message that it cannot parse, such as one whose subject is
+    /// not UTF-8, and any client can send one. Connections from [`Self::open`] isolate other traffic from this failure.
     ///
-    /// What the client tells by events alone (`NATS refuses`, messages dropped unread) is its owner's to log. Both should try to reconnect at
-    /// least every sixth of the lease (`reconnect_delay_callback`), and the first have a `subscription_capacity` of [`SUBSCRIPTION_CAPACITY`].
+    /// The caller must log the clients' events (server errors, dropped messages). Both clients should attempt to
+    /// reconnect at least every sixth of the lease (`reconnect_delay_callback`), and `data` should have a
+    /// `subscription_capacity` of [`SUBSCRIPTION_CAPACITY`].
     ///
     /// # Errors
-    /// [`ConnectError`]: the server is too old, or has no JetStream.
+    /// [`ConnectError`] if the server is too old or has no JetStream.
     pub async fn from_clients(data: async_nats::Client, heartbeat: async_nats::Client) -> Result<Self, ConnectError> {
         let (data, heartbeat) =
             (Connection::over(data, "its own client").await?, Connection::over(heartbeat, "its own client").await?);
@@ -68,28 +70,28 @@ impl Connections {
         &self.heartbeat
     }
 
-    /// Where requests of plain clients arrive, unless by the data connection.
+    /// The connection that receives requests from plain NATS clients. `None` if the data connection receives them.
     pub(crate) fn listener(&self) -> Option<Listener> {
         self.listener.clone()
     }
 
-    /// Longest pause between two attempts to reconnect.
+    /// Maximum delay between reconnect attempts.
     pub fn reconnect_delay_max(&self) -> Duration {
         self.reconnect_delay_max
     }
 
-    /// Largest message the server takes, in bytes.
+    /// Maximum message size that the server accepts, in bytes.
     pub fn max_payload(&self) -> usize {
         self.data.max_payload()
     }
 }
 
-/// How a node or a client comes to its connections.
+/// How a node or client obtains its connections.
 #[derive(Debug, Clone)]
 pub enum Nats {
-    /// Opens its own.
+    /// Opens dedicated connections.
     Own(Box<ConnectOptions>),
-    /// Shares these with others of this process.
+    /// Shares existing connections with other nodes or clients in this process.
     Shared(Connections),
 }
 

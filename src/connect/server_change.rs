@@ -1,12 +1,12 @@
-//! Leaves a server that answers, but is cut off from the others of its cluster, for another one.
+//! Moves the connections off a NATS server that is responsive but isolated from its cluster.
 //!
-//! In: the two connections of a process. Out: connections made anew, to another server. Such a server keeps its clients, and
-//! tells them nothing: nodes on it would lose their leases, and be reached by nobody.
+//! An isolated server keeps its clients and reports no error, so nodes on it would lose their leases and be
+//! unreachable.
 //!
-//! - What is asked over the heartbeat connection, JetStream answers. Where it does not for a while, that connection looks for a
-//!   server that reaches it. While a leader is elected there is none: then it looks less and less often.
-//! - The data connection stays where it is for as long as it hears the other one: requests between nodes go on without
-//!   JetStream, and would be lost with the connection.
+//! - Requests on the heartbeat connection go to JetStream. If they stay unanswered, that connection tries other
+//!   servers. No server can respond during a leader election, so the attempts back off.
+//! - The data connection stays as long as it receives probes from the heartbeat connection. Requests between nodes do
+//!   not need JetStream, and reconnecting would lose those in flight.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -17,23 +17,23 @@ use super::{Connection, Inner};
 use crate::types::panics;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// So many servers are tried at the usual pace: an election may take so long, and whoever finds the new leader a lease after the others
-/// is evicted. Then more and more slowly, down to the longest pause.
+/// Number of servers tried at each backoff step. An election may last this long, and a node that finds the new leader a
+/// lease after the others is evicted, so the first attempts must not slow down.
 const TRIES_AT_FIRST: u32 = 10;
 const PATIENCE_MAX: Duration = Duration::from_secs(10);
-/// Whoever asks for no pause between attempts to reconnect still gives JetStream the time to answer.
+/// Gives JetStream time to respond even if the reconnect delay is configured as zero.
 const PATIENCE_MIN: Duration = Duration::from_millis(150);
-/// How often it is seen whether the data connection hears the other one, and what a message may take.
+/// Interval and timeout of the probe from the heartbeat connection to the data connection.
 const HEARD_EVERY: Duration = Duration::from_secs(1);
 const HEARD_WITHIN: Duration = Duration::from_millis(500);
-/// So many must be missed in a row, and JetStream have answered before each.
+/// Consecutive missed probes, each after a JetStream response, before the data connection changes server.
 const UNHEARD_MAX: usize = 2;
-/// The client picks a server by chance, and may pick the one that it had.
+/// The client picks a server at random, and may pick the same one again.
 const CHANGES_MAX: usize = 4;
-/// What a change may take.
+/// Timeout for one server change.
 const CHANGE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Watches over both until one of them is dropped. `patience`: how long JetStream may leave everything unanswered.
+/// Monitors both connections until one is dropped. `patience` is how long JetStream may leave all requests unanswered.
 pub(super) fn watch_over(heartbeat: &Connection, data: &Connection, patience: Duration) {
     let weak = |connection: &Connection| std::sync::Arc::downgrade(&connection.inner);
     let (heartbeat, data) = (weak(heartbeat), weak(data));
@@ -54,10 +54,10 @@ fn both(heartbeat: &Weak<Inner>, data: &Weak<Inner>) -> Option<(Connection, Conn
 
 struct Watch {
     silence: Silence,
-    /// Until another server is tried, at first; and how many were tried since JetStream answered.
+    /// Initial wait before trying another server, and the number of servers tried since JetStream last responded.
     patience: Duration,
     tries: u32,
-    /// When the data connection was last known to be well, and how often it has not heard the other one since.
+    /// When the data connection was last considered healthy, and the number of probes it has missed since.
     heard_at: Instant,
     unheard: usize,
 }
@@ -66,7 +66,7 @@ impl Watch {
     async fn look(&mut self, heartbeat: &Connection, data: &Connection) {
         let (asked, answered) = heartbeat.inbox().counts();
         if !heartbeat.is_connected() {
-            // The client looks for a server by itself.
+            // The client is already reconnecting.
             self.silence = Silence { asked, answered, since: None };
             return;
         }
@@ -83,7 +83,7 @@ impl Watch {
             let why = (self.tries == 0).then_some("JetStream is not responding through this server");
             self.tries += 1;
             heartbeat.change_server(why).await;
-            // Only a new question counts against the new server.
+            // Only new requests count against the new server.
             self.silence = Silence { asked: heartbeat.inbox().counts().0, answered, since: None };
         }
     }
@@ -92,8 +92,9 @@ impl Watch {
         self.patience.saturating_mul(self.tries / TRIES_AT_FIRST + 1).clamp(PATIENCE_MIN, PATIENCE_MAX)
     }
 
-    /// Brings the data connection to where it hears the other one, by way of which JetStream has just answered. Where it is too busy
-    /// to hear itself, or may not be written to, that proves nothing.
+    /// Probes the data connection from the heartbeat connection, which has just reached JetStream, and moves it after
+    /// repeated misses. A miss counts only if the data connection receives its own probe: otherwise it may be
+    /// overloaded, or lack permission.
     async fn follow(&mut self, heartbeat: &Connection, data: &Connection) {
         let (hears, there) =
             tokio::join!(data.inbox().hears(heartbeat.client(), HEARD_WITHIN), data.inbox().round_trip(HEARD_WITHIN),);
@@ -109,10 +110,10 @@ impl Watch {
     }
 }
 
-/// For how long nothing of what was asked was answered.
+/// Measures how long all requests have gone unanswered.
 #[derive(Debug, Default)]
 struct Silence {
-    /// How much had been asked and answered when something was answered last.
+    /// Request and response counts at the time of the last response.
     asked: u64,
     answered: u64,
     since: Option<Instant>,
@@ -130,11 +131,11 @@ impl Silence {
 }
 
 impl Connection {
-    /// Connects anew, to another server of the cluster where there is one; says why, if that is news.
+    /// Reconnects, to another server of the cluster if there is one. Logs `why` if given.
     async fn change_server(&self, why: Option<&str>) {
         let Ok(Ok(known)) = tokio::time::timeout(CHANGE_LIMIT, self.client().server_pool()).await else { return };
         let (told, left) = (&self.inner.told, self.client().server_info());
-        // One address may stand for a whole cluster: a service of Kubernetes, a load balancer.
+        // One address may front a whole cluster, as a Kubernetes service or load balancer does.
         let is_alone = known.len() < 2;
         if is_alone && left.cluster.is_none() {
             return;
@@ -159,7 +160,7 @@ impl Connection {
         let mut connected = self.connected();
         connected.mark_unchanged();
         self.client().force_reconnect().await.ok()?;
-        // Away first, or back at once: either way it is connected in the end.
+        // The first change may be the disconnect or already the reconnect.
         connected.changed().await.ok()?;
         connected.wait_for(|connected| *connected).await.ok().map(drop)
     }

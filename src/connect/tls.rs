@@ -1,6 +1,6 @@
-//! Encryption: what is asked for, whether its files can be used, and which failures are its own.
+//! TLS settings: validates their files, applies them to the client options, and recognises TLS failures.
 //!
-//! In: paths from flags, environment and files. Out: the client's own options, or a [`ConnectError`] naming the file.
+//! An unusable file yields a [`ConnectError`] that names it.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -11,32 +11,32 @@ use async_nats::rustls::{self, ClientConfig, RootCertStore};
 use super::ConnectError;
 use crate::pem;
 
-/// What a PEM file of certificates holds.
+/// Marker of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
-/// How the first line of a private key in PEM ends, whatever its kind.
+/// End of the PEM header line of any kind of private key.
 const PRIVATE_KEY: &str = "PRIVATE KEY-----";
 
-/// Encryption beyond what the servers' URLs (`tls://`) ask for. Any of it demands encryption.
+/// TLS settings beyond the `tls://` URL scheme. Setting any field makes TLS mandatory.
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
-    /// Refuse a server that does not encrypt.
+    /// Reject a server that does not offer TLS.
     pub required: bool,
-    /// Encrypt before the server's first word: for servers with `handshake_first`.
+    /// Perform the TLS handshake before the server's greeting, for servers with `handshake_first`.
     pub first: bool,
-    /// Trust the authorities of this file in place of the system's.
+    /// Trust the certificate authorities in this file instead of the system's.
     pub ca_file: Option<PathBuf>,
-    /// Certificate and key of this process.
+    /// Client certificate and private key files.
     pub client_certificate: Option<(PathBuf, PathBuf)>,
 }
 
 impl Tls {
-    /// Asked for, or implied by what only makes sense encrypted.
+    /// Whether TLS is required, explicitly or by another setting.
     pub(super) fn is_demanded(&self) -> bool {
         self.required || self.first || self.ca_file.is_some() || self.client_certificate.is_some()
     }
 
-    /// The client's options with these. The files are looked at here because the client tells only at the handshake
-    /// what is wrong with them, and does not name them.
+    /// Applies these settings to `options`. The files are validated here because the client reports problems only at
+    /// the handshake, and without the file name.
     pub(super) fn applied_to(
         &self,
         options: async_nats::ConnectOptions,
@@ -65,8 +65,8 @@ impl Tls {
         self.ca_file.iter().chain(own)
     }
 
-    /// The same, from files that the client's own reader does not understand. It would read them again at each connection;
-    /// these are read once.
+    /// Builds the TLS configuration directly, for files that the client's parser does not understand. The files are
+    /// read once, whereas the client would reread them on every connect.
     pub(crate) fn read_here(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         match &self.ca_file {
@@ -85,7 +85,7 @@ impl Tls {
     }
 }
 
-/// Whether a PEM file can be read and holds what it is given for.
+/// Checks that a PEM file is readable and contains `marker`.
 fn check(file: &Path, marker: &str, what: &'static str) -> Result<(), ConnectError> {
     let fail = |reason: String| ConnectError::TlsFile { file: file.display().to_string(), reason };
     let text = std::fs::read(file).map_err(|error| fail(error.to_string()))?;
@@ -95,14 +95,14 @@ fn check(file: &Path, marker: &str, what: &'static str) -> Result<(), ConnectErr
     Err(fail(format!("the file contains no {what} in PEM format")))
 }
 
-/// What the TLS library said, where it was the one to fail. The client calls most of its failures I/O.
+/// Returns the message of a TLS error in the source chain, if any. The client reports most TLS failures as I/O errors.
 pub(super) fn failure(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(error) = error.downcast_ref::<rustls::Error>() {
             return Some(error.to_string());
         }
-        // An I/O error shows what is within it only on demand.
+        // `io::Error::source` skips the wrapped error, so use `get_ref`.
         let within = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
         next = match within {
             Some(within) => Some(within as &(dyn Error + 'static)),

@@ -1,7 +1,7 @@
-//! What the client tells of its connection between calls: losses, returns, refusals, messages dropped unread.
+//! Handles the asynchronous events of a NATS client: disconnects, reconnects, server errors and dropped messages.
 //!
-//! In: its events. Out: figures, a notice that something changed, the last reason given; and a log line for what the
-//! server refuses, such as a subject that this user may not use, which would otherwise show as silence.
+//! Counts slow-consumer events, signals state changes and retains the last error. Server errors are logged, because a
+//! permissions violation would otherwise appear only as a timeout.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,18 +12,18 @@ use tokio::sync::Notify;
 
 use crate::types::{BootClock, Clock, Throttle};
 
-/// The server repeats itself with every message that it refuses.
+/// Log throttle for server errors, which the server repeats for every rejected message.
 const REFUSAL_EVERY: Duration = Duration::from_secs(5);
-/// How often it is said that a stream answers in place of others.
+/// Log throttle for a stream that captures the ring's subjects.
 const STREAM_EVERY: Duration = Duration::from_secs(60);
-/// How often it is said that no other server is known where one is needed.
+/// Log throttle for having no other server to change to.
 const ALONE_EVERY: Duration = Duration::from_secs(60);
 
-/// What one connection's client has told so far.
+/// Event state of one connection.
 pub(super) struct Told {
     connection: String,
     slow: AtomicU64,
-    /// Another server is gone to by intention.
+    /// Set during a deliberate server change.
     leaving: AtomicBool,
     changed: Notify,
     reason: Mutex<Option<String>>,
@@ -46,7 +46,7 @@ impl Told {
         })
     }
 
-    /// The options of a client that tells it here.
+    /// Installs the event callback that updates this state.
     pub(super) fn by(self: &Arc<Self>, options: ConnectOptions) -> ConnectOptions {
         let told = Arc::clone(self);
         options.event_callback(move |event| {
@@ -85,12 +85,12 @@ impl Told {
         &self.connection
     }
 
-    /// How often messages of a subscription were dropped unread.
+    /// Number of times that a subscription dropped unread messages.
     pub(super) fn slow(&self) -> u64 {
         self.slow.load(Ordering::Relaxed)
     }
 
-    /// Whether the connection is lost by intention at the moment: nobody needs to hear of that.
+    /// Whether a deliberate server change is in progress, in which case a disconnect need not be reported.
     pub(super) fn is_leaving(&self) -> bool {
         self.leaving.load(Ordering::Relaxed)
     }
@@ -99,7 +99,7 @@ impl Told {
         self.leaving.store(leaving, Ordering::Relaxed);
     }
 
-    /// The server is to be left, and no other of its cluster is known.
+    /// Warns that the server should be left but no other is known.
     pub(super) fn alone(&self, server: &str, why: &str) {
         if self.alone.pass(BootClock.now()).is_some() {
             tracing::warn!(
@@ -110,7 +110,7 @@ impl Told {
         }
     }
 
-    /// A stream has answered what a node was asked.
+    /// Logs that a stream replied to a request meant for a node.
     pub(super) fn stream_answered(&self, stream: &str) {
         if let Some(held_back) = self.streams.pass(BootClock.now()) {
             tracing::error!(
@@ -123,22 +123,22 @@ impl Told {
         }
     }
 
-    /// Waits until something was told that may be about the link.
+    /// Waits for an event that may have changed the connection state.
     pub(super) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// What the server or the client complained of last, if anything.
+    /// The last error reported by the server or the client.
     pub(super) fn last_reason(&self) -> Option<String> {
         self.reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What this user may not do, if the server complained of that last: it leaves such a message unanswered.
+    /// The last error, if it is a permissions violation. The server does not reply to such a request.
     pub(super) fn forbidden(&self) -> Option<String> {
         self.last_reason().filter(|said| said.to_lowercase().contains("permissions violation"))
     }
 
-    /// Forgets the reason: it has been dealt with.
+    /// Clears the last error once it has been handled.
     pub(super) fn forget_reason(&self) {
         *self.reason.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }

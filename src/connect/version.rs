@@ -1,11 +1,11 @@
-//! What the version of a NATS server says of it: whether it will do, and whether it keeps what it is given.
+//! NATS server version checks: the minimum supported version, and releases known to lose data.
 
 use super::{ConnectError, SERVER_VERSION_MIN};
 
 type Version = (u64, u64, u64);
 
-/// The first and the last release that lose keys of a bucket with one value each when they restart: a claim that was rewritten is then
-/// not found by its subject, and its owner cannot write it any more.
+/// Inclusive range of releases that, on restart, lose keys of a bucket with a history of one. A rewritten claim is then
+/// not found by its subject, and its owner can no longer write it.
 const LOSE_KEYS: (Version, Version) = ((2, 12, 7), (2, 12, 9));
 
 fn numbers(version: &str) -> Option<Version> {
@@ -14,7 +14,7 @@ fn numbers(version: &str) -> Option<Version> {
     Some((next()?, next()?, next()?))
 }
 
-/// Whether a server of this version will do.
+/// Fails if the version is unparsable or older than the supported minimum.
 pub(crate) fn check_version(found: &str) -> Result<(), ConnectError> {
     match numbers(found) {
         Some(version) if version >= SERVER_VERSION_MIN => Ok(()),
@@ -22,7 +22,7 @@ pub(crate) fn check_version(found: &str) -> Result<(), ConnectError> {
     }
 }
 
-/// What is wrong with a server that loses keys when it restarts, and what to do; `None` where it does not.
+/// Returns a warning with a remedy if this version loses keys on restart.
 pub(crate) fn loses_keys(version: &str) -> Option<String> {
     let (first, last) = LOSE_KEYS;
     numbers(version).filter(|found| (first..=last).contains(found)).map(|_| {

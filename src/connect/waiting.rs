@@ -1,4 +1,4 @@
-//! The requests of one connection that wait for an answer, by their tokens.
+//! The pending requests of one connection, indexed by reply token.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -10,30 +10,30 @@ use foldhash::fast::RandomState;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// Whose answer is waited for.
+/// The expected sender of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answerer {
-    /// A node, or whoever else listens: what a stream says that stores the subject as well is passed over.
+    /// A node or other subscriber. Acknowledgements from a stream that also captures the subject are ignored.
     Listener,
     /// JetStream, or this connection itself.
     Server,
 }
 
-/// Why a request has no answer.
+/// Why a request received no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum InboxError {
     /// Not connected: nothing was sent.
     Disconnected,
-    /// The client refused it, or its queue stayed full: nothing was sent.
+    /// The client rejected the message, or its queue stayed full: nothing was sent.
     NotSent(String),
     /// Nobody subscribes to the subject.
     NoResponders,
-    /// Sent, and no answer in time.
+    /// Sent, but no response arrived in time.
     Timeout,
 }
 
 impl InboxError {
-    /// `None`: it took too long.
+    /// Converts the result of a publish. `None` means that the publish timed out.
     pub(super) fn of_sending(sent: Option<Result<(), PublishError>>) -> Result<(), Self> {
         let sent = sent.ok_or_else(|| Self::NotSent("the send queue stayed full".to_owned()))?;
         sent.map_err(|error| Self::NotSent(error.to_string()))
@@ -53,7 +53,7 @@ impl WaitingRequests {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first of so many tokens in a row.
+    /// Reserves `tokens` consecutive tokens and returns the first.
     pub(super) fn reserve(&self, tokens: u64) -> u64 {
         self.next_token.fetch_add(tokens, Ordering::Relaxed)
     }
@@ -71,7 +71,7 @@ impl WaitingRequests {
     pub(super) fn end(&self, token: u64, result: Result<Message, InboxError>) {
         let waiter = self.waiters().remove(&token);
         if let Some((_, sender)) = waiter {
-            // The requester may have given up in this very moment.
+            // The requester may have just given up.
             let _ = sender.send(result);
         }
     }
@@ -85,7 +85,7 @@ impl WaitingRequests {
     }
 }
 
-/// Leaves nothing behind, however it ends.
+/// A pending request. Dropping it removes its table entry.
 pub(super) struct WaitingRequest<'a> {
     all: &'a WaitingRequests,
     token: u64,

@@ -1,20 +1,21 @@
-//! Says in the lease of a node that it is over, for who knows that its process has ended: nobody has to wait for the lease to run out.
+//! Revokes the lease of a node whose process is known to have exited, so that failover need not wait for it to expire.
 
 use std::time::Duration;
 
 use super::{CasError, Key, Lease, LeaseState, Record, Store, StoreError};
 use crate::types::NodeId;
 
-/// Heartbeats of the process that ended may still land, one after the other.
+/// In-flight heartbeats of the exited process may still land, and each causes a conflict.
 const TRIES: u32 = 8;
 
-/// Ends the lease of exactly this life of a node. `false` where there is nothing to end: it has left, was evicted, or its name is in its next
-/// life, which this one's death says nothing about.
+/// Revokes the lease of exactly this incarnation. Returns `false` if the node has already left, was evicted, or has a
+/// newer incarnation.
 ///
-/// Only for a process that was seen to have ended. While it lives it goes on as the owner, and there would be two.
+/// Call this only after observing that the process has exited. A live process would keep acting as owner, giving its
+/// partitions two owners.
 ///
 /// # Errors
-/// [`StoreError`] where the store does not answer, or refuses: then the lease runs out by itself.
+/// [`StoreError`] if the store does not respond or rejects the write. The lease then expires normally.
 pub async fn end_lease(store: &dyn Store, node: &NodeId, timeout: Duration) -> Result<bool, StoreError> {
     revoke_lease(store, node, timeout, &mut false).await
 }
@@ -33,7 +34,7 @@ pub(crate) async fn revoke_lease(
             return Ok(false);
         };
         if lease.incarnation != node.incarnation || lease.state != LeaseState::Live {
-            // A write before that had no answer may have landed.
+            // An earlier write that got no response may have been applied.
             return Ok(*tried && lease.incarnation == node.incarnation && lease.state == LeaseState::Evicted);
         }
         let ended = Record::Lease(Lease { state: LeaseState::Evicted, ..lease }).encode();

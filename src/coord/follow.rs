@@ -1,9 +1,8 @@
-//! Follows the store over everything that ends a watch: for nodes and for clients that only route.
+//! A self-reopening watch on the store that yields decoded records, for nodes and routing clients.
 //!
-//! In: a store, a scope, and which life of the store is meant. Out: records as they are seen. A watch that cannot be had,
-//! or ends, is asked for again with back-off for as long as it takes: that NATS is away is no reason to restart
-//! anything. What this release cannot read is reported and left out; a `meta` of a newer format ends it, for then the
-//! ring may be full of what it cannot read.
+//! A watch that fails or ends is retried with backoff indefinitely, so a NATS outage never requires a restart.
+//! Undecodable records are logged and skipped. A `meta` record in a newer format ends the watch, because many other
+//! records may then be unreadable too. Start at `Follower::next`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,32 +19,32 @@ use crate::types::Chance;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
-/// How long `meta` may take to be read.
+/// Timeout for reading `meta` or a snapshot.
 const META_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One record as a watch delivered it.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub struct Update {
-    /// Of which key.
+    /// The record's key.
     pub key: Key,
-    /// When it was written.
+    /// The revision at which it was written.
     pub revision: Revision,
-    /// What it says.
+    /// The decoded record.
     pub record: Record,
 }
 
 /// What a [`Follower`] yields.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Followed {
-    /// All records of the scope, as one unit: at first, and again after anything was missed.
+    /// All records in the scope. Yielded first, and again after any gap.
     Snapshot(Vec<Update>),
     /// One record, later than the snapshot.
     Change(Box<Update>),
-    /// The store is another one, went back, or speaks a format that this release does not: the last item.
+    /// The store was recreated or rolled back, or uses an unsupported format. This is the last item.
     Reset(String),
 }
 
-/// One watch, opened again whenever it ends.
+/// A watch that is reopened whenever it ends.
 pub struct Follower {
     store: Arc<dyn Store>,
     scope: WatchScope,
@@ -58,25 +57,25 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Follows the keys of `scope` in the life of the store that `identity` names.
+    /// Watches the keys of `scope` in the store incarnation given by `identity`.
     pub fn new(store: Arc<dyn Store>, scope: WatchScope, identity: StoreIdentity) -> Self {
         let (position, chance) = (Position::default(), Chance::real());
         Self { store, scope, identity, position, items: None, pause: FIRST_PAUSE, chance, over: false }
     }
 
-    /// The same, by somebody who has seen the store up to there by other watches as well.
+    /// Shares the position that the caller's other watches have reached.
     #[must_use]
     pub fn with_position(self, position: Position) -> Self {
         Self { position, ..self }
     }
 
-    /// The same, whose jitter comes from there.
+    /// Sets the random number generator used for jitter.
     #[must_use]
     pub fn with_chance(self, chance: Chance) -> Self {
         Self { chance, ..self }
     }
 
-    /// What comes next; `None` after a reset.
+    /// Returns the next item, or `None` after a reset.
     pub async fn next(&mut self) -> Option<Followed> {
         while !self.over {
             let item = match &mut self.items {
@@ -103,7 +102,7 @@ impl Follower {
         None
     }
 
-    /// Changes of claims that wait already, at most so many: who is behind takes them as one.
+    /// Takes up to `most` claim changes that are already queued, so that a lagging consumer can batch them.
     pub(crate) fn waiting_claims(&mut self, most: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
@@ -114,7 +113,7 @@ impl Follower {
         std::iter::from_fn(waiting).take(most).flatten().collect()
     }
 
-    /// There is no watch: either the store is another one, or it is tried again after a pause.
+    /// Handles a lost watch: yields a reset if the store's identity changed, and otherwise backs off.
     async fn lost(&mut self) -> Option<Followed> {
         self.items = None;
         if self.store.identity().await.is_ok_and(|identity| identity != self.identity) {
@@ -123,7 +122,7 @@ impl Follower {
                 "the bucket's 'meta' record changed: the bucket was recreated or rolled back".to_owned(),
             ));
         }
-        // Jittered, so that all who follow do not come back in one moment.
+        // Jitter keeps the watchers from all retrying at once.
         tokio::time::sleep(self.chance.jittered(self.pause)).await;
         self.pause = (self.pause * 2).min(LAST_PAUSE);
         None
@@ -152,8 +151,8 @@ impl Follower {
     }
 }
 
-/// Why the ring is not one for this release any more, if `meta` says so: whoever went on would see only what others have
-/// not rewritten yet.
+/// Returns an error if `item` contains a `meta` record in an unsupported format. Continuing would show only the records
+/// that newer nodes have not yet rewritten.
 fn newer_ring(item: &WatchItem) -> Option<RecordError> {
     let entries = match item {
         WatchItem::Snapshot(entries) => entries.as_slice(),
@@ -166,7 +165,7 @@ fn newer_ring(item: &WatchItem) -> Option<RecordError> {
     matches!(error, RecordError::Format { .. }).then_some(error)
 }
 
-/// Keys of other releases and deleted ones are left out: absence proves nothing.
+/// Decodes an entry. Skips unknown keys, undecodable records and deletions, since absence proves nothing.
 pub(crate) fn read_entry(entry: Entry) -> Option<Update> {
     let key = Key::parse(&entry.key)?;
     match Record::decode(&key, &entry.value?) {
@@ -181,18 +180,18 @@ pub(crate) fn read_entry(entry: Entry) -> Option<Update> {
 /// Why `meta` could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadMetaError {
-    /// This release cannot read what is there.
+    /// This version cannot decode the record.
     #[error("{0}")]
     Unreadable(String),
-    /// The store does not answer.
+    /// The store did not respond.
     #[error("{0}")]
     Store(String),
 }
 
-/// The records of a scope, as the store has them now.
+/// Reads the current records of a scope.
 ///
 /// # Errors
-/// [`ReadMetaError::Store`] where it does not answer.
+/// [`ReadMetaError::Store`] if the store does not respond.
 pub(crate) async fn read_records(store: &dyn Store, scope: WatchScope) -> Result<Vec<Update>, ReadMetaError> {
     let fail = |reason: String| ReadMetaError::Store(reason);
     let mut items = store.watch(scope).await.map_err(|error| fail(error.to_string()))?;
@@ -203,16 +202,16 @@ pub(crate) async fn read_records(store: &dyn Store, scope: WatchScope) -> Result
     }
 }
 
-/// The same, of a scope of leases.
+/// Reads the current leases in a scope.
 pub(crate) async fn read_leases(store: &dyn Store, scope: WatchScope) -> Result<Vec<Lease>, ReadMetaError> {
     let lease = |update: Update| if let Record::Lease(lease) = update.record { Some(lease) } else { None };
     Ok(read_records(store, scope).await?.into_iter().filter_map(lease).collect())
 }
 
-/// `meta` as it is now, if there is one.
+/// Reads the current `meta` record, if any.
 ///
 /// # Errors
-/// [`ReadMetaError`] where the store does not answer, or what it has cannot be read.
+/// [`ReadMetaError`] if the store does not respond or the record cannot be decoded.
 pub async fn read_meta(store: &dyn Store) -> Result<Option<(Revision, Meta)>, ReadMetaError> {
     let fail = |reason: String| ReadMetaError::Store(reason);
     let read = tokio::time::timeout(META_TIMEOUT, store.meta()).await;

@@ -1,7 +1,8 @@
-//! The coordination store: compare-and-set on keys and an ordered watch, nothing more.
+//! The coordination store: compare-and-set on keys, and an ordered watch.
 //!
-//! [`Store`] is what the ring needs of JetStream KV. `nats` is the real one and the sole home of its quirks, `mem` its
-//! twin in memory; one conformance suite runs on both. [`Follower`] keeps a watch alive and reads its records.
+//! [`Store`] is the subset of JetStream KV that the ring needs. `nats` implements it and contains all JetStream quirks,
+//! and `mem` is an in-memory fake. One conformance suite runs against both. [`Follower`] keeps a watch open and decodes
+//! its records.
 
 mod ended;
 mod follow;
@@ -31,7 +32,8 @@ pub use records::{
 };
 pub use ring_config::{OnLoss, RingConfig};
 
-/// A position in the store's history: each acknowledged write has a higher one than all before it, whatever the key.
+/// A position in the store's history. Each acknowledged write has a higher revision than all earlier writes, to any
+/// key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);
@@ -41,52 +43,52 @@ impl Revision {
     pub const NONE: Self = Self(0);
 }
 
-/// The highest revision that a node has seen since it agreed on `meta`, over all its watches, writes and incarnations: a store
-/// that ends before it went back. Clones are one.
+/// The highest revision that a node has seen since it agreed on `meta`, across all its watches, writes and
+/// incarnations. A store whose last revision is lower has been rolled back. Clones share the value.
 #[derive(Debug, Clone, Default)]
 pub struct Position(Arc<AtomicU64>);
 
 impl Position {
-    /// What was seen so far.
+    /// Returns the highest revision seen.
     pub fn get(&self) -> Revision {
         Revision(self.0.load(Ordering::SeqCst))
     }
 
-    /// That revision was seen.
+    /// Records that `revision` was seen.
     pub fn saw(&self, revision: Revision) {
         self.0.fetch_max(revision.0, Ordering::SeqCst);
     }
 }
 
-/// Which life of the store this is, told by its `meta`: changes when that is written anew, as by whoever finds the store deleted and
-/// created again, or gone back.
+/// Identifies an incarnation of the store. It changes whenever `meta` is rewritten, as happens after the store is
+/// recreated or rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct StoreIdentity(pub String);
 
 /// One key's value at one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The key as the store spells it.
+    /// The key in its stored form.
     pub key: String,
-    /// The value; `None` where the key was deleted.
+    /// The value, or `None` if the key was deleted.
     pub value: Option<Bytes>,
-    /// When it was written.
+    /// The revision at which it was written.
     pub revision: Revision,
 }
 
 /// Why a compare-and-set was not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum CasError {
-    /// Another revision is there. It did not apply.
+    /// The key has a different revision. The write was not applied.
     #[error("revision conflict")]
     Conflict,
-    /// No answer in time, or the connection went away: it may have applied, or may still apply later.
+    /// The request timed out or the connection was lost. The write may have been applied, or may still be.
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// The store refused it for good (permissions, size, no such bucket). It did not apply.
+    /// The store rejected the write permanently (permissions, size, missing bucket). It was not applied.
     #[error("rejected: {0}")]
     Refused(String),
-    /// It never left this process (not connected, or the send queue stayed full): it did not and will not apply.
+    /// The write never left this process (not connected, or the send queue stayed full), and will never be applied.
     #[error("not sent: {0}")]
     NotSent(String),
 }
@@ -96,12 +98,12 @@ pub enum CasError {
 #[error("metadata store: {0}")]
 pub struct StoreError(pub String);
 
-/// A stream that stores what is sent to somebody else, and answers it.
+/// A JetStream stream that captures the ring's subjects, and so replies to requests meant for nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AnsweringStream {
-    /// Its name.
+    /// The stream's name.
     pub name: String,
-    /// Which of its subjects that is.
+    /// The stream's subject that overlaps the ring's.
     pub subject: String,
 }
 
@@ -122,7 +124,7 @@ impl std::fmt::Display for AnsweringStream {
 pub enum WatchScope {
     /// Everything but leases: `meta`, `config`, `plan`, `member.*`, `own.*`.
     Ring,
-    /// What routing needs: `meta`, `own.*`.
+    /// The keys needed for routing: `meta`, `own.*`.
     Routes,
     /// All leases.
     AllLeases,
@@ -148,46 +150,47 @@ impl WatchScope {
 /// What a watch yields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchItem {
-    /// The state at the start of the watch, and again after a relist: all keys of the scope that exist, in one unit.
+    /// All existing keys in the scope. Yielded at the start of the watch and after each relist.
     Snapshot(Vec<Entry>),
-    /// One change after the snapshot. Per key revisions only grow, and a change may be repeated; two keys may be told in another
-    /// order than they were written in.
+    /// One change after the snapshot. Revisions never decrease per key, but a change may be repeated, and changes to
+    /// different keys may arrive out of order.
     Change(Entry),
-    /// The watch cannot go on where it was: a [`WatchItem::Snapshot`] follows, or the stream ends.
+    /// The watch lost its position. A [`WatchItem::Snapshot`] follows, or the stream ends.
     Gap(String),
-    /// The store is another one, or went back: the stream ends.
+    /// The store was recreated or rolled back. The stream ends.
     Reset(String),
 }
 
-/// An ordered watch; dropping it ends it. It ends by itself only after a failure that it could not mend.
+/// An ordered watch, cancelled by dropping it. It ends by itself only after an unrecoverable failure.
 pub type WatchStream = BoxStream<'static, WatchItem>;
 
 /// Compare-and-set on keys, and an ordered watch.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
-    /// Writes `value` if the key's last revision is `expected` ([`Revision::NONE`]: the key must not exist).
-    /// Answers within `timeout`; [`CasError::Unknown`] where it could not be told by then.
+    /// Writes `value` if the key's last revision is `expected` ([`Revision::NONE`]: the key must not exist). Returns
+    /// within `timeout`, with [`CasError::Unknown`] if the outcome is not known by then.
     async fn cas(&self, key: &str, expected: Revision, value: Bytes, timeout: Duration) -> Result<Revision, CasError>;
 
-    /// Some past value of the key: possibly stale, never a basis for a decision.
+    /// Reads the key. The value may be stale, so never base a decision on it.
     async fn get(&self, key: &str) -> Result<Option<Entry>, StoreError>;
 
-    /// The same, from whoever answers [`Store::cas`]: what a write that was just refused was refused for. It may still be
-    /// stale, once another answers those.
+    /// Reads the key from the server that handles [`Store::cas`], and so returns the value that just caused a conflict.
+    /// It may still be stale after a leader change.
     async fn get_latest(&self, key: &str) -> Result<Option<Entry>, StoreError> {
         self.get(key).await
     }
 
-    /// Follows the keys of `scope`. The first item is a snapshot, also where no key of the scope exists; or a
-    /// [`WatchItem::Reset`] where the store ends before `position`, which the watch moves on.
+    /// Watches the keys of `scope`, advancing `position`. The first item is a snapshot, even if empty, or a
+    /// [`WatchItem::Reset`] if the store's last revision is below `position`.
     async fn watch_from(&self, scope: WatchScope, position: Position) -> Result<WatchStream, StoreError>;
 
-    /// The same by somebody who has seen nothing so far.
+    /// Watches the keys of `scope` with no prior position.
     async fn watch(&self, scope: WatchScope) -> Result<WatchStream, StoreError> {
         self.watch_from(scope, Position::default()).await
     }
 
-    /// `meta` as a watch would begin with it: a read may be answered by a replica that lags behind. `None` where there is none.
+    /// Reads `meta` from a watch snapshot, because a plain read may be served by a lagging replica. `None` if it does
+    /// not exist.
     async fn meta(&self) -> Result<Option<Entry>, StoreError> {
         let mut items = self.watch(WatchScope::Routes).await?;
         let meta = Key::Meta.text();
@@ -197,7 +200,7 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// Removes what the key had at `revision`, without a trace. What was written since stays.
+    /// Purges the key up to `revision`, leaving no delete marker. Later writes are retained.
     async fn remove(&self, key: &str, revision: Revision) -> Result<(), StoreError> {
         Err(StoreError(format!(
             "cannot remove key '{key}' at revision {}: this store does not support removal",
@@ -205,20 +208,20 @@ pub trait Store: Send + Sync + 'static {
         )))
     }
 
-    /// Which life of the store this is.
+    /// Returns the identity of the store's current incarnation.
     async fn identity(&self) -> Result<StoreIdentity, StoreError>;
 
-    /// Why no ring may be begun here, though one that is there goes on.
+    /// Returns a reason if a new ring must not be created in this store. An existing ring may keep running.
     fn unfit_for_new_ring(&self) -> Option<String> {
         None
     }
 
-    /// A stream beside the store that answers requests to any of these subjects, which begin with the same token.
+    /// Finds a stream that captures any of `subjects`, which must share their first token.
     async fn answering_stream(&self, _subjects: &[String]) -> Result<Option<AnsweringStream>, StoreError> {
         Ok(None)
     }
 
-    /// Creates the store anew where it does not exist any more.
+    /// Recreates the store if it no longer exists.
     async fn ensure(&self) -> Result<(), StoreError> {
         Ok(())
     }

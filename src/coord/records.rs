@@ -1,7 +1,6 @@
-//! The records kept in the coordination store: one versioned JSON value per key.
+//! The records in the coordination store: one versioned JSON value per key.
 //!
-//! In: bytes of a KV value. Out: a typed record, or a reason why it cannot be read. A record of a newer format than
-//! this release knows is refused, never guessed at.
+//! A record in any other format than `FORMAT` is rejected, never interpreted.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -12,28 +11,28 @@ use crate::types::{Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, Pa
 
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u32 = 1;
-/// How a value of that format begins, as it is written here.
+/// The prefix of every value that this version encodes.
 const OURS: &[u8] = b"{\"format\":1,";
 
 /// A key of the ring's bucket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
-    /// What never changes but by a rollback: identity of the ring.
+    /// The ring's identity. It changes only after metadata loss.
     Meta,
-    /// What operators may change while the ring runs.
+    /// Settings that operators can change at runtime.
     Config,
     /// A node's right to act.
     Lease(NodeName),
-    /// What a node says of itself.
+    /// A node's self-reported state.
     Member(NodeName),
-    /// Who should own what.
+    /// The intended assignment of partitions.
     Plan,
-    /// Who owns a partition.
+    /// The claim on a partition.
     Own(PartitionId),
 }
 
 impl Key {
-    /// The key as the store spells it.
+    /// Returns the key in its stored form.
     pub fn text(&self) -> String {
         match self {
             Self::Meta => "meta".to_owned(),
@@ -45,7 +44,7 @@ impl Key {
         }
     }
 
-    /// The key from its spelling; `None` for a key this release does not know.
+    /// Parses a stored key. Returns `None` for an unknown key.
     pub fn parse(text: &str) -> Option<Self> {
         match text.split_once('.') {
             None => match text {
@@ -62,16 +61,16 @@ impl Key {
     }
 }
 
-/// `meta`: what every node of a ring must agree on.
+/// `meta`: the parameters on which every node of a ring must agree.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Meta {
     /// The ring's random number, part of every fencing token.
     pub nonce: Uuid,
     /// Counts rollbacks and re-creations of the store.
     pub generation: Generation,
-    /// How many partitions.
+    /// Number of partitions.
     pub partitions: PartitionCount,
-    /// How keys map to them.
+    /// The hash that maps keys to partitions.
     pub key_hash: KeyHash,
 }
 
@@ -81,16 +80,16 @@ pub struct Meta {
 pub enum LeaseState {
     /// Renewed by its holder.
     Live,
-    /// Given up by its holder.
+    /// Released by its holder.
     Left,
-    /// Taken away by an observer, after a full lease without a renewal.
+    /// Revoked by an observer, after a full lease without a renewal.
     Evicted,
 }
 
-/// `lease.<node>`: never deleted, so that it stays positive evidence of what became of an incarnation.
+/// `lease.<node>`: never deleted, so that it remains positive evidence of how an incarnation ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lease {
-    /// Whose.
+    /// The holder's incarnation.
     pub incarnation: Incarnation,
     /// Live, left or evicted.
     pub state: LeaseState,
@@ -98,49 +97,49 @@ pub struct Lease {
     pub beat: u64,
     /// How long observers wait after a renewal before they may evict.
     pub lease_ms: u64,
-    /// Of a life under a generation that has one before it.
+    /// Set if the incarnation began in a generation after the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<Resumed>,
 }
 
-/// What a life says of the one before it, where the store has gone back or was replaced.
+/// Recovery information that an incarnation publishes after metadata loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Resumed {
-    /// Under which it began: a lease from before says another, or nothing.
+    /// The generation in which this incarnation began. An older lease has a different one, or none.
     pub generation: Generation,
-    /// What it knew of the ring before; nothing where its process was started since.
+    /// The node's knowledge of the previous ring. `None` if its process has restarted since.
     pub knew: Option<Knew>,
 }
 
-/// What a process knew of the ring before it began anew.
+/// A process's knowledge of the ring before it rejoined after metadata loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Knew {
-    /// Of the newest plan it knew.
+    /// Generation of the newest plan that it knew.
     pub generation: Generation,
     /// That plan's version.
     pub plan: u64,
-    /// What it was itself.
+    /// Its previous incarnation.
     pub was: Incarnation,
 }
 
-/// State of a member, as it says itself.
+/// The self-reported state of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// Takes its share.
+    /// Accepts its share of partitions.
     Active,
-    /// On its way out: gets nothing, gives everything away.
+    /// Leaving: hands off all partitions and accepts no new ones.
     Draining,
-    /// Gone by its own will.
+    /// Left voluntarily.
     Left,
 }
 
 /// `member.<node>`: written by that node, under its own incarnation only.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// Who writes.
+    /// The incarnation that wrote this record.
     pub incarnation: Incarnation,
-    /// Revision at which this incarnation's lease was created: the ring's order of age.
+    /// Revision at which this incarnation's lease was created. Orders the members by age.
     pub since: Revision,
     /// Active or draining.
     pub state: MemberState,
@@ -148,45 +147,45 @@ pub struct Member {
     pub zone: Option<String>,
     /// Share relative to other nodes.
     pub weight: u32,
-    /// Where its HTTP listens, if it does.
+    /// Its HTTP address, if any.
     pub http: Option<String>,
     /// The program's version.
     pub version: String,
-    /// Partitions this node could not start and is not to be given until it takes them off the list.
+    /// Partitions that this node failed to start. They are not assigned to it until it removes them from the list.
     pub excluded: Vec<PartitionId>,
-    /// Whether it keeps copies of partitions it does not own; releases before replication do not say.
+    /// Whether it holds replicas of partitions that it does not own. Versions without replication omit this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replicates: bool,
-    /// For how long its places among the copies are kept, should it go now; zero: they are planned anew at once.
+    /// How long its replica assignments are reserved if it goes offline. With zero they are reassigned immediately.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub return_ms: u64,
 }
 
-/// A member as the plan knows it.
+/// A member as recorded in the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PlanMember {
-    /// Who, in which incarnation.
+    /// The node and its incarnation.
     pub id: NodeId,
     /// Its age: smaller is older.
     pub since: Revision,
-    /// On its way out.
+    /// Whether it is draining.
     pub draining: bool,
     /// Its zone.
     pub zone: Option<String>,
     /// Its share relative to other nodes.
     pub weight: u32,
-    /// Partitions it is not to be given.
+    /// Partitions that must not be assigned to it.
     pub excluded: Vec<PartitionId>,
-    /// Whether it keeps copies of partitions it does not own.
+    /// Whether it holds replicas of partitions that it does not own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replicates: bool,
-    /// For how long its places are kept, as it says itself.
+    /// How long its replica assignments are reserved, from its member record.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub return_ms: u64,
 }
 
 impl PlanMember {
-    /// As the plan knows a node that says this of itself.
+    /// Builds the plan's entry from a node's member record.
     pub fn announced(node: &NodeName, member: &Member) -> Self {
         Self {
             id: NodeId { node: node.clone(), incarnation: member.incarnation },
@@ -201,45 +200,46 @@ impl PlanMember {
     }
 }
 
-/// What is not said is not written, as by releases before.
-#[allow(clippy::trivially_copy_pass_by_ref)] // As serde calls it.
+/// Omits a default, so that the encoding matches that of earlier versions.
+#[allow(clippy::trivially_copy_pass_by_ref)] // Signature required by serde.
 fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 
-/// Places among the copies that are left vacant for a node, or were until it came back.
+/// Replica assignments reserved for a node that is offline, or has returned and is catching up.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeptPlaces {
-    /// Who had them, in which incarnation. Where a member of the plan has this name and another incarnation, it is back, and
-    /// has not caught up everywhere.
+    /// The incarnation that held them. If a plan member has the same name and another incarnation, the node has
+    /// returned but not yet caught up on every partition.
     pub id: NodeId,
     /// The zone it was in.
     pub zone: Option<String>,
-    /// For how long, from when whoever looks first saw that it is away; and once more from its return.
+    /// Duration of the reservation, from when the observer first saw the node offline. It restarts when the node
+    /// returns.
     pub return_ms: u64,
-    /// Of which partitions.
+    /// The reserved partitions.
     pub partitions: Vec<PartitionId>,
 }
 
-/// `plan`: who should own what. Written by the coordinator.
+/// `plan`: the intended assignment of partitions to nodes. Written by the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PlanRecord {
     /// Grows with each plan.
     pub version: u64,
-    /// Who wrote it.
+    /// The coordinator that wrote it.
     pub author: NodeId,
     /// Store generation it was made under.
     pub generation: Generation,
     /// Live members, oldest first.
     pub members: Vec<PlanMember>,
-    /// Incarnations known to be gone that claims still name.
+    /// Dead incarnations that still appear in claims.
     pub gone: Vec<NodeId>,
-    /// For each partition its replicas, the owner-to-be first; empty where nobody can hold it.
+    /// The replicas of each partition, intended owner first. Empty if no node can hold the partition.
     pub rows: Vec<Vec<NodeName>>,
-    /// What operators had asked for when it was made.
+    /// The ring configuration from which it was computed.
     #[serde(default)]
     pub config: RingConfig,
-    /// Places that no row names anybody for, because who had them may come back.
+    /// Replica assignments left vacant in `rows` for nodes that may return.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<KeptPlaces>,
 }
@@ -252,18 +252,18 @@ pub enum ClaimState {
     Held,
     /// Owned, state still being gathered from the surviving replicas.
     Recovering,
-    /// Given back: nobody owns it, anybody planned may claim it.
+    /// Unowned. Any node in the partition's plan row may claim it.
     Released,
 }
 
-/// `own.<p>`: who owns a partition. The truth.
+/// `own.<p>`: the authoritative record of a partition's owner.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Claim {
     /// Store generation it was made under.
     pub generation: Generation,
-    /// Counts owners.
+    /// Increases with each new owner.
     pub epoch: Epoch,
-    /// The owner; where `state` is released, the last one.
+    /// The owner, or the last owner if the claim is released.
     pub owner: NodeId,
     /// In-sync replicas, the owner included.
     pub replicas: Vec<NodeId>,
@@ -278,12 +278,12 @@ impl Claim {
     }
 }
 
-/// Any record, by its key.
+/// A record of any type.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Record {
     /// `meta`
     Meta(Meta),
-    /// `config`; where it cannot be read, why: nodes go on with the last one that could.
+    /// `config`, or its decoding error. On an error, nodes keep the last valid configuration.
     Config(Result<RingConfig, String>),
     /// `lease.<node>`
     Lease(Lease),
@@ -295,21 +295,21 @@ pub enum Record {
     Own(Claim),
 }
 
-/// A value that cannot be read.
+/// A value that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// Not JSON of the expected shape.
     #[error("cannot decode the value of key '{key}': {source}")]
     Malformed {
-        /// Which key.
+        /// The record's key.
         key: String,
-        /// What the decoder said.
+        /// The decoder's error.
         source: serde_json::Error,
     },
-    /// Written by another release.
+    /// Written in another version's format.
     #[error("the value of key '{key}' has format {found}, this release reads format {FORMAT}: upgrade this node")]
     Format {
-        /// Which key.
+        /// The record's key.
         key: String,
         /// Its format.
         found: u32,
@@ -335,14 +335,14 @@ fn write<T: Serialize>(body: &T) -> Bytes {
 
 fn read<T: DeserializeOwned>(key: &Key, value: &[u8]) -> Result<T, RecordError> {
     let malformed = |source| RecordError::Malformed { key: key.text(), source };
-    // As every release has written it so far; then it need not be looked for.
+    // Fast path: every version so far writes `format` first, which saves a separate parse.
     if !value.starts_with(OURS) {
         let FormatOnly { format } = serde_json::from_slice(value).map_err(malformed)?;
         if format != FORMAT {
             return Err(RecordError::Format { key: key.text(), found: format });
         }
     }
-    // Found to be text as a whole, it need not be looked at again for each string in it.
+    // Validating UTF-8 once saves the parser from validating each string.
     match str::from_utf8(value) {
         Ok(text) => serde_json::from_str(text),
         Err(_) => serde_json::from_slice(value),
@@ -351,12 +351,12 @@ fn read<T: DeserializeOwned>(key: &Key, value: &[u8]) -> Result<T, RecordError> 
 }
 
 impl Record {
-    /// The record as a KV value.
+    /// Encodes the record as a KV value.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Meta(body) => write(body),
             Self::Config(Ok(body)) => write(body),
-            // Nobody writes what could not be read.
+            // An undecodable configuration is never written back.
             Self::Config(Err(_)) => Bytes::new(),
             Self::Lease(body) => write(body),
             Self::Member(body) => write(body),
@@ -365,10 +365,10 @@ impl Record {
         }
     }
 
-    /// The record in a KV value.
+    /// Decodes a KV value.
     ///
     /// # Errors
-    /// [`RecordError`] where it is not JSON of the expected shape, or of another format.
+    /// [`RecordError`] if the value is not JSON of the expected shape, or has another format.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, RecordError> {
         Ok(match key {
             Key::Meta => Self::Meta(read(key, value)?),

@@ -1,6 +1,6 @@
-//! `config`: what operators may change while the ring runs. Written by operators, read by every node.
+//! The `config` record: settings that operators can change at runtime, read by every node.
 //!
-//! A field this release does not know is kept as it is by whoever changes another one.
+//! Unknown fields are preserved when the record is rewritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,66 +10,66 @@ use serde_json::{Map, Value};
 pub use crate::types::OnLoss;
 use crate::types::{Consistency, CopyRules, Factor, NodeName, PartitionId, ReadFrom};
 
-/// What the planner is told by operators. Absent means all defaults: nothing paused, cordoned or pinned.
+/// Operator settings of a ring. A missing record means all defaults: nothing paused, cordoned or pinned.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct RingConfig {
     /// No partition moves between healthy members.
     #[serde(default)]
     pub paused: bool,
-    /// Nodes that keep what they own and get nothing new.
+    /// Nodes that keep their partitions but receive no new ones.
     #[serde(default)]
     pub cordoned: BTreeSet<NodeName>,
-    /// Partitions that belong to a certain node for as long as it can own them.
+    /// Partitions assigned to a specific node for as long as it can own them.
     #[serde(default)]
     pub pins: BTreeMap<PartitionId, NodeName>,
-    /// Copies of each partition, the owner's included; 3 where operators said nothing.
+    /// Replicas per partition, including the owner's. Defaults to 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<Factor>,
-    /// What has to have a write before it is answered, where the request does not say.
+    /// Default consistency level, for requests that specify none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub consistency: Consistency,
-    /// What becomes of a partition whose copies are all gone.
+    /// Policy for a partition that has lost all its replicas.
     #[serde(default, skip_serializing_if = "is_default")]
     pub on_loss: OnLoss,
-    /// How long entries live that are stored without a time to live, in milliseconds; for ever where operators said nothing.
+    /// TTL in milliseconds for entries stored without one. If unset, they never expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_ttl_ms: Option<u64>,
-    /// Whether that time counts from when they were read last.
+    /// Whether the default TTL restarts on each read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub sliding: bool,
-    /// Who answers reads at *eventual*, where the request does not say.
+    /// Default read preference at *eventual* consistency.
     #[serde(default, skip_serializing_if = "is_default")]
     pub read_from: ReadFrom,
-    /// Fields of other releases.
+    /// Fields written by other versions.
     #[serde(flatten)]
     other: Map<String, Value>,
 }
 
-/// What was never changed is not written: a value stays as releases before wrote it.
+/// Omits a default, so that the encoding matches that of earlier versions.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 impl RingConfig {
-    /// The copies asked for.
+    /// The replication factor.
     #[must_use]
     pub fn factor(&self) -> Factor {
         self.replicas.unwrap_or_default()
     }
 
-    /// What is asked for of copies.
+    /// The replication settings.
     #[must_use]
     pub fn copy_rules(&self) -> CopyRules {
         CopyRules { replicas: self.factor(), consistency: self.consistency, on_loss: self.on_loss }
     }
 
-    /// As read from a record, whose `format` is no part of it.
+    /// Removes the record's `format` field, which decoding collects as an unknown field.
     pub(super) fn without_format(mut self) -> Self {
         self.other.remove("format");
         self
     }
 
-    /// What this release acts on, without the fields of others.
+    /// Returns the configuration without unknown fields.
     #[must_use]
     pub fn known(&self) -> Self {
         Self { other: Map::new(), ..self.clone() }

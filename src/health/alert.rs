@@ -1,4 +1,5 @@
-//! The kinds of alerts, and one node's book of them: a condition that lasts is raised, and is listed until an hour after it was resolved.
+//! Alert kinds and one node's alert state. A persistent condition raises an alert, which stays listed for an hour after
+//! it is resolved.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use crate::types::{NodeName, Time};
 
 /// How long a resolved alert is listed.
 pub(super) const LISTED_FOR: Duration = Duration::from_secs(3600);
-/// A condition that is back sooner was never over.
+/// A condition must be absent this long before its alert is resolved.
 const RESOLVED_AFTER: Duration = Duration::from_secs(5);
-/// Details quote what databases and services say.
+/// Details quote errors from databases and services, which may be long.
 const DETAIL_MAX_CHARS: usize = 300;
 
-/// What an alert is about.
+/// The condition that an alert reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum AlertKind {
@@ -22,26 +23,26 @@ pub enum AlertKind {
     ClusterUnhealthy,
     /// Several zones, and under three nodes.
     SplitBrainRisk,
-    /// Partitions lack copies.
+    /// Partitions have too few replicas.
     UnderReplicated,
-    /// Partitions ought to leave a node, and none does.
+    /// Partitions should move off a node, but none does.
     MoveStuck,
     /// A node's heartbeats are acknowledged late.
     LeaseMarginLow,
-    /// A node is near its limit, or evicts much of what it holds.
+    /// A node is near its memory limit, or evicts a large share of its entries.
     MemoryShort,
-    /// One key takes much of a node.
+    /// One key accounts for much of a node's load.
     HotKey,
     /// A database behind the cache fails, or does not keep up.
     DatabaseBehind,
-    /// A node is overloaded, or meets error after error.
+    /// A node is overloaded or has repeated errors.
     NodeDegraded,
-    /// A node cannot write to the folder in which it keeps its copies.
+    /// A node cannot write to its data directory.
     KeepFailing,
 }
 
 impl AlertKind {
-    /// All there are.
+    /// All alert kinds.
     pub const ALL: &[Self] = &[
         Self::ClusterUnhealthy,
         Self::SplitBrainRisk,
@@ -55,7 +56,7 @@ impl AlertKind {
         Self::KeepFailing,
     ];
 
-    /// As JSON, the log and metrics have it.
+    /// The name used in JSON, logs and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::ClusterUnhealthy => "cluster-unhealthy",
@@ -71,17 +72,18 @@ impl AlertKind {
         }
     }
 
-    /// Whether it is about the ring, so that every node raises it, and not about one node.
+    /// Whether the alert concerns the whole ring, in which case every node raises it.
     pub const fn is_about_ring(self) -> bool {
         matches!(self, Self::ClusterUnhealthy | Self::SplitBrainRisk | Self::UnderReplicated)
     }
 
-    /// How long its condition holds before it is raised: longer than it does in a start, a crash or a rolling restart that goes well.
+    /// How long the condition must hold to raise the alert: longer than during a normal start, failover or rolling
+    /// restart.
     const fn raised_after(self) -> Duration {
         Duration::from_secs(match self {
             Self::SplitBrainRisk | Self::UnderReplicated | Self::MoveStuck => 60,
             Self::ClusterUnhealthy | Self::MemoryShort | Self::HotKey | Self::DatabaseBehind => 10,
-            // Their conditions are about a span of time themselves.
+            // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
             Self::KeepFailing => 1,
         })
@@ -115,19 +117,19 @@ impl AlertKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Alert {
-    /// An [`AlertKind::name`]; nodes of later releases may have others.
+    /// An [`AlertKind::name`]. Nodes of later versions may report other names.
     pub name: String,
-    /// Whom it is about; `None`: the ring.
+    /// The affected node, or `None` for the whole ring.
     pub node: Option<NodeName>,
-    /// When it was raised last.
+    /// Seconds since it was last raised.
     pub raised_seconds_ago: u64,
     /// `None` while it is active.
     pub resolved_seconds_ago: Option<u64>,
-    /// How often it was raised since it is listed.
+    /// How many times it has been raised while listed.
     pub times: u32,
-    /// What was seen last.
+    /// The latest observation.
     pub detail: String,
-    /// What an operator can do.
+    /// Suggested action for the operator.
     pub hint: String,
 }
 
@@ -152,7 +154,7 @@ struct RaisedAlert {
     detail: String,
 }
 
-/// One line for each kind, so it is bounded however often they come and go.
+/// Holds one entry per kind, so its size is bounded however often alerts flap.
 #[derive(Default)]
 pub(crate) struct AlertBook {
     holds_since: BTreeMap<AlertKind, Time>,
@@ -160,7 +162,7 @@ pub(crate) struct AlertBook {
 }
 
 impl AlertBook {
-    /// Takes all conditions that hold now, with their details.
+    /// Updates the alerts from all conditions that currently hold, each with its detail text.
     pub(crate) fn update(&mut self, now: Time, conditions: &BTreeMap<AlertKind, String>) -> Vec<AlertChange> {
         self.holds_since.retain(|kind, _| conditions.contains_key(kind));
         let mut changes: Vec<_> =
@@ -195,7 +197,7 @@ impl AlertBook {
         }
     }
 
-    /// As the node of this name reports them.
+    /// Lists the alerts as reported by `node`.
     pub(crate) fn list(&self, now: Time, node: &NodeName) -> Vec<Alert> {
         let listed = |(kind, alert): (&AlertKind, &RaisedAlert)| Alert {
             name: kind.name().to_owned(),

@@ -1,4 +1,4 @@
-//! Keeps the last report of each node: its load while that is fresh, its alerts for an hour.
+//! Stores each node's last health report. The load is used while the report is fresh, and the alerts for an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
@@ -10,24 +10,24 @@ use super::alert::LISTED_FOR;
 use super::{Alert, Usage};
 use crate::types::{NodeName, Time};
 
-/// More names than a ring has in an hour.
+/// Bound on stored reports, above the number of node names that a ring sees in an hour.
 const NODES_MAX: usize = 4096;
-/// Loads are compared in so many steps: smaller differences would have all readers run from one node to the next.
+/// Loads are quantised to this many steps. Finer differences would make all readers stampede from node to node.
 pub(crate) const LOAD_STEPS: u8 = 4;
 
-/// How loaded a node is. Shares are from 0 to 1, as in [`Usage`].
+/// The load of a node. Fractions are from 0 to 1, as in [`Usage`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeLoad {
-    /// Which.
+    /// The node's name.
     pub node: NodeName,
-    /// Of the processors that it may use, within one second.
+    /// Fraction of its available CPU used over one second.
     pub cpu: f64,
-    /// Of the memory that it may have.
+    /// Fraction of its available memory in use.
     pub memory: f64,
     /// The greater of the two.
     pub utilisation: f64,
-    /// Why it is degraded; `None` where it is not.
+    /// The reason that it is degraded, if it is.
     pub degraded: Option<String>,
 }
 
@@ -37,22 +37,22 @@ impl NodeLoad {
     }
 }
 
-/// How the ring is, as one node has heard.
+/// The ring's health, according to the reports that one node has received.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Health {
-    /// The active ones first, then the newest.
+    /// Active alerts first, then the most recent.
     pub alerts: Vec<Alert>,
-    /// Of the nodes that report, by name.
+    /// The load of each reporting node, sorted by name.
     pub load: Vec<NodeLoad>,
 }
 
-/// What a node tells the others, as JSON.
+/// The report that a node broadcasts, as JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct HealthReport {
     pub(crate) load: NodeLoad,
     pub(crate) alerts: Vec<Alert>,
-    /// Where no other follows within that time, the node is gone or cut off.
+    /// Validity period. If no newer report arrives within it, the node is down or isolated.
     pub(crate) good_for_ms: u32,
 }
 
@@ -61,7 +61,8 @@ impl HealthReport {
         Duration::from_millis(self.good_for_ms.into())
     }
 
-    /// Its alerts so much later. Those of a node that fell silent ended with its last report.
+    /// The report's alerts, aged by `age`. If the report has expired, they count as resolved at the time it was
+    /// received.
     fn alerts_after(&self, age: Duration) -> impl Iterator<Item = Alert> {
         let ended = (age > self.good_for()).then_some(0);
         let aged = self.alerts.iter().map(move |alert| Alert {
@@ -112,11 +113,11 @@ impl HealthBoard {
         loads.filter(|load| load.degraded.is_some()).map(|load| load.node.clone()).collect()
     }
 
-    /// 0 for a node that has little to do, or of which nothing is known; [`u8::MAX`] for one that is degraded.
+    /// The node's quantised load: 0 if it is lightly loaded or unknown, [`u8::MAX`] if it is degraded.
     pub(crate) fn load_step(&self, node: &NodeName, now: Time) -> u8 {
         match self.reports().get(node).and_then(|heard| fresh_load(heard, now)) {
             Some(NodeLoad { degraded: Some(_), .. }) => u8::MAX,
-            // A read takes no memory.
+            // Only CPU counts, because reads use no extra memory.
             Some(load) => ((load.cpu * f64::from(LOAD_STEPS)) as u8).min(LOAD_STEPS - 1),
             None => 0,
         }

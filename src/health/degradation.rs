@@ -1,4 +1,5 @@
-//! Decides when a node is degraded, and when it has recovered: with hysteresis, so that partitions do not move back and forth.
+//! Decides when a node is degraded and when it has recovered, with hysteresis so that partitions do not move back and
+//! forth.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,19 +7,21 @@ use std::time::Duration;
 use super::Usage;
 use crate::types::Time;
 
-/// The utilisation above which a node is degraded, where nothing else is said.
+/// Default utilisation above which a node is degraded.
 pub const DEGRADED_ABOVE: f64 = 0.9;
-/// It recovers below this part of that: 85 % for 90 %. A full cache in a container of the advised size stays below.
+/// Recovery threshold as a fraction of the limit: 85% for a limit of 90%. A full cache in a container of the
+/// recommended size stays below it.
 const RECOVERS_BELOW_PART: f64 = 85.0 / 90.0;
-/// Readings, one a second, whose mean is judged: a throttled container has single ones far off.
+/// Number of one-second readings averaged, because a throttled container produces outliers.
 const READINGS: usize = 10;
 const CALM_FOR: Duration = Duration::from_secs(30);
-/// So many seconds with an error within the window degrade a node: one fault is often told for many partitions at once.
+/// Number of seconds with an error, within the window, that degrade a node. Seconds are counted because one fault is
+/// often reported for many partitions at once.
 const ERRORS_MAX: usize = 5;
 const ERROR_WINDOW: Duration = Duration::from_secs(60);
 
 pub(crate) struct Degradation {
-    /// `None`: it never is.
+    /// The utilisation limit. `None` disables degradation.
     above: Option<f64>,
     readings: VecDeque<Usage>,
     errors: VecDeque<Time>,
@@ -32,7 +35,7 @@ impl Degradation {
         Self { above, readings, errors: VecDeque::new(), troubled_at: Time::ZERO, reason: None }
     }
 
-    /// Takes the reading of a second, and its last error; answers why the node is degraded, if it is.
+    /// Records one second's usage and last error. Returns the reason if the node is degraded.
     pub(crate) fn judge(&mut self, now: Time, usage: Usage, error: Option<&str>) -> Option<String> {
         let above = self.above?;
         self.readings.pop_front();
@@ -60,7 +63,7 @@ impl Degradation {
 mod tests {
     use super::*;
 
-    /// Whether it is degraded after each of these spans of seconds.
+    /// Whether the node is degraded after each span of (seconds, CPU, error).
     fn after(above: Option<f64>, spans: &[(u64, f64, Option<&str>)]) -> Vec<bool> {
         let (mut node, mut now) = (Degradation::new(above), Time::ZERO);
         let span = |&(seconds, cpu, error): &(u64, f64, Option<&str>)| {

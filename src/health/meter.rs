@@ -1,4 +1,4 @@
-//! Measures what this process uses of the processors and the memory that it may use.
+//! Measures the CPU and memory usage of this process relative to its limits.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::container;
 use crate::types::Time;
 
-/// A container's limits can be changed while it runs.
+/// Limits are reread, because a container's limits can change while it runs.
 const LIMITS_GOOD_FOR: Duration = Duration::from_secs(10);
 
-/// What a process uses, each as a share from 0 to 1.
+/// Resource usage of a process, as fractions from 0 to 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
-    /// Of its container's quota, or of the cores that it may run on.
+    /// CPU usage relative to the container's quota or the available cores.
     pub cpu: f64,
-    /// Resident memory, of its container's limit or of the machine's memory; 0 where the system does not say.
+    /// Resident memory relative to the container's limit or the machine's memory. 0 if unavailable.
     pub memory: f64,
 }
 
 impl Usage {
-    /// Of whatever is scarcer.
+    /// The greater of CPU and memory usage.
     pub(crate) fn utilisation(self) -> f64 {
         self.cpu.max(self.memory)
     }
@@ -39,7 +39,7 @@ impl Allowance {
     }
 }
 
-/// Each reading covers the time since the one before.
+/// Samples resource usage. Each CPU reading covers the time since the previous one.
 pub(crate) struct Meter {
     allowance: Allowance,
     last: (Time, Duration),
@@ -64,12 +64,12 @@ impl Meter {
     }
 }
 
-/// Of all threads.
+/// CPU time of all threads.
 fn processor_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-/// To a thousandth.
+/// `part / whole`, capped at 1 and rounded to three decimals.
 fn share(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { ((part / whole).min(1.0) * 1000.0).round() / 1000.0 } else { 0.0 }
 }

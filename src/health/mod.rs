@@ -1,7 +1,8 @@
-//! How nodes are: their load, whether they are degraded, and alerts. [`Ring::health`](crate::Ring::health) has it for the whole ring.
+//! Node health: load, degradation and alerts. [`Ring::health`](crate::Ring::health) reports them for the whole ring.
 //!
-//! `meter` reads what the process uses, `degradation` judges that; `rules` says which conditions hold, `alert` turns those that last into
-//! alerts; `board` keeps what all nodes report. All but `meter` are pure: a node's monitor feeds them once a second.
+//! `meter` samples resource usage and `degradation` evaluates it. `rules` determines which conditions hold, and `alert`
+//! turns persistent ones into alerts. `board` stores the reports of all nodes. All but `meter` are pure, and the node's
+//! monitor drives them once a second.
 
 mod alert;
 mod board;

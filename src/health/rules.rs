@@ -1,64 +1,64 @@
-//! The conditions of the alerts: from what a node sees each second to those that hold.
+//! Alert rules: derives the conditions that currently hold from a node's per-second samples.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::{AlertKind, NodeLoad};
 
-/// Seconds that are looked back on.
+/// Length of the sample history, in seconds.
 const WINDOW: usize = 60;
-/// Of the last so many seconds, so many with a low margin are no chance.
+/// The lease margin alert needs `LOW_MARGINS_MAX` low samples within this many seconds, to rule out chance.
 const MARGIN_WINDOW: usize = 15;
 const LOW_MARGINS_MAX: usize = 3;
 const MEMORY_SHORT_ABOVE: f64 = 0.9;
-/// A full cache evicts all the time; it is too small where this part of its entries goes within a minute.
+/// A full cache evicts constantly. It counts as too small if it evicts over 1/N of its entries in a minute.
 const EVICTED_PART: u64 = 10;
-/// A key is hot from so many requests a second on, where they are this part of the node's reads.
+/// A key is hot from this request rate, if that is also at least 1/`HOT_PART` of the node's reads.
 const HOT_PER_SECOND: u64 = 1000;
 const HOT_PART: u64 = 10;
 
-/// What a service says of itself, for alerts and the journal's figures. Counters run since the process started.
+/// Statistics that a service reports for alerts and the journal. Counters are cumulative since process start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Vitals {
     /// Entries held.
     pub entries: u64,
-    /// What they weigh.
+    /// Total size of the entries.
     pub bytes: u64,
     /// Reads that found an entry.
     pub hits: u64,
     /// Reads that found none.
     pub misses: u64,
-    /// Live entries that had to make room.
+    /// Unexpired entries evicted to free memory.
     pub evicted: u64,
-    /// The key that is asked for most, with its requests a second.
+    /// The most requested key, with its requests per second.
     pub hottest: Option<(String, u64)>,
-    /// What is wrong with a database behind it.
+    /// A description of any problem with a backing database.
     pub database_trouble: Option<String>,
 }
 
-/// What a node sees of the ring.
+/// A node's view of the ring, as input to the rules.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RingSigns {
-    /// Members that serve, those that drain included.
+    /// Serving members, including draining ones.
     pub(crate) active: usize,
-    /// Members that ended without having left.
+    /// Members that failed without leaving.
     pub(crate) unreachable: usize,
-    /// Of the active ones.
+    /// Number of zones with an active member.
     pub(crate) zones: usize,
     pub(crate) under_replicated: usize,
-    /// Partitions owned here that the plan gives to others.
+    /// Partitions owned by this node that the plan assigns to others.
     pub(crate) moves_due: usize,
-    /// Grows while this node brings others up to date.
+    /// Grows while this node syncs other replicas.
     pub(crate) copied_bytes: u64,
     /// `None` before the node has a lease, and after it has left.
     pub(crate) lease_margin: Option<Duration>,
     pub(crate) lease: Duration,
-    /// Why its folder takes no copies.
+    /// The reason that replicas cannot be written to the data directory.
     pub(crate) keep_trouble: Option<String>,
 }
 
-/// What is remembered of a second.
+/// One second's sample.
 struct Second {
     is_margin_low: bool,
     evicted: u64,
@@ -68,12 +68,12 @@ struct Second {
 
 #[derive(Default)]
 pub(crate) struct AlertRules {
-    /// The newest first.
+    /// Newest first.
     past: VecDeque<Second>,
 }
 
 impl AlertRules {
-    /// To be called once a second: the conditions that hold, each with what was seen.
+    /// Returns the conditions that hold, each with its detail text. Call once a second.
     pub(crate) fn conditions(
         &mut self,
         ring: &RingSigns,

@@ -1,4 +1,4 @@
-//! Who may ask over HTTP: whoever shows the token, or user and password. Whether the node lives and is ready is told to all, for probes.
+//! HTTP authentication with a bearer token, or a user and password. `/health` and `/ready` are exempt, for probes.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::types::ErrorCode;
 
 const OPEN_TO_ALL: [&str; 2] = ["/health", "/ready"];
 
-/// What has to be shown.
+/// The credentials that a request must present.
 #[derive(Clone)]
 pub(crate) enum Access {
     /// `Authorization: Bearer …`
@@ -40,7 +40,7 @@ impl Access {
         }
     }
 
-    /// What a client is told to show.
+    /// The `WWW-Authenticate` challenge.
     fn asks_for(&self) -> HeaderValue {
         HeaderValue::from_static(match self {
             Self::Token(_) => "Bearer realm=\"nats-ring\"",
@@ -49,12 +49,12 @@ impl Access {
     }
 }
 
-/// Takes as long whatever the first difference is.
+/// Compares in a time that does not depend on where the first difference is.
 fn is_same(one: &[u8], other: &[u8]) -> bool {
     one.len() == other.len() && one.iter().zip(other).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
 
-/// The same routes, for those who show this.
+/// Wraps `app` in the authentication check.
 pub(super) fn admitting(app: Router, access: Access) -> Router {
     app.layer(from_fn_with_state(Arc::new(access), admit))
 }

@@ -1,7 +1,7 @@
-//! What can be done to an entry beside what HTTP has methods for: `POST /v1/keys/{key}/{command}`, and `PATCH`.
+//! Entry commands that have no HTTP method of their own: `POST /v1/keys/{key}/{command}`, and `PATCH`.
 //!
-//! In: a command's row in the table, and a request. Out: the command, of what the request brings in its body, parameters and headers; and its
-//! answer in HTTP's words.
+//! Builds the command from its row in the command table and the request's body, parameters and headers, then maps the
+//! result to an HTTP response. Start at `act`.
 
 use std::time::Duration;
 
@@ -26,13 +26,13 @@ use crate::cache::{Condition, ContentType, answer_of};
 use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
 
-/// Those that HTTP has a method for.
+/// Commands that map to an HTTP method.
 const WITH_METHOD: [&str; 5] = ["get", "set", "delete", "inspect", "exists"];
 
-/// Ours: who gets this header is to load the entry, and to store it with that in `If-Match`.
+/// Non-standard response header. It asks the client to load the entry and store it with this value in `If-Match`.
 const PERMIT: &str = "permit";
 
-/// What can be asked for with POST.
+/// The commands available through POST.
 pub(super) fn actions() -> impl Iterator<Item = &'static Spec> {
     COMMANDS.iter().filter(|spec| !WITH_METHOD.contains(&spec.name))
 }
@@ -43,7 +43,7 @@ pub(super) async fn act(
     (uri, headers): (&Uri, &HeaderMap),
     body: Body,
 ) -> Result<Response, ApiError> {
-    // First of all the body: an answer to somebody who is still sending may be lost with the connection.
+    // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.bodies.read(headers, body).await?;
     if !spec.condition {
         refuse_preconditions(spec.name, headers)?;
@@ -60,7 +60,8 @@ pub(super) async fn act(
     let refresh = if spec.refresh { stale_for(headers)? } else { None };
     let ttl = match spec.ttl {
         TakesTtl::No => None,
-        // The same header is sent with what was loaded: its `max-age` is the entry's, not the permit's.
+        // Clients send the same header when they store the loaded value, so its `max-age` applies to the entry, not the
+        // permit.
         _ if refresh.is_some() => seconds_in(uri, "ttl")?,
         _ => ttl(uri, headers, "ttl")?,
     };
@@ -89,7 +90,7 @@ pub(super) async fn act(
     }
     let reply = cache.run(key, &command).await?;
     let mut response = answered(&command, &reply)?;
-    // What was created is the entry, not what was asked to be done.
+    // `Location` must name the entry, not the command URL.
     if let (StatusCode::CREATED, Some((resource, _))) = (response.status(), uri.path().rsplit_once('/'))
         && uri.path().ends_with(&format!("/{}", spec.name))
     {
@@ -99,10 +100,10 @@ pub(super) async fn act(
     Ok(response)
 }
 
-/// Where no name can be told.
+/// Fallback `Location`, if the key is not a valid header value.
 const SELF: HeaderValue = HeaderValue::from_static(".");
 
-/// What is added: the parameter `by`, or the body.
+/// The increment, from the `by` parameter or the body.
 fn by(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
     let given = parameter(uri.query().unwrap_or(""), "by")?;
     let text = String::from_utf8_lossy(body.trim_ascii());
@@ -120,7 +121,8 @@ fn by(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
     })
 }
 
-/// Some ask nothing of the entry; to ignore what a client asks would do what it wanted to prevent.
+/// Rejects precondition headers on operations that do not support them. Ignoring them would do what the client meant to
+/// prevent.
 pub(super) fn refuse_preconditions(operation: &str, headers: &HeaderMap) -> Result<(), ApiError> {
     match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
         Some(name) => Err(ApiError::bad_request(format!(
@@ -134,7 +136,7 @@ pub(super) fn refuse_preconditions(operation: &str, headers: &HeaderMap) -> Resu
 fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> {
     match (answer_of(reply)?, command) {
         (Answer::Got(found), _) => entry(reply, &found.ok_or_else(missing)?),
-        // What it answers is not there any more: of the entry that is, it tells the version.
+        // The body is the old value, but the ETag is the version of the new entry.
         (Answer::Replaced { old: Some(old), version }, _) => {
             let mut response = with_type(Body::from(reply.payload.slice_ref(old.value)), type_in(reply, &old)?);
             if matches!(command, Command::GetAndSet { .. }) {
@@ -163,7 +165,7 @@ fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> 
         (Answer::Deleted { existed: false, .. }, Command::GiveUp { .. } | Command::Missing { .. }) => {
             Err(ApiError::new(ErrorCode::NotFound, "the permit is no longer valid, or belongs to another key"))
         }
-        // Out of the cache is what it is to be.
+        // Eviction succeeds whether or not the entry was cached.
         (Answer::Deleted { version, .. }, Command::Evict { .. }) => Ok(done(StatusCode::NO_CONTENT, version)),
         (Answer::Deleted { existed: true, version }, _) => Ok(done(StatusCode::NO_CONTENT, version)),
         (Answer::Incremented { value, version }, _) => Ok(sum(value.to_string(), version)),
@@ -172,7 +174,7 @@ fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> 
     }
 }
 
-/// Who asked is to load the entry, and to store it with `If-Match` and this tag.
+/// A 404 that grants a permit: the client should load the entry and store it with this ETag in `If-Match`.
 fn to_load(permit: Version, lasts_ms: u64) -> Response {
     let message = "key not found; load the value and PUT it with this response's ETag in If-Match";
     let seconds = lasts_ms as f64 / 1000.0;
@@ -184,7 +186,7 @@ fn to_load(permit: Version, lasts_ms: u64) -> Response {
     response
 }
 
-/// An entry, of which nothing is copied.
+/// Builds the response for an entry without copying its value.
 fn entry(reply: &Reply, found: &Found<'_>) -> Result<Response, ApiError> {
     let mut response = with_type(Body::from(reply.payload.slice_ref(found.value)), type_in(reply, found)?);
     let (age, left) = (Duration::from_millis(found.age_ms), found.remaining_ttl_ms.map(Duration::from_millis));
@@ -196,7 +198,7 @@ fn type_in(reply: &Reply, found: &Found<'_>) -> Result<ContentType, ApiError> {
     Ok(ContentType::from_stored(reply.payload.slice_ref(found.content_type))?)
 }
 
-/// As the JSON number that the entry is.
+/// Responds with the new value as a JSON number.
 fn sum(value: String, version: Version) -> Response {
     let mut response = with_type(Body::from(value), ContentType::JSON);
     response.headers_mut().insert(ETAG, etag(version));

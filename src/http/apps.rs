@@ -1,4 +1,4 @@
-//! What answers over HTTP: from the begin on that the process lives, and everything once the node is there.
+//! Selects the HTTP handler: liveness and readiness probes while the node starts, then the full API.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -20,21 +20,21 @@ use super::{Access, ApiError, AppState, app, rest};
 use crate::rpc::trace::Span;
 use crate::types::ErrorCode;
 
-/// How long a request waits for the node to be there.
+/// How long a request waits for the node to start.
 const START_LIMIT: Duration = Duration::from_secs(20);
 
 type Started = watch::Receiver<Option<App>>;
 
-/// Routes, with a shortcut to the handlers of `GET` and `PUT` of an entry: finding a route takes longer than reading an entry.
+/// The router, with a fast path for `GET` and `PUT` of an entry, because routing takes longer than reading an entry.
 #[derive(Clone)]
 pub(crate) struct App {
     routes: Router,
-    /// None where the routes are a program's, which may have laid anything around them.
+    /// `None` for an application's router, whose middleware must not be bypassed.
     shortcut: Option<(Arc<AppState>, Option<Access>)>,
 }
 
 impl App {
-    /// The routes of a node, for those who have access.
+    /// A node's routes, behind authentication if `access` is given.
     pub(crate) fn new(state: AppState, access: Option<Access>) -> Self {
         let routes = access.iter().cloned().fold(app(state.clone()), admitting);
         Self { routes, shortcut: Some((Arc::new(state), access)) }
@@ -44,7 +44,7 @@ impl App {
         Self { routes, shortcut: None }
     }
 
-    /// Whether the routes are known to be a node's own.
+    /// Whether these are the node's built-in routes.
     pub(super) fn is_of_node(&self) -> bool {
         self.shortcut.is_some()
     }
@@ -62,7 +62,7 @@ impl App {
         }
     }
 
-    /// Whoever is to be refused takes the routes, and so does all that is traced: a span is named by its route.
+    /// Unauthorised requests go through the router, and so do traced ones, since a span is named after its route.
     fn shortcut_for(&self, request: &Request) -> Option<&Arc<AppState>> {
         let (state, access) = self.shortcut.as_ref()?;
         let is_for_entry =
@@ -72,7 +72,7 @@ impl App {
     }
 }
 
-/// The routes of the moment.
+/// The current `App`, which changes once the node has started.
 #[derive(Clone)]
 pub(crate) struct Apps {
     starting: Router,
@@ -80,12 +80,13 @@ pub(crate) struct Apps {
 }
 
 impl Apps {
-    /// All are there.
+    /// Serves `app` immediately.
     pub(super) fn there(app: Router) -> Self {
         Self { starting: Router::new(), started: watch::channel(Some(App::of_routes(app))).1 }
     }
 
-    /// They come later, by the sender: until then `/health` and `/ready` are answered, and everything else waits.
+    /// Serves the app that is later sent on the returned channel. Until then `/health` and `/ready` respond, and other
+    /// requests wait.
     pub(crate) fn coming() -> (watch::Sender<Option<App>>, Self) {
         let (sender, started) = watch::channel(None);
         let starting = Router::new().fallback(while_starting).with_state(started.clone());

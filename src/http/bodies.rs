@@ -1,7 +1,7 @@
-//! The JSON of what a node shows of itself and of the ring: `/owner`, `/stats`, `/ring`, `/health?scope=ring`.
+//! JSON bodies of the introspection endpoints: `/owner`, `/stats`, `/ring` and `/health?scope=ring`.
 //!
-//! The same over NATS: `<ring>.owner`, `<ring>.stats` and `<ring>.ring` are answered with these bodies. Fields come in
-//! the order in which people want to read them.
+//! The NATS subjects `<ring>.owner`, `<ring>.stats` and `<ring>.ring` reply with the same bodies. Fields are ordered
+//! for human readers.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -21,9 +21,9 @@ struct Owner<'a> {
     in_sync: Vec<NodeName>,
     waits: Option<Waits>,
     suspended: Option<Suspended>,
-    /// Whoever answers, as in every other answer.
+    /// The responding node, as in every other response.
     node: NodeName,
-    /// The former names of `node` and `in_sync`.
+    /// Legacy aliases of `node` and `in_sync`.
     this_node: NodeName,
     replicas: Vec<NodeName>,
 }
@@ -51,7 +51,7 @@ struct RingStats<'a> {
     nodes_by_state: Value,
     zones: Vec<&'a str>,
     moves: Vec<Value>,
-    /// The former names of `nodes` and `nodes_by_state`.
+    /// Legacy aliases of `nodes` and `nodes_by_state`.
     members: &'a [MemberStatus],
     members_by_state: Value,
 }
@@ -79,7 +79,7 @@ struct Ring<'a> {
     phase: Phase,
     suspended: Option<Suspended>,
     plan_version: u64,
-    /// The former name of `plan_version`.
+    /// Legacy alias of `plan_version`.
     version: u64,
     #[serde(flatten)]
     rules: CopyRules,
@@ -88,7 +88,7 @@ struct Ring<'a> {
     nodes: &'a [MemberStatus],
 }
 
-/// A partition; its `replicas` are the former name of `in_sync`.
+/// One partition. Its `replicas` field is a legacy alias of `in_sync`.
 #[derive(Serialize)]
 pub(super) struct Row<'a> {
     #[serde(flatten)]
@@ -162,7 +162,7 @@ fn node_stats(status: &Status) -> NodeStats<'_> {
     }
 }
 
-/// Seconds, exact to the millisecond.
+/// Converts to seconds, rounded to the millisecond.
 fn milliseconds(span: std::time::Duration) -> f64 {
     (span.as_secs_f64() * 1000.0).round() / 1000.0
 }
@@ -193,8 +193,8 @@ pub(super) fn text(body: &impl Serialize) -> String {
     serde_json::to_string(body).unwrap_or_default()
 }
 
-/// The partitions without a serving owner. One on its way to another owner still has one; a suspended node serves at most those
-/// that have copies.
+/// The partitions without a serving owner. A partition in handoff still has one. A suspended node serves at most those
+/// that have followers.
 pub(super) fn missing(status: &Status) -> impl Iterator<Item = Row<'_>> {
     status.partitions.iter().filter(|p| !status.is_served(p)).map(row)
 }

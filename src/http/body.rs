@@ -1,4 +1,4 @@
-//! A request's body, read within bounds: its own size, the time it may take, and what all bodies together may hold.
+//! Reads request bodies within limits on size, time and the total memory of all bodies.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use tokio::time::timeout;
 use super::{ApiError, RequestLimits};
 use crate::types::{ErrorCode, within};
 
-/// What one permit stands for.
+/// Bytes per semaphore permit.
 const PERMIT_BYTES: usize = 1024;
-/// How much of a body that is too large is read and thrown away, and for how long: a connection closed on a sender in the
-/// middle of its body takes the answer with it.
+/// Limits on draining an oversized body. Closing the connection while the client is still sending would lose the
+/// response.
 const DISCARDED_BYTES_MAX: usize = 16 << 20;
 const DISCARD_LIMIT: Duration = Duration::from_secs(1);
 
-/// Bounds the memory that bodies take while they are read and worked on.
+/// Bounds the memory held by bodies being read or processed.
 #[derive(Debug, Clone)]
 pub(super) struct BodyBudget {
     permits: Arc<Semaphore>,
@@ -30,7 +30,7 @@ pub(super) struct BodyBudget {
     body_max_bytes: usize,
 }
 
-/// A body, and its share of the budget until it is dropped.
+/// A body that holds its share of the budget until dropped.
 #[derive(Debug)]
 pub(super) struct HeldBody {
     pub(super) bytes: Bytes,
@@ -45,11 +45,11 @@ impl BodyBudget {
         Self { permits: Arc::new(permits), limits, body_max_bytes }
     }
 
-    /// Reads the body. One that is too large is refused, and takes no memory once that is known.
+    /// Reads the body. An oversized body is rejected, and holds no memory once detected.
     pub(super) async fn read(&self, headers: &HeaderMap, mut body: Body) -> Result<HeldBody, ApiError> {
         let announced = headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok());
         if let Some(size) = announced.filter(|size| *size > self.body_max_bytes) {
-            // Who waits to be asked for it has sent nothing yet, and is not asked.
+            // A client waiting for `100 Continue` has sent nothing, and reading would prompt it to.
             if !headers.contains_key(EXPECT) {
                 discard(&mut body).await;
             }
@@ -63,7 +63,7 @@ impl BodyBudget {
         })
     }
 
-    /// Waits for its turn where the bodies of other requests take all there is.
+    /// Reserves `size` bytes of the budget, waiting if other requests have exhausted it.
     async fn share_of(&self, size: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let permits = u32::try_from(size.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
         let limit = self.limits.body_timeout;
@@ -81,7 +81,7 @@ impl BodyBudget {
         let mut read = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|e| ApiError::bad_request(format!("cannot read the request body: {e}")))?;
-            // Trailers say nothing here.
+            // Ignore trailers.
             let Ok(data) = frame.into_data() else { continue };
             if read.len() + data.len() > self.body_max_bytes {
                 drop((read, share));
@@ -99,7 +99,7 @@ impl BodyBudget {
     }
 }
 
-/// Reads on for a while, keeping nothing.
+/// Drains the body, up to the discard limits.
 async fn discard(body: &mut Body) {
     let reading = async {
         let mut left = DISCARDED_BYTES_MAX;
@@ -110,7 +110,7 @@ async fn discard(body: &mut Body) {
             }
         }
     };
-    // Who sends more, or more slowly, learns it from the connection's end.
+    // A client that exceeds the limits sees the connection close.
     let _ = Box::pin(timeout(DISCARD_LIMIT, reading)).await;
 }
 

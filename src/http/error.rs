@@ -1,4 +1,4 @@
-//! Refusals and failures as HTTP answers: `{"error":{"code","message"}}` and the status that fits.
+//! Maps errors to HTTP responses: `{"error":{"code","message"}}` with the matching status.
 
 use axum::Json;
 use axum::http::header::RETRY_AFTER;
@@ -10,16 +10,16 @@ use crate::rpc::CallError;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, http_status_of};
 
-/// What a client is told to wait before it tries again, in seconds.
+/// The `Retry-After` value, in seconds.
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
-/// An error answer.
+/// An HTTP error response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ApiError {
     status: StatusCode,
     code: String,
     message: String,
-    /// Fields beside `error`.
+    /// Extra top-level fields beside `error`.
     more: Vec<(&'static str, Value)>,
 }
 
@@ -40,7 +40,7 @@ impl ApiError {
         Self::new(ErrorCode::Overloaded, message)
     }
 
-    /// With one more field beside `error`.
+    /// Adds a top-level field beside `error`.
     pub(super) fn with(mut self, field: &'static str, value: Value) -> Self {
         self.more.push((field, value));
         self

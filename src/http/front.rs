@@ -1,4 +1,4 @@
-//! What front ends see of a node that runs the cache: its view for HTTP, plain questions over NATS, figures from its
+//! Connects a cache node to its front ends: the view used by HTTP, queries from plain NATS clients, and metrics for
 //! requests and events.
 
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
 use crate::types::{Epoch, ErrorCode, NodeName, ReadFrom};
 
-/// A node, its cache and its figures.
+/// A node with its cache and metrics.
 pub struct Front {
     /// The node.
     pub ring: Ring,
-    /// What runs on it.
+    /// The cache service on the node.
     pub cache: Arc<CacheService>,
-    /// What is counted.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
@@ -54,7 +54,7 @@ impl NodeView for Front {
     }
 
     fn cache_stats(&self) -> serde_json::Value {
-        // Figures only: always serialisable.
+        // Only numbers, so serialisation cannot fail.
         let mut stats = serde_json::to_value(self.cache.stats()).unwrap_or_default();
         if let Some(stats) = stats.as_object_mut() {
             stats.insert("copies_compared".to_owned(), serde_json::to_value(self.cache.repairs()).unwrap_or_default());
@@ -105,11 +105,11 @@ impl NodeView for Front {
     }
 }
 
-/// Answers [`queries`].
+/// Handles the [`queries`].
 pub struct Answers {
-    /// What runs on the node that is asked.
+    /// The cache service on the node.
     pub cache: Arc<CacheService>,
-    /// What is counted.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
@@ -120,7 +120,7 @@ impl Queries for Answers {
         let text = match query {
             "owner" => {
                 let key = parse_key(query, payload)?;
-                // It came as JSON: it is text.
+                // The key came from JSON, so it is valid UTF-8.
                 bodies::owner(&front, &String::from_utf8_lossy(&key))
             }
             "stats" => bodies::stats(&front),
@@ -158,7 +158,7 @@ impl Queries for Answers {
     }
 }
 
-/// The fields of the JSON object, if there is one, are what HTTP has as parameters.
+/// Handles a journal query. The payload is empty, or a JSON object with the same fields as the HTTP parameters.
 async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceError> {
     let fields: Map<String, Value> = match without_mark(payload).trim_ascii() {
         [] => Map::new(),
@@ -174,14 +174,14 @@ async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceErr
     Ok(bodies::text(&ring.journal(&query).await?).into())
 }
 
-/// Plain questions that any node answers by itself, of the first release.
+/// The basic queries that any node answers locally. `queries` returns the full list.
 pub const QUERIES: [&str; 3] = ["owner", "stats", "ring"];
 /// Several commands at once.
 const BATCH: &str = "batch";
 const ALERTS: &str = "alerts";
 const JOURNAL: &str = "journal";
 
-/// What plain clients can ask of any node.
+/// All queries that plain NATS clients can send to any node.
 pub fn queries() -> Vec<&'static str> {
     QUERIES.into_iter().chain([BATCH]).chain(SELECTING).chain([ALERTS, JOURNAL]).collect()
 }
@@ -200,14 +200,14 @@ impl RequestObserver for Counting {
     }
 }
 
-/// Counts events from this call on, until the node's handle is gone.
+/// Records ring events in `metrics`, from this call until the node's handle is dropped.
 pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = ()> + Send + use<> {
     let (mut events, ring) = (ring.events(), ring.downgrade());
     async move {
         loop {
             match events.recv().await {
                 Ok(event) => count(&metrics, &ring, &event),
-                // Figures are for people: a burst that was missed is missed.
+                // Metrics are best effort, so missed events are not recovered.
                 Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "metrics missed some ring events"),
                 Err(RecvError::Closed) => return,
             }
@@ -218,7 +218,7 @@ pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = 
 fn count(metrics: &Metrics, ring: &WeakRing, event: &Event) {
     match event {
         Event::Owned { .. } => metrics.record_epoch_change(),
-        // The state moves while requests are parked: the whole move is a pause so far.
+        // State is transferred while requests are parked, so the whole move counts as the pause.
         Event::MoveFinished { pause, .. } => metrics.record_move(*pause, *pause),
         Event::MoveAbandoned { pause, .. } => metrics.record_move_abandoned(*pause),
         Event::HookFailed { hook, .. } | Event::HookHung { hook, .. } => metrics.record_hook_failure(match *hook {

@@ -1,4 +1,4 @@
-//! Around every request: it ends in time, and with an answer, whatever happens in between.
+//! Middleware that ensures every request gets a response in bounded time, even if its handler hangs or panics.
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
@@ -19,13 +19,14 @@ use super::ApiError;
 use crate::rpc::trace::{Span, TRACE_HEADER, carrying, sound_trace};
 use crate::types::{ErrorCode, within};
 
-/// Asked for all the time, by nobody who looks at traces.
+/// Frequently polled paths that are not traced.
 const PROBES: [&str; 3] = ["/health", "/ready", "/metrics"];
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 
-/// Bounds a request's time, and answers where its handler panicked. What is called for it carries its `traceparent`.
+/// Enforces the request timeout, turns a panic into an error response, and propagates `traceparent` to downstream
+/// calls.
 ///
-/// One service for all of it: each layer of functions has every request clone and box the layers within.
+/// This is a single service because each function layer would clone and box the inner layers on every request.
 #[derive(Clone)]
 pub(super) struct Guarded {
     pub(super) route: Route,
@@ -47,7 +48,7 @@ impl Service<Request> for Guarded {
     }
 }
 
-/// The same for one request.
+/// The timeout, panic handling and tracing of one request.
 pub(super) struct RequestGuard {
     span: Span,
     carried: Option<String>,
@@ -77,7 +78,7 @@ impl RequestGuard {
                 ApiError::new(ErrorCode::Unknown, message).into_response()
             }
         };
-        // A cache on the way may keep an answer that says nothing of it for as long as it likes (RFC 9111, 4.2.2).
+        // Without `Cache-Control`, an intermediary may cache the response heuristically (RFC 9111, 4.2.2).
         response.headers_mut().entry(CACHE_CONTROL).or_insert(NO_CACHE);
         span.set_number("http.response.status_code", response.status().as_u16().into());
         if response.status().is_server_error() {
@@ -87,7 +88,7 @@ impl RequestGuard {
     }
 }
 
-/// Named by its route: the path has the key, which may be personal.
+/// The span is named after the route, because the path contains the key, which may be personal data.
 fn door_span(request: &Request) -> Span {
     let route = Span::is_on().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
     let Some(route) = route.filter(|route| !PROBES.contains(route)) else { return Span::NONE };

@@ -1,6 +1,5 @@
-//! HTTP's own words for what the cache knows: entity tags, preconditions, times to live, content types.
-//!
-//! In: request headers, as RFC 9110 and RFC 9111 define them. Out: the cache's types; and back, for answers.
+//! Converts between HTTP headers (RFC 9110, RFC 9111) and cache types: entity tags, preconditions, TTLs and content
+//! types.
 
 use std::time::Duration;
 
@@ -19,19 +18,19 @@ use crate::cache::{Condition, ContentType, MAX_TTL_SECONDS, Matching, Version};
 use crate::rpc::stale_seconds;
 use crate::types::{Consistency, ReadFrom, RequestId};
 
-/// An entity tag: opaque to everybody else, a version to us.
+/// An entity tag. It is opaque to clients, and encodes a version.
 #[derive(Debug, PartialEq, Eq)]
 struct Tag<'a> {
     weak: bool,
     opaque: &'a [u8],
 }
 
-/// Ours: how many copies must have what is written or read.
+/// Non-standard request header: the consistency level.
 pub(super) const CONSISTENCY: HeaderName = HeaderName::from_static("consistency");
 
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// `Consistency`.
+/// Parses the `Consistency` header.
 pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
     let mut lines = headers.get_all(CONSISTENCY).iter();
     let Some(line) = lines.next() else { return Ok(None) };
@@ -43,12 +42,13 @@ pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, Ap
     Ok(Some(level))
 }
 
-/// Ours: who may answer a read.
+/// Non-standard request header: the read preference.
 const READ_FROM: HeaderName = HeaderName::from_static("read-from");
-/// Ours: the answer is a copy's, and may be so many seconds older than the owner's.
+/// Non-standard response header: the read was served by a replica, and may be this many seconds behind the owner.
 const STALE: HeaderName = HeaderName::from_static("stale");
 
-/// `Read-From`. Without it, `Cache-Control: no-cache`, which a browser's *reload* sends, is to reach the owner.
+/// Parses `Read-From`. If it is absent, `Cache-Control: no-cache` or `max-age=0`, as sent by a browser reload, selects
+/// the owner.
 pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiError> {
     let Some(line) = headers.get(READ_FROM) else {
         let lines = headers.get_all(CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
@@ -62,14 +62,14 @@ pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiErro
     Ok(Some(from))
 }
 
-/// Marks the answer of a copy.
+/// Adds the `Stale` header to a response served by a replica.
 pub(super) fn mark_stale(response: &mut Response, age: Option<Duration>) {
     if let Some(age) = age {
         response.headers_mut().insert(STALE, header_value(stale_seconds(age).to_string()));
     }
 }
 
-/// The name its client gives a request (draft-ietf-httpapi-idempotency-key-header): a string in quotes, or without.
+/// Parses the request ID (draft-ietf-httpapi-idempotency-key-header), with or without quotes.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
     let mut lines = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(line) = lines.next() else { return Ok(None) };
@@ -79,14 +79,14 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiE
     }
     let given = line.as_bytes().trim_ascii();
     let name = given.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(given);
-    // Whether it is one does not depend on what it names.
+    // The validity of an ID does not depend on the operation or payload.
     RequestId::named(name, "", b"").map_err(|error| refused(error.to_string()))?;
     Ok(Some(Bytes::copy_from_slice(name)))
 }
 
-/// `If-Match` and `If-None-Match`.
+/// Parses `If-Match` and `If-None-Match`.
 pub(super) fn preconditions(headers: &HeaderMap) -> Result<Condition, ApiError> {
-    // Weak tags never match strongly; with weak comparison, being weak does not matter.
+    // `If-Match` uses strong comparison, which weak tags never satisfy. `If-None-Match` uses weak comparison.
     let if_match = matching(headers, &IF_MATCH, |tag| !tag.weak)?;
     let if_none_match = matching(headers, &IF_NONE_MATCH, |_| true)?;
     Ok(Condition { if_match, if_none_match })
@@ -113,7 +113,7 @@ fn matching(
         while let Some((tag, left)) = next_tag(rest).ok_or_else(|| bad_tags(name, line))? {
             tags += 1;
             rest = left;
-            // A tag that is no version of ours matches none.
+            // A tag that is not a valid version matches nothing.
             let version: Option<Version> = std::str::from_utf8(tag.opaque).ok().and_then(|text| text.parse().ok());
             versions.extend(version.filter(|_| counts(&tag)));
         }
@@ -124,7 +124,7 @@ fn matching(
     Ok(Some(Matching::OneOf(versions)))
 }
 
-/// The next tag of a list and what follows it; `Some(None)` at its end, `None` where it is malformed.
+/// Splits the next tag off a list. Returns `Some(None)` at the end, and `None` if the list is malformed.
 fn next_tag(list: &[u8]) -> Option<Option<(Tag<'_>, &[u8])>> {
     // Elements may be empty.
     let start = list.iter().position(|b| !matches!(b, b' ' | b'\t' | b','));
@@ -144,10 +144,10 @@ fn bad_tags(name: &HeaderName, line: &[u8]) -> ApiError {
     ApiError::bad_request(format!("header {name}: '{given}' is neither * nor a list of entity tags such as \"4.17\""))
 }
 
-/// The header with an entry's tags, as caches before web servers have it.
+/// The header that carries an entry's tags, as used by CDNs and reverse proxies.
 pub(super) const CACHE_TAG: HeaderName = HeaderName::from_static("cache-tag");
 
-/// What its lines say; `None` where there is none.
+/// Parses all `Cache-Tag` lines. Returns `None` if the header is absent.
 pub(super) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, ApiError> {
     let lines = headers.get_all(CACHE_TAG).iter().map(|line| std::str::from_utf8(line.as_bytes()));
     let lines: Vec<&str> =
@@ -155,14 +155,15 @@ pub(super) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, ApiError> {
     Ok((!lines.is_empty()).then(|| lines.into_iter().flat_map(split_tags).collect()))
 }
 
-/// The time to live in `Cache-Control: max-age=…`. Directives that say nothing about it are ignored, as RFC 9111 has it.
+/// Parses the TTL from `Cache-Control: max-age=…`. Unrelated directives are ignored, as RFC 9111 requires.
 pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    // The second is for caches that several share, as this one is; programs of the first release had it ignored beside the first.
+    // `s-maxage` applies to shared caches such as this one, but `max-age` wins for compatibility with clients of the
+    // first release.
     let [ttl, shared] = spans(headers, ["max-age", "s-maxage"], 1)?;
     Ok(ttl.or(shared))
 }
 
-/// Whether `Cache-Control` is meant to give a ttl, readable or not. Browsers send `max-age=0` by themselves.
+/// Whether `Cache-Control` attempts to set a TTL, validly or not. Ignores `max-age=0`, which browsers send unprompted.
 pub(super) fn means_max_age(headers: &HeaderMap) -> bool {
     let directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|b| *b == b','));
     directives.map(|directive| directive.trim_ascii().to_ascii_lowercase()).any(|directive| {
@@ -171,13 +172,13 @@ pub(super) fn means_max_age(headers: &HeaderMap) -> bool {
     })
 }
 
-/// For how long beyond its `max-age` an entry may be answered while it is loaded anew, or cannot be (RFC 5861).
+/// How long past `max-age` an entry may be served while it is being reloaded or loading fails (RFC 5861).
 pub(super) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     let [revalidating, failing] = spans(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
     Ok(revalidating.max(failing))
 }
 
-/// The seconds of these directives of `Cache-Control`.
+/// Parses the durations of two `Cache-Control` directives. Each must be at least `least` seconds.
 fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Duration>; 2], ApiError> {
     let refused = |what: String| Err(ApiError::bad_request(format!("header cache-control: {what}")));
     let mut spans = [None; 2];
@@ -193,7 +194,7 @@ fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Du
             let argument = argument.trim();
             let digits = argument.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(argument);
             let whole = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-            // More digits than a number holds are a number over the limit.
+            // Treat overflow as a value above the limit.
             let seconds = whole.then(|| digits.parse().unwrap_or(u64::MAX));
             let Some(seconds) = seconds.filter(|seconds| (least..=MAX_TTL_SECONDS).contains(seconds)) else {
                 let (given, without) = (argument.escape_debug(), if least > 0 { "; omit it for no TTL" } else { "" });
@@ -209,7 +210,8 @@ fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Du
     Ok(spans)
 }
 
-/// What the body is. Parts of a value and encoded ones are refused: they would come back as something else.
+/// Parses the body's content type. Partial and encoded bodies are rejected, because a read would return them as a
+/// complete, unencoded value.
 fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
     if headers.contains_key(CONTENT_RANGE) {
         return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
@@ -223,12 +225,13 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
     }
     match headers.get(CONTENT_TYPE) {
         None => Ok(ContentType::BINARY),
-        // What is not ASCII is refused like anything else that is no content type.
+        // Non-ASCII text is rejected like any other invalid content type.
         Some(given) => Ok(ContentType::new(&String::from_utf8_lossy(given.as_bytes()))?),
     }
 }
 
-/// The value that a body is, and what it is. `curl -d` calls everything a form: what is JSON is taken for that. Nothing is copied.
+/// Returns the body's value and content type without copying. `curl -d` labels everything as a form, so such a body
+/// counts as JSON if it parses as JSON.
 pub(super) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
     let given = content_type(headers)?;
     let value = body.slice_ref(without_mark(body));
@@ -244,11 +247,10 @@ pub(super) fn etag(version: Version) -> HeaderValue {
     header_value(["\"", epoch.format(version.epoch.get()), ".", sequence.format(version.sequence), "\""].concat())
 }
 
-/// What an answer about an entry says of it, whether it carries the value or not: its tag, age and time to live.
+/// Sets an entry's `ETag`, `Age` and TTL headers, whether or not the response carries the value.
 ///
-/// Browsers and proxies may keep it, and ask each time whether it still holds: a cache whose entries change is asked for what is there now.
-/// `max-age` counts from when the value was written, as `Age` does: what is left is their difference, for caches on the
-/// way as well.
+/// `no-cache` lets browsers and proxies store the response but makes them revalidate it, since entries change.
+/// `max-age` and `Age` both count from the write, so their difference is the remaining TTL, for intermediaries too.
 pub(super) fn describe(headers: &mut HeaderMap, version: Version, age: Duration, remaining_ttl: Option<Duration>) {
     headers.insert(ETAG, etag(version));
     headers.insert(AGE, HeaderValue::from(age.as_secs()));
@@ -258,7 +260,7 @@ pub(super) fn describe(headers: &mut HeaderMap, version: Version, age: Duration,
     }
 }
 
-/// Lets browsers and proxies answer for an entry of this age for so long, without asking.
+/// Lets browsers and proxies serve an entry of this `age` for a further `span` without revalidating.
 pub(super) fn let_others_answer(headers: &mut HeaderMap, age: Duration, span: Duration) {
     headers.insert(CACHE_CONTROL, header_value(format!("max-age={}", age.as_secs() + span.as_secs())));
 }
@@ -269,7 +271,7 @@ pub(super) fn content_type_value(content_type: ContentType) -> HeaderValue {
         .unwrap_or(HeaderValue::from_static("application/octet-stream"))
 }
 
-/// Digits, dots and quotes are always legal.
+/// Callers pass only visible ASCII, so the conversion cannot fail.
 fn header_value(text: String) -> HeaderValue {
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
 }

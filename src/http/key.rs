@@ -1,4 +1,4 @@
-//! What a request has in its query or its path: the key, raw text of which no byte is guessed; and a time to live.
+//! Extracts the key, TTL and other parameters from a request's query and path. Decoding is strict and never lossy.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::cache::meant::Meant;
 use crate::cache::table::Spec;
 use crate::cache::{check_key, ttl_from_seconds};
 
-/// The key a request is about, within the cache's limits.
+/// Extractor for the `key` query parameter, validated against the cache's limits.
 #[derive(Debug)]
 pub(super) struct Key(pub(super) String);
 
@@ -29,7 +29,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Key {
     }
 }
 
-/// The key in the rest of a path, slashes included; within the cache's limits.
+/// Decodes and validates the key in the rest of a path, which may contain slashes.
 pub(super) fn key_in_path(rest: &str) -> Result<String, ApiError> {
     let hex = |at: usize| rest.as_bytes().get(at).is_some_and(u8::is_ascii_hexdigit);
     if let Some((at, _)) = rest.match_indices('%').find(|(at, _)| !hex(at + 1) || !hex(at + 2)) {
@@ -44,9 +44,9 @@ pub(super) fn key_in_path(rest: &str) -> Result<String, ApiError> {
     Ok(key.into_owned())
 }
 
-/// The parameter with this name, decoded; `None` where it is absent.
+/// Returns the decoded query parameter `name`, or `None` if it is absent.
 ///
-/// Unlike common form decoders this refuses bytes that are not UTF-8: replacing them would let two keys meet in one.
+/// Unlike common form decoders, this rejects invalid UTF-8, because replacing bytes would make distinct keys collide.
 pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
     let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let mut values = pairs.filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
@@ -58,12 +58,12 @@ pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiEr
     value.map(|value| decode(value).ok_or_else(refused)).transpose()
 }
 
-/// A parameter that is a number of seconds.
+/// Parses a query parameter as a number of seconds.
 pub(super) fn seconds_in(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
     ttl(uri, &HeaderMap::new(), parameter)
 }
 
-/// A parameter that is true or false; false where it is absent.
+/// Parses a boolean query parameter, which defaults to false.
 pub(super) fn truth(query: &str, name: &str) -> Result<bool, ApiError> {
     match parameter(query, name)?.as_deref() {
         None | Some("false" | "0") => Ok(false),
@@ -79,7 +79,7 @@ pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
     query.split_terminator('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name))
 }
 
-/// A selection that is mistyped would select more.
+/// Rejects unknown parameters, because ignoring a mistyped filter would select too many keys.
 pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
     if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
         let (name, known) = (name.escape_debug(), known.join(", "));
@@ -88,7 +88,7 @@ pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError
     Ok(())
 }
 
-/// Refuses what matters to a command and is given under a name that nobody here knows: it must not be dropped.
+/// Rejects a parameter or header that looks like a misnamed option of this command, so that it is not silently ignored.
 pub(super) fn refuse_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
     let known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
     let parameters = parameter_names(uri.query().unwrap_or(""));
@@ -108,7 +108,7 @@ pub(super) fn refuse_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Re
     Err(ApiError::bad_request(format!("{place} \"{}\" is not supported here; {right}", name.escape_debug())))
 }
 
-/// The time to live that a request gives: the parameter with this name, a number of seconds, or `Cache-Control: max-age`.
+/// The request's TTL, from the parameter `name` in seconds or from `Cache-Control: max-age`.
 pub(super) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result<Option<Duration>, ApiError> {
     let query = uri.query().unwrap_or("");
     match (parameter(query, name)?, headers::max_age(headers)?) {
@@ -126,7 +126,7 @@ pub(super) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result<Option<D
     }
 }
 
-/// As forms encode: `+` is a space, `%XX` a byte.
+/// Form decoding: `+` is a space and `%XX` is a byte.
 fn decode(text: &str) -> Option<String> {
     let spaced: Cow<'_, str> = if text.contains('+') { text.replace('+', " ").into() } else { text.into() };
     percent_decode(spaced.as_bytes()).decode_utf8().ok().map(Cow::into_owned)

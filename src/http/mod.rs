@@ -1,17 +1,18 @@
-//! HTTP of a node: the cache's operations, and what the node knows of itself and of the ring.
+//! The HTTP API of a node: cache operations, and introspection of the node and the ring.
 //!
-//! In: requests. Out: JSON, or a value as it was stored; for errors `{"error":{"code","message"}}` without exception. Operations on keys go through a
-//! [`Caller`](crate::rpc::Caller) to the key's owner; everything else is answered from a [`NodeView`],
-//! which [`front::Front`] is.
+//! Responses are JSON or a value as stored, and every error is `{"error":{"code","message"}}`. Key operations go to the
+//! key's owner through a [`Caller`](crate::rpc::Caller). Everything else is served from a [`NodeView`], which
+//! [`front::Front`] implements.
 //!
 //! # Layout
-//! - [`app`]: the routes; `operations`, `rest`, `action` and `state`: their handlers; [`bodies`]: the JSON of what is seen.
-//! - [`front`]: a node with the cache, as HTTP, plain questions and figures see it.
-//! - `watch`: what happens to entries, as it happens.
-//! - `access`: who may ask; `tls`: encrypted.
-//! - `key`, `headers`, `body`: what is taken from a request; `error`: refusals and their statuses; `guard`: around every
-//!   request.
-//! - [`bind`], [`serve`]: the listener, connections, and their end without cutting an answer; `timer`: how long a head may take.
+//! - [`app`]: the routes. Their handlers are in `operations`, `rest`, `action` and `state`.
+//! - [`bodies`]: the JSON of the introspection endpoints.
+//! - [`front`]: adapts a cache node to HTTP, plain NATS queries and metrics.
+//! - `watch`: streams changes to entries.
+//! - `access`, `tls`: authentication and encryption.
+//! - `key`, `headers`, `body`: request parsing.
+//! - `error`: error responses. `guard`: request timeout and panic handling.
+//! - [`bind`], [`serve`]: the listener, connections and graceful shutdown. `timer`: the header read timeout.
 
 mod access;
 mod action;

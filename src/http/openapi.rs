@@ -1,4 +1,5 @@
-//! What HTTP offers, as an OpenAPI document for `/openapi.json`: the commands from their table, the rest beside them.
+//! Builds the OpenAPI document served at `/openapi.json`. Command endpoints are generated from the command table, and
+//! the rest are listed here.
 
 use serde_json::{Map, Value, json};
 
@@ -9,7 +10,7 @@ use crate::cache::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::{MAX_KEY_BYTES, MAX_PERMIT, MAX_TTL_SECONDS};
 use crate::types::{ErrorCode, ReadFrom};
 
-/// Errors that any request may end with.
+/// Errors that any request can return.
 const ANYWHERE: [ErrorCode; 6] = [
     ErrorCode::BadRequest,
     ErrorCode::Unauthorized,
@@ -18,12 +19,11 @@ const ANYWHERE: [ErrorCode; 6] = [
     ErrorCode::Unavailable,
     ErrorCode::Unknown,
 ];
-/// Those of requests that bring a key, or a body.
+/// Further errors of requests that carry a key or a body.
 const BROUGHT: [ErrorCode; 2] = [ErrorCode::Timeout, ErrorCode::TooLarge];
-/// An entity tag. Lists of them, weak ones and `*` are taken as well.
+/// Pattern of an entity tag. Lists, weak tags and `*` are also accepted.
 const TAG: &str = r#"^"[!#-~]+"$"#;
 
-/// The document.
 pub(super) fn document() -> Value {
     let mut paths = Map::new();
     paths.insert("/v1/keys/{key}".to_owned(), entry());
@@ -75,7 +75,7 @@ fn schema(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
-/// `/v1/keys/{key}` itself.
+/// The methods of `/v1/keys/{key}`.
 fn entry() -> Value {
     let of = |name: &str| find(name).ok();
     let mut methods = Map::new();
@@ -146,7 +146,7 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
         let tags = json!({ "type": "string", "minLength": 1, "pattern": TAG });
         parameters.extend(["If-Match", "If-None-Match"].map(|name| header(name, tags.clone())));
         if spec.name == "give-up" {
-            // The permit.
+            // `If-Match` carries the permit.
             parameters.iter_mut().filter(|of| of["name"] == "If-Match").for_each(|of| of["required"] = json!(true));
         }
     }
@@ -155,7 +155,7 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
         parameters.push(header("Idempotency-Key", name));
     }
     let mut codes = [&ANYWHERE[..], &BROUGHT].concat();
-    // With a database behind the cache.
+    // Possible only with a backing database.
     codes.push(ErrorCode::LoadFailed);
     if !spec.reads {
         codes.push(ErrorCode::WriteRefused);
@@ -195,7 +195,7 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
             operation["requestBody"] = body(json!({ "application/json": { "schema": { "type": "object" } } }));
         }
         Takes::Value => {
-            // No body is the empty value.
+            // The body is optional: its absence stores an empty value.
             let any = json!({ "application/octet-stream": {}, "application/json": {}, "text/plain": {} });
             operation["requestBody"] = json!({ "content": any });
         }
@@ -212,7 +212,7 @@ fn body(content: Value) -> Value {
     json!({ "required": true, "content": content })
 }
 
-/// The responses for these errors, by their status.
+/// The responses for these errors, grouped by HTTP status.
 fn errors(codes: &[ErrorCode]) -> Value {
     let mut responses = Map::new();
     for code in codes {
@@ -225,7 +225,7 @@ fn errors(codes: &[ErrorCode]) -> Value {
     responses.into()
 }
 
-/// An operation that answers with JSON, or other text.
+/// An operation that responds with JSON or, for metrics, text.
 fn asked(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode]) -> Value {
     let mut responses = errors(&[&ANYWHERE[..], codes].concat());
     let content = if id == "metrics" { "application/openmetrics-text" } else { "application/json" };
@@ -241,7 +241,7 @@ fn of_all_keys() -> Map<String, Value> {
     let page = json!([prefix, page, query("consistency", schema("Consistency"))]);
     let mut needed = query("prefix", schema("Key"));
     needed["required"] = json!(true);
-    // Each command has an answer of its own, whatever it is.
+    // Items are unconstrained, because an invalid command gets its own error result.
     let commands = json!({
         "type": "array", "maxItems": MAX_BATCH, "items": {},
         "description": "Objects with command, key and the command's fields",
@@ -258,13 +258,13 @@ fn of_all_keys() -> Map<String, Value> {
         ("/v1/keys", json!({ "get": list, "delete": invalidate })),
         ("/v1/count", json!({ "get": count })),
         ("/hot", json!({ "get": hot })),
-        // An answer that does not end by itself is no operation that test tools could call.
+        // `/v1/watch` is omitted, because test tools cannot call an endpoint whose response never ends.
         ("/v1/batch", json!({ "post": batched })),
     ];
     paths.map(|(path, methods)| (path.to_owned(), methods)).into_iter().collect()
 }
 
-/// The routes that speak JSON as over NATS.
+/// The routes that use the same JSON as the NATS API.
 fn in_json() -> Map<String, Value> {
     let key = json!({ "name": "key", "in": "query", "required": true, "schema": schema("Key") });
     let mut set =

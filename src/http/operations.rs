@@ -1,5 +1,5 @@
-//! Routes that speak JSON as over NATS: `/set`, `/get`, `/delete`, `/v1/batch`, and what is asked of all
-//! keys.
+//! Handlers that use the same JSON as the NATS API: `/set`, `/get`, `/delete`, `/v1/batch`, and the multi-key
+//! operations.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::rpc::{Reply, with_stale};
 use crate::service::Copies;
 use crate::types::{Consistency, UnknownConsistency};
 
-/// What the answer to a batch may take.
+/// Maximum size of a batch response.
 const BATCH_ANSWER_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 pub(super) async fn set(
@@ -41,7 +41,7 @@ pub(super) async fn set(
     let (key, asked) = (fields.key("set")?, fields.asked(find("set")?, &state.cache.limits())?);
     refuse_misplaced("set", (&uri, &headers), &body.bytes)?;
     let cache = state.writer(&headers, asked.consistency.or(consistency(&uri)?).or(headers::consistency(&headers)?))?;
-    // As over NATS, a header comes before the field.
+    // As over NATS, the header takes precedence over the field.
     let cache = match asked.name.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
         Some(name) => cache.with_request_id(name),
         None => cache,
@@ -49,7 +49,7 @@ pub(super) async fn set(
     answered(&asked.command, &cache.run(key, &asked.command).await?)
 }
 
-/// Refuses what is said in the body here.
+/// Rejects headers and parameters for options that these endpoints take in the body.
 fn refuse_misplaced(what: &str, (uri, headers): (&Uri, &HeaderMap), json: &[u8]) -> Result<(), ApiError> {
     if headers.contains_key(CACHE_TAG) {
         return Err(ApiError::bad_request(format!(
@@ -98,7 +98,7 @@ pub(super) async fn delete(
     answered(&command, &state.writer(&headers, asked)?.run(Bytes::from(key), &command).await?)
 }
 
-/// Several commands at once, as JSON.
+/// Runs a JSON batch of commands.
 pub(super) async fn batch(
     State(state): State<Arc<AppState>>,
     uri: Uri,
@@ -136,7 +136,7 @@ pub(super) async fn hot(
     select(&state, "hot", (&uri, &headers)).await
 }
 
-/// Never without a selection.
+/// Invalidates the selected entries. A selection is mandatory.
 pub(super) async fn invalidate(
     State(state): State<Arc<AppState>>,
     uri: Uri,
@@ -172,7 +172,7 @@ fn consistency(uri: &Uri) -> Result<Option<Consistency>, ApiError> {
     level.map_err(|error: UnknownConsistency| ApiError::bad_request(format!("parameter \"consistency\": {error}")))
 }
 
-/// The owner's answer as it gives it over NATS.
+/// Responds with the same JSON that the owner sends over NATS.
 fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> {
     let (status, body) = shown(command, reply)?;
     Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())

@@ -1,5 +1,6 @@
-//! Gives a body to the two refusals that hyper writes by itself, of a path and of headers that are too long. It has no hook for them.
-//! And keeps its buffer small after a large body.
+//! A stream wrapper that adds JSON error bodies to hyper's own 414 and 431 responses, for which hyper has no hook.
+//!
+//! It also caps the size of each read, which keeps hyper's buffer small after a large body.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -23,16 +24,16 @@ const REFUSALS: [(&str, &str); 2] = [
          a valid content-length",
     ),
 ];
-/// hyper doubles its buffer whenever one read fills it, up to 400 KiB, and keeps that while the connection is idle. Its own bound on
-/// the buffer would bound the head as well.
+/// hyper doubles its buffer whenever a read fills it, up to 400 KiB, and retains it while the connection is idle.
+/// hyper's own buffer limit would also limit the request head.
 const READ_MAX_BYTES: usize = 16 * 1024 - 1;
 const VERSION_BYTES: usize = "HTTP/1.1 ".len();
 
-/// A connection. Only the first write after a flush is looked at: hyper writes a whole value together with its head, so no value is
-/// taken for one.
+/// Wraps a connection. Only the first write after a flush is inspected. hyper writes a value together with its head, so
+/// a value is never mistaken for a response head.
 pub(super) struct Explaining<S> {
     stream: S,
-    /// Not for a program's own routes, which may stream anything.
+    /// Disabled for an application's own routes, which may stream arbitrary bytes.
     is_on: bool,
     is_at_head: bool,
     unwritten: Bytes,

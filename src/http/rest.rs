@@ -1,4 +1,5 @@
-//! Entries as resources: `/v1/keys/{key}`, raw bytes with their content type, HTTP's own preconditions and lifetimes.
+//! The REST interface at `/v1/keys/{key}`: raw values with their content type, and standard HTTP preconditions and
+//! cache headers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,17 +24,17 @@ use crate::cache::table::find;
 use crate::cache::{Condition, ContentType, NewEntry, Version, inspected};
 use crate::types::ErrorCode;
 
-/// What stands before a key in a path.
+/// Path prefix of an entry.
 pub(super) const KEYS: &str = "/v1/keys/";
 
-/// JSON merge patches.
+/// Content type of a JSON merge patch.
 pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
-/// The types under which they are sent; the last is what `curl -d` says of everything.
+/// Content types accepted for a patch. The last is the default of `curl -d`.
 const PATCHES: [&str; 3] = [MERGE_PATCH, "application/json", "application/x-www-form-urlencoded"];
 
-/// The value, or 304 where the asker has it already.
+/// Returns the value, or 304 if the client already has this version.
 pub(super) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
-    // Taken apart here: as arguments they would be copies.
+    // Destructure the request here, because extractor arguments would clone the URI and headers.
     let (Parts { uri, headers, .. }, _) = request.into_parts();
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.read(key).await?;
@@ -44,7 +45,7 @@ pub(super) async fn get(State(state): State<Arc<AppState>>, request: Request) ->
     as_asked(response, &uri, (entry.age, entry.remaining_ttl), stale)
 }
 
-/// As [`get`], without the value: it is not even fetched from its owner.
+/// Like [`get`], but the value is neither fetched from the owner nor returned.
 pub(super) async fn head(
     State(state): State<Arc<AppState>>,
     uri: Uri,
@@ -64,7 +65,7 @@ pub(super) async fn head(
     as_asked(response, &uri, (entry.age, entry.remaining_ttl), stale)
 }
 
-/// The answer to a read, with how old it may be, and who may answer for it.
+/// Adds the `Stale` header and, if `?cacheable=` is given, permits downstream caching.
 fn as_asked(
     mut response: Response,
     uri: &Uri,
@@ -80,12 +81,12 @@ fn as_asked(
 
 pub(super) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
-    // First of all the body: an answer to somebody who is still sending may be lost with the connection.
+    // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.bodies.read(&headers, body).await?;
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     refuse_misnamed(find("set")?, &uri, &headers)?;
     let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);
-    // Only who loads asks for entries in a way that tells the stale from the fresh.
+    // Extend the TTL only for a permit holder, since only `get-or-load` distinguishes stale entries from fresh ones.
     let stale_for = if condition.names_a_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
     let ttl = ttl.map(|ttl| ttl + stale_for);
     let reply = state
@@ -107,7 +108,7 @@ pub(super) async fn delete(
     if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(missing()) }
 }
 
-/// `…/touch` and so on: what is asked is the path's last segment, for keys may have slashes.
+/// Runs a command such as `…/touch`. The command is the last path segment, since keys may contain slashes.
 pub(super) async fn post(
     State(state): State<Arc<AppState>>,
     uri: Uri,
@@ -123,7 +124,7 @@ pub(super) async fn post(
     act(&state, (spec, key), (&uri, &headers), body).await
 }
 
-/// A JSON merge patch.
+/// Applies a JSON merge patch.
 pub(super) async fn patch(
     State(state): State<Arc<AppState>>,
     uri: Uri,
@@ -144,7 +145,7 @@ fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
     Ok(key_in_path(uri.path().strip_prefix(KEYS).unwrap_or_default())?.into())
 }
 
-/// Whether a reader's preconditions leave something to send. `If-None-Match` asks for nothing new, it refuses nothing.
+/// Checks a read's preconditions. A failed `If-Match` is an error, whereas a matching `If-None-Match` returns `false`.
 fn is_modified(Condition { if_match, if_none_match }: Condition, version: Version) -> Result<bool, ApiError> {
     Condition { if_match, if_none_match: None }.check(Some(version))?;
     Ok(Condition { if_match: None, if_none_match }.check(Some(version)).is_ok())
@@ -160,7 +161,7 @@ fn not_modified() -> Response {
     StatusCode::NOT_MODIFIED.into_response()
 }
 
-/// Without a body.
+/// A response with an ETag and no body.
 pub(super) fn done(status: StatusCode, version: Version) -> Response {
     let mut response = status.into_response();
     response.headers_mut().insert(ETAG, etag(version));
@@ -171,14 +172,14 @@ pub(super) fn missing() -> ApiError {
     ApiError::new(ErrorCode::NotFound, "key not found")
 }
 
-/// There is no entry as far as the owner knows, or a copy.
+/// A 404 response, marked stale if it came from a replica.
 fn not_found(stale: Option<Duration>) -> Response {
     let mut response = missing().into_response();
     mark_stale(&mut response, stale);
     response
 }
 
-/// What is changed by a patch of another kind is not what its sender meant.
+/// Rejects other patch formats, since applying one as a merge patch would corrupt the value.
 fn not_a_patch(given: &str) -> Response {
     let message =
         format!("not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'", given.escape_debug());

@@ -1,4 +1,4 @@
-//! The routes, and what their handlers share.
+//! The router, and the state shared by its handlers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::{ApiError, NodeView, WatchHub, guard, openapi, operations, rest, stat
 use crate::cache::{CacheClient, MAX_KEY_BYTES};
 use crate::types::{Consistency, ErrorCode};
 
-/// What there is beside [`actions`], as an unknown path is told.
+/// The endpoints other than [`actions`], listed in 404 and 405 responses.
 const ENDPOINTS: [&str; 23] = [
     "POST /set",
     "GET /get?key=",
@@ -50,8 +50,8 @@ fn endpoints() -> Vec<String> {
     ENDPOINTS.iter().map(|endpoint| (*endpoint).to_owned()).chain(actions).collect()
 }
 
-/// What a body may have beside its value: the key, each byte of which may be written as `\uXXXX`, the other fields, and
-/// white space.
+/// Allowance for the rest of a body: the key, each byte of which may be escaped as `\uXXXX`, other fields and white
+/// space.
 const AROUND_VALUE_BYTES: usize = 6 * MAX_KEY_BYTES + 4096;
 
 /// Bounds on requests.
@@ -59,9 +59,9 @@ const AROUND_VALUE_BYTES: usize = 6 * MAX_KEY_BYTES + 4096;
 pub struct RequestLimits {
     /// How long a body may take to arrive.
     pub body_timeout: Duration,
-    /// How long a request may take altogether; above the cache client's own time-outs, which answer more precisely.
+    /// Overall request timeout. Should exceed the cache client's timeouts, whose errors are more precise.
     pub request_timeout: Duration,
-    /// What all bodies that are read or worked on may hold together; further ones wait.
+    /// Total memory for bodies being read or processed. Further requests wait.
     pub all_bodies_bytes: usize,
 }
 
@@ -75,20 +75,20 @@ impl Default for RequestLimits {
     }
 }
 
-/// What the handlers share. Cheap to clone.
+/// State shared by the handlers. Cheap to clone.
 #[derive(Clone)]
 pub struct AppState {
     pub(super) cache: CacheClient,
     pub(super) view: Arc<dyn NodeView>,
     pub(super) bodies: BodyBudget,
     pub(super) limits: RequestLimits,
-    /// Once it is cancelled, requests should go elsewhere.
+    /// Cancelled when the node is about to leave, which fails `/ready`.
     pub(super) leaving: CancellationToken,
     pub(super) hub: Option<Arc<WatchHub>>,
 }
 
 impl AppState {
-    /// Answers operations through the cache client, everything else from the view.
+    /// Serves cache operations through `cache`, and everything else from `view`.
     pub fn new(cache: CacheClient, view: Arc<dyn NodeView>, limits: RequestLimits) -> Self {
         let body_max_bytes = cache.limits().max_value_bytes + AROUND_VALUE_BYTES;
         Self {
@@ -101,20 +101,20 @@ impl AppState {
         }
     }
 
-    /// `/v1/watch` tells what this hears.
+    /// Serves `/v1/watch` from this hub.
     #[must_use]
     pub fn watched_by(self, hub: Arc<WatchHub>) -> Self {
         hub.tell_first(self.cache.near_listener());
         Self { hub: Some(hub), ..self }
     }
 
-    /// `/ready` says no from when this is cancelled on: for a node that is about to leave, and serves as before until then.
+    /// Makes `/ready` fail once `leaving` is cancelled. The node keeps serving other requests until it leaves.
     #[must_use]
     pub fn leaving_once(self, leaving: CancellationToken) -> Self {
         Self { leaving, ..self }
     }
 
-    /// The cache, at the consistency a request asks for, if it does.
+    /// A cache client with the requested consistency level, if any.
     pub(super) fn cache_at(&self, asked: Option<Consistency>) -> CacheClient {
         let cache = self.cache.clone();
         match asked {
@@ -123,12 +123,12 @@ impl AppState {
         }
     }
 
-    /// The same for a read that others than the owner may answer.
+    /// A cache client for a read, with the request's read preference or else the ring's default.
     pub(super) fn reader(&self, headers: &HeaderMap, asked: Option<Consistency>) -> Result<CacheClient, ApiError> {
         Ok(self.cache_at(asked).with_reads_from(read_from(headers)?.unwrap_or_else(|| self.view.reads_from())))
     }
 
-    /// The same for a write, with the name and the tags that its headers give it, if they do.
+    /// A cache client for a write, with the request ID and tags from the headers.
     pub(super) fn writer(&self, headers: &HeaderMap, asked: Option<Consistency>) -> Result<CacheClient, ApiError> {
         let cache = match tags(headers)? {
             Some(tags) => self.cache_at(asked).with_tags(tags)?,
@@ -176,12 +176,12 @@ pub fn app(state: AppState) -> Router {
         .layer(layer_fn(move |route| guard::Guarded { route, limit }))
 }
 
-/// What can be done with one entry.
+/// The methods on a single entry.
 fn entry() -> MethodRouter<Arc<AppState>> {
     get(rest::get).head(rest::head).put(rest::put).patch(rest::patch).delete(rest::delete).post(rest::post)
 }
 
-/// The header `Allow` is added by the router.
+/// The router adds the `Allow` header.
 async fn wrong_method(method: Method, uri: Uri) -> ApiError {
     let path = if uri.path().starts_with(rest::KEYS) { "/v1/keys/{key}" } else { uri.path() };
     let asked: Vec<_> = endpoints()

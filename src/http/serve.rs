@@ -1,5 +1,7 @@
-//! The listener and its connections: bounded in number and in the time a request's head may take; when it ends, every
-//! answer under way is still given.
+//! The HTTP listener and its connections.
+//!
+//! The number of connections and the time to read a request head are bounded. Shutdown is graceful: requests in flight
+//! still get their responses. Start at `serve_over`.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -30,30 +32,31 @@ use super::oversized::Explaining;
 use super::timer::HeadTimer;
 use super::tls::TlsFiles;
 
-/// Pause after a connection could not be accepted, as when file descriptors have run out.
+/// Delay after a failed accept, such as when file descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// How long a client may take to agree on encryption.
+/// Timeout for the TLS handshake.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
-/// How long connections stay open once nobody new is accepted: a request may be on its way on any that seems idle.
+/// How long connections stay open after the listener closes, because a request may be in transit on one that looks
+/// idle.
 const LAST_REQUESTS: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// Why HTTP does not listen.
+/// Why the HTTP listener could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Somebody else listens there.
+    /// The address is already in use.
     #[error("HTTP address {address} is already in use")]
     Taken {
-        /// Which address.
+        /// The requested address.
         address: SocketAddr,
     },
-    /// The system refused it: not an address of this machine, a port that needs privileges.
+    /// Any other failure, such as a non-local address or a privileged port.
     #[error("cannot listen for HTTP on {address}: {source}")]
     Refused {
-        /// Which address.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -61,12 +64,12 @@ pub enum BindError {
 /// Bounds on connections.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
-    /// How many may be open at once; further ones wait to be accepted.
+    /// Maximum number of open connections. Further ones wait to be accepted.
     pub connections_max: usize,
-    /// How long a request's head may take to arrive, and how long a connection may be idle: longer than load balancers keep one, which is
-    /// mostly a minute, so that they are the first to close it.
+    /// Timeout for a request head, which is also the idle timeout. It should exceed that of load balancers, typically a
+    /// minute, so that they close the connection first.
     pub head_timeout: Duration,
-    /// How long answers under way may take once the end was asked for.
+    /// How long requests in flight may take after shutdown begins.
     pub drain_timeout: Duration,
 }
 
@@ -79,16 +82,16 @@ impl Default for ConnectionLimits {
 /// How serving ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServeEnd {
-    /// All answers under way were given.
+    /// All requests in flight were completed.
     Drained,
-    /// Some connections did not end in time and were cut.
+    /// Some connections were still open at the drain timeout.
     Cut,
 }
 
-/// Listens on the address; port 0 picks a free one.
+/// Binds the address. Port 0 picks a free port.
 ///
 /// # Errors
-/// [`BindError`]: the address is taken, or not to be had.
+/// [`BindError`] if the address is in use or unavailable.
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     TcpListener::bind(address).await.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::Taken { address },
@@ -96,8 +99,8 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     })
 }
 
-/// Serves until `shutdown` is ready. Then nothing new is accepted; half a second later idle connections are closed, and those with a
-/// request under way after its answer.
+/// Serves until `shutdown` resolves, then stops accepting. Half a second later, idle connections are closed, and busy
+/// ones close after their response.
 pub async fn serve(
     listener: TcpListener,
     app: Router,
@@ -109,8 +112,9 @@ pub async fn serve(
     serve_over(listener, (apps, None), limits, (closing, shutdown)).await
 }
 
-/// The same, encrypted where there is a certificate. `closing` is cancelled at the end, if it was not before. From then on each answer ends
-/// its connection, so that its client sends the next request elsewhere, and none is on its way when the connections are closed.
+/// Like `serve`, with optional TLS. `closing` is cancelled at shutdown, unless the caller has cancelled it earlier.
+/// From then on every response carries `Connection: close`, so clients move elsewhere and no request is in transit when
+/// the connections close.
 pub(crate) async fn serve_over(
     listener: TcpListener,
     (apps, tls): (Apps, Option<Arc<TlsFiles>>),
@@ -118,7 +122,7 @@ pub(crate) async fn serve_over(
     (closing, shutdown): (CancellationToken, impl Future<Output = ()>),
 ) -> ServeEnd {
     let begin = |(stream, place), watcher| {
-        // A token of its own: each look at one takes its lock.
+        // One child token per connection, because checking a token takes its lock.
         let (app, tls) = ((apps.now(), closing.child_token()), tls.clone());
         tokio::spawn(async move {
             answer(stream, (app, tls), limits, watcher).await;
@@ -137,7 +141,7 @@ pub(crate) async fn serve_over(
         begin(next, graceful.watcher());
     }
     closing.cancel();
-    // Whoever is connecting in this moment would be cut.
+    // Accept the backlog, which closing the listener would reset.
     while let Some(next) = next_connection(&listener, &free).now_or_never() {
         begin(next, graceful.watcher());
     }
@@ -154,7 +158,7 @@ pub(crate) async fn serve_over(
     }
 }
 
-/// A connection, once there is a place for it.
+/// Accepts a connection once a permit is available.
 async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpStream, Option<OwnedSemaphorePermit>) {
     // The semaphore is never closed.
     let place = free.clone().acquire_owned().await.ok();
@@ -169,7 +173,7 @@ async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpS
     }
 }
 
-/// Answers all that comes over a connection.
+/// Serves one connection, after the TLS handshake if TLS is configured.
 async fn answer(
     stream: TcpStream,
     (app, tls): ((App, CancellationToken), Option<Arc<TlsFiles>>),

@@ -1,4 +1,4 @@
-//! What the node knows: `/owner`, `/stats`, `/health`, `/ready`, `/ring`, `/metrics`, `/alerts`, `/journal`.
+//! Introspection handlers: `/owner`, `/stats`, `/health`, `/ready`, `/ring`, `/metrics`, `/alerts` and `/journal`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,11 +52,12 @@ pub(super) async fn metrics(State(state): State<Arc<AppState>>) -> Response {
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], state.view.metrics_text()).into_response()
 }
 
-/// How long a suspended node waits for what it asked itself over NATS.
+/// Timeout for a suspended node's loopback probe over NATS.
 const ITSELF_WITHIN: Duration = Duration::from_millis(500);
 const CUT_OFF: &str = "this node is suspended and gets no response over NATS, so it cannot reach its replicas";
 
-/// A suspended node is asked whether its copies can be reached at all: where its link stands half open it does not know.
+/// Readiness probe. A suspended node also probes itself over NATS, since a half-open connection would otherwise hide
+/// that it cannot reach its replicas.
 pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
     if state.leaving.is_cancelled() {
@@ -73,7 +74,7 @@ pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Val
     }
 }
 
-/// That this answers at all is the health of the process; `?scope=ring` asks for the ring's.
+/// Liveness probe: any response means that the process is alive. `?scope=ring` reports the ring's health instead.
 pub(super) async fn health(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
     match parameter(uri.query().unwrap_or(""), "scope")?.as_deref() {
         None | Some("node") => {

@@ -1,6 +1,7 @@
-//! Times the heads of all requests of a connection with one timer.
+//! One reusable timer for the header read timeouts of a connection.
 //!
-//! Hyper asks for a new timer for each head, and each takes the runtime's lock twice. Moving one to a later time takes none.
+//! hyper creates a timer for each request head, which takes the runtime's lock twice. Resetting one timer to a later
+//! deadline takes no lock.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
 
-/// Only the deadline that was asked for last holds: HTTP/1 reads one head at a time.
+/// Tracks only the latest deadline, which suffices because HTTP/1 reads one head at a time.
 #[derive(Clone)]
 pub(super) struct HeadTimer(Arc<Mutex<Pin<Box<tokio::time::Sleep>>>>);
 

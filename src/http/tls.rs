@@ -1,5 +1,5 @@
-//! HTTP over TLS: the node's certificate and key, read again once their files have changed.
-#![allow(clippy::disallowed_methods)] // Time that decides nothing about the ring.
+//! The node's HTTPS certificate and key, reloaded when their files change.
+#![allow(clippy::disallowed_methods)] // This clock use does not affect the ring.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,10 +12,10 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::pem;
 
-/// How often the files are looked at, as connections come.
+/// Minimum interval between checks for changed files. A check runs only when a connection arrives.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Certificate and key, as their files have them.
+/// A certificate and key, kept in sync with their files.
 pub(crate) struct TlsFiles {
     certificate: PathBuf,
     key: PathBuf,
@@ -24,14 +24,16 @@ pub(crate) struct TlsFiles {
 
 struct Current {
     acceptor: TlsAcceptor,
-    /// When the files were written that it is from.
+    /// Modification times of the files from which `acceptor` was loaded.
     written: [Option<SystemTime>; 2],
     looked_at: Instant,
 }
 
 impl TlsFiles {
+    /// Loads the certificate and key.
+    ///
     /// # Errors
-    /// What is wrong with which file.
+    /// A message that names the unusable file and the reason.
     pub(crate) fn open(certificate: PathBuf, key: PathBuf) -> Result<Self, String> {
         let written = written([&certificate, &key]);
         let acceptor = load(&certificate, &key)?;
@@ -39,7 +41,7 @@ impl TlsFiles {
         Ok(Self { certificate, key, current })
     }
 
-    /// For the next connection.
+    /// Returns the acceptor for a new connection, reloading the files if they have changed.
     pub(super) fn acceptor(&self) -> TlsAcceptor {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.looked_at.elapsed() >= LOOK_EVERY {
@@ -48,7 +50,7 @@ impl TlsFiles {
             if written != current.written {
                 match load(&self.certificate, &self.key) {
                     Ok(acceptor) => (current.acceptor, current.written) = (acceptor, written),
-                    // One of the two may not be there yet.
+                    // Only one of the two files may have been replaced so far.
                     Err(error) => {
                         tracing::warn!(error, "cannot reload the TLS certificate; still using the previous one")
                     }

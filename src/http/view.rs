@@ -1,4 +1,4 @@
-//! What HTTP needs to know of its node, and how that reads as figures for metrics.
+//! The view of a node that HTTP needs, and its conversion to metrics.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::node::{PartitionState, Status, Suspended, Waits, WaitsFor};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeName, PartitionId, ReadFrom};
 
-/// Who owns a key, as far as is known here.
+/// The owner of a key, as known to this node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OwnerView {
     /// The key's partition.
@@ -21,30 +21,30 @@ pub struct OwnerView {
     pub owner: Option<NodeName>,
     /// Its epoch.
     pub epoch: Epoch,
-    /// Who has a copy in sync: the owner first.
+    /// The nodes with an in-sync replica, owner first.
     pub replicas: Vec<NodeName>,
-    /// What the partition waits for where every copy of it is lost.
+    /// Set if the partition has lost all replicas: the event that it is waiting for.
     pub waits: Option<Waits>,
-    /// What the node that answers does while it is suspended; `None` where it is not.
+    /// The responding node's suspension state, if it is suspended.
     pub suspended: Option<Suspended>,
 }
 
-/// A node, as its front ends see it. Only what is a future waits for the network.
+/// A node as seen by its front ends. Only the methods that return futures wait for the network.
 pub trait NodeView: Send + Sync {
     /// This node's name.
     fn node(&self) -> NodeName;
-    /// What it knows of itself and of the ring.
+    /// The status of this node and its view of the ring.
     fn status(&self) -> Status;
-    /// Who owns a key.
+    /// The owner of a key.
     fn owner(&self, key: &[u8]) -> OwnerView;
-    /// The cache in figures.
+    /// Cache statistics.
     fn cache_stats(&self) -> serde_json::Value;
-    /// Whether what it asks of itself over NATS comes back within so long.
+    /// Whether a loopback request over NATS returns within `within`.
     fn reaches_itself(&self, within: Duration) -> BoxFuture<'_, bool>;
     /// Text for Prometheus: see [`Metrics::encode`](crate::metrics::Metrics::encode) and [`gauges`].
     fn metrics_text(&self) -> String;
 
-    /// Who answers reads at *eventual*, where the request does not say.
+    /// The default read preference at *eventual* consistency.
     fn reads_from(&self) -> ReadFrom {
         ReadFrom::default()
     }
@@ -64,7 +64,8 @@ pub trait NodeView: Send + Sync {
     }
 }
 
-/// The state of the moment for metrics: with the messages dropped and the requests sent again so far.
+/// Builds the gauges for a scrape from the node's status, its totals of dropped messages and retries, and the cache's
+/// metrics.
 pub fn gauges(status: &Status, (dropped_messages, resends): (u64, u64), cache: Vec<Figure>) -> Gauges {
     Gauges {
         partitions: status.partitions.len(),
@@ -91,7 +92,7 @@ pub fn gauges(status: &Status, (dropped_messages, resends): (u64, u64), cache: V
 const HELD_ENTRIES_HELP: &str = "Entries on this node, by role: owned partitions or replicas";
 const HELD_BYTES_HELP: &str = "Memory used by entries in bytes, by role: owned partitions or replicas";
 
-/// The cache's figures for metrics.
+/// Converts cache statistics to metrics.
 pub fn cache_figures(stats: &CacheStats) -> Vec<Figure> {
     let held = |of: fn(&Held) -> u64| vec![("owned", of(&stats.owned) as f64), ("copied", of(&stats.copied) as f64)];
     vec![
@@ -109,7 +110,7 @@ pub fn cache_figures(stats: &CacheStats) -> Vec<Figure> {
     ]
 }
 
-/// This node's load, and the alerts that it has raised itself.
+/// Metrics for this node's load and active alerts.
 pub(super) fn health_figures(health: &Health, node: &NodeName) -> Vec<Figure> {
     let raised =
         health.alerts.iter().filter(|alert| alert.is_active() && alert.node.as_ref().is_none_or(|of| of == node));
@@ -129,7 +130,7 @@ pub(super) fn health_figures(health: &Health, node: &NodeName) -> Vec<Figure> {
     ]
 }
 
-/// Of the copies held here.
+/// Anti-entropy repair metrics for the replicas on this node.
 pub(super) fn repair_figures(repairs: &RepairStats) -> [Figure; 3] {
     let compared = "Replica entries on this node that were compared with the owner's";
     let repaired = "Replica entries on this node that differed from the owner's and were repaired";
@@ -140,7 +141,7 @@ pub(super) fn repair_figures(repairs: &RepairStats) -> [Figure; 3] {
     ]
 }
 
-/// Of the databases behind the cache, if there are any.
+/// Metrics for the backing databases, if there are any.
 pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
     let all = cache.loads();
     if all.is_empty() {
@@ -168,7 +169,7 @@ pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
     ]
 }
 
-/// The near cache's, if there is one.
+/// Metrics for the near cache.
 pub(super) fn near_figures(near: &NearStats) -> [Figure; 4] {
     [
         Figure::counter("near_hits", "Reads served from the near cache", near.hits),
@@ -195,7 +196,7 @@ fn partitions_by_state(status: &Status) -> Vec<(&'static str, usize)> {
     states.into_iter().map(|(state, name)| (name, count(state))).collect()
 }
 
-/// How many members are in which state, the well-known states first, also where they are none.
+/// Counts members by state. The well-known states come first, and are listed even at zero.
 pub(super) fn members_by_state(status: &Status) -> Vec<(&'static str, usize)> {
     let mut counts: Vec<(&'static str, usize)> =
         ["joining", "active", "draining", "left", "unreachable"].map(|state| (state, 0)).into();

@@ -1,7 +1,8 @@
-//! `GET /v1/watch`: what happens to entries, as server-sent events.
+//! `GET /v1/watch`: changes to entries, as server-sent events.
 //!
-//! One watch of the ring serves all clients of a node, and goes on for a while after the last one left, so that a client that comes back with
-//! `Last-Event-ID` is told what it missed.
+//! All clients of a node share one watch of the ring. It outlives the last client for a while, so that a client
+//! reconnecting with `Last-Event-ID` receives the events that it missed. A client whose events are no longer retained
+//! receives a `missed` event.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -23,9 +24,9 @@ use crate::cache::{EntryEvent, EntryWatch, NearListener, Watched};
 use crate::rpc::Bus;
 use crate::types::{BootClock, Chance, Clock, RingName, panics};
 
-/// Events that are kept for who comes back, and may wait for a slow client.
+/// Number of events retained for replay, and buffered for a slow client.
 const KEPT: usize = 16_384;
-/// How long it goes on while nobody watches.
+/// How long the shared watch continues without clients.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const CLIENTS_MAX: usize = 1024;
@@ -34,7 +35,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 type Events = BoxStream<'static, Result<Event, Infallible>>;
 type Numbered = (u64, Arc<WrittenEvent>);
 
-/// An event, and its JSON: written once, however many watch.
+/// An event with its JSON, serialised once for all clients.
 struct WrittenEvent {
     event: EntryEvent,
     json: String,
@@ -56,23 +57,23 @@ pub struct WatchHub {
     ring: RingName,
     chance: Chance,
     shared: Mutex<HubState>,
-    /// Hears of changes before those who watch: what they read then is no older.
+    /// Notified of each change before the clients, so that a read prompted by an event cannot return an older value.
     near: OnceLock<NearListener>,
 }
 
 #[derive(Default)]
 struct HubState {
-    /// Tells this row of numbers from others.
+    /// Random ID that distinguishes this sequence of event numbers from others.
     life: u64,
     last: u64,
-    /// Whether all nodes tell.
+    /// Whether all nodes are publishing their changes.
     is_ready: bool,
     kept: VecDeque<Numbered>,
     sender: Option<Sender<Numbered>>,
 }
 
 impl WatchHub {
-    /// Watches nothing yet.
+    /// Creates a hub. It starts watching when the first client connects.
     pub fn new(bus: Arc<dyn Bus>, ring: RingName) -> Arc<Self> {
         Arc::new(Self { bus, ring, chance: Chance::real(), shared: Mutex::default(), near: OnceLock::new() })
     }
@@ -81,7 +82,7 @@ impl WatchHub {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What comes from now on, and before it what came after `last`, if that is still known.
+    /// Subscribes a client. Returns the stream ID, the events to replay after `last`, and a receiver for new events.
     async fn join(
         self: &Arc<Self>,
         last: Option<(u64, u64)>,
@@ -110,7 +111,7 @@ impl WatchHub {
         let before = match (last, known) {
             (_, Some((_, number))) => shared.kept.iter().filter(|(kept, _)| *kept > number).cloned().collect(),
             (Some(_), None) => vec![(shared.last, Arc::new(EntryEvent::Missed.into()))],
-            // The others have heard it already.
+            // The `Watching` event was broadcast before this client joined.
             (None, None) if shared.is_ready => vec![(shared.last, Arc::new(EntryEvent::Watching.into()))],
             (None, None) => Vec::new(),
         };
@@ -119,7 +120,7 @@ impl WatchHub {
 
     async fn run(self: Arc<Self>, watch: EntryWatch) {
         panics("HTTP watch", self.pass_on(watch)).await;
-        // Whoever still listens is told by the end of its stream, and comes again.
+        // Dropping the sender ends the streams of any remaining clients, which then reconnect.
         *self.shared() = HubState::default();
     }
 
@@ -164,7 +165,7 @@ impl WatchHub {
             shared.kept.pop_front();
         }
         if let Some(sender) = &shared.sender {
-            // Nobody may be there at the moment.
+            // There may be no clients at the moment.
             let _ = sender.send(numbered);
         }
     }
@@ -180,7 +181,7 @@ pub(super) async fn watch(
     let last = last_event(&headers)?;
     let (life, before, receiver) = match hub.join(last).await {
         Ok(joined) => joined,
-        // Browsers come back after a stream that ends, and not after any other status.
+        // Browsers reconnect after a stream ends, but not after an error status.
         Err(_) if last.is_some() => return Ok(events(stream::empty().boxed())),
         Err(error) => return Err(error),
     };
@@ -213,7 +214,7 @@ fn shown(watched: &Watched, told: &WrittenEvent, (life, number): (u64, u64)) -> 
     Some(Event::default().event(name).data(&told.json).id(format!("{life:x}-{number}")))
 }
 
-/// Which changes a client asks for. What is not known is refused: it would watch all there is.
+/// Parses the client's filter. Unknown parameters are rejected, because ignoring them would watch everything.
 fn watched(query: &str) -> Result<Watched, ApiError> {
     let mut names = query.split('&').map(|pair| pair.split('=').next().unwrap_or_default());
     if let Some(name) = names.find(|name| !["", "key", "prefix", "tag"].contains(name)) {
@@ -229,7 +230,7 @@ fn watched(query: &str) -> Result<Watched, ApiError> {
     Ok(watched)
 }
 
-/// As it was given with an event. What cannot be read is of another node: its client is told that it may have missed some.
+/// Parses `Last-Event-ID`. An unparsable ID is treated like one from another node, so the client receives `missed`.
 fn last_event(headers: &HeaderMap) -> Result<Option<(u64, u64)>, ApiError> {
     let Some(given) = headers.get("last-event-id") else { return Ok(None) };
     let given = given.to_str().map_err(|_| ApiError::bad_request("header last-event-id: not valid ASCII"))?;

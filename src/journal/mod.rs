@@ -1,6 +1,7 @@
-//! The ring's journal: what happened, and why. Nodes that are started with [`NodeBuilder::journal`](crate::NodeBuilder::journal) write it.
+//! The ring's journal: a record of events and their causes, written by nodes started with
+//! [`NodeBuilder::journal`](crate::NodeBuilder::journal).
 //!
-//! `query` says which entries are wanted, `reader` finds them in the stream.
+//! `query` defines the filters, and `reader` reads matching entries from the stream.
 
 mod query;
 mod reader;

@@ -1,4 +1,4 @@
-//! Says which entries of the journal are wanted; reads that from the texts that HTTP, NATS and the command line bring.
+//! Journal queries, and their parsing from HTTP, NATS and command-line parameters.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,12 +10,12 @@ use crate::types::{NodeName, PartitionId};
 
 const SINCE_DEFAULT: Duration = Duration::from_secs(3600);
 const LIMIT_DEFAULT: usize = 1000;
-/// Entries of one page.
+/// Maximum number of entries per page.
 pub(crate) const LIMIT_MAX: usize = 10_000;
-/// The server counts nanoseconds since 1970 in 63 bits.
+/// The latest time that the server can represent: nanoseconds since 1970 in 63 bits.
 const LATEST: Duration = Duration::from_nanos(i64::MAX as u64);
 
-/// Which entries are wanted: by default the first thousand of the last hour. All that is said has to hold.
+/// Selects journal entries, by default the first thousand of the last hour. An entry must match all filters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub struct JournalQuery {
@@ -37,50 +37,50 @@ impl Default for JournalQuery {
 }
 
 impl JournalQuery {
-    /// What can be said as text.
+    /// The parameter names that `parse` accepts.
     pub(crate) const PARAMETERS: [&str; 8] = ["since", "until", "type", "node", "partition", "key", "limit", "cursor"];
 
-    /// From then on, by the clock of the NATS server.
+    /// Selects entries from this time on, by the NATS server's clock.
     pub fn since(self, since: SystemTime) -> Self {
         Self { since: since.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + LATEST), ..self }
     }
 
-    /// Up to then.
+    /// Selects entries up to this time.
     pub fn until(self, until: SystemTime) -> Self {
         Self { until: Some(until), ..self }
     }
 
-    /// Of one type, such as `node.failed`, or of all that begin with a word, such as `node`.
+    /// Selects one type, such as `node.failed`, or a category, such as `node`.
     pub fn of_type(self, kind: impl Into<String>) -> Self {
         Self { kind: Some(kind.into()), ..self }
     }
 
-    /// In which this node has any part.
+    /// Selects entries that involve this node.
     pub fn about_node(self, node: NodeName) -> Self {
         Self { node: Some(node), ..self }
     }
 
-    /// About this partition.
+    /// Selects entries about this partition.
     pub fn about_partition(self, partition: PartitionId) -> Self {
         Self { partition: Some(partition), ..self }
     }
 
-    /// About this key or its partition, and invalidations that may have covered it.
+    /// Selects entries about this key or its partition, and invalidations that may have covered the key.
     pub fn about_key(self, key: impl Into<String>, partition: PartitionId) -> Self {
         Self { key: Some((key.into(), partition)), ..self }
     }
 
-    /// So many on a page, 1 to 10,000.
+    /// Sets the page size, clamped to between 1 and 10,000.
     pub fn limit(self, limit: usize) -> Self {
         Self { limit: limit.clamp(1, LIMIT_MAX), ..self }
     }
 
-    /// Behind the page that had this cursor.
+    /// Continues after the page that returned this cursor.
     pub fn after(self, cursor: u64) -> Self {
         Self { cursor: Some(cursor), ..self }
     }
 
-    /// From names and texts; `partition_of` maps a key.
+    /// Parses name and value pairs. `partition_of` maps a key to its partition.
     pub(crate) fn parse(
         parameters: impl IntoIterator<Item = (String, String)>,
         partition_of: impl Fn(&str) -> PartitionId,
@@ -118,7 +118,8 @@ impl JournalQuery {
         query.types().map(|_| query)
     }
 
-    /// The end of the subjects of its entries. One filter: with several, a server searches all subjects for each message.
+    /// The subject suffix that selects the requested types. It is a single filter, because with several the server
+    /// scans all subjects for each message.
     pub(super) fn types(&self) -> Result<String, ServiceError> {
         let Some(kind) = &self.kind else { return Ok(">".to_owned()) };
         match kind {
@@ -130,7 +131,7 @@ impl JournalQuery {
         }
     }
 
-    /// Judges what the server does not.
+    /// Applies the filters that the server cannot: node, partition and key.
     pub(super) fn matches(&self, entry: &JournalEntry) -> bool {
         let text = |field: &str| entry.fields.get(field).and_then(Value::as_str);
         let names = |node: &NodeName| {
@@ -151,7 +152,7 @@ impl JournalQuery {
     }
 }
 
-/// Two words with a dot between them.
+/// Whether `text` is a valid event type: two words joined by a dot.
 pub(crate) fn is_type(text: &str) -> bool {
     text.split_once('.').is_some_and(|(first, second)| is_word(first) && is_word(second))
 }
@@ -164,7 +165,7 @@ fn moment(text: &str) -> Option<SystemTime> {
     humantime::parse_rfc3339_weak(text).ok().or_else(|| humantime::parse_duration(text).ok().map(ago))
 }
 
-#[allow(clippy::disallowed_methods)] // The journal is kept by the wall clock.
+#[allow(clippy::disallowed_methods)] // The journal uses wall-clock time.
 fn ago(span: Duration) -> SystemTime {
     SystemTime::now().checked_sub(span).unwrap_or(SystemTime::UNIX_EPOCH)
 }

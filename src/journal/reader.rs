@@ -15,28 +15,28 @@ use crate::coord::nats::journal::{JournalStart, JournalStream, Recorded, StreamR
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, NodeName, RingName};
 
-/// Entries that one page looks at: where few match, it is short, and has a cursor.
+/// Maximum number of entries scanned per page. If few match, the page is short and has a cursor.
 const LOOKED_AT_MAX: usize = 50_000;
-/// What an entry takes on a page beside what is stored.
+/// Bytes that an entry adds to a page beyond its stored size.
 const AROUND_ENTRY_BYTES: usize = 64;
-/// Pages that are read at a time: each is a consumer at the server, which the ring needs, too.
+/// Maximum number of concurrent reads. Each takes a consumer on the server, and the ring needs consumers too.
 const READERS_MAX: usize = 4;
-/// For a page, the wait for its turn included.
+/// Timeout for one page, including the wait for a permit.
 const READ_LIMIT: Duration = Duration::from_secs(10);
 
-/// One thing that happened.
+/// One event in the journal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JournalEntry {
-    /// When the server had it: RFC 3339, in UTC.
+    /// The server's timestamp: RFC 3339, in UTC.
     #[serde(default)]
     pub at: String,
-    /// Such as `node.failed`.
+    /// The event type, such as `node.failed`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Whom it is about, or who wrote it.
+    /// The node that the event is about, or that recorded it.
     pub node: NodeName,
-    /// The rest, by its type.
+    /// The remaining fields, which depend on the type.
     #[serde(flatten)]
     pub fields: Map<String, Value>,
 }
@@ -45,21 +45,21 @@ pub struct JournalEntry {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct JournalPage {
-    /// There may be fewer than were asked for, or none, on a page that is not the last.
+    /// The matching entries. Even a page that is not the last may be short or empty.
     pub entries: Vec<JournalEntry>,
     /// For [`JournalQuery::after`]; `None` on the last page.
     pub cursor: Option<u64>,
-    /// When the last entry that was looked at was written, for who follows.
+    /// Timestamp of the last entry scanned, for callers that follow the journal.
     #[serde(skip)]
     pub(crate) read_to: Option<SystemTime>,
 }
 
-/// A ring's journal, to be read: also while no node runs. Cheap to clone.
+/// Reads a ring's journal, even while no node is running. Cheap to clone.
 #[derive(Clone)]
 pub struct Journal {
     stream: JournalStream,
     readers: Arc<Semaphore>,
-    /// So that it fits a message.
+    /// Keeps a page small enough for one NATS message.
     page_max_bytes: usize,
 }
 
@@ -70,17 +70,17 @@ impl fmt::Debug for Journal {
 }
 
 impl Journal {
-    /// That of this ring, whether there is one or not.
+    /// Creates a reader for this ring's journal, which need not exist.
     pub fn of(connection: &Connection, ring: &RingName) -> Self {
         let (stream, readers) = (JournalStream::of(connection, ring), Arc::new(Semaphore::new(READERS_MAX)));
         Self { stream, readers, page_max_bytes: connection.max_payload() / 2 }
     }
 
-    /// One page, within ten seconds.
+    /// Reads one page, with a timeout of ten seconds.
     ///
     /// # Errors
-    /// By their codes: `not_found` where the ring keeps no journal, `bad_request` for a type that can be none, `unavailable` where JetStream
-    /// does not answer.
+    /// `not_found` if the ring has no journal, `bad_request` for an invalid type, and `unavailable` if JetStream does
+    /// not respond.
     pub async fn read(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
         let page = tokio::time::timeout(READ_LIMIT, self.read_in_turn(query)).await;
         page.unwrap_or_else(|_| Err(unreadable(StoreError(format!("no response within {READ_LIMIT:?}")))))
@@ -110,7 +110,7 @@ impl Journal {
                 break;
             }
             (page.read_to, looked_at) = (Some(at), looked_at + 1);
-            // Whoever may publish to the ring's subjects may write anything.
+            // Skip invalid entries, since any client that may publish to the ring's subjects can write them.
             if let Some(read) = serde_json::from_slice(&entry).ok().filter(|read| query.matches(read)) {
                 page.entries.push(JournalEntry { at: timestamp(at), ..read });
                 bytes += entry.len() + AROUND_ENTRY_BYTES;

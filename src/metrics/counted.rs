@@ -1,4 +1,4 @@
-//! What is counted as it happens.
+//! Counters and histograms that are updated as events happen.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// All at zero. Requests are told apart by these operations; any other is counted as `other`.
+    /// Creates the metrics at zero. Requests are labelled with one of `operations`, or else `other`.
     pub fn new(operations: &[&'static str]) -> Self {
         let mut registry = Registry::with_prefix(PREFIX);
         let requests = RequestMetrics::new(operations);
@@ -53,55 +53,55 @@ impl Metrics {
         }
     }
 
-    /// A request was answered, or given up.
+    /// Records a completed or abandoned request.
     pub fn record_request(&self, operation: &str, outcome: Outcome, elapsed: Duration) {
         self.requests.record(operation, outcome, elapsed);
     }
 
-    /// This node became a partition's owner, at a new epoch.
+    /// Records that this node became a partition's owner at a new epoch.
     pub fn record_epoch_change(&self) {
         self.epoch_changes.inc();
     }
 
-    /// A planned move away from here is done: how long it took altogether, and how long requests were parked.
+    /// Records a completed handoff from this node: its total duration, and how long requests were parked.
     pub fn record_move(&self, duration: Duration, pause: Duration) {
         self.moves[MoveEnd::Done as usize].inc();
         self.move_duration.observe(duration.as_secs_f64());
         self.switch_pause.observe(pause.as_secs_f64());
     }
 
-    /// A planned move away from here was given up; requests were parked for so long.
+    /// Records an abandoned handoff from this node, and how long requests were parked.
     pub fn record_move_abandoned(&self, pause: Duration) {
         self.moves[MoveEnd::Abandoned as usize].inc();
         self.switch_pause.observe(pause.as_secs_f64());
     }
 
-    /// A hook of the service failed, or did not end in time.
+    /// Records a service hook that failed or timed out.
     pub fn record_hook_failure(&self, hook: Hook) {
         self.hook_failures[hook as usize].inc();
     }
 
-    /// A member was evicted, by whomever.
+    /// Records the eviction of a member, by any node.
     pub fn record_eviction_seen(&self) {
         self.evictions_seen.inc();
     }
 
-    /// A background task failed and was started again.
+    /// Records the restart of a failed background task.
     pub fn record_task_restart(&self) {
         self.task_restarts.inc();
     }
 
-    /// A request was answered with what all copies had confirmed, while this node's lease was suspended.
+    /// Records a request served with confirmation from all replicas while this node was suspended.
     pub fn record_confirmed_request(&self) {
         self.confirmed_requests.inc();
     }
 
-    /// Everything as OpenMetrics text, together with the state of the moment.
+    /// Encodes all metrics and the given gauges as OpenMetrics text.
     pub fn encode(&self, gauges: &Gauges) -> String {
         self.encode_with(gauges, &[])
     }
 
-    /// The same, with more figures of the node.
+    /// Like `encode`, with additional metrics.
     pub(crate) fn encode_with(&self, gauges: &Gauges, more: &[Figure]) -> String {
         let mut text = String::with_capacity(16 * 1024);
         let mut state = gauges.registry();
@@ -124,7 +124,7 @@ const EVICTIONS_HELP: &str = "Evictions of nodes from the ring, as seen by this 
 const CONFIRMED_HELP: &str = "Requests served with confirmation from all replicas while this node was suspended";
 const RESTARTS_HELP: &str = "Background tasks that failed and were restarted";
 
-/// One counter per label value, each shown from the start, at zero.
+/// Registers one counter per label value, so that each is exported from the start, at zero.
 fn register_family<const N: usize>(
     registry: &mut Registry,
     name: &str,

@@ -1,25 +1,25 @@
-//! The values that labels may have.
+//! The fixed sets of metric label values.
 
 use crate::types::ErrorCode;
 
-/// How a request ended. Its label is the error code of the answer, or `ok`.
+/// How a request ended. Its label is the response's error code, or `ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Answered.
+    /// Succeeded.
     Ok,
-    /// Wrong in itself.
+    /// Rejected as invalid.
     BadRequest,
-    /// Over a limit of size.
+    /// Exceeded a size limit.
     TooLarge,
-    /// Refused because what it asked of the entry did not hold.
+    /// Rejected because its condition did not hold.
     PreconditionFailed,
-    /// Refused because too few copies were in sync.
+    /// Rejected because too few replicas were in sync.
     NotEnoughReplicas,
-    /// Refused because a bound was reached.
+    /// Rejected because a capacity limit was reached.
     Overloaded,
     /// No owner could be reached.
     Unavailable,
-    /// Sent and not answered.
+    /// Sent, but no response arrived.
     Unknown,
     /// Any other error of the service.
     Failed,

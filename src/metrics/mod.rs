@@ -1,8 +1,8 @@
-//! What a node counts and measures, and its text for Prometheus.
+//! A node's Prometheus metrics, encoded as OpenMetrics text.
 //!
-//! In: events as they happen ([`Metrics`], cheap, from any thread) and, at each scrape, the state of the moment
-//! ([`Gauges`]). Out: OpenMetrics text. Names begin with `nats_ring_`, but for those of the process, which every program has; units
-//! are seconds and bytes, and the values of every label are known beforehand, so that no request can add a time series.
+//! [`Metrics`] records events cheaply from any thread, and [`Gauges`] samples the current state at each scrape. Names
+//! start with `nats_ring_`, except for the standard process metrics. Units are seconds and bytes. All label values are
+//! known in advance, so no request can add a time series.
 
 mod counted;
 mod labels;
@@ -17,5 +17,5 @@ pub use scrape::{Figure, Gauges};
 /// Media type of [`Metrics::encode`]'s text.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// What every name begins with.
+/// Prefix of the metric names.
 const PREFIX: &str = "nats_ring";

@@ -1,6 +1,6 @@
-//! The process itself, by the names that Prometheus's client libraries give: what memory it has, and since when it runs.
+//! The standard Prometheus process metrics (resident memory and start time), and build information.
 //!
-//! Read from `/proc` at each scrape. Elsewhere than on Linux, and where that cannot be read, these are left out.
+//! The process metrics come from `/proc`, and are omitted if it cannot be read, as on systems other than Linux.
 
 use std::sync::OnceLock;
 
@@ -11,7 +11,7 @@ use prometheus_client::registry::{Registry, Unit};
 use super::PREFIX;
 use crate::container::resident_bytes;
 
-/// What is registered here has names of its own: without the prefix, but for the build.
+/// Builds the registry. Only the build information has the `nats_ring` prefix.
 pub(super) fn registry() -> Registry {
     let mut registry = Registry::default();
     if let Some(bytes) = resident_bytes() {
@@ -28,7 +28,7 @@ pub(super) fn registry() -> Registry {
     registry
 }
 
-/// It never changes: the system's boot, by its own word, and how long after that the process began.
+/// Process start in seconds since the Unix epoch: the boot time plus the process's start offset. Computed once.
 fn start_seconds() -> Option<f64> {
     static START: OnceLock<Option<f64>> = OnceLock::new();
     *START.get_or_init(|| {
@@ -39,7 +39,7 @@ fn start_seconds() -> Option<f64> {
 
 fn started(system: &str, own: &str, ticks_per_second: u64) -> Option<f64> {
     let booted: u64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    // The name of the program stands in brackets, and may have any character; field 22 is the 20th behind it.
+    // The program name is in parentheses and may contain any character. Field 22 is the 20th after it.
     let (_, fields) = own.rsplit_once(") ")?;
     let ticks: u64 = fields.split(' ').nth(19)?.parse().ok()?;
     Some(booted as f64 + ticks as f64 / ticks_per_second as f64)
@@ -60,10 +60,10 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_process_has_memory_began_before_now_and_names_its_release() {
-        #[allow(clippy::disallowed_methods)] // The wall clock is what is told.
+        #[allow(clippy::disallowed_methods)] // The metric is wall-clock time.
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64();
         let start = start_seconds().unwrap();
-        // The system tells its boot in whole seconds.
+        // The kernel reports the boot time in whole seconds.
         assert!(start <= now + 1.0 && start > now - 24.0 * 3600.0, "{start} {now}");
         let mut text = String::new();
         prometheus_client::encoding::text::encode_registry(&mut text, &registry()).unwrap();

@@ -1,4 +1,4 @@
-//! Counts requests and their times without a lock: each thread has its own figures, and a scrape adds them up.
+//! Lock-free request counts and latencies. Counters are striped by thread and summed at each scrape.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use prometheus_client::registry::Unit;
 use super::Outcome;
 use crate::types::Striped;
 
-/// Label of operations that nobody registered.
+/// Label for unregistered operations.
 const OTHER: &str = "other";
 /// Times are summed in tenths of a microsecond: nanoseconds would overflow within a busy year.
 const TICKS_PER_SECOND: f64 = 1e7;
@@ -29,7 +29,7 @@ struct RequestCounts {
     ticks: AtomicU64,
 }
 
-/// By operation.
+/// Request metrics per operation. The last element is `OTHER`.
 #[derive(Debug, Clone)]
 pub(super) struct RequestMetrics(Arc<[(&'static str, Striped<RequestCounts>)]>);
 

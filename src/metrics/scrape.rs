@@ -1,4 +1,4 @@
-//! The state of the moment, asked for at each scrape rather than kept up to date in between.
+//! Metrics that are sampled at each scrape instead of being updated continuously.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::PREFIX;
 
 type Labels = Vec<(&'static str, &'static str)>;
 
-/// One figure of the service, with what it means.
+/// One metric of a service, with its help text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figure {
     name: &'static str,
@@ -28,17 +28,17 @@ enum Value {
 }
 
 impl Figure {
-    /// One that only grows.
+    /// A monotonic counter.
     pub const fn counter(name: &'static str, help: &'static str, value: u64) -> Self {
         Self { name, help, value: Value::Counter(value) }
     }
 
-    /// One that goes up and down.
+    /// A gauge.
     pub const fn gauge(name: &'static str, help: &'static str, value: f64) -> Self {
         Self { name, help, value: Value::Gauge(value) }
     }
 
-    /// Several that go up and down, told apart by this label.
+    /// A family of gauges, distinguished by `label`.
     pub const fn gauges_by(
         name: &'static str,
         help: &'static str,
@@ -64,44 +64,44 @@ impl Figure {
     }
 }
 
-/// The state of a node and of its ring, as far as it is a figure.
+/// The current state of a node and its ring, as metric values.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Gauges {
     /// Partitions of the ring.
     pub partitions: usize,
-    /// Those this node owns.
+    /// Partitions that this node owns.
     pub owned_partitions: usize,
-    /// How many partitions are in which state.
+    /// Number of partitions in each state.
     pub partitions_by_state: Vec<(&'static str, usize)>,
-    /// How many members are in which state.
+    /// Number of members in each state.
     pub members_by_state: Vec<(&'static str, usize)>,
-    /// Moves this node has under way as the giving side.
+    /// Handoffs in progress from this node.
     pub moves_under_way: usize,
-    /// Partitions owned here with fewer copies than are asked for, and than there are nodes for.
+    /// Partitions owned by this node with fewer replicas than are both configured and possible.
     pub under_replicated: usize,
-    /// Copies that this node brings up to date.
+    /// Replicas that are catching up from this node.
     pub learners: usize,
-    /// Bytes of copies that this node has made for others.
+    /// Bytes sent to other nodes in full syncs.
     pub copied_bytes: u64,
     /// Bytes of writes sent to nodes that had missed them.
     pub difference_bytes: u64,
-    /// How many partitions wait for what, every copy of them lost.
+    /// Number of partitions that lost all replicas, by the event that they are waiting for.
     pub waiting_partitions: Vec<(&'static str, usize)>,
     /// The plan's version.
     pub plan_version: u64,
     /// How long this node may act without a further heartbeat.
     pub lease_margin: Duration,
-    /// Whether that is over for now.
+    /// Whether this node is suspended.
     pub suspended: bool,
-    /// How long it may then go on with what its copies confirm, in seconds.
+    /// Seconds for which a suspended node may keep serving with confirmation from its replicas.
     pub suspension_margin: f64,
     /// Whether this node is ready.
     pub ready: bool,
     /// Messages dropped so far because their reader was too slow.
     pub dropped_messages: u64,
-    /// How often this node has sent a request to its owner again because no answer came.
+    /// Requests that this node has retried because the owner did not respond.
     pub resends: u64,
-    /// Figures of the cache, named without a prefix.
+    /// The cache's metrics, named without a prefix.
     pub cache: Vec<Figure>,
 }
 

@@ -1,6 +1,6 @@
-//! Reads a node's own subject, and has other threads take the reads that have piled up there.
+//! Consumes a node's own subject, and spreads a backlog of reads over other threads.
 //!
-//! Everything else is done by the one reader, in the order in which it came.
+//! All other messages are handled by the single consumer task, in arrival order.
 
 use std::sync::Arc;
 
@@ -15,18 +15,19 @@ use crate::rpc::envelope::operation_of;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Message, Subscription};
 
-/// With fewer threads, the connection and this reader keep all busy.
+/// Minimum number of worker threads for spreading. With fewer, the connection and this task already keep them all busy.
 const SPREAD_FROM_THREADS: usize = 3;
-/// So many reads are worth a task.
+/// Number of reads that justifies spawning a task.
 const GROUP_READS: usize = 16;
-/// Beyond, the reader executes them itself: what is too much stays in the subscription, which is bounded.
+/// Limit on spawned groups per thread. Beyond it this task executes the reads itself, so the excess stays in the
+/// bounded subscription.
 const GROUPS_PER_THREAD: usize = 4;
-/// No read waits for its group longer than so many messages take.
+/// Maximum number of messages taken per pass, which bounds how long a read waits for its group.
 const BACKLOG_AT_ONCE: usize = 256;
 
 impl Entrance {
-    /// Until the subscription ends.
-    #[inline(never)] // With the box it keeps its name in a profile, by which benches/table/cores.py finds it.
+    /// Handles messages until the subscription ends.
+    #[inline(never)] // With the box, this preserves the symbol that benches/table/cores.py looks for in profiles.
     pub(super) fn read_own(self: Arc<Self>, messages: Subscription) -> BoxFuture<'static, ()> {
         let threads = Handle::current().metrics().num_workers();
         let (mut messages, groups) = (messages.fuse(), Arc::new(Semaphore::new(threads * GROUPS_PER_THREAD)));

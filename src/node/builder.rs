@@ -1,6 +1,7 @@
-//! A node from settings: opens the ring's bucket on two connections, its own or shared ones, and starts.
+//! Configures and starts a node.
 //!
-//! In: where NATS is, or connections to it; names, the service. Out: a running [`Ring`].
+//! `NodeBuilder::start` validates the settings, opens the ring's bucket on the data and heartbeat connections, and
+//! returns a running [`Ring`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,34 +28,34 @@ use crate::types::{BootClock, Chance, Clock, KeyHash, NodeName, PartitionCount, 
 
 /// Default length of the lease.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
-/// Timers tick in milliseconds.
+/// Minimum heartbeat interval, because timers have millisecond resolution.
 const BEAT_MIN: Duration = Duration::from_millis(1);
-/// Between two attempts to read the bucket at the start, each of which may take seconds itself.
+/// Delay between attempts to read the bucket at startup. An attempt may itself take seconds.
 const START_PAUSE: Duration = Duration::from_millis(250);
-/// When it is said again which ring a node is of, each after the one before.
+/// Successive delays before the node repeats its ring announcement.
 const ANNOUNCED_AGAIN_AFTER: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a node could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// With this setting the node would never take part.
+    /// A setting has a value with which the node could never join.
     #[error("invalid {setting} {value}: expected {limit}")]
     Setting {
-        /// Which one: the method of [`NodeBuilder`].
+        /// The name of the [`NodeBuilder`] method.
         setting: &'static str,
-        /// What it was set to.
+        /// The rejected value.
         value: String,
-        /// What can be used.
+        /// The accepted values.
         limit: &'static str,
     },
-    /// NATS is not there, refuses, or will not do.
+    /// NATS is unreachable, rejects the connection, or is unsuitable.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The ring's bucket cannot be had.
+    /// The ring's bucket cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The ring does not want this node.
+    /// The node cannot join the ring.
     #[error(transparent)]
     Node(#[from] NodeError),
 }
@@ -84,8 +85,8 @@ pub struct NodeBuilder {
 }
 
 impl NodeBuilder {
-    /// A node of this name in the ring of that name: on connections of its own ([`ConnectOptions`]), or on
-    /// [`Connections`] that it shares with other nodes and clients of this process.
+    /// Creates a builder for `node` in `ring`. `nats` is either [`ConnectOptions`] for dedicated connections, or
+    /// [`Connections`] shared with other nodes and clients of this process.
     pub fn new(nats: impl Into<Nats>, ring: RingName, node: NodeName) -> Self {
         Self {
             nats: nats.into(),
@@ -125,43 +126,42 @@ impl NodeBuilder {
         self
     }
 
-    /// Where this process's HTTP listens, for people who look at the members.
+    /// This process's HTTP address, shown in member listings.
     #[must_use]
     pub fn http(mut self, address: Option<String>) -> Self {
         self.http = address;
         self
     }
 
-    /// Partitions of the ring, where this node is the first; 64 by default.
+    /// Number of partitions, if this node creates the ring; 64 by default.
     #[must_use]
     pub fn partitions(mut self, partitions: PartitionCount) -> Self {
         self.partitions = partitions;
         self
     }
 
-    /// How keys are mapped to partitions, where this node is the first; XXH3 by default.
+    /// The hash that maps keys to partitions, if this node creates the ring; XXH3 by default.
     #[must_use]
     pub fn key_hash(mut self, key_hash: KeyHash) -> Self {
         self.key_hash = key_hash;
         self
     }
 
-    /// Copies of the ring's bucket, where this node is the first.
+    /// Number of JetStream replicas of the ring's bucket, if this node creates it.
     #[must_use]
     pub fn kv_replicas(mut self, replicas: Option<usize>) -> Self {
         self.kv_replicas = replicas;
         self
     }
 
-    /// What the ring keeps to with its copies, where this node is the first. Later it is changed for the whole ring: see
-    /// [`admin`](crate::admin).
+    /// Initial replication settings, if this node creates the ring. Use [`admin`](crate::admin) to change them later.
     #[must_use]
     pub fn created_with(mut self, created_with: CreatedWith) -> Self {
         self.created_with = created_with;
         self
     }
 
-    /// How long things may take, the lease above all.
+    /// The lease duration and other timeouts.
     #[must_use]
     pub fn timing(mut self, timing: Timing) -> Self {
         self.timing = timing;
@@ -175,73 +175,74 @@ impl NodeBuilder {
         self
     }
 
-    /// Most bytes of state on their way to this node at once.
+    /// Maximum bytes of inbound partition state in flight at once.
     #[must_use]
     pub fn staging_bytes(mut self, bytes: usize) -> Self {
         self.staging_bytes = bytes;
         self
     }
 
-    /// Bounds of the copies that this node makes for others.
+    /// Limits on the full syncs that this node sends.
     #[must_use]
     pub fn copying(mut self, copying: Copying) -> Self {
         self.copying = copying;
         self
     }
 
-    /// What is done for nodes that come back soon, this one included.
+    /// Settings for nodes that return after a short absence, including this one.
     #[must_use]
     pub fn returning(mut self, returning: Returning) -> Self {
         self.returning = returning;
         self
     }
 
-    /// How often all copies are written into the folder of [`Returning::keep`] while the node runs, and each of their changes at once:
-    /// so a node that was killed goes on with what it had. `None`, by default: they are left there only as the node drains.
+    /// Interval between snapshots of all replicas to the directory [`Returning::keep`]. Setting it also logs each
+    /// change immediately, so that a killed node recovers its data. With `None`, the default, replicas are saved only
+    /// when the node drains.
     #[must_use]
     pub fn keep_every(mut self, every: Option<Duration>) -> Self {
         self.keep_every = every;
         self
     }
 
-    /// Writes what happens into the ring's [journal](crate::journal), which keeps it so long where this node is the first to write.
-    /// `None`, by default: this node writes nothing.
+    /// Records events in the ring's [journal](crate::journal). `keep` is the retention time, if this node creates the
+    /// journal. With `None`, the default, this node records nothing.
     #[must_use]
     pub fn journal(mut self, keep: Option<Duration>) -> Self {
         self.journal = keep;
         self
     }
 
-    /// Above which share of its processors or memory, up to 1, the node is degraded and gets no new partitions; 0.9 by default.
-    /// `None`: it never is, by errors neither.
+    /// The CPU or memory utilisation, up to 1, above which the node is degraded and receives no new partitions; 0.9 by
+    /// default. `None` disables degradation, including that caused by errors.
     #[must_use]
     pub fn degraded_above(mut self, utilisation: Option<f64>) -> Self {
         self.degraded_above = utilisation;
         self
     }
 
-    /// Who is told of every request that was answered here; nobody by default.
+    /// An observer notified of every request that this node completes; none by default.
     #[must_use]
     pub fn observer(mut self, observer: Arc<dyn RequestObserver>) -> Self {
         self.observer = observer;
         self
     }
 
-    /// Plain subjects that any node answers by itself: see [`Ring::answer_queries`].
+    /// Plain subjects that any node answers locally: see [`Ring::answer_queries`].
     #[must_use]
     pub fn queries(mut self, queries: Vec<&'static str>) -> Self {
         self.queries = queries;
         self
     }
 
-    /// Connects, where it has no connections yet, and starts the node with this service.
+    /// Connects to NATS if necessary, and starts the node with `service`.
     ///
     /// # Errors
-    /// [`StartError`]: what is wrong and what to do about it.
+    /// [`StartError`] if a setting is invalid, NATS or the bucket is unavailable, or the node cannot join the ring.
     pub async fn start(self, service: Arc<dyn Service>) -> Result<Ring, StartError> {
         self.check()?;
         let nats = self.connections().await?;
-        #[allow(clippy::disallowed_methods)] // The deadline of a wait that decides nothing.
+        #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().wait();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
         streams::refuse(nats.data(), &self.ring, &operations).await?;
@@ -288,7 +289,7 @@ impl NodeBuilder {
         Ok(ring)
     }
 
-    /// The same with its connections open, its name, and the largest message the server takes, in bytes.
+    /// Opens the connections. Returns the builder, the node's name, and the server's maximum message size in bytes.
     pub(crate) async fn connected(mut self) -> Result<(Self, NodeName, usize), StartError> {
         self.check()?;
         let nats = self.connections().await?;
@@ -336,7 +337,8 @@ impl NodeBuilder {
     }
 }
 
-/// Two rings of one name that start at the same time may both speak before the other one listens.
+/// Repeats the announcement, because two rings of the same name that start together may each announce before the other
+/// subscribes.
 async fn announce_again(ring: WeakRing) {
     for pause in ANNOUNCED_AGAIN_AFTER {
         tokio::time::sleep(pause).await;
@@ -345,8 +347,7 @@ async fn announce_again(ring: WeakRing) {
     }
 }
 
-/// Tries for as long as the bucket cannot be read: a stream whose leader is being elected answers nobody for some
-/// seconds, and to wait for that is what the caller's patience with NATS is for.
+/// Retries `start` until `deadline` while the bucket is unreadable, as it is for some seconds during a leader election.
 async fn patiently<T, F>(deadline: Instant, start: impl Fn() -> F) -> Result<T, NodeError>
 where
     F: Future<Output = Result<T, NodeError>>,
@@ -362,7 +363,7 @@ where
     }
 }
 
-#[allow(clippy::disallowed_methods)] // The deadline of a wait that decides nothing.
+#[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
 fn is_over(deadline: Instant) -> bool {
     Instant::now() >= deadline
 }
@@ -372,7 +373,7 @@ fn is_over(deadline: Instant) -> bool {
 mod tests {
     use super::*;
 
-    /// It would wait for ever to be ready.
+    /// Such a node would never become ready.
     #[test]
     fn a_weight_of_nothing_and_a_lease_too_short_for_a_heartbeat_are_refused_by_name() {
         let node = || {
@@ -386,8 +387,8 @@ mod tests {
         assert!(refused(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
     }
 
-    /// What comes of it where the bucket cannot be read for so long, and how long that takes.
-    #[allow(clippy::disallowed_methods)] // The paused clock's.
+    /// Returns whether startup succeeds, and how long it takes, if the bucket fails for `unreadable`.
+    #[allow(clippy::disallowed_methods)] // The clock is paused.
     async fn started_after(unreadable: Duration, patience: Duration, refusal: MetaError) -> (bool, Duration) {
         let began = Instant::now();
         let outcome = patiently(began + patience, || async {
@@ -397,7 +398,7 @@ mod tests {
         (outcome.await.is_ok(), began.elapsed())
     }
 
-    /// Seed 3 of the campaign of real faults: started while its server was cut off from the stream's leader, a node ended.
+    /// A node must survive starting while its server is isolated from the stream's leader.
     #[tokio::test(start_paused = true)]
     async fn a_bucket_that_cannot_be_read_yet_is_waited_for_as_long_as_for_nats_and_one_that_refuses_is_not() {
         let (short, long) = (Duration::from_secs(10), Duration::from_secs(30));

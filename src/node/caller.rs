@@ -1,4 +1,4 @@
-//! A node as whoever calls the owners of keys, and where it finds copies of theirs.
+//! Implements `Caller` for a node, and looks up the in-sync replicas of partitions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::shown::Shown;
 use crate::rpc::{CallError, Caller, Holders, How, OneCall, Reply};
 use crate::types::{PartitionCount, PartitionId, ReadFrom};
 
-/// Who has copies in sync, as this node's machine knows it.
+/// Returns a lookup of each partition's in-sync replicas, according to this node's state machine.
 pub(super) fn holders(shown: watch::Receiver<Shown>) -> Holders {
     Arc::new(move |partition| {
         let driven = shown.borrow().driven.clone();
@@ -21,7 +21,7 @@ pub(super) fn holders(shown: watch::Receiver<Shown>) -> Holders {
 }
 
 impl Ring {
-    /// The partitions of other nodes that this one has a copy of in sync, as far as is known here.
+    /// The partitions that other nodes own and of which this node has an in-sync replica, as far as it knows.
     pub fn copies_held(&self) -> Vec<PartitionId> {
         let driven = self.driven();
         let Some(driven) = driven else { return Vec::new() };
@@ -32,7 +32,7 @@ impl Ring {
         self.inner.shape.partitions.ids().filter(is_copy).collect()
     }
 
-    /// Who answers reads at *eventual*, where the request does not say: as operators want it.
+    /// The ring's default read preference at *eventual* consistency.
     pub fn reads_from(&self) -> ReadFrom {
         self.inner.router.table().reads_from()
     }

@@ -1,4 +1,4 @@
-//! Routed requests of other nodes and of clients, as they come in at this node's own subject.
+//! Handles the routed requests that other nodes and clients send to this node's own subject.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::service::{Form, Request};
 use crate::types::Epoch;
 
 impl Entrance {
-    /// A routed request; `again`: it may have been executed before.
+    /// Handles a routed request. `again` marks a retry, which may already have been executed.
     pub(super) async fn call(&self, message: Message, again: bool) {
         let (head, payload) = match open::<CallHead>(&message.payload) {
             Ok(opened) => opened,
@@ -38,7 +38,8 @@ impl Entrance {
         self.server.dispatch(job).await;
     }
 
-    /// Several routed requests in one. Some may wait for copies: the subject is read on meanwhile.
+    /// Handles a batch of requests in a separate task, so that those waiting for replication do not block the
+    /// subscription.
     fn call_together(&self, reply: Option<String>, payload: Bytes, trace: Option<String>) {
         let Some(subject) = reply else { return };
         let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
@@ -55,7 +56,7 @@ impl Entrance {
         });
     }
 
-    /// It comes again, and the name that it came by is not to be read: whether it was executed nobody knows.
+    /// Responds to a retry whose request ID cannot be decoded. Its outcome is unknown, since it cannot be deduplicated.
     async fn without_its_name(&self, reply: Option<String>, form: Form) {
         let Some(subject) = reply else { return };
         let reason = format!("node {} could not decode the request ID of this retry", self.me.node);
@@ -69,8 +70,8 @@ impl Entrance {
         .await;
     }
 
-    /// Says so to whoever asks, in words of another release perhaps: it was surely not executed. A plain client whose
-    /// request was passed on finds the reason in the headers.
+    /// Reports an undecodable request, perhaps from another version, as not executed. The reason is also put in the
+    /// headers, for a plain client whose request was forwarded.
     async fn not_understood(&self, reply: Option<String>, error: &EnvelopeError) {
         self.report_garbled(error);
         let Some(subject) = reply else { return };
@@ -81,13 +82,13 @@ impl Entrance {
     }
 
     pub(super) fn report_garbled(&self, error: &EnvelopeError) {
-        // Whoever may publish here decides how often.
+        // Throttled, because any publisher can trigger this.
         if let Some(held_back) = self.garbled.pass(self.clock.now()) {
             tracing::warn!(%error, held_back, "cannot decode a message from another node");
         }
     }
 
-    /// A read whose owner does not answer, or that is spread over the copies.
+    /// Serves a read from the local replica, either because the owner does not respond or to spread load.
     async fn read_copy(&self, reply: Option<String>, (operation, head, payload): (String, CallHead, Bytes)) {
         let Some(subject) = reply else { return };
         let remaining = Duration::from_millis(u64::from(head.remaining_ms));

@@ -1,6 +1,6 @@
-//! A watch on the store in memory: no queue, but a place in the store's history.
+//! A watch on the in-memory store, implemented as a cursor into its history and not as a queue.
 //!
-//! As with the real bucket's history of one, a reader that lags sees the last write of a key and not those before.
+//! As with the real bucket's history of one, a lagging reader sees only the last write of each key.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ impl State {
     }
 }
 
-/// A watch from now on.
+/// Starts a watch.
 pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> WatchStream {
     let state = store.state();
     let (life, floors) = (state.life, state.floors.len());
@@ -34,17 +34,17 @@ pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> W
     }))
 }
 
-/// One watch: where it stands in the store's history.
+/// The cursor of one watch.
 struct Follower {
     store: MemStore,
     scope: WatchScope,
     life: u64,
     floors: usize,
-    /// How often its connection had been cut as it was last asked.
+    /// The connection's disconnect count at the last poll.
     cuts: u64,
-    /// Everything up to this revision was yielded; `None` where a snapshot is due.
+    /// Everything up to this revision has been yielded. `None` if a snapshot is due.
     at: Option<Revision>,
-    /// The latest revision that its reader ever saw, here or elsewhere: a store that went back meanwhile is known by it.
+    /// The highest revision that the reader has seen on any watch, used to detect a rollback.
     position: Position,
     again: Option<Entry>,
     ended: bool,
@@ -86,7 +86,7 @@ impl Follower {
         }
         let Some(at) = self.at else { return Some(self.snapshot(&state)) };
         let Some(change) = self.change_after(at, &state) else {
-            // Nothing up to here is of this scope: it is not looked through again.
+            // Nothing up to here is in scope, so avoid scanning it again.
             self.at = Some(state.last);
             return None;
         };
@@ -99,7 +99,7 @@ impl Follower {
         Some(WatchItem::Change(change))
     }
 
-    /// Why the store cannot be the one watched so far.
+    /// Returns a reason if the store was recreated or rolled back.
     fn reset(&mut self, state: &State) -> Option<String> {
         if state.life != self.life {
             return Some(format!("life {}, before {}", state.life, self.life));

@@ -1,7 +1,7 @@
-//! The coordination store's twin in memory: the same promises, and faults on demand.
+//! In-memory fake of the coordination store, with the same guarantees and fault injection.
 //!
-//! All handles of one store share its state; a handle made by [`MemStore::connect`] can be cut off by itself. Nothing
-//! here waits for time: a time-out is an immediate [`CasError::Unknown`]. Whatever chance decides comes from one seed.
+//! All handles share one state, but each handle from [`MemStore::connect`] can be disconnected independently. Nothing
+//! sleeps: a timeout is an immediate [`CasError::Unknown`]. All randomness derives from one seed.
 
 mod follower;
 
@@ -19,46 +19,45 @@ use tokio::sync::Notify;
 use super::{CasError, Entry, Key, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream};
 use crate::types::guard::{self, Guard};
 
-/// Writes that [`MemStore::rollback`] can take back.
+/// Maximum number of writes that [`MemStore::rollback`] can undo.
 const UNDO_MAX: usize = 4096;
 
-/// What may go wrong with one compare-and-set.
+/// A fault injected into one compare-and-set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Refused as a conflict though nothing else was written, as a replicated stream does while a write of the same
-    /// key is being agreed on.
+    /// A spurious conflict, as a replicated stream reports while another write of the same key is being committed.
     Conflict,
-    /// Applied, but the answer is lost.
+    /// Applied, but the response is lost.
     TimeoutApplied,
-    /// Lost on its way.
+    /// Lost in transit and never applied.
     TimeoutLost,
-    /// Under way until [`MemStore::apply_late`].
+    /// In flight until [`MemStore::apply_late`].
     TimeoutLate,
     /// Never sent.
     NotSent,
 }
 
-/// How often things go wrong by themselves: probabilities, 0 to 1.
+/// Probabilities of random faults, from 0 to 1.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
-    /// Per compare-and-set; the first that hits counts.
+    /// Per compare-and-set. The first fault that triggers is used.
     pub cas: Vec<(Fault, f64)>,
-    /// Per change delivered: it is delivered once more.
+    /// Probability that a change is delivered twice.
     pub watch_repeat: f64,
-    /// Per change delivered: a gap and a new snapshot come instead.
+    /// Probability that a change is replaced by a gap and a new snapshot.
     pub watch_gap: f64,
 }
 
-/// How often watches were made to stumble.
+/// Counts of injected watch faults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchesFired {
-    /// Changes delivered once more.
+    /// Changes delivered twice.
     pub watch_repeat: u64,
-    /// Gaps.
+    /// Gaps injected.
     pub watch_gap: u64,
 }
 
-/// A store in memory. Clones share one connection to it; [`MemStore::connect`] makes another.
+/// An in-memory store. Clones share one connection; [`MemStore::connect`] opens another.
 #[derive(Debug, Clone)]
 pub struct MemStore {
     shared: Arc<Shared>,
@@ -68,7 +67,7 @@ pub struct MemStore {
 #[derive(Debug)]
 struct Connection {
     up: AtomicBool,
-    /// How often it was cut: a watch that nobody asked meanwhile, its process being stopped, knows it by this.
+    /// Number of disconnects. Lets a watch that was not polled meanwhile, as in a paused process, detect one.
     cuts: AtomicU64,
 }
 
@@ -81,7 +80,7 @@ impl Connection {
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    /// Whatever a watch may have to look at. (A `tokio::sync::watch` would wake its receivers in random order.)
+    /// Wakes the watches after any change. A `tokio::sync::watch` would wake its receivers in random order.
     changed: Notify,
 }
 
@@ -92,7 +91,7 @@ struct State {
     entries: BTreeMap<String, Entry>,
     by_revision: BTreeMap<Revision, String>,
     undo: VecDeque<(Revision, String, Option<Entry>)>,
-    /// For each time the store went back: what it went back to.
+    /// The target revision of each rollback.
     floors: Vec<Revision>,
     late: Vec<(String, Revision, Bytes)>,
     script: VecDeque<Option<Fault>>,
@@ -103,7 +102,7 @@ struct State {
 }
 
 impl MemStore {
-    /// An empty store whose chance comes from `seed`.
+    /// Creates an empty store whose random faults derive from `seed`.
     pub fn new(seed: u64) -> Self {
         let state = State {
             life: 1,
@@ -129,30 +128,31 @@ impl MemStore {
         Self { shared: Arc::clone(&self.shared), connection: Connection::new() }
     }
 
-    /// Cuts this connection or mends it. While it is cut its writes are not sent, and its watches stand still; they go
-    /// on with a new snapshot.
+    /// Disconnects or reconnects this connection. While it is disconnected, writes fail as not sent and watches stall.
+    /// The watches resume with a new snapshot.
     pub fn set_connected(&self, connected: bool) {
         let was = self.connection.up.swap(connected, Ordering::SeqCst);
         self.connection.cuts.fetch_add(u64::from(was && !connected), Ordering::SeqCst);
         self.wake();
     }
 
-    /// Sets what goes wrong by chance from now on.
+    /// Sets the probabilities of random faults.
     pub fn set_faults(&self, faults: Faults) {
         self.state().faults = faults;
     }
 
-    /// How often watches were made to stumble so far.
+    /// Returns the counts of watch faults injected so far.
     pub fn fired(&self) -> WatchesFired {
         self.state().fired
     }
 
-    /// Decides the next compare-and-set that nothing is decided for yet: this fault, or none whatever chance says.
+    /// Queues the outcome of the next unscripted compare-and-set: a fault, or `None` for no fault. Overrides random
+    /// faults.
     pub fn script(&self, next: Option<Fault>) {
         self.state().script.push_back(next);
     }
 
-    /// Lets all writes land that are still under way ([`Fault::TimeoutLate`]), and tells how many did.
+    /// Attempts all in-flight writes ([`Fault::TimeoutLate`]) and returns how many succeeded.
     pub fn apply_late(&self) -> usize {
         let mut state = self.state();
         let late = std::mem::take(&mut state.late);
@@ -162,13 +162,13 @@ impl MemStore {
         landed
     }
 
-    /// Stops the delivery of all changes, or lets them through.
+    /// Pauses or resumes delivery on all watches.
     pub fn hold_watches(&self, held: bool) {
         self.state().held = held;
         self.wake();
     }
 
-    /// Deletes a key the way an operator would: a marker stays.
+    /// Deletes a key as an operator would, leaving a delete marker.
     pub fn delete(&self, key: &str) {
         self.state().write(key, None);
         self.wake();
@@ -187,7 +187,7 @@ impl MemStore {
         self.wake();
     }
 
-    /// Loses the last `writes` acknowledged writes (at most the last 4096), as a server may that lost power.
+    /// Discards the last `writes` acknowledged writes (at most 4096), as a server may after a power loss.
     pub fn rollback(&self, writes: usize) {
         let mut state = self.state();
         for _ in 0..writes {
@@ -200,7 +200,7 @@ impl MemStore {
         self.wake();
     }
 
-    /// The value of a key right now, whoever is connected: for who looks at many again and again.
+    /// Returns the current value of a key, even while disconnected. Cheap enough for polling many keys.
     pub fn value(&self, key: &str) -> Option<Bytes> {
         self.state().entries.get(key).and_then(|entry| entry.value.clone())
     }
@@ -252,7 +252,7 @@ impl State {
         self.last
     }
 
-    /// No write: nobody is told, and nothing has a new revision.
+    /// Purges the key. This is not a write: it creates no revision and notifies no watch.
     fn remove(&mut self, key: &str, revision: Revision) {
         if self.entries.get(key).is_some_and(|entry| entry.revision <= revision) {
             self.entries.remove(key);
@@ -283,7 +283,7 @@ impl State {
     }
 }
 
-/// Whether a write of this key is refused where another revision is there than it expects.
+/// Whether a revision mismatch rejects a write of this key. False only if a test has disabled the guard.
 fn compares(key: &str) -> bool {
     guard::holds(match key.split('.').next() {
         Some("own") => Guard::ClaimRevision,
@@ -311,7 +311,7 @@ impl Store for MemStore {
             Some(Fault::NotSent) => Err(CasError::NotSent("not connected".to_owned())),
             Some(Fault::TimeoutLost) => Err(lost()),
             Some(Fault::TimeoutApplied) => {
-                // Whether it was a conflict is as unknown as the rest.
+                // The caller does not learn of a conflict either.
                 let _ = state.cas(key, expected, &value);
                 Err(lost())
             }

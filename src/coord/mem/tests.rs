@@ -1,4 +1,4 @@
-//! What the twin adds to the store's promises: faults, cuts, rollbacks.
+//! Tests of the fake store's fault injection, disconnects and rollbacks.
 
 use futures::{FutureExt, StreamExt};
 
@@ -68,7 +68,7 @@ async fn a_rollback_is_a_gap_for_who_saw_more_and_nothing_for_who_did_not() {
     assert!(matches!(early.next().await, Some(WatchItem::Change(entry)) if entry.key == "own.2"));
 }
 
-/// As a node does whose coordinator changes: the watch of other leases begins after the store went back.
+/// When a node's coordinator changes, it may open a new lease watch after the rollback.
 #[tokio::test]
 async fn a_rollback_is_noticed_by_any_watch_of_a_reader_that_saw_more_by_another() {
     let store = MemStore::new(1);
@@ -83,7 +83,7 @@ async fn a_rollback_is_noticed_by_any_watch_of_a_reader_that_saw_more_by_another
     assert!(matches!(leases.next().await, Some(WatchItem::Change(entry)) if entry.key == "lease.a"));
     drop(leases);
     store.rollback(1);
-    // The watch that goes on saw the first of the two only, and the one that begins now neither.
+    // The existing watch saw only the first write, and the new watch saw neither.
     assert!(matches!(ring.next().await, Some(WatchItem::Reset(_))));
     let mut again = store.watch_from(WatchScope::AllLeases, position).await.unwrap();
     assert!(matches!(again.next().await, Some(WatchItem::Reset(_))));
@@ -108,7 +108,7 @@ async fn a_watch_cut_off_goes_on_with_a_snapshot_and_a_held_one_with_the_changes
     assert!(matches!(watch.next().await, Some(WatchItem::Change(entry)) if entry.revision == Revision(2)));
 }
 
-/// As that of a process that was stopped for longer than its connection was away.
+/// Models a process that was paused for the whole of a disconnect.
 #[tokio::test]
 async fn a_watch_that_nobody_asked_while_it_was_cut_off_goes_on_with_a_snapshot_too() {
     let store = MemStore::new(1);

@@ -1,7 +1,6 @@
-//! The ring's bucket: found, or created the way the ring needs it.
+//! Finds or creates the ring's bucket, and validates its settings.
 //!
-//! In: a connection, the ring's name. Out: the bucket, or one line that says why there is none. Several nodes may do
-//! this at once; the server lets one create it and the others find it.
+//! Several nodes may do this concurrently: the server lets one create the bucket, and the others find it.
 
 use std::time::Duration;
 
@@ -16,22 +15,21 @@ use super::super::StoreError;
 use crate::connect::Connection;
 use crate::types::RingName;
 
-/// Copies of the bucket on a JetStream cluster, where nothing else is asked for.
+/// Default number of bucket replicas on a JetStream cluster.
 const CLUSTER_REPLICAS: usize = 3;
-/// Room for a bucket where the account demands a limit, which reserves it once for each copy: a ring of 4,096 partitions on a hundred
-/// nodes takes a third of it.
+/// Bucket size limit for accounts that require one. The server reserves it once per replica. A ring of 4,096 partitions
+/// on a hundred nodes uses a third of it.
 const BYTES_IF_LIMITED: i64 = 8 * 1024 * 1024;
-/// How long a cluster may take to find its servers and agree.
+/// How long to wait for a cluster to form and elect a leader.
 const CLUSTER_WAIT_MAX: Duration = Duration::from_secs(15);
-/// Pause between two attempts.
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
-/// The name of a ring's bucket, as `nats kv` wants it.
+/// The name of a ring's bucket, as used with `nats kv`.
 pub fn bucket_name(ring: &RingName) -> String {
     format!("ring-{ring}")
 }
 
-/// What may come right by waiting, and what will not.
+/// Distinguishes retryable errors from permanent ones.
 enum Failure {
     Passing(String),
     Final(String),
@@ -54,7 +52,7 @@ pub(super) async fn open(
     Ok(store)
 }
 
-/// Finds the bucket; `None` where there is none.
+/// Finds the bucket without creating it.
 pub(super) async fn find_existing(
     connection: &Connection,
     jetstream: &Context,
@@ -69,7 +67,7 @@ pub(super) async fn find_existing(
     found.await
 }
 
-/// Of a bucket that is there. A server of a cluster that lags behind may not know it yet: that passes.
+/// Opens an existing bucket. A lagging cluster server may not know it yet, which is a transient error.
 async fn handle(jetstream: &Context, bucket: &str) -> Result<kv::Store, Failure> {
     jetstream.get_key_value(bucket).await.map_err(|error| {
         let reason = format!("bucket '{bucket}': {error}");
@@ -80,7 +78,7 @@ async fn handle(jetstream: &Context, bucket: &str) -> Result<kv::Store, Failure>
     })
 }
 
-/// Tries until it succeeds, fails for good, or the connection's patience is over.
+/// Retries `attempt` until it succeeds, fails permanently, or the connection's wait time is over.
 async fn patiently<T, F>(connection: &Connection, bucket: &str, attempt: impl Fn() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, Failure>>,
@@ -108,7 +106,7 @@ async fn find_or_create(jetstream: &Context, bucket: &str, asked: Option<usize>)
         wanted.max_bytes = BYTES_IF_LIMITED;
         created = jetstream.create_stream(wanted.clone()).await;
     }
-    // The server itself knows best that it is no cluster: what it says of itself may come too early.
+    // Detect a standalone server by this error, because its `INFO` may be sent too early to be reliable.
     if asked.is_none() && refused_with(&created, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED) {
         wanted.num_replicas = 1;
         created = jetstream.create_stream(wanted).await;
@@ -121,7 +119,7 @@ async fn find_or_create(jetstream: &Context, bucket: &str, asked: Option<usize>)
         return Err(Failure::Passing(format!("bucket '{bucket}' was not created: {error}")));
     };
     match answer.error_code() {
-        // Somebody else was first, with other settings: theirs hold.
+        // Another node created it first with different settings, which take precedence.
         ErrorCode::STREAM_NAME_EXIST => {
             find(jetstream, bucket).await?.ok_or_else(|| Failure::Passing(format!("bucket '{bucket}': {answer}")))
         }
@@ -154,8 +152,8 @@ pub(super) fn stream_name(bucket: &str) -> String {
     format!("KV_{bucket}")
 }
 
-/// A stream laid out as a KV bucket, written out here because the client's own bucket creation hides the server's
-/// error codes.
+/// The stream configuration of a KV bucket. Spelled out because the client's bucket creation hides the server's error
+/// codes.
 fn config(bucket: &str, replicas: usize) -> Config {
     Config {
         name: stream_name(bucket),
@@ -174,8 +172,8 @@ fn config(bucket: &str, replicas: usize) -> Config {
     }
 }
 
-/// A bucket that forgets by itself is refused: a claim is written once for as long as its owner stays, and nobody can tell one
-/// that the server removed from one that never was. Whoever came next would own beside that owner.
+/// Rejects a bucket that expires or discards records. A claim is not rewritten while its owner stays, and a removed
+/// claim looks like one that never existed, so another node would become a second owner.
 fn refuse_forgetting(bucket: &str, info: &Info) -> Result<(), Failure> {
     let config = &info.config;
     if config.retention != RetentionPolicy::Limits {
@@ -198,7 +196,7 @@ fn refuse_forgetting(bucket: &str, info: &Info) -> Result<(), Failure> {
     )))
 }
 
-/// A bucket made by other hands is used as it is; what weakens the ring is said.
+/// Warns of settings that weaken the ring. An externally created bucket is otherwise used unchanged.
 fn warn_of_settings(bucket: &str, info: &Info) {
     if info.config.max_messages_per_subject != 1 {
         let history = info.config.max_messages_per_subject;

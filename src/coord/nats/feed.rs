@@ -1,8 +1,10 @@
-//! The keys of one scope as the server tells them: the state as it is, then every change, or the news that something was missed.
+//! One subscription to the keys of a scope: the current state, then every change, and an error once anything is missed.
 //!
-//! Each filter has an ordered consumer of its own. One consumer with several filters looks through all subjects of a block for
-//! each message once it is behind: a hundred of them keep a server from ever catching up. The client's ordered consumer notices
-//! a vanished consumer only after ten seconds. These ask for heartbeats as often as needed; mending is left to the watch above.
+//! Each filter has its own consumer. A lagging consumer with several filters scans all subjects of a block for each
+//! message, and a hundred of those keep a server from ever catching up.
+//!
+//! The client's ordered consumer takes ten seconds to notice that it was deleted, so these consumers use their own
+//! heartbeat interval. Recovery is left to the `watch` module. Start at `Source::open`.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -26,38 +28,39 @@ use super::listing::Listing;
 use super::threats::Threats;
 use crate::connect::Connection;
 
-/// When the server removes a consumer that nobody listens to.
+/// The server deletes a consumer that has had no subscriber for this long.
 const INACTIVE_THRESHOLD: Duration = Duration::from_secs(10);
-/// Leases followed one by one; of more all are asked for, and those of others passed over.
+/// Maximum number of leases watched with one consumer each. Above it, one consumer receives all leases and the client
+/// filters them.
 const SINGLE_LEASES_MAX: usize = 4;
 
-/// What a feed is opened on.
+/// The parameters needed to open a feed.
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) connection: Connection,
     pub(super) jetstream: Context,
     pub(super) stream: String,
-    /// What the subjects of keys begin with.
+    /// Subject prefix of the bucket's keys.
     pub(super) prefix: String,
     pub(super) scope: WatchScope,
-    /// Which keys are asked for, each by one filter alone. They may match more than the scope has.
+    /// Non-overlapping key filters. They may match keys outside the scope.
     pub(super) filters: Vec<String>,
     pub(super) idle_heartbeat: Duration,
     pub(super) threats: Threats,
-    /// Whether the ring has many members, as the watch that follows them saw last.
+    /// Whether the ring has many members, as last seen by the watch that covers them.
     pub(super) is_large: Arc<AtomicBool>,
 }
 
 /// Why a feed could not be opened.
 #[derive(Debug)]
 pub(super) enum OpenError {
-    /// The bucket is not there any more.
+    /// The bucket no longer exists.
     Gone,
-    /// Anything that may pass.
+    /// Any error worth retrying.
     Passing(String),
 }
 
-/// A feed at the end of its initial state.
+/// A feed that has delivered its initial state.
 pub(super) struct Opened {
     pub(super) feed: Feed,
     pub(super) idle_heartbeat: Duration,
@@ -72,32 +75,32 @@ pub(super) struct Opened {
 /// One write.
 pub(super) struct Delivery {
     pub(super) entry: Entry,
-    /// The server's time of the write: tells a write from another one at the same revision after a rollback.
+    /// The server's timestamp, which distinguishes two writes with the same revision after a rollback.
     pub(super) published_nanos: i128,
 }
 
 /// What a feed yields.
 pub(super) enum Event {
     Delivery(Delivery),
-    /// Nothing new, and nothing missed: the server was at this revision as it sent the heartbeat before.
+    /// Nothing new and nothing missed. Carries the server's revision as of its previous heartbeat.
     Heartbeat(Revision),
 }
 
-/// One consumer, and how far it was heard.
+/// Delivery progress of one consumer.
 struct Heard {
     name: String,
-    /// Consumer sequence of the last message that came.
+    /// Consumer sequence of the last message received.
     delivered: u64,
     at: Instant,
 }
 
-/// A consumer as the server made it.
+/// A newly created consumer and its subscription.
 struct Made {
     messages: Subscriber,
     info: consumer::Info,
 }
 
-/// Ordered consumers. Dropping them deletes them, as far as that can be done.
+/// A set of ordered consumers, deleted on drop on a best-effort basis.
 pub(super) struct Feed {
     jetstream: Context,
     connection: Connection,
@@ -109,11 +112,11 @@ pub(super) struct Feed {
     silence_max: Duration,
 }
 
-/// All keys of a scope, by filters that do not overlap.
+/// Returns non-overlapping filters that cover a scope.
 pub(super) fn filters(scope: &WatchScope) -> Vec<String> {
     let all = |filters: &[&str]| filters.iter().map(|filter| (*filter).to_owned()).collect();
     match scope {
-        // The last: 'meta', 'config' and 'plan'.
+        // `*` matches `meta`, `config` and `plan`.
         WatchScope::Ring => all(&["own.*", "member.*", "*"]),
         WatchScope::Routes => all(&["own.*", "meta"]),
         WatchScope::Leases(nodes) if nodes.len() <= SINGLE_LEASES_MAX => {
@@ -124,7 +127,7 @@ pub(super) fn filters(scope: &WatchScope) -> Vec<String> {
 }
 
 impl Source {
-    /// Begins anew and takes in the whole state. Whoever is silent for `silence_max` counts as lost.
+    /// Creates new consumers and reads the whole state. A consumer that is silent for `silence_max` counts as lost.
     pub(super) async fn open(&self, silence_max: Duration) -> Result<Opened, OpenError> {
         if !self.connection.is_connected() {
             return Err(OpenError::Passing("not connected".to_owned()));
@@ -156,13 +159,14 @@ impl Source {
         Ok(Opened { feed, idle_heartbeat: self.idle_heartbeat, created, head, state })
     }
 
-    /// The stream's own count. That of a new consumer lacks keys that are rewritten in that moment, about once in a thousand times.
+    /// Asks the stream for its key count. A new consumer's own count omits keys being rewritten at that moment, about
+    /// once in a thousand times.
     async fn count_keys(&self, filter: &str) -> Result<u64, OpenError> {
         #[derive(serde::Deserialize)]
         struct Subjects {
             total: u64,
         }
-        // A page beyond the last has their number without their names.
+        // An offset past the last page returns the count without the names.
         let page = serde_json::json!({ "subjects_filter": format!("{}{filter}", self.prefix), "offset": i32::MAX });
         match self.jetstream.request(format!("STREAM.INFO.{}", self.stream), &page).await {
             Ok(Response::Ok(Subjects { total })) => Ok(total),
@@ -175,7 +179,7 @@ impl Source {
         let client = self.connection.client();
         let passing = |error: String| OpenError::Passing(error);
         let deliver_subject = client.new_inbox();
-        // Subscribed first: the server sees it before it is asked to deliver.
+        // Subscribe first, so that the server sees the subscription before it delivers.
         let messages = client.subscribe(deliver_subject.clone()).await.map_err(|error| passing(error.to_string()))?;
         let config = push::Config {
             deliver_subject,
@@ -226,7 +230,7 @@ impl Feed {
         Ok(())
     }
 
-    /// The next write or heartbeat; an error once anything was missed. Safe to cancel.
+    /// Returns the next write or heartbeat, or an error if anything was missed. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Event, String> {
         loop {
             match self.next_of().await?.1 {
@@ -236,7 +240,7 @@ impl Feed {
         }
     }
 
-    /// The same, with the number of the consumer that told it.
+    /// Returns the next event, in scope or not, with the index of its consumer.
     async fn next_of(&mut self) -> Result<(usize, Event), String> {
         let heard = self.consumers.iter().map(|consumer| consumer.at).min();
         let deadline = heard.unwrap_or_else(Instant::now) + self.silence_max;
@@ -281,7 +285,7 @@ impl Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        // Otherwise the server does it, once nobody has listened for a while.
+        // If they cannot be deleted here, the server deletes the consumers after `INACTIVE_THRESHOLD`.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if !self.connection.is_connected() {
             return;
@@ -301,7 +305,7 @@ impl Drop for Feed {
     }
 }
 
-/// Whether a message says that its key was deleted, purged, or expired.
+/// Whether a message marks its key as deleted, purged or expired.
 pub(super) fn is_delete_marker(headers: &HeaderMap) -> bool {
     let operation = headers.get("KV-Operation").is_some_and(|what| matches!(what.as_str(), "DEL" | "PURGE"));
     operation || headers.get("Nats-Marker-Reason").is_some()

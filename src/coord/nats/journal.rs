@@ -1,6 +1,6 @@
-//! The ring's journal: a JetStream stream of what happened, which forgets what is oldest.
+//! The JetStream stream that stores the ring's event journal, discarding the oldest entries first.
 //!
-//! In: entries as JSON, each with its type, which is the end of its subject. Out: the same, with the time at which the server had them.
+//! Entries are JSON, and the entry type forms the end of the subject. Readers also get the server's timestamp.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
@@ -21,26 +21,26 @@ use super::API_TIMEOUT;
 use crate::connect::Connection;
 use crate::types::RingName;
 
-/// The stream takes no more, whatever is written: some hundred thousand entries.
+/// Size limit of the stream: a few hundred thousand entries.
 const BYTES_MAX: i64 = 64 * 1024 * 1024;
-/// So that samples and refusals, of which there are many, do not push out what is rare.
+/// Limit per entry type, so that frequent samples and rejections do not push out rare events.
 const OF_A_TYPE_MAX: i64 = 20_000;
-/// Copies of it on a JetStream cluster.
+/// Default number of replicas on a JetStream cluster.
 const CLUSTER_REPLICAS: usize = 3;
 /// Entries read at once.
 const BATCH: usize = 500;
-/// How long a reader may be silent before the server forgets it.
+/// The server deletes a reader's consumer after this much inactivity.
 const READER_FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
-/// A login that may not remove its reader gets no answer.
+/// Timeout for deleting a consumer. A user without that permission gets no response.
 const CLOSE_LIMIT: Duration = Duration::from_millis(250);
 
-/// The stream, whether it is there or not.
+/// A handle to the journal stream, which may not exist yet.
 #[derive(Clone)]
 pub(crate) struct JournalStream {
     jetstream: Context,
     connection: Connection,
     ring: RingName,
-    /// Copies of it that are asked for.
+    /// Requested number of replicas.
     replicas: usize,
 }
 
@@ -53,12 +53,12 @@ pub(crate) struct Recorded {
     pub(crate) entry: Bytes,
 }
 
-/// Entries in their order.
+/// Reads entries in order.
 pub(crate) struct StreamReader {
     jetstream: Context,
     consumer: PullConsumer,
     fetched: VecDeque<Recorded>,
-    /// At the server.
+    /// Number of entries still to be fetched from the server.
     pending: u64,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct StreamReader {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum JournalStart {
     At(SystemTime),
-    /// Behind this sequence.
+    /// After this sequence number.
     After(u64),
 }
 
@@ -77,7 +77,7 @@ impl JournalStream {
         Self { jetstream, connection: connection.clone(), ring: ring.clone(), replicas }
     }
 
-    /// With as many copies as the ring's bucket, where that is said.
+    /// Overrides the number of replicas, to match the ring's bucket.
     pub(crate) fn with_replicas(self, replicas: Option<usize>) -> Self {
         Self { replicas: replicas.unwrap_or(self.replicas), ..self }
     }
@@ -94,10 +94,10 @@ impl JournalStream {
         format!("{}.journal.{kind}", self.ring)
     }
 
-    /// Makes the stream, which keeps entries for this long; one that is there stays as it is.
+    /// Creates the stream with retention time `keep`. An existing stream is left unchanged.
     pub(crate) async fn ensure(&self, keep: Duration) -> Result<(), StoreError> {
         let made = match self.make(keep, self.replicas).await {
-            // There may be fewer servers than copies, or none but this one, whatever it calls its cluster.
+            // There may be fewer servers than replicas, or only one even though it reports a cluster name.
             Err(error) if self.replicas > 1 && lacks_servers(&error) => {
                 tracing::warn!(
                     %error, stream = self.name(),
@@ -126,12 +126,12 @@ impl JournalStream {
         self.jetstream.get_or_create_stream(config).await.map(drop)
     }
 
-    /// Writes one entry; the same ID is written once.
+    /// Appends one entry, deduplicated by `id`.
     pub(crate) async fn append(&self, kind: &str, id: &str, entry: Bytes) -> Result<(), StoreError> {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, id);
         let failed = |error: &dyn std::fmt::Display| StoreError(format!("stream '{}': {error}", self.name()));
-        // The client would send it once it is back, as if it had happened then.
+        // The client would buffer the entry until it reconnects, giving it a misleading timestamp.
         if !self.connection.is_connected() {
             return Err(failed(&"not connected to NATS"));
         }
@@ -139,7 +139,8 @@ impl JournalStream {
         sent.map_err(|error| failed(&error))?.await.map(drop).map_err(|error| failed(&error))
     }
 
-    /// What was written from there on, of the types that this pattern covers; `None` where there is no journal.
+    /// Opens a reader at `start` for the entry types that match the pattern `types`. Returns `None` if there is no
+    /// journal.
     pub(crate) async fn read(&self, start: JournalStart, types: &str) -> Result<Option<StreamReader>, StoreError> {
         let failed = |error: String| StoreError(format!("stream '{}': {error}", self.name()));
         let stream = match self.jetstream.get_stream(self.name()).await {
@@ -179,7 +180,8 @@ fn lacks_servers(error: &CreateStreamError) -> bool {
 }
 
 impl StreamReader {
-    /// `None` once all were read. The caller bounds the time: the client library may wait for ever.
+    /// Returns `None` after the last entry. The caller must apply a timeout, because the client library may wait
+    /// forever.
     pub(crate) async fn next(&mut self) -> Result<Option<Recorded>, StoreError> {
         if self.fetched.is_empty() && self.pending > 0 {
             self.fetch().await.map_err(|error| StoreError(error.to_string()))?;
@@ -203,7 +205,7 @@ impl StreamReader {
         !self.fetched.is_empty() || self.pending > 0
     }
 
-    /// Accounts may have a limit on consumers. One that stays is forgotten soon.
+    /// Deletes the consumer, since accounts may limit their number. If that fails, it expires shortly.
     pub(crate) async fn close(self) {
         let info = self.consumer.cached_info();
         let _ = tokio::time::timeout(

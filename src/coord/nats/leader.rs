@@ -1,24 +1,24 @@
-//! Whether what a server says of a stream is what its servers have agreed on.
+//! Decides from a stream's cluster info whether the rest of its info is authoritative.
 //!
-//! In: the part about the cluster in a stream's info. Out: whether the rest of it counts. While a stream has no leader, each of
-//! its servers answers for itself; and a leader that is cut off from the others answers until it notices. Both may be
-//! thousands of writes behind what was acknowledged, for ten seconds and more: that looks like a store that lost them.
+//! While a stream has no leader, each server responds with its own state, and an isolated leader keeps responding until
+//! it notices. Either may be thousands of acknowledged writes behind for ten seconds or more, which would look like a
+//! rollback.
 
 use std::time::Duration;
 
 use async_nats::jetstream::stream::{ClusterInfo, PeerInfo};
 
-/// A leader hears each of its followers once a second, and another one is elected after four seconds of silence at the earliest.
+/// A leader hears from each follower once a second, and a new election takes at least four seconds of silence.
 const HEARD_MAX: Duration = Duration::from_secs(3);
 
-/// Why the answer may be only one server's view, if it may.
+/// Returns a reason if the info may be only one server's view.
 pub(super) fn doubt(cluster: Option<&ClusterInfo>) -> Option<String> {
     let cluster = cluster?;
     let Some(leader) = cluster.leader.as_ref().filter(|leader| !leader.is_empty()) else {
         return Some("the bucket has no leader at the moment".to_owned());
     };
     let followers = &cluster.replicas;
-    // Never heard is told as no time at all; so is heard this very moment.
+    // `active` is zero both for a follower never seen and for one seen just now.
     let was_heard = |follower: &&PeerInfo| follower.current || !follower.active.is_zero();
     let heard = followers.iter().filter(was_heard).filter(|follower| follower.active <= HEARD_MAX).count();
     let servers = followers.len() + 1;
@@ -32,7 +32,7 @@ pub(super) fn doubt(cluster: Option<&ClusterInfo>) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// As a server tells it; followers by the milliseconds since they were heard.
+    /// Checks cluster info whose followers were last seen the given milliseconds ago.
     fn told(leader: Option<&str>, heard_ms: &[u64]) -> Option<String> {
         let follower = |ms: &u64| serde_json::json!({"name": "s", "current": *ms > 0, "active": ms * 1_000_000});
         let replicas: Vec<_> = heard_ms.iter().map(follower).collect();

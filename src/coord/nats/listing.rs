@@ -1,7 +1,7 @@
-//! The state that a feed begins with: when all of it was told, though its keys are rewritten meanwhile.
+//! Collects the initial state of a feed, and decides when it is complete despite concurrent writes.
 //!
-//! In: what consumers deliver that begin with the last write of each key. A key that is rewritten before its turn comes later,
-//! behind writes of keys that are new, and the server's count of what is pending passes over it. So the keys are counted.
+//! Consumers start with the last write of each key. A key rewritten before its turn arrives later, behind writes of new
+//! keys, and the server's pending count skips it. Completion is therefore detected by counting distinct keys.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::super::Revision;
 use super::feed::Delivery;
 
-/// How long keys are waited for that were there at the beginning, once later writes come: they may be rewritten again and again,
-/// or removed without a trace.
+/// How long to wait for missing initial keys once newer writes arrive. They may be rewritten continually, or have been
+/// purged.
 const LATE_KEYS_WAIT: Duration = Duration::from_millis(250);
 
 /// The last write of each key.
@@ -22,23 +22,23 @@ pub(super) struct Listing {
     head: Revision,
 }
 
-/// What one consumer tells.
+/// Progress of one consumer.
 struct Part {
     filter: String,
-    /// Keys that were there as it began and were not told yet.
+    /// Number of initial keys not yet received.
     missing: u64,
     last: Revision,
-    /// The stream's last revision, where the consumer is at the server that knows it best. Any other may lag behind.
+    /// The stream's last revision, if the consumer is on the stream leader. Other servers may lag.
     leader_at: Option<Revision>,
-    /// Since when later writes are told.
+    /// When the first write newer than `head` arrived.
     late_since: Option<Instant>,
-    /// Nothing is missing, or what is was removed.
+    /// No key is missing, or the missing ones were purged.
     whole: bool,
 }
 
 impl Listing {
-    /// Filters, each with the number of its keys, and the stream's last revision where its consumer surely has that. `head` was the
-    /// last revision before they began.
+    /// Takes each filter with its key count and, if its consumer is on the leader, the stream's last revision. `head`
+    /// is the last revision before the consumers were created.
     pub(super) fn new(parts: impl Iterator<Item = (String, (u64, Option<Revision>))>, head: Revision) -> Self {
         let part = |(filter, (missing, leader_at))| Part {
             filter,
@@ -63,7 +63,7 @@ impl Listing {
         }
     }
 
-    /// This consumer has nothing more to tell for now.
+    /// Records that a consumer has nothing more to deliver for now.
     pub(super) fn is_over(&mut self, consumer: usize) {
         self.parts[consumer].whole = true;
     }
@@ -85,7 +85,7 @@ impl Listing {
         self.found.values()
     }
 
-    /// Up to which revision the absence of this key proves that it was removed.
+    /// The revision up to which the absence of `key` proves that it was removed.
     pub(super) fn reached(&self, key: &str) -> Revision {
         let part = self.parts.iter().find(|part| part.whole && matches(&part.filter, key));
         part.map_or(Revision::NONE, |part| part.leader_at.unwrap_or(part.last))
@@ -96,7 +96,7 @@ impl Listing {
     }
 }
 
-/// As the server compares subjects: `*` is any one word.
+/// NATS subject matching, where `*` matches one token.
 fn matches(filter: &str, key: &str) -> bool {
     let (mut wanted, mut words) = (filter.split('.'), key.split('.'));
     loop {

@@ -1,5 +1,7 @@
-//! How a watch bears with a server that has more to do than it can: it waits longer before it takes silence for a loss, and longer
-//! before it asks again. Each new feed has the whole state told anew: whoever asks at once, each time, keeps the server where it is.
+//! Backoff for watches on an overloaded server.
+//!
+//! Every new feed makes the server resend the whole state, so reopening immediately would keep it overloaded. Repeated
+//! losses therefore lengthen both the heartbeat timeout and the delay before reopening.
 
 use std::time::Duration;
 
@@ -7,21 +9,21 @@ use tokio::time::Instant;
 
 /// Heartbeats that may be missed before a consumer counts as lost.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
-/// By how much patience grows at most: 2 to the power of this.
+/// Maximum number of times that the heartbeat timeout doubles.
 const DOUBLINGS_MAX: u32 = 3;
-/// A feed that lasts so long shows that the server keeps up.
+/// A feed that lasts this long resets the backoff.
 const CALM: Duration = Duration::from_secs(30);
-/// First pause after a feed could not be opened, or was lost again; doubles up to [`PAUSE_MAX`].
+/// Base delay after a failed open or a repeated loss. Doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// What a watch has gone through lately.
+/// Recent failures of one watch.
 #[derive(Debug)]
 pub(super) struct Patience {
     idle_heartbeat: Duration,
-    /// Feeds lost one shortly after the other.
+    /// Feeds lost in quick succession.
     losses: u32,
-    /// Openings that failed in a row.
+    /// Consecutive failures to open a feed.
     failures: u32,
     opened_at: Option<Instant>,
 }
@@ -40,7 +42,7 @@ impl Patience {
         (self.failures, self.opened_at) = (0, Some(now));
     }
 
-    /// How long to wait before the next one is opened: the first follows at once.
+    /// Records a lost feed and returns the delay before reopening, which is zero for the first loss.
     pub(super) fn lost(&mut self, now: Instant) -> Duration {
         if self.opened_at.is_some_and(|opened_at| now - opened_at >= CALM) {
             self.losses = 0;
@@ -49,14 +51,14 @@ impl Patience {
         if self.losses == 1 { Duration::ZERO } else { pause(self.losses + 2) }
     }
 
-    /// The same, where it could not be opened.
+    /// Records a failed open and returns the delay before retrying.
     pub(super) fn not_opened(&mut self) -> Duration {
         self.failures += 1;
         pause(self.failures)
     }
 }
 
-/// Jittered, so that the nodes of a ring do not come back in one moment.
+/// Jittered, so that the nodes of a ring do not all retry at once.
 fn pause(times: u32) -> Duration {
     (PAUSE_MIN * 2_u32.pow(times.min(6))).min(PAUSE_MAX).mul_f64(rand::random_range(0.5..=1.0))
 }

@@ -1,12 +1,15 @@
-//! The coordination store on JetStream KV, and the sole home of its quirks.
+//! The coordination store on JetStream KV. All JetStream quirks are confined to this module.
 //!
-//! `cas` publishes to the key's subject with the expected revision in a header and waits for the acknowledgement in
-//! the connection's own inbox, so that a time-out leaves nothing behind. `bucket` finds or creates the bucket, `feed`
-//! has the ordered consumers of one scope and `listing` the state they begin with, `watch` keeps a watch alive over feeds,
-//! reconnects, server restarts and, by `load`, a server that has more to do than it can.
-//! `threats` tells of what the bucket may not outlive, `streams` of what else in JetStream hears the ring's requests.
-//! `journal` is a stream of its own, of what happened.
-#![allow(clippy::disallowed_methods)] // Timers of the adapter: nothing here decides ownership, and the twin has none.
+//! `cas` publishes to the key's subject with the expected revision in a header. It awaits the acknowledgement in the
+//! connection's own inbox, so that a timeout leaks nothing.
+//!
+//! - `bucket` finds or creates the bucket.
+//! - `feed` runs the ordered consumers of one scope, and `listing` collects their initial state.
+//! - `watch` keeps a watch alive across feeds, reconnects and server restarts, with backoff from `load`.
+//! - `threats` warns of a full bucket or a server version that loses data.
+//! - `streams` finds other streams that capture the ring's requests.
+//! - `journal` is the separate stream of ring events.
+#![allow(clippy::disallowed_methods)] // These timers never decide ownership, and the fake has none.
 
 mod bucket;
 mod feed;
@@ -45,7 +48,8 @@ use crate::types::RingName;
 pub use bucket::bucket_name;
 pub use watch::WatchTuning;
 
-/// A stream that answers requests to any of these subjects, which begin with the same token: asked before there is a store.
+/// Finds a stream that captures any of `subjects`, which must share their first token. Usable before the store is
+/// opened.
 pub(crate) async fn answering_stream(
     connection: &Connection,
     subjects: &[String],
@@ -54,7 +58,7 @@ pub(crate) async fn answering_stream(
     streams::answering(connection, &jetstream, subjects).await
 }
 
-/// How long one question to the JetStream API may take.
+/// Timeout for one JetStream API request.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// [`Store`] on a JetStream KV bucket.
@@ -64,7 +68,8 @@ pub struct NatsStore {
     jetstream: Context,
     bucket: kv::Store,
     replicas: Option<usize>,
-    /// Whether a bucket that looks like another one makes a node drop what it holds; clients only look the ring up anew.
+    /// Set for nodes, which drop their data if the store's identity changes and so need an exact one. Clients only
+    /// reload the ring.
     for_node: bool,
     tuning: WatchTuning,
     threats: threats::Threats,
@@ -72,11 +77,11 @@ pub struct NatsStore {
 }
 
 impl NatsStore {
-    /// Opens the ring's bucket, creating it where there is none: history 1, on file, with `replicas` copies (where not
-    /// given, 3 on a JetStream cluster, else 1). An existing bucket is used as it is.
+    /// Opens the ring's bucket, creating it if needed with a history of 1, file storage and `replicas` replicas
+    /// (default: 3 on a JetStream cluster, otherwise 1). An existing bucket is not modified.
     ///
     /// # Errors
-    /// [`StoreError`] where the bucket cannot be created, with what to do about it.
+    /// [`StoreError`] if the bucket cannot be created or has unsafe settings. The message suggests a remedy.
     pub async fn open(connection: &Connection, ring: &RingName, replicas: Option<usize>) -> Result<Self, StoreError> {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
@@ -84,10 +89,10 @@ impl NatsStore {
         Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, threats, is_large: Arc::default() })
     }
 
-    /// The ring's bucket where there is one; never creates it.
+    /// Opens the ring's bucket if it exists. Never creates it.
     ///
     /// # Errors
-    /// [`StoreError`] where JetStream does not answer.
+    /// [`StoreError`] if JetStream does not respond.
     pub async fn find(connection: &Connection, ring: &RingName) -> Result<Option<Self>, StoreError> {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
         let bucket = bucket::find_existing(connection, &jetstream, &bucket_name(ring)).await?;
@@ -104,7 +109,7 @@ impl NatsStore {
         Ok(bucket.map(store))
     }
 
-    /// The same store, its watches timed otherwise.
+    /// Sets the timing of this store's watches.
     #[must_use]
     pub fn with_watch_tuning(mut self, tuning: WatchTuning) -> Self {
         self.tuning = tuning;
@@ -153,19 +158,19 @@ impl NatsStore {
             Err(InboxError::Disconnected) => Err(CasError::NotSent("not connected to NATS".to_owned())),
             Err(InboxError::NotSent(reason)) => Err(CasError::NotSent(reason)),
             Err(InboxError::Timeout) => Err(CasError::Unknown(format!("no acknowledgement within {timeout:?}"))),
-            // Most likely nothing stored it; but the answer comes from one server of several, about one moment.
+            // Probably not stored, but this is only one server's view at one moment.
             Err(InboxError::NoResponders) => Err(CasError::Unknown("JetStream is not responding".to_owned())),
         }
     }
 
-    /// Revision of the key's delete marker, if that is what the stream's leader has last.
+    /// Returns the revision of the key's delete marker, if that is its last message on the stream leader.
     async fn delete_marker(&self, key: &str) -> Option<Revision> {
         let last = self.get_latest(key).await.ok()??;
         last.value.is_none().then_some(last.revision)
     }
 
-    /// Revision and time of `meta`, which nobody deletes: no two writes have both. The time of a stream's creation proves
-    /// nothing, for several servers forget it once the stream was edited between two restarts.
+    /// Revision and timestamp of `meta`, which is never deleted. The pair identifies a write uniquely. The stream's
+    /// creation time is unreliable: several server versions lose it if the stream is edited between two restarts.
     async fn meta_written(&self) -> Result<Option<(u64, OffsetDateTime)>, StoreError> {
         let key = Key::Meta.text();
         match self.bucket.stream.get_last_raw_message_by_subject(&self.subject(&key)).await {
@@ -173,7 +178,7 @@ impl NatsStore {
             Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => return Ok(None),
             Err(error) => tracing::debug!(%error, "cannot read 'meta' from the bucket's leader"),
         }
-        // A login may lack the permission to ask the leader. Another server may lag behind, but not by the age of a ring.
+        // The user may lack permission to query the leader. A replica may lag, but not by the age of a ring.
         let entry =
             self.bucket.entry(key.as_str()).await.map_err(|error| StoreError(format!("key '{key}': {error}")))?;
         Ok(entry.map(|entry| (entry.revision, entry.created)))
@@ -181,7 +186,7 @@ impl NatsStore {
 
     fn check_size(&self, key: &str, value: &Bytes) -> Result<(), CasError> {
         let limit = self.connection.max_payload();
-        // The header block is some 60 bytes: its name, one number.
+        // The header block, one name and one number, takes about 60 bytes.
         const HEADER_BYTES_MAX: usize = 128;
         if value.len() + HEADER_BYTES_MAX <= limit {
             return Ok(());
@@ -198,8 +203,8 @@ fn read(payload: &[u8]) -> Result<Response<PublishAck>, CasError> {
         .map_err(|error| CasError::Unknown(format!("cannot decode the acknowledgement: {error}")))
 }
 
-/// Whether the answer is more than one server's word: not where it knows no leader, nor where another write of the key is
-/// being agreed on. A leader that is cut off from the others says so of every write after the first, for as long as it leads.
+/// Whether the response reflects the cluster's agreed state. It does not if the server has no leader, or if another
+/// write of the key is still being committed, which an isolated leader reports for every write after the first.
 fn is_settled(answer: &Response<PublishAck>) -> bool {
     match answer {
         Response::Ok(_) => true,
@@ -209,18 +214,18 @@ fn is_settled(answer: &Response<PublishAck>) -> bool {
     }
 }
 
-/// What an acknowledgement, or an error in its place, says about the write.
+/// Maps a publish response to the outcome of the write.
 fn acknowledged(answer: Response<PublishAck>) -> Result<Revision, CasError> {
     let error = match answer {
         Response::Ok(ack) => return Ok(Revision(ack.sequence)),
         Response::Err { error } => error,
     };
     match error.error_code() {
-        // The second is what a replicated stream says while another write of the same key is being agreed on.
+        // A replicated stream returns the second code while another write of the same key is being committed.
         ErrorCode::STREAM_WRONG_LAST_SEQUENCE | ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => {
             Err(CasError::Conflict)
         }
-        // Its queue is full for now: it threw the write away.
+        // The server's queue is full, and it discarded the write.
         _ if error.code() == 429 => Err(CasError::NotSent(error.to_string())),
         _ if (400..500).contains(&error.code()) => Err(CasError::Refused(error.to_string())),
         _ => Err(CasError::Unknown(error.to_string())),
@@ -236,7 +241,7 @@ impl Store for NatsStore {
         if expected != Revision::NONE || first != Err(CasError::Conflict) {
             return first;
         }
-        // To create over a delete marker is to expect the marker's revision.
+        // Creating a key over a delete marker requires the marker's revision.
         let marker = tokio::time::timeout_at(deadline, self.delete_marker(key)).await;
         match marker {
             Ok(Some(marker)) => {
@@ -278,7 +283,7 @@ impl Store for NatsStore {
     }
 
     async fn meta(&self) -> Result<Option<Entry>, StoreError> {
-        // Of a large ring, all claims would be told with it each time that a node starts.
+        // Filter on `meta` alone, or every node start would list all claims of a large ring.
         let source = self.source(WatchScope::Routes, vec![Key::Meta.text()]);
         let mut first = watch::start(source, self.tuning, Position::default()).await?;
         match first.next().await {
@@ -291,7 +296,7 @@ impl Store for NatsStore {
         if !self.connection.is_connected() {
             return Err(StoreError("not connected to NATS".to_owned()));
         }
-        // Up to that revision, and not beyond it: what was written since is spared. The bucket denies any other way.
+        // Purge only up to that revision, to spare later writes. The bucket denies deleting single messages.
         let purge = self.bucket.stream.purge().filter(self.subject(key)).sequence(revision.0 + 1);
         purge.await.map(drop).map_err(|error| StoreError(format!("key '{key}' was not removed: {error}")))
     }

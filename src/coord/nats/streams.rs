@@ -1,7 +1,6 @@
-//! Finds streams that store what is sent to the ring, and so answer in its place.
+//! Finds streams that capture the ring's subjects, and so reply to requests in place of the nodes.
 //!
-//! In: the ring's subjects, as patterns. Out: the first such stream. One that acknowledges nothing, as an archive of all subjects has to,
-//! is none.
+//! A stream with `no_ack`, which an archive of all subjects must set, does not reply and is ignored.
 
 use async_nats::jetstream::context::Context;
 use async_nats::jetstream::response::Response;
@@ -30,7 +29,8 @@ pub(super) async fn answering(
     let Some((ring, _)) = subjects.first().and_then(|subject| subject.split_once('.')) else { return Ok(None) };
     let question = NamesRequest { subject: format!("{ring}.>") };
     let named: Response<StreamNames> = tokio::select! {
-        // First: what was refused once is not sent again, for the server and the log tell of it each time.
+        // Check the permission first and do not resend a denied request, because the server and the log report each
+        // violation.
         biased;
         () = connection.forbids(NAMES) => {
             return Err(StoreError(format!("this NATS user is not permitted to list streams ($JS.API.{NAMES})")));
@@ -41,7 +41,7 @@ pub(super) async fn answering(
     };
     let Response::Ok(StreamNames { streams }) = named else { return Ok(None) };
     for name in streams.into_iter().flatten() {
-        // One that this user may not look at is told of where it answers.
+        // A stream that this user may not inspect is reported later, when it replies to a request.
         let Ok(stream) = jetstream.get_stream(&name).await else { continue };
         let config = &stream.cached_info().config;
         let covers = |own: &&String| subjects.iter().any(|subject| overlap(own, subject));
@@ -52,7 +52,7 @@ pub(super) async fn answering(
     Ok(None)
 }
 
-/// Whether there is a subject that both patterns have.
+/// Whether any subject matches both patterns.
 fn overlap(one: &str, other: &str) -> bool {
     let (mut one, mut other) = (one.split('.'), other.split('.'));
     loop {

@@ -1,8 +1,7 @@
-//! Says in time what threatens the ring's bucket: that it is about to be full, for then it refuses renewals, and every node loses its
-//! lease; and a server that loses keys when it restarts.
+//! Throttled warnings about risks to the ring's bucket.
 //!
-//! In: what the server tells of itself and of the stream whenever a watch is opened, and the errors with which it refuses writes. Out: a
-//! line in the log, now and then.
+//! A full bucket rejects lease renewals, so every node loses its lease, and some server versions lose keys on restart.
+//! The checks run whenever a watch is opened or a write is rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +14,10 @@ use crate::types::{BootClock, Clock, Throttle};
 
 const SAID_EVERY: Duration = Duration::from_secs(600);
 const REFUSED_EVERY: Duration = Duration::from_secs(10);
-/// Full to so many hundredths, it is told of.
+/// Usage, as a percentage of a limit, at which to warn.
 const PERCENT_MAX: u64 = 80;
 
-/// Clones share what was said.
+/// Log throttles, shared between clones.
 #[derive(Debug, Clone)]
 pub(super) struct Threats {
     shortage: Arc<Throttle>,
@@ -47,7 +46,7 @@ impl Threats {
         }
     }
 
-    /// A write was refused with this error.
+    /// Logs an error if a write was rejected for lack of space.
     pub(super) fn refused(&self, stream: &str, code: ErrorCode) {
         if is_full(code) && self.refused.pass(BootClock.now()).is_some() {
             tracing::error!("{}", full(stream));
@@ -73,7 +72,7 @@ fn full(stream: &str) -> String {
     )
 }
 
-/// `nats stream edit` takes a bucket's stream only at a terminal.
+/// The command that raises the size limit. `nats stream edit` accepts a bucket's stream only interactively.
 fn more_bytes(stream: &str) -> String {
     format!("nats kv edit {} --max-bucket-size=64MiB", stream.trim_start_matches("KV_"))
 }

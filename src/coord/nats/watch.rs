@@ -1,9 +1,8 @@
-//! A watch that outlives its consumers.
+//! A watch that outlives its consumers, turning successive feeds into one stream of [`WatchItem`]s.
 //!
-//! In: feeds, one after the other. Out: the items of [`WatchItem`]. A new feed is opened after every reconnect, after
-//! anything missed, and periodically; the old one goes on meanwhile, so that a relist is no blind spot. What the new
-//! one finds is compared with what was seen: a revision that went back, or a bucket created anew, ends the watch. A feed whose
-//! server stays behind what was written is replaced.
+//! A new feed is opened after a reconnect, after a missed message, when the feed's server lags, and periodically. A
+//! working feed keeps running until its replacement is ready, so a relist delays no changes. Each new listing is
+//! compared with the state seen so far, and a rollback or a recreated bucket ends the watch. Start at `run`.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -18,35 +17,36 @@ use super::super::{Entry, Position, Revision, StoreError, WatchItem, WatchScope,
 use super::feed::{Delivery, Event, Feed, OpenError, Opened, Source};
 use super::load::Patience;
 
-/// Items that may wait for the reader; beyond, the feed waits.
+/// Capacity of the channel to the reader. The feed blocks when it is full.
 const ITEMS_MAX: usize = 256;
-/// How long opening a feed may take: each question and each silence in it has a limit of its own, and a long state takes its
-/// time at a busy server. To begin anew would cost that server more.
+/// Overall timeout for opening a feed. It is generous because each step has its own timeout, a busy server lists a
+/// large state slowly, and starting over would add to its load.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often in a row a store has to look as if it had gone back: a server that has just taken over, or lags behind,
-/// may look so for a moment.
+/// Consecutive observations needed to confirm a rollback. A new leader or a lagging server may briefly appear rolled
+/// back.
 const SUSPICIONS_MAX: u32 = 4;
-/// Heartbeats that the server of a feed may stay behind what was written: with copies of the bucket, each feed is at any one of them,
-/// and one that was cut off may take ten seconds and more to catch up, while its heartbeats go on.
+/// Number of heartbeats for which a feed's server may lag. A feed may be on any replica of the bucket, and one that was
+/// isolated can take ten seconds or more to catch up while still sending heartbeats.
 const HEARTBEATS_BEHIND_MAX: u32 = 3;
-/// The key that tells one life of a bucket from another.
+/// The key that distinguishes incarnations of a bucket.
 const META: &str = "meta";
-/// So many keys are listed anew each time it is due.
+/// Keys per relist interval. A scope with more keys is relisted proportionally less often.
 const LISTED_KEYS: usize = 256;
-/// From so many members on, a ring at rest lists anew, and has the server say that no claim has changed, so many times less often:
-/// that is most of what it costs the server. Feeds of leases, and any feed after a loss, keep their quick heartbeat.
+/// From this many members, relists and the ring watch's heartbeats slow down by `RARER_WHERE_LARGE`, since they are
+/// most of an idle ring's server load. Lease feeds, and feeds opened after a loss, keep the normal heartbeat.
 const LARGE_FROM_MEMBERS: usize = 64;
 const RARER_WHERE_LARGE: u32 = 3;
-/// Pause before looking again at a store that seems to have gone back.
+/// Delay before rechecking a suspected rollback.
 const SUSPICION_PAUSE: Duration = Duration::from_millis(400);
 
-/// How a watch is timed.
+/// Timing of a watch.
 #[derive(Debug, Clone, Copy)]
 pub struct WatchTuning {
-    /// How often the server says that there is nothing to say. After three are missed the consumer is replaced; after more,
-    /// where that happened shortly before.
+    /// Interval of the server's idle heartbeats. A consumer is replaced after three are missed, or more if one was
+    /// replaced recently.
     pub idle_heartbeat: Duration,
-    /// How often everything is listed anew, with up to a quarter of jitter. Of more than 256 keys that many times less often.
+    /// Interval between full relists, plus up to 25% jitter. Multiplied by the number of keys divided by 256, rounded
+    /// up.
     pub relist_every: Duration,
 }
 
@@ -63,22 +63,22 @@ struct Watch {
     tuning: WatchTuning,
     items: mpsc::Sender<WatchItem>,
     created: String,
-    /// Last write seen of each key, with its time.
+    /// The last write seen for each key, with its server timestamp.
     seen: HashMap<String, (Entry, i128)>,
-    /// Highest revision seen, here or elsewhere, and what it was when the opening under way began.
+    /// The highest revision seen on any watch. `opening_from` is its value when the pending open began.
     position: Position,
     opening_from: Revision,
-    /// Of the feed that is followed.
+    /// Heartbeat interval of the current feed.
     idle_heartbeat: Duration,
     pace: Pace,
     patience: Patience,
     suspicions: u32,
 }
 
-/// The reader is gone, or the store was reset: nothing more to do.
+/// The reader was dropped or the store was reset, so the watch ends.
 struct Ended;
 
-/// Opens the first feed, then goes on in a task that ends with the stream.
+/// Opens the first feed, then continues in a task that ends when the stream is dropped.
 pub(super) async fn start(source: Source, tuning: WatchTuning, position: Position) -> Result<WatchStream, StoreError> {
     let (opening_from, patience) = (position.get(), Patience::new(tuning.idle_heartbeat));
     let opened = open(&source, patience.silence_max()).await;
@@ -97,7 +97,7 @@ pub(super) async fn start(source: Source, tuning: WatchTuning, position: Positio
         patience,
         suspicions: 0,
     };
-    // Dropping the stream drops the reader, which the task waits for.
+    // Dropping the stream closes the channel, which ends the task.
     tokio::spawn(watch.run(opened));
     Ok(Box::pin(futures::stream::unfold(
         reader,
@@ -171,15 +171,15 @@ impl Watch {
     }
 
     fn next_relist(&self) -> Instant {
-        // All nodes together must not list more than a server and they themselves can bear: what was missed is noticed by
-        // other signs, this is for what nobody thought of.
+        // Limit the total listing load of all nodes. Missed messages are detected by other means, and the relist is
+        // only a safety net.
         let times = self.seen.len().div_ceil(LISTED_KEYS).max(1) * self.rarer() as usize;
-        // Jittered, so that the nodes of a ring do not list in step.
+        // Jitter keeps the nodes of a ring from relisting in step.
         let jitter = rand::random_range(1.0..=1.25);
         Instant::now() + self.tuning.relist_every.mul_f64(jitter * f64::from(u32::try_from(times).unwrap_or(u32::MAX)))
     }
 
-    /// What the feed says; why it is of no use any more, if it is not.
+    /// Handles a feed event. Returns a reason if the feed must be replaced.
     async fn take(&mut self, event: Result<Event, String>) -> Result<Option<String>, Ended> {
         match event {
             Ok(Event::Delivery(delivery)) => self.forward(delivery).await.map(|()| None),
@@ -213,11 +213,11 @@ impl Watch {
         .boxed()
     }
 
-    /// Takes the new feed over, or says when to try again.
+    /// Adopts the new feed, schedules a retry, or ends the watch.
     async fn settle(&mut self, opened: Result<Opened, OpenError>) -> Result<Settled, Ended> {
         let reset = match opened {
             Ok(opened) if self.is_another_age(&opened) && !self.seen.contains_key(META) => {
-                // Whoever opens the next one asks which life of the bucket it is.
+                // The caller checks the bucket's identity before it opens the next watch.
                 self.send(WatchItem::Gap("the stream's creation time changed".to_owned())).await?;
                 return Err(Ended);
             }
@@ -244,10 +244,10 @@ impl Watch {
         Err(Ended)
     }
 
-    /// Why the store cannot be the one watched so far.
+    /// Returns a reason if the new feed shows that the store was recreated or rolled back.
     fn reset_found_by(&mut self, opened: &Opened) -> Option<String> {
         if self.is_another_age(opened) && !self.has_same_meta(opened) {
-            // No server takes one stream for another: that is certain at once.
+            // A lagging server cannot explain this, so no confirmation is needed.
             self.suspicions = SUSPICIONS_MAX;
             return Some(format!(
                 "the bucket was recreated: its creation time is {} instead of {}, and its 'meta' record changed",
@@ -274,25 +274,26 @@ impl Watch {
         })
     }
 
-    /// No proof of another bucket: several servers forget when a stream was created, once it was edited between two restarts.
+    /// Does not prove a new bucket: several server versions lose the creation time if the stream is edited between two
+    /// restarts.
     fn is_another_age(&self, opened: &Opened) -> bool {
         opened.created != self.created
     }
 
-    /// Nobody deletes `meta`, and no two writes have both revision and time.
+    /// `meta` is never deleted, and its revision and timestamp identify a write uniquely.
     fn has_same_meta(&self, opened: &Opened) -> bool {
         let found = opened.state.get(META).map(|found| (found.entry.revision, found.published_nanos));
         let seen = self.seen.get(META);
         found.is_some() && found == seen.map(|(entry, nanos)| (entry.revision, *nanos))
     }
 
-    /// Yields the feed's state as one unit, with what was seen beyond it.
+    /// Yields the feed's state as one snapshot, merged with any newer writes already seen.
     async fn adopt(&mut self, opened: Opened) -> Result<Feed, Ended> {
         (self.pace, self.created) = (Pace::default(), opened.created);
         self.idle_heartbeat = opened.idle_heartbeat;
         self.position.saw(opened.head);
         let found = &opened.state;
-        // What was seen and the new feed does not have was removed; or written later, or by a server that is ahead.
+        // A known key that the new feed lacks was removed, unless it is newer than the feed has reached.
         self.seen.retain(|key, (entry, _)| found.get(key).is_some() || entry.revision > found.reached(key));
         opened.state.into_deliveries().for_each(|found| self.note(found));
         let exists = |(entry, _): &&(Entry, i128)| entry.value.is_some();
@@ -302,7 +303,7 @@ impl Watch {
         Ok(opened.feed)
     }
 
-    /// Yields a change, unless it or a later one of its key was yielded before.
+    /// Yields a change, unless it or a later change of its key was already yielded.
     async fn forward(&mut self, delivery: Delivery) -> Result<(), Ended> {
         let seen = self.seen.get(&delivery.entry.key);
         if seen.is_some_and(|(seen, _)| seen.revision >= delivery.entry.revision) {
@@ -326,12 +327,12 @@ impl Watch {
     }
 }
 
-/// What had been written when, at each of a feed's last heartbeats: so much its server must have by now.
+/// The highest known revision at each recent heartbeat, used to detect that the feed's server is lagging.
 #[derive(Debug, Default)]
 struct Pace(VecDeque<(Instant, Revision)>);
 
 impl Pace {
-    /// So much is written now; answers what had been written `patience` ago.
+    /// Records the current revision, and returns one at least `patience` old, which the server must have reached.
     fn due(&mut self, written: (Instant, Revision), patience: Duration) -> Option<Revision> {
         self.0.push_back(written);
         let (_, due) = *self.0.front().filter(|(then, _)| written.0 - *then >= patience)?;
@@ -345,7 +346,7 @@ enum Settled {
     Again(Duration),
 }
 
-/// The feed's next event; never, while there is no feed.
+/// The feed's next event. Never resolves if there is no feed.
 async fn next(feed: &mut Option<Feed>) -> Result<Event, String> {
     match feed {
         Some(feed) => feed.next().await,
@@ -353,7 +354,7 @@ async fn next(feed: &mut Option<Feed>) -> Result<Event, String> {
     }
 }
 
-/// The outcome of the opening under way; never, while there is none.
+/// The result of the pending open. Never resolves if there is none.
 async fn finished(opening: &mut Option<Opening>) -> Result<Opened, OpenError> {
     match opening {
         Some(opening) => opening.await,
@@ -374,7 +375,7 @@ mod tests {
         };
         assert_eq!([due(0, 6), due(500, 7), due(1000, 8)], [None; 3]);
         assert_eq!([due(1500, 9), due(2000, 10)], [Some(6), Some(7)]);
-        // Heartbeats that waited are read at once: they tell where the server was long ago.
+        // Queued heartbeats are read in a burst, and describe the server's state long ago.
         assert_eq!([due(9000, 50), due(9000, 50), due(9000, 50), due(9000, 50)], [Some(8), Some(9), Some(10), None]);
     }
 }

@@ -1,8 +1,8 @@
-//! The writes that are kept at this node, of all partitions, within what its service leaves for them.
+//! Keeps the replication logs of all partitions on this node within the memory that the service leaves for them.
 //!
-//! In: what the logs of its copies take, after each change. Out: who gives way. First what is kept for nodes that are away, longest
-//! kept first: a node that is gone for good must not cost the memory of those that live. Then owners are told that they are far
-//! ahead of their copies, and have writes wait for them.
+//! Log sizes are reported after each change. Under pressure, the logs retained for offline nodes are dropped first,
+//! oldest first, so that a node that never returns cannot take memory from live ones. Owners that are far ahead of
+//! their followers are also flagged, so that their writes wait. Start at `weigh`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -11,22 +11,23 @@ use super::led::{Kept, Led};
 use crate::service::Service;
 use crate::types::{PartitionId, Time};
 
-/// Owners are far ahead where copies lack more than this part of what may be kept: those keep it as well.
+/// Owners are far ahead once followers lack more than 1/N of the memory budget, since the followers must store those
+/// writes too.
 const AHEAD_PART: usize = 2;
 
 struct Held {
     led: Weak<Led>,
-    /// The first of those waited for is given up then: what was kept for longest ends first.
+    /// When the first awaited node is given up. The oldest retention has the earliest deadline.
     until: Time,
     bytes: usize,
 }
 
-/// Bytes of each partition, and their sum: this is looked at each turn of each partition.
+/// Per-partition sizes with running totals, because the totals are read on every turn of every partition.
 #[derive(Default)]
 struct All {
     absent: BTreeMap<PartitionId, Held>,
     absent_bytes: usize,
-    /// With what of it copies lack.
+    /// Log bytes per partition, and how many of them followers lack.
     logs: BTreeMap<PartitionId, (usize, usize)>,
     logs_bytes: usize,
     lacking_bytes: usize,
@@ -46,32 +47,32 @@ impl All {
         Some(held)
     }
 
-    /// What a partition's log takes, that for absent nodes included, and what of it copies lack.
+    /// Records a partition's total log size, including the part for offline nodes, and how much of it followers lack.
     fn log(&mut self, partition: PartitionId, bytes: usize, lacking_bytes: usize) {
         let before = self.logs.insert(partition, (bytes, lacking_bytes)).unwrap_or_default();
         self.logs_bytes = self.logs_bytes + bytes - before.0;
         self.lacking_bytes = self.lacking_bytes + lacking_bytes - before.1;
     }
 
-    /// What is kept for those that live.
+    /// Log bytes retained for live nodes.
     fn living_bytes(&self) -> usize {
         self.logs_bytes.saturating_sub(self.absent_bytes)
     }
 }
 
-/// See the [module](self).
+/// The node-wide memory budget for replication logs. See the [module](self).
 pub(super) struct Absent {
     max_bytes: usize,
     held: Mutex<All>,
 }
 
 impl Absent {
-    /// For absent nodes at most so much is kept, whatever the service leaves.
+    /// `max_bytes` caps the log retained for offline nodes, however much memory the service leaves.
     pub(super) fn new(max_bytes: usize) -> Self {
         Self { max_bytes, held: Mutex::default() }
     }
 
-    /// The log of a partition that is led here may have changed.
+    /// Updates the log size of an owned partition and enforces the budget.
     pub(super) fn weigh(&self, led: &Arc<Led>, service: &dyn Service) {
         let Kept { log_bytes, lacking_bytes, absent } = led.kept();
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,12 +107,12 @@ impl Absent {
         }
     }
 
-    /// What a copy takes that is kept here for another owner, beside what the service holds.
+    /// Records the memory that a follower replica uses in addition to the service's data.
     pub(super) fn follows(&self, partition: PartitionId, bytes: usize) {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).log(partition, bytes, 0);
     }
 
-    /// A partition is led here no more.
+    /// Removes a partition that this node no longer owns.
     pub(super) fn end(&self, partition: PartitionId) {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         held.remove(partition);
@@ -137,7 +138,7 @@ mod tests {
     const WRITE_BYTES: usize = 10_000;
     const ALL_BYTES: usize = WRITES as usize * WRITE_BYTES;
 
-    /// Leaves so much to the ring.
+    /// A service that leaves this many bytes to the ring.
     struct Leaves(u64);
 
     #[async_trait::async_trait]
@@ -159,7 +160,7 @@ mod tests {
         }
     }
 
-    /// An owner of a megabyte that its former owner, who may come back, has missed.
+    /// A leader with a megabyte of writes that its former owner, which may return, has missed.
     fn led(partition: u16, begun_ms: u64) -> Arc<Led> {
         let epoch = Epoch::new(2);
         let bounds = Bounds {
@@ -202,11 +203,11 @@ mod tests {
         assert!(kept(&older) && kept(&newer));
         absent.weigh(&newer, &Leaves(ALL_BYTES as u64 * 3 / 2));
         assert!(!kept(&older) && kept(&newer));
-        // Another node's copy takes it all.
+        // A follower replica uses up the budget.
         absent.follows(PartitionId::new(3), ALL_BYTES);
         absent.weigh(&newer, &Leaves(ALL_BYTES as u64 * 3 / 2));
         assert!(!kept(&newer) && !newer.is_far_ahead());
-        // Now there is a member that lacks all of it.
+        // Add a live member that lacks the whole log.
         let behind = led(4, 0);
         let node =
             NodeId { node: NodeName::new("behind").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };

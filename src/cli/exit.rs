@@ -1,4 +1,4 @@
-//! How the program ends: exit codes that scripts can use, and one line for people.
+//! Exit codes, and the conversion of errors into an exit code and a one-line message.
 
 use std::fmt;
 
@@ -8,67 +8,67 @@ use crate::connect::ConnectError;
 use crate::coord::StoreError;
 use crate::node::{MetaError, NodeError, StartError};
 
-/// The program's exit codes; docs/reference/cli.md lists them with what to do.
+/// The program's exit codes. docs/reference/cli.md lists them with remedies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Code {
-    /// Ended as asked.
+    /// Success.
     Ok = 0,
-    /// Something unforeseen.
+    /// Unexpected internal error.
     Internal = 1,
-    /// A flag, variable or file is wrong.
+    /// Invalid flag, environment variable or file.
     Usage = 2,
-    /// No usable NATS: absent, without JetStream, too old, TLS.
+    /// NATS is unusable: unreachable, without JetStream, too old, or TLS failed.
     Nats = 3,
-    /// NATS refused the credentials.
+    /// NATS rejected the credentials.
     Credentials = 4,
     /// The HTTP address cannot be bound.
     Http = 5,
-    /// A live node holds the name.
+    /// A live node already uses the name.
     NameLive = 6,
-    /// The ring was created with other values.
+    /// The ring was created with different settings, or its metadata is unreadable.
     RingDisagrees = 7,
     /// The drain did not finish.
     DrainIncomplete = 8,
-    /// The node left by itself: a hook hung, or a task kept failing.
+    /// The node left the ring because a hook hung or a task kept failing.
     GaveUp = 9,
     /// There is no such key, node or partition.
     NotFound = 10,
-    /// A node cannot be stopped now without harm.
+    /// The node cannot be stopped safely now, or the ring is not healthy.
     NotSafe = 11,
-    /// No node of the ring answers there, or there is no such ring.
+    /// The ring does not exist, or none of its nodes responds.
     NoRing = 12,
-    /// Refused for now, or a condition did not hold; surely not done: worth another try.
+    /// Temporarily rejected, or a condition failed. The operation was not executed and can be retried.
     TryAgain = 13,
-    /// No answer in time: it may have been done.
+    /// Timed out. The operation may have been executed.
     Unknown = 14,
-    /// A signal ended it before it was done.
+    /// Interrupted by a signal.
     Interrupted = 130,
 }
 
-/// Why the program ends other than as asked.
+/// An error that ends the program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// For scripts.
+    /// The exit code.
     pub code: Code,
-    /// For people: what happened, and what to do about it.
+    /// Human-readable description of the problem and its remedy.
     pub message: String,
 }
 
 impl Failure {
-    /// A failure with this code and line.
+    /// Creates a failure with this code and message.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 
-    /// Something that should not happen.
+    /// Creates a `Code::Internal` failure for an unexpected error.
     pub fn internal(what: &str, error: impl fmt::Display) -> Self {
         Self::new(Code::Internal, format!("{what}: {error}; see the log for details"))
     }
 }
 
 impl fmt::Display for Failure {
-    /// One line whatever went into it.
+    /// Always writes one line, even if the message has several.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "nats-ring: {}", self.message.lines().map(str::trim).collect::<Vec<_>>().join(" "))
     }

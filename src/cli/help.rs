@@ -11,7 +11,7 @@ pub(super) const RING: &str = "Ring options";
 pub(super) const MEMORY: &str = "Memory options";
 pub(super) const PERSISTENCE: &str = "Persistence options";
 pub(super) const OBSERVABILITY: &str = "Observability options";
-/// The heading of flags that name none.
+/// Heading for flags that do not specify one.
 const GENERAL: &str = "Options";
 const FLAG_GROUPS: [&str; 7] = [GENERAL, NATS, HTTP, RING, MEMORY, PERSISTENCE, OBSERVABILITY];
 

@@ -1,4 +1,4 @@
-//! Asking nodes over HTTP, as `curl` would: connections are kept, every request has a deadline.
+//! A minimal HTTP client for requests to nodes, with connection reuse and a timeout on every request.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 
-/// No answer that is asked for here comes near it.
+/// Far larger than any expected response.
 const ANSWER_MAX_BYTES: usize = 4 << 20;
 
-/// The client. Cheap to clone.
+/// HTTP client. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(in crate::cli) struct Http {
     client: Client<HttpConnector, Full<Bytes>>,
@@ -21,7 +21,6 @@ pub(in crate::cli) struct Http {
     headers: Vec<(&'static str, String)>,
 }
 
-/// Status and body.
 #[derive(Debug)]
 pub(in crate::cli) struct Answer {
     pub(in crate::cli) status: u16,
@@ -29,14 +28,14 @@ pub(in crate::cli) struct Answer {
 }
 
 impl Http {
-    /// Each request, its connection included, takes at most `limit`.
+    /// `limit` bounds each request, including connection setup.
     pub(in crate::cli) fn new(limit: Duration) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         Self { client: Client::builder(TokioExecutor::new()).build(connector), limit, headers: Vec::new() }
     }
 
-    /// The same, with this header in every request.
+    /// Adds a header to every request.
     pub(in crate::cli) fn with_header(mut self, name: &'static str, value: String) -> Self {
         self.headers.push((name, value));
         self

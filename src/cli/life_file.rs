@@ -1,5 +1,7 @@
-//! The file in which a node says which life it is in, for supervisors. The node holds its lock for as long as it lives: who gets the lock
-//! knows that the process has ended, and of which life it was the process.
+//! The `--life-file`, which records a node's current incarnation for external supervisors.
+//!
+//! The node holds the file's lock until its process exits. Acquiring the lock therefore proves that the recorded
+//! incarnation is dead.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -11,18 +13,18 @@ use serde::{Deserialize, Serialize};
 use super::exit::{Code, Failure};
 use crate::types::{NodeId, RingName};
 
-/// A node that nobody watches any more drains for ten seconds at most.
+/// The total wait (12 s) exceeds the 10 s for which a node drains after its parent exits.
 const TRIES: u32 = 120;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What stands in it while the node has a lease.
+/// Contents of the file while the node holds a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WrittenLife {
     pub(super) ring: RingName,
     pub(super) node: NodeId,
 }
 
-/// The file, locked.
+/// The open file, exclusively locked.
 pub(super) struct LifeFile(File);
 
 fn fail(path: &Path, what: impl std::fmt::Display) -> Failure {
@@ -30,11 +32,11 @@ fn fail(path: &Path, what: impl std::fmt::Display) -> Failure {
 }
 
 impl LifeFile {
-    /// That of this process; made where there is none. One that was killed without its parent, or the other way round, may still be on its
-    /// way out.
+    /// Creates and locks the file for this process. Waits for the lock, because a previous node may still be exiting if
+    /// only it or only its parent was killed.
     ///
     /// # Errors
-    /// Where it cannot be written, or is that of another node that lives.
+    /// Fails if the file cannot be opened for writing, or another running node keeps it locked.
     pub(super) async fn own(path: &Path) -> Result<Self, Failure> {
         for _ in 0..TRIES {
             if let Some(own) = Self::locked(path, true)? {
@@ -47,10 +49,10 @@ impl LifeFile {
         Err(Failure::new(Code::NameLive, message))
     }
 
-    /// That of a process that has ended; `None` while it lives.
+    /// Locks the file of an exited node. Returns `None` if the node is still running.
     ///
     /// # Errors
-    /// Where there is no such file.
+    /// Fails if the file does not exist or cannot be opened.
     pub(super) fn left(path: &Path) -> Result<Option<Self>, Failure> {
         Self::locked(path, false)
     }
@@ -65,7 +67,7 @@ impl LifeFile {
         }
     }
 
-    /// Nothing once it has left.
+    /// Records the incarnation. `None` empties the file, meaning that the node has left the ring.
     pub(super) fn write(&mut self, life: Option<&WrittenLife>) -> std::io::Result<()> {
         let text = life.map(serde_json::to_string).transpose()?.unwrap_or_default();
         self.0.rewind()?;
@@ -73,7 +75,7 @@ impl LifeFile {
         self.0.write_all(text.as_bytes())
     }
 
-    /// The life that it was in; `None` where it had left.
+    /// Returns the recorded incarnation, or `None` if the node had left the ring.
     pub(super) fn read(&mut self) -> std::io::Result<Option<WrittenLife>> {
         let mut text = String::new();
         self.0.rewind()?;

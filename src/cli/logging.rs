@@ -1,4 +1,5 @@
-//! Log lines to stderr: what `RUST_LOG` asks for, else `info`; of the NATS client only what it names.
+//! Logging to stderr, filtered by `RUST_LOG` (default `info`). The NATS client's logs are reduced unless `RUST_LOG`
+//! names it.
 
 use std::io::{self, IsTerminal};
 
@@ -9,15 +10,16 @@ use crate::config::LogFormat;
 
 const VARIABLE: &str = "RUST_LOG";
 const DEFAULT_LEVEL: &str = "info";
-/// While a link is cut the client logs each attempt to connect, twenty times a second; the connection says in its own words
-/// when it is lost and when it is back. Who wants to see it all the same names this target in `RUST_LOG`.
+/// While disconnected, the NATS client logs every connection attempt, 20 times per second. `Connection` already logs
+/// disconnects and reconnects. Naming this target in `RUST_LOG` overrides the filter.
 const ATTEMPTS_FILTER: &str = "async_nats::connector=off";
-/// The client's other lines repeat what is said here, unless `RUST_LOG` names it.
+/// The NATS client's other messages duplicate this crate's. `RUST_LOG` can override this too.
 const CLIENT_FILTER: &str = "async_nats=warn";
-/// Levels that let less through than that.
+/// Levels stricter than `CLIENT_FILTER`, which then apply to the NATS client too.
 const QUIETER: [&str; 2] = ["off", "error"];
 
-/// Levels by the names that other programs have for them: unknown words are taken for parts of the program, and nothing is logged.
+/// Translates level names common in other programs, such as `warning`. `EnvFilter` would treat them as targets and log
+/// nothing.
 fn levels(wanted: &str) -> String {
     let known = |word: &str| {
         match word.trim().to_lowercase().as_str() {
@@ -37,18 +39,18 @@ fn levels(wanted: &str) -> String {
     wanted.split(',').map(one).collect::<Vec<_>>().join(",")
 }
 
-/// Starts logging where `RUST_LOG` asks for it: what a command has to say is its output and, after a failure, one line.
+/// Starts logging only if `RUST_LOG` is set. By default a client command prints only its output, or one error line.
 ///
 /// # Errors
-/// [`Failure`] where `RUST_LOG` cannot be read.
+/// Returns a [`Failure`] if `RUST_LOG` is invalid.
 pub(super) fn start_if_asked() -> Result<(), Failure> {
     if std::env::var_os(VARIABLE).is_some() { start(LogFormat::Text) } else { Ok(()) }
 }
 
-/// Starts logging; once per process.
+/// Starts logging. Call at most once per process.
 ///
 /// # Errors
-/// [`Failure`] where `RUST_LOG` cannot be read.
+/// Returns a [`Failure`] if `RUST_LOG` is invalid.
 pub(super) fn start(format: LogFormat) -> Result<(), Failure> {
     let wanted = std::env::var(VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let wanted = wanted.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), levels);
@@ -61,7 +63,7 @@ pub(super) fn start(format: LogFormat) -> Result<(), Failure> {
     })?;
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).with_ansi(colour);
-    // It would tell of a line that cannot be written on the same stream, and end the program where that fails.
+    // Otherwise a failed write would be reported on the same broken stream, ending the program.
     let lines = lines.log_internal_errors(false);
     let started = match format {
         LogFormat::Text => lines.try_init(),

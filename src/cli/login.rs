@@ -1,4 +1,4 @@
-//! From the settings about NATS to the options of a connection: here the files with secrets are read.
+//! Converts NATS settings into connection options, reading the NKey seed file if there is one.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,10 +10,9 @@ use crate::config::{NatsConfig, NatsLogin};
 use crate::connect::{ConnectOptions, Credentials, Tls};
 use crate::text_file;
 
-/// Shortest text that can be an nkey seed.
+/// Minimum length of an NKey seed.
 const SEED_CHARS_MIN: usize = 50;
 
-/// How to connect with these settings.
 pub(super) fn connect_options(nats: &NatsConfig, wait: Duration) -> Result<ConnectOptions, Failure> {
     let tls = Tls {
         required: false,
@@ -47,9 +46,9 @@ fn seed(file: &Path) -> Result<String, Failure> {
         let message = format!("cannot read NKey seed file '{}' ({error}): check --nats-nkey", file.display());
         Failure::new(Code::Usage, message)
     })?;
-    // Such files may carry comments and the lines that mark the seed's begin and end.
+    // The file may also contain comments and BEGIN/END marker lines.
     let line = text.lines().map(str::trim).find(|line| line.starts_with('S') && line.len() >= SEED_CHARS_MIN);
-    // Checked here: the client takes a broken one for a refusal by the server.
+    // Validate here, because the NATS client reports a malformed seed as a rejection by the server.
     line.filter(|seed| KeyPair::from_seed(seed).is_ok()).map(str::to_owned).ok_or_else(|| {
         Failure::new(Code::Usage, format!("file '{}' contains no valid NKey seed: check --nats-nkey", file.display()))
     })

@@ -1,15 +1,15 @@
-//! The memory of the node beside the limit of the container it runs in: what it is given where nobody says, and a word where the two do
-//! not fit. Beyond its limit a container is ended without one.
+//! Fits `--memory` to the container's memory limit: lowers the default, and warns if the setting is too high. A
+//! container that exceeds its limit is killed without warning.
 
 use crate::container::{limit_for, memory_limit, memory_within};
 
 const MIB: u64 = 1024 * 1024;
-/// What a node is given where nobody says, and the least it can be given.
+/// Default for `--memory`. `LEAST_MIB` is the minimum.
 const DEFAULT_MIB: u64 = 1024;
 const LEAST_MIB: u64 = 16;
 
-/// The setting of a node for which there is none: what fits the container, where that is less than the default; a near
-/// cache comes beside it.
+/// Returns a `--memory` value that fits the container alongside a near cache of `near_bytes`, or `None` if the default
+/// fits or there is no limit.
 pub(super) fn fitting(near_bytes: u64) -> Option<String> {
     fitting_within(memory_limit()?, near_bytes)
 }
@@ -19,7 +19,7 @@ fn fitting_within(limit_bytes: u64, near_bytes: u64) -> Option<String> {
     (fits_mib < DEFAULT_MIB).then(|| format!("{fits_mib}MiB"))
 }
 
-/// Says how memory and limit stand to each other, where there is a limit.
+/// Logs the memory setting and the container's limit, if there is one. Warns if the setting does not fit.
 pub(super) fn tell(memory_bytes: u64) {
     let Some(limit_bytes) = memory_limit() else { return };
     match misfit(memory_bytes, limit_bytes) {

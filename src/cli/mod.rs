@@ -1,9 +1,14 @@
-//! The program: its command line, the node it runs, and how it ends.
+//! The `nats-ring` program. Start at `run`.
 //!
-//! In: arguments, environment, signals. Out: log lines on stderr, an exit code, and after a failure one last line
-//! `nats-ring: <what happened>: <what to do>`. `args` and `nats_args` are the command line, `arguments` how it is
-//! meant, `renamed` its old flag names, `help` its help, `login` the way into NATS, `start` what a
-//! node is put together from, `serve` its life, `parent` and `life_file` how others hear of its death, `otlp` where its spans go, `exit` the codes; `commands` asks or changes a ring that runs, `dev` is a whole ring to play with.
+//! Logs go to stderr. On failure, the last line is `nats-ring: <problem>: <remedy>` and the exit code is one of those
+//! in `exit`.
+//!
+//! - Command line: `args` and `nats_args` define it, `arguments` normalises it, `renamed` handles old flag names, and
+//!   `help` renders the help.
+//! - Running a node: `login` builds the NATS credentials, `start` assembles the node, `serve` runs it, and `otlp`
+//!   exports its spans.
+//! - Crash reporting: `parent` and `life_file`.
+//! - Other commands: `commands` queries or changes a running ring, and `dev` runs a local ring.
 
 mod allocator;
 mod args;
@@ -42,14 +47,14 @@ pub use exit::{Code, Failure};
 use crate::config::{Added, Config};
 use args::{Cli, Command};
 
-/// Runs the program to its end.
+/// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let ended = match parse(&arguments) {
         Ok(cli) => match cli.into_command() {
             Command::Serve(args) => args.into_config().and_then(|(config, added)| run_node(&arguments, config, added)),
             Command::Client(command) => {
-                // It might be about another ring than the one that was meant.
+                // A misspelt variable could make the command act on the wrong ring.
                 for slip in arguments::slips(&Cli::command()) {
                     let _ = writeln!(io::stderr(), "nats-ring: {slip}");
                 }
@@ -61,7 +66,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(said) => usage(&said, &arguments).map(|()| ExitCode::SUCCESS),
     };
     ended.unwrap_or_else(|failure| {
-        // Nobody may be left to read it.
+        // stderr may be closed.
         let _ = writeln!(io::stderr(), "{failure}");
         ExitCode::from(failure.code as u8)
     })
@@ -93,22 +98,22 @@ fn run_node(arguments: &[OsString], config: Config, added: Added) -> Result<Exit
             added.otlp.as_deref().map(|url| otlp::Export::start(url, &config, runtime.handle())).transpose()?;
         runtime.block_on(serve::serve(config, added))
     };
-    // What still runs must not keep a process from ending that has nothing left to do.
+    // Do not let remaining tasks delay the exit.
     runtime.shutdown_background();
     ended.map(|()| ExitCode::SUCCESS)
 }
 
-/// Help and version are asked for; anything else is a mistake, told in one line.
+/// Prints the help or version if requested. Converts any other parse error into a one-line usage failure.
 fn usage(said: &Error, arguments: &[OsString]) -> Result<(), Failure> {
     if matches!(said.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         return match said.print() {
-            // Whoever reads may have gone (`| head`), which is no failure.
+            // A closed pipe (`| head`) is not an error.
             Err(error) if error.kind() != BrokenPipe => Err(Failure::internal("cannot print the help", error)),
             _ => Ok(()),
         };
     }
     let text = said.to_string();
-    // What follows are hints that read badly in one line.
+    // Drop clap's trailing hints, which read badly on one line.
     let ends = |line: &str| line.starts_with("Usage:") || line.starts_with("tip:");
     let lines = text.lines().map(str::trim).take_while(|line| !ends(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();

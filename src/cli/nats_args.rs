@@ -1,4 +1,4 @@
-//! Where NATS is and who asks: the flags that every command shares, and the connection that follows from them.
+//! NATS connection and credential flags, shared by all commands.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use super::login;
 use crate::config::{NatsConfig, Settings};
 use crate::connect::ConnectOptions;
 
-// Texts: they are checked where those of the file are, with the same messages. (No doc comment: clap would show it as what each command does.)
+// The values are strings, so that they are validated with the settings file's and give the same messages. Not a doc
+// comment, because clap would show it as each command's description.
 #[derive(Args, Clone, Default)]
 pub(super) struct NatsArgs {
     /// NATS server URLs, comma-separated [default: nats://localhost:4222]
@@ -54,7 +55,7 @@ pub(super) struct NatsArgs {
 }
 
 impl NatsArgs {
-    /// These flags as a layer of settings.
+    /// Converts the flags into a settings layer.
     pub(super) fn settings(self) -> Settings {
         Settings {
             nats: self.nats,
@@ -73,10 +74,10 @@ impl NatsArgs {
         }
     }
 
-    /// How a command that takes these flags alone connects, waiting for an absent server as long as `wait`.
+    /// Builds connection options from these flags alone. `wait` is how long to wait for an unreachable server.
     ///
     /// # Errors
-    /// [`Failure`] where a flag, the context, or a file that they name cannot be used.
+    /// Returns a [`Failure`] if a flag, the context or a referenced file is invalid.
     pub(super) fn connect_options(self, wait: Duration) -> Result<ConnectOptions, Failure> {
         login::connect_options(&NatsConfig::new(self.settings())?, wait)
     }

@@ -1,4 +1,5 @@
-//! Sends the node's spans to an OpenTelemetry collector: OTLP over HTTP, in batches, from a bounded queue that no request waits for.
+//! Exports the node's spans to an OpenTelemetry collector with OTLP over HTTP. Spans are batched from a bounded queue,
+//! so exporting never blocks a request.
 
 use std::time::Duration;
 
@@ -25,12 +26,12 @@ use crate::rpc::record_spans;
 use crate::types::{BootClock, Clock, Throttle};
 
 const EXPORT_LIMIT: Duration = Duration::from_secs(10);
-/// How long the last spans may keep the process from ending.
+/// Maximum time by which flushing the last spans can delay the exit.
 const FLUSH_LIMIT: Duration = Duration::from_secs(2);
 const ANSWER_MAX_BYTES: usize = 64 * 1024;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// Exports until it is dropped, which has to be outside of the runtime and before its end.
+/// Exports spans until dropped. Must be dropped outside the runtime, and before the runtime shuts down.
 pub(super) struct Export(SdkTracerProvider);
 
 impl Export {
@@ -52,7 +53,7 @@ impl Export {
 
 impl Drop for Export {
     fn drop(&mut self) {
-        // The client has told why it fails.
+        // `CollectorClient` has already logged any failure.
         let _ = self.0.shutdown_with_timeout(FLUSH_LIMIT);
     }
 }
@@ -61,7 +62,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// What is said later counts: OpenTelemetry's variables over what the node knows.
+/// Later attributes win, so the OpenTelemetry variables override the node's own values.
 fn resource(config: &Config) -> Resource {
     let own = [
         KeyValue::new("service.name", config.platform.to_string()),
@@ -75,7 +76,7 @@ fn resource(config: &Config) -> Resource {
         .build()
 }
 
-/// The exporter has a thread of its own, without a runtime: its requests run on the node's.
+/// The exporter's thread has no async runtime, so this client runs its requests on the node's.
 #[derive(Debug)]
 struct CollectorClient {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,

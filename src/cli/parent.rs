@@ -1,7 +1,8 @@
-//! The small process that runs a node and holds nothing. Once the node has died it says so in the node's lease: the others take over at once,
-//! and need not wait for the lease to run out.
+//! The supervising parent process (`--supervise`). It runs the node as a child and holds no data. If the node dies, the
+//! parent ends its lease, so that other nodes take over without waiting for expiry.
 //!
-//! The node's standard input is a socket to it: by that the node tells which life it is in, and hears when nobody watches it any more.
+//! The node's stdin is a socket to the parent. The node reports its current incarnation on it, and learns of the
+//! parent's exit when it closes. `run` is the parent's side; `Parent` is the node's.
 
 use std::ffi::OsString;
 use std::io;
@@ -29,24 +30,24 @@ use crate::coord::end_lease;
 use crate::coord::nats::NatsStore;
 use crate::types::{NodeId, RingName};
 
-/// Tells a process that it is the node, and has a parent.
+/// Set in the child's environment to mark it as the supervised node.
 const VARIABLE: &str = "NATS_RING_HAS_PARENT";
-/// How long the others may be told: after that the lease has run out by itself.
+/// Time allowed for ending the lease. After that, the default lease has expired anyway.
 const TELL_LIMIT: Duration = Duration::from_secs(3);
-/// How long a node that has ended may take to be read to its last word.
+/// Timeout for reading the remaining lines after the node has exited.
 const READ_LIMIT: Duration = Duration::from_millis(200);
-/// What shells and supervisors add to the number of a signal.
+/// By shell convention, a process killed by a signal exits with this plus the signal number.
 const BY_SIGNAL: i32 = 128;
 
-/// Whether this process is the node that a parent runs.
+/// Whether this process is a supervised child.
 pub(super) fn is_there() -> bool {
     std::env::var_os(VARIABLE).is_some()
 }
 
-/// Runs the node by these arguments, in a process of its own, to its end; ends as it does.
+/// Runs the node as a child process with the same arguments, forwards signals to it, and returns its exit code.
 ///
 /// # Errors
-/// Where it cannot be started.
+/// Fails if the child cannot be started.
 pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitCode, Failure> {
     let fail = |error: io::Error| Failure::internal("cannot run the node as a child process", error);
     let mut signals = Signals::listen()?;
@@ -55,7 +56,7 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
     let mut command = Command::new(std::env::current_exe().map_err(fail)?);
     command.args(arguments.iter().skip(1)).env(VARIABLE, "1").stdin(Stdio::from(OwnedFd::from(there)));
     let child = command.spawn().map_err(fail)?;
-    // It has the other end of the socket, which is to close with the node.
+    // `command` holds the child's end of the socket, which must close when the child exits.
     drop(command);
     let (status, life) = watch(child, UnixStream::from_std(here).map_err(fail)?, &mut signals).await.map_err(fail)?;
     if let Some(life) = life {
@@ -72,7 +73,7 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
 
 const UNTOLD: &str = "node process died; cannot notify other nodes, which will take over when its lease expires";
 
-/// Until the node has ended: how, and which life it was in, unless it had left.
+/// Waits for the node to exit. Returns its exit status and last incarnation, or no incarnation if it had left the ring.
 async fn watch(
     mut child: Child,
     from_node: UnixStream,
@@ -86,7 +87,7 @@ async fn watch(
             signal = signals.next() => {
                 let signal = if signal == "INT" { Signal::INT } else { Signal::TERM };
                 if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-                    // It may have ended in this moment.
+                    // The child may have just exited.
                     let _ = kill_process(pid, signal);
                 }
             }
@@ -119,21 +120,22 @@ pub(super) struct Parent {
 }
 
 impl Parent {
-    /// `None` for a node that nobody watches.
+    /// Returns `None` if the node is not supervised.
     pub(super) fn find() -> Option<Self> {
         let stream = StdStream::from(io::stdin().as_fd().try_clone_to_owned().ok().filter(|_| is_there())?);
-        // Whoever has the variable without the socket has no parent.
+        // If the variable is set but stdin is not a socket, there is no parent.
         stream.peer_addr().and_then(|_| stream.set_nonblocking(true)).ok()?;
         let (lives, hears) = UnixStream::from_std(stream).ok()?.into_split();
         Some(Self { hears, lives })
     }
 
-    /// What to tell it by, and what ends once it is gone.
+    /// Splits into a reporter and a future that completes when the parent exits. Without a parent, the future never
+    /// completes.
     pub(super) fn split(parent: Option<Self>) -> (Voice, impl Future<Output = ()>) {
         let (hears, lives) = parent.map(|parent| (parent.hears, parent.lives)).unzip();
         let gone = async move {
             match lives {
-                // It never says anything.
+                // The parent never writes, so the read returns only when the socket closes.
                 Some(mut lives) => _ = lives.read(&mut [0]).await,
                 None => std::future::pending().await,
             }
@@ -142,24 +144,25 @@ impl Parent {
     }
 }
 
-/// Tells the parent, if there is one, and supervisors by a file, if one is named.
+/// Reports the node's incarnation to the parent and to the `--life-file`, where these exist.
 pub(super) struct Voice {
     parent: Option<OwnedWriteHalf>,
-    /// Never closed before the process ends: that its lock is free proves that nothing of the node runs.
+    /// Leaked, so that it stays locked until the process exits. A free lock must prove that no part of the node is
+    /// running.
     file: Option<(&'static mut LifeFile, RingName)>,
 }
 
 impl Voice {
-    /// A file is written as well.
+    /// Also reports to `file` from now on.
     ///
     /// # Errors
-    /// Where it cannot be.
+    /// Fails if the file cannot be opened or locked.
     pub(super) async fn write_to(&mut self, file: &Path, ring: &RingName) -> Result<(), Failure> {
         self.file = Some((Box::leak(Box::new(LifeFile::own(file).await?)), ring.clone()));
         Ok(())
     }
 
-    /// The node is in this life now; in none once it has left.
+    /// Reports the current incarnation, or `None` once the node has left the ring.
     pub(super) async fn tell(&mut self, life: Option<&NodeId>) {
         if let Some((file, ring)) = &mut self.file {
             let life = life.map(|node| WrittenLife { ring: ring.clone(), node: node.clone() });
@@ -169,7 +172,7 @@ impl Voice {
         }
         if let Some(parent) = &mut self.parent {
             let line = serde_json::to_string(&life).unwrap_or_default() + "\n";
-            // Who is gone needs to know nothing.
+            // The parent may have exited.
             let _ = parent.write_all(line.as_bytes()).await;
         }
     }

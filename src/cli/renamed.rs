@@ -79,7 +79,7 @@ impl Renamed {
         Ok(from_flags.or(from_variables))
     }
 
-    /// The value given under either name, or under both alike.
+    /// Returns the value given under either name. Fails if both are given and differ.
     fn agreed(
         &self,
         new_name: &str,

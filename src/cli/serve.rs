@@ -1,4 +1,6 @@
-//! A node's life as a process: started, serving, asked to end, drained, gone.
+//! Lifecycle of a node process: startup, serving, draining and exit. Start at `serve`.
+//!
+//! HTTP starts before the node joins the ring, and stops only after it has left.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -30,24 +32,24 @@ use crate::node::Ring;
 use crate::ring::Event;
 use crate::service::Service;
 
-/// How long requests under way may take to end once the node has left.
+/// Time allowed for in-flight HTTP requests to finish after the node has left.
 const HTTP_STOP_LIMIT: Duration = Duration::from_secs(5);
 
-/// How long a node drains whose parent is gone: nobody would end it if it could not.
+/// Drain timeout after the parent has exited, because no supervisor is left to kill a stuck node.
 const UNWATCHED_LIMIT: Duration = Duration::from_secs(10);
 
-/// HTTP, which serves from the begin on: until the node is there, that it is not.
+/// The HTTP server. It listens from startup, and reports the node as unavailable until `app` is set.
 struct Door {
     serving: JoinHandle<ServeEnd>,
     app: watch::Sender<Option<App>>,
-    /// Who has to show what.
+    /// Credentials required from clients.
     login: HttpLogin,
-    /// Whoever asks is to ask another node next time.
+    /// Cancelled when shutdown begins, to steer clients to other nodes.
     leaving: CancellationToken,
     stop: CancellationToken,
-    /// How long the node goes on as it is once it is asked to end.
+    /// How long to keep serving after a shutdown signal before draining (`--drain-delay`).
     delay: Duration,
-    /// What its fronts keep of other nodes' answers, and how old these may be.
+    /// Size in bytes and maximum staleness of the near cache.
     near_cache: Option<(u64, Duration)>,
 }
 
@@ -63,7 +65,7 @@ impl Door {
     }
 }
 
-/// Runs a node until it is asked to end, or ends by itself.
+/// Runs a node until it is stopped or leaves the ring by itself.
 pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     memory::tell(config.memory_bytes + added.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
@@ -91,11 +93,11 @@ pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
     let ended = live(started, door, address, (signals, &mut parent, unwatched)).await;
     let ended = ended.and_then(|()| match cache.writes_left_behind() {
         0 => Ok(()),
-        // With its copies the next process has them, too.
+        // The pending writes are persisted with the replicas, for the next process.
         _ if config.keep.is_some() => Ok(()),
         writes => Err(Failure::new(Code::DrainIncomplete, left_behind(writes))),
     });
-    // Who was cut short still has its lease.
+    // An interrupted node still holds its lease, which the parent must end.
     if !ended.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
         parent.tell(None).await;
     }
@@ -109,11 +111,11 @@ fn left_behind(writes: u64) -> String {
     )
 }
 
-/// Who can reach HTTP there, and do what.
+/// Warns if HTTP on this address is unreachable, unauthenticated or unencrypted.
 fn tell_of_reach(address: SocketAddr, added: &Added) {
     if address.ip().is_loopback() {
         if is_container() {
-            // A container's own loopback is nobody else's.
+            // A container's loopback interface is not reachable from outside.
             let port = address.port();
             tracing::warn!(%address, "HTTP is unreachable from outside this container: use --http 0.0.0.0:{port}");
         }
@@ -132,7 +134,8 @@ fn tell_of_reach(address: SocketAddr, added: &Added) {
     }
 }
 
-/// Bodies lie beside `--memory`, and are copied on their way: a small node takes fewer at once.
+/// Request bodies do not count towards `--memory` and are copied while being handled, so a small node buffers fewer
+/// bytes at once.
 fn request_limits(node: &Started) -> RequestLimits {
     let (usual, bound_bytes) =
         (RequestLimits::default(), node.cache.memory().map_or(u64::MAX, |memory| memory.bound_bytes));
@@ -150,7 +153,7 @@ fn http_tls(added: &Added) -> Result<Option<Arc<TlsFiles>>, Failure> {
     TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(wrong)
 }
 
-/// HTTP goes on while the node drains: requests are forwarded until it has left.
+/// Starts the background tasks and serves until the node has left. HTTP keeps forwarding requests during the drain.
 async fn live(
     node: Started,
     mut door: Door,
@@ -197,7 +200,7 @@ async fn live(
     ended
 }
 
-/// The parent hears of each life of the node; never ends.
+/// Reports each new incarnation to the parent. Never returns.
 async fn tell_lives(ring: &Ring, parent: &mut Voice) {
     let (mut events, mut told) = (ring.events(), None);
     loop {
@@ -212,7 +215,7 @@ async fn tell_lives(ring: &Ring, parent: &mut Voice) {
     }
 }
 
-/// Waits until the node has left, by a signal, by itself, or because nobody watches it any more.
+/// Waits until the node has left the ring. Starts a drain on a signal or when the parent exits.
 async fn until_ended(
     ring: &Ring,
     signals: &mut Signals,
@@ -256,7 +259,7 @@ async fn until_ended(
     }
 }
 
-/// Whoever asks a node that drains is to ask another one next time.
+/// Cancels `leaving` when the node starts to drain, whatever triggered the drain.
 async fn until_draining(mut events: Receiver<Arc<Event>>, leaving: CancellationToken) {
     loop {
         match events.recv().await {
@@ -273,7 +276,7 @@ fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> Failure {
     Failure::internal("the HTTP server stopped unexpectedly", format!("{reason}; {node}"))
 }
 
-/// The routes of a node that is there.
+/// Builds the HTTP application for a started node.
 fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> App {
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
     let client = match *near_cache {

@@ -1,5 +1,5 @@
-//! The signals that ask the program to end: INT (Ctrl-C), TERM, and HUP, which a terminal sends as it closes.
-#![allow(clippy::disallowed_methods)] // Time that decides nothing about the ring.
+//! Shutdown signals: SIGINT (Ctrl-C), SIGTERM, and SIGHUP, which a terminal sends when it closes.
+#![allow(clippy::disallowed_methods)] // Real time is fine here: it affects no ring decision.
 
 use std::time::Duration;
 
@@ -8,20 +8,21 @@ use tokio::time::Instant;
 
 use super::exit::Failure;
 
-/// What comes so soon after a signal is the same one: terminals and wrappers both pass it on.
+/// Signals this soon after the last are ignored as duplicates, because a terminal and a wrapper process may both
+/// deliver the same one.
 const SAME_WITHIN: Duration = Duration::from_secs(1);
 
-/// All of them, as one stream.
+/// All shutdown signals, as one stream.
 pub(super) struct Signals {
     last: Option<Instant>,
     interrupt: Signal,
     terminate: Signal,
-    /// `None` where whoever started the program has it ignored, as `nohup` does.
+    /// `None` if the process was started with SIGHUP ignored, as by `nohup`.
     hang_up: Option<Signal>,
 }
 
 impl Signals {
-    /// From now on they end nothing by themselves.
+    /// Installs the handlers. From then on, these signals no longer terminate the process.
     pub(super) fn listen() -> Result<Self, Failure> {
         let open = |kind| signal(kind).map_err(|error| Failure::internal("cannot install signal handlers", error));
         let hang_up = if ignores_hang_up() { None } else { Some(open(SignalKind::hangup())?) };
@@ -29,7 +30,7 @@ impl Signals {
         Ok(Self { last: None, interrupt, terminate, hang_up })
     }
 
-    /// Waits for the next one; says its name.
+    /// Waits for the next signal and returns its name.
     pub(super) async fn next(&mut self) -> &'static str {
         loop {
             let name = tokio::select! {
@@ -53,14 +54,14 @@ async fn next(signal: &mut Option<Signal>) -> Option<()> {
     }
 }
 
-/// Whether this process was started with HUP ignored. Where the system does not tell, nobody
-/// listens: it ends the program by itself, as ever.
+/// Whether this process was started with SIGHUP ignored. Returns true if that cannot be determined, so that no handler
+/// is installed and the inherited behaviour stays.
 fn ignores_hang_up() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     is_ignored(&status, 1).unwrap_or(true)
 }
 
-/// The line `SigIgn` of a process's status has a bit for each signal that it ignores, from the first.
+/// Parses the `SigIgn` mask in `/proc/self/status`, in which bit `n - 1` stands for signal `n`.
 fn is_ignored(status: &str, signal: u32) -> Option<bool> {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     let mask = u64::from_str_radix(mask.trim(), 16).ok()?;

@@ -1,5 +1,5 @@
-//! From settings to a running node: connections, store, cache, ring.
-#![allow(clippy::disallowed_methods)] // Time that decides nothing about the ring.
+//! Assembles a running node from its configuration: NATS connections, backing stores, cache and ring.
+#![allow(clippy::disallowed_methods)] // Real time is fine here: it affects no ring decision.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,15 +21,15 @@ use crate::node::{Copying, CreatedWith, NodeBuilder, Returning, Ring};
 use crate::ring::Timing;
 use crate::types::BootClock;
 
-/// How long a port that is taken is waited for.
+/// How long to wait for a port that is in use.
 const PORT_WAIT: Duration = Duration::from_secs(3);
 const PORT_PAUSE: Duration = Duration::from_millis(50);
-/// State on its way here may take at least this much.
+/// Minimum budget for staging incoming partition transfers.
 const STAGING_BYTES_MIN: u64 = 32 * 1024 * 1024;
-/// The part of the memory given that is left to the process: to requests, and to the heap's holes.
+/// Divisor for the share of `--memory` (1/16) that is reserved for requests and heap fragmentation.
 const PROCESS_PART: u64 = 16;
 
-/// What runs once the node has been started.
+/// Components of a started node.
 pub(super) struct Started {
     pub(super) ring: Ring,
     pub(super) cache: Arc<CacheService>,
@@ -38,12 +38,12 @@ pub(super) struct Started {
     pub(super) stores: Vec<StoreConfig>,
 }
 
-/// Binds the HTTP address: before anything else, so that a node nobody can reach never joins.
+/// Binds the HTTP address. Call this first, so that an unreachable node never joins the ring.
 pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     let deadline = Instant::now() + PORT_WAIT;
     let bound = loop {
         match http::bind(address).await {
-            // A process that was killed a moment ago may still have it.
+            // A process that was just killed may still hold the port.
             Err(BindError::Taken { .. }) if Instant::now() < deadline => sleep(PORT_PAUSE).await,
             bound => break bound,
         }
@@ -54,7 +54,7 @@ pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     })
 }
 
-/// Connects, opens the ring's bucket and starts the node; `address` is where its HTTP listens.
+/// Connects to NATS, opens the ring's bucket and starts the node. `address` is the bound HTTP address.
 pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) -> Result<Started, Failure> {
     let metrics = Arc::new(Metrics::new(&CacheService::commands()));
     let timing = Timing::for_lease(config.lease);
@@ -102,7 +102,8 @@ pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) ->
     Ok(Started { ring, cache, metrics, stores: added.stores })
 }
 
-/// Only who owns without copies is sent state before it owns: what it would keep for them is free for that.
+/// State is staged before a handoff only when there are no replicas, so the memory that replicas would use is available
+/// for staging.
 fn staging_bytes(memory_bytes: u64) -> usize {
     usize::try_from((memory_bytes / 8).max(STAGING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

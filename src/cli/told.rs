@@ -1,4 +1,4 @@
-//! What nodes say of themselves, in words: copies under way, what suspended nodes do, what partitions wait for. Pure.
+//! Formats node status reports as text: replica syncs, suspended nodes and waiting partitions. Does no I/O.
 
 use bytesize::ByteSize;
 
@@ -6,13 +6,13 @@ use crate::admin::{SuspendedNode, Told};
 use crate::rpc::status::{CopiesUnderWay, CopyStatus, LearnerStatus, Suspended, Waiting, Waits, WaitsFor};
 use crate::types::NodeName;
 
-/// So many partitions are named in one line.
+/// Maximum number of partitions listed on one line.
 const PARTITIONS_NAMED: usize = 8;
 
-/// What partitions have in common that share a line: what they wait for, and whom they lost.
+/// Waiting partitions share a line if they wait for the same thing and lost the same nodes.
 type Same<'a> = (WaitsFor, Vec<&'a NodeName>);
 
-/// `1.2 MB of 4.5 MB, 900.0 kB/s, 4 s left`, as far as it is known.
+/// Formats a sync's progress, omitting unknown parts: `1.2 MB of 4.5 MB, 900.0 kB/s, 4 s left`.
 pub(super) fn progress(learner: &LearnerStatus) -> String {
     let LearnerStatus { copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *learner;
     match total_bytes {
@@ -33,11 +33,11 @@ fn far(copied: u64, total: Option<u64>, per_second: Option<u64>, remaining_secon
     text
 }
 
-/// `14 in progress: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`; nothing where there are none.
+/// Summarises all syncs: `14 in progress: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`. Returns `None` if there are none.
 pub(super) fn copies_together(copies: &CopiesUnderWay) -> Option<String> {
     let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *copies;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
-    // How large the others are is not known yet.
+    // The size of a sync is unknown until it starts.
     let of =
         if copies.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
     let far = || format!(": {}{of}", far(copied_bytes, Some(total_bytes), rate, remaining_seconds));
@@ -49,7 +49,7 @@ pub(super) fn copy_line(CopyStatus { partition, from, learner }: &CopyStatus) ->
     format!("{partition}: {from} -> {}  {}", learner.node, progress(learner))
 }
 
-/// The first of these copies, one line each, and how many more there are.
+/// One line each for the first `listed_max` syncs, then a count of the rest.
 pub(super) fn copy_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
     let listed = copies.listed.iter().take(listed_max).map(copy_line);
     let more = copies.learners.saturating_sub(copies.listed.len().min(listed_max));
@@ -64,7 +64,7 @@ pub(super) fn while_suspended(suspended: Suspended) -> String {
     }
 }
 
-/// Who is suspended, and what they do.
+/// Lists the suspended nodes and whether each is serving.
 pub(super) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String> {
     let of = |one: &SuspendedNode| format!("{} ({})", one.node, while_suspended(one.suspended));
     (!nodes.is_empty()).then(|| nodes.iter().map(of).collect::<Vec<_>>().join(", "))
@@ -80,7 +80,7 @@ pub(super) fn waits(waits: &Waits) -> String {
     format!("all replicas lost ({lost}); {until}; {}", waits.hint)
 }
 
-/// The first of the partitions that wait, those that wait for the same together, and how many more there are.
+/// One line per group of waiting partitions, then a count of those not listed.
 pub(super) fn waiting_lines(told: &Told) -> Vec<String> {
     let mut groups: Vec<(Same<'_>, Vec<&Waiting>)> = Vec::new();
     for one in &told.waiting {
@@ -93,7 +93,7 @@ pub(super) fn waiting_lines(told: &Told) -> Vec<String> {
         }
     }
     let line = |(_, members): &(_, Vec<&Waiting>)| {
-        // Those of one owner begin to wait at one time, those of the same set within moments: the longest is told.
+        // Partitions in a group started waiting at almost the same time, so show only the longest remaining wait.
         let remaining = |one: &Waiting| one.waits.remaining_seconds.unwrap_or_default();
         let longest = members.iter().max_by(|a, b| remaining(a).total_cmp(&remaining(b)));
         let text = longest.map(|one| self::waits(&one.waits)).unwrap_or_default();
@@ -107,7 +107,7 @@ pub(super) fn waiting_lines(told: &Told) -> Vec<String> {
     groups.iter().map(line).chain((more > 0).then(|| format!("and {more} more partitions"))).collect()
 }
 
-/// Names, between commas.
+/// Joins names with commas.
 pub(super) fn names(names: &[NodeName]) -> String {
     names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
@@ -116,7 +116,7 @@ fn bytes(count: u64) -> String {
     ByteSize::b(count).display().si().to_string()
 }
 
-/// Tenths where they matter.
+/// Formats seconds, with one decimal below 10 s.
 pub(super) fn span(seconds: f64) -> String {
     if seconds < 10.0 { format!("{seconds:.1} s") } else { format!("{seconds:.0} s") }
 }

@@ -1,7 +1,8 @@
-//! Keeps a client's routes true for as long as it lives: over watches that end, a store that was reset, and a ring that
-//! came back with another shape.
+//! Keeps a client's [`Router`] up to date from the ring's claims.
 //!
-//! In: what the store says. Out: a [`Router`] that calls go through.
+//! Following continues after a watch ends, after metadata loss, and after the ring is recreated with a different
+//! partition count or key hash. Within one generation, a claim never replaces a newer revision. Start at
+//! `Routing::keep_following`.
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -16,21 +17,21 @@ use crate::coord::{Followed, Follower, Key, Meta, Record, Revision, StoreIdentit
 use crate::rpc::{RouteTable, Router, RouterParts};
 use crate::types::{Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
 
-/// Pauses between two looks at a ring that cannot be followed.
+/// Initial backoff between attempts to read the ring's metadata. It doubles up to `LAST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(2);
 
 type Owner = Option<(NodeId, Epoch)>;
 
-/// What calls and the following task share.
+/// State shared between calls and the background task.
 pub(super) struct Routing {
     parts: ClientParts,
     router: RwLock<Shaped>,
-    /// Whether the owners were read at least once.
+    /// Whether the owners have been loaded at least once.
     seen: watch::Sender<bool>,
 }
 
-/// A router, and the shape of the ring that it was made for.
+/// A router, with the partition count and key hash that it was built for.
 #[derive(Clone)]
 struct Shaped {
     partitions: PartitionCount,
@@ -38,22 +39,22 @@ struct Shaped {
     router: Arc<Router>,
 }
 
-/// A ring that can be followed.
+/// The ring's metadata and the identity of the store that holds it.
 pub(super) struct Found {
     pub(super) meta: Meta,
     pub(super) identity: StoreIdentity,
 }
 
-/// Why following ended: there is more to read than changes.
+/// Reason why the ring's metadata must be read again.
 enum Ended {
     Reset(String),
     Meta(Box<Meta>),
 }
 
-/// Who has copies of each partition.
+/// Nodes with an in-sync replica of each partition.
 type Replicas = Arc<RwLock<HashMap<PartitionId, Vec<NodeId>>>>;
 
-/// What was seen of each claim, so that nothing older counts.
+/// Latest revision seen of each claim, used to discard stale updates.
 #[derive(Default)]
 struct Claims {
     replicas: Replicas,
@@ -62,8 +63,8 @@ struct Claims {
 }
 
 impl Claims {
-    /// The routes that a snapshot changes. The first one says of every partition who owns it; in a later one absence
-    /// proves nothing.
+    /// Returns the route changes for a snapshot. In the first snapshot, a missing claim means that the partition has no
+    /// owner. A later one may come from a lagging server, so missing claims are ignored.
     fn snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, Owner)> {
         let mut changes: Vec<(PartitionId, Owner)> = Vec::new();
         if !std::mem::replace(&mut self.snapshot_seen, true) {
@@ -99,13 +100,13 @@ impl Routing {
         self.router.read().unwrap_or_else(PoisonError::into_inner).partitions
     }
 
-    /// Returns once the owners were read.
+    /// Waits until the owners have been loaded.
     pub(super) async fn until_seen(&self) {
-        // The sender lives as long as this.
+        // Cannot fail: `self` owns the sender.
         let _ = self.seen.subscribe().wait_for(|seen| *seen).await;
     }
 
-    /// Follows until it is dropped, a panic in it included: nobody else would begin anew.
+    /// Follows the ring until the future is dropped. Catches panics, because nothing else would restart this task.
     pub(super) async fn keep_following(self: Arc<Self>, first: Found) {
         let ring = &self.parts.ring;
         let mut found = first;
@@ -132,7 +133,7 @@ impl Routing {
         }
     }
 
-    /// The ring as it is now, for as long as it takes it to be there again.
+    /// Retries with backoff until the ring's metadata can be read.
     async fn find_again(&self, pause: &mut Duration) -> Found {
         loop {
             tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
@@ -148,7 +149,7 @@ impl Routing {
         }
     }
 
-    /// Another number of partitions, or another hash, needs another router; calls under way end with the old one.
+    /// Replaces the router if the partition count or key hash changed. In-flight calls finish on the old router.
     fn adopt(&self, meta: &Meta) {
         let mut current = self.router.write().unwrap_or_else(PoisonError::into_inner);
         if (current.partitions, current.key_hash) != (meta.partitions, meta.key_hash) {
@@ -156,7 +157,7 @@ impl Routing {
         }
     }
 
-    /// Follows one life of the ring.
+    /// Applies claim updates until the store is reset or the ring's metadata changes.
     async fn follow(&self, found: &Found) -> Ended {
         let mut follower = Follower::new(Arc::clone(&self.parts.store), WatchScope::Routes, found.identity.clone())
             .with_chance(self.parts.chance.clone());
@@ -204,7 +205,7 @@ fn another_meta(updates: &[Update], known: &Meta) -> Option<Meta> {
 }
 
 impl ClientParts {
-    /// The ring as it is now; `None` where there is none.
+    /// Reads the ring's metadata. Returns `None` if the ring does not exist.
     pub(super) async fn find(&self) -> Result<Option<Found>, super::ClientError> {
         let unusable = |reason: String| super::ClientError::Store { ring: self.ring.clone(), reason };
         let identity = self.store.identity().await.map_err(|error| unusable(error.to_string()))?;
@@ -234,7 +235,7 @@ mod tests {
         changes.iter().map(|(partition, owner)| (partition.get(), epoch(owner))).collect()
     }
 
-    /// A watch that was opened again may begin at a server that lags behind what was seen before.
+    /// A reopened watch may be served by a server that lags behind the updates already seen.
     #[test]
     fn of_a_later_snapshot_only_what_is_newer_counts_and_absence_proves_nothing() {
         let two = PartitionCount::new(2).unwrap();

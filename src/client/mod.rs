@@ -1,6 +1,7 @@
-//! Routing without joining: a [`RingClient`] follows who owns what and calls owners directly, as nodes do among each other.
+//! Routing without joining the ring: a [`RingClient`] tracks partition ownership and calls owners directly, as nodes
+//! do.
 //!
-//! `ring_client` is the handle, `follow` the task behind it that keeps its routes true.
+//! `ring_client` is the public handle, and `follow` the background task that keeps its routes up to date.
 
 mod follow;
 mod ring_client;

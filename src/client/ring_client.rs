@@ -1,4 +1,4 @@
-//! The handle: opened on a ring that is there, called by key, closed or dropped.
+//! `RingClient`: connects to an existing ring and routes calls by key. It never writes to the ring's bucket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,42 +16,42 @@ use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, CallError, Caller, How, OneCall, Reply, Resend, Route, RoutedCall};
 use crate::types::{BootClock, Chance, Clock, NodeId, PartitionCount, PartitionId, ReadFrom, RingName};
 
-/// How long the owners may take to be read for the first time.
+/// Timeout for the initial load of the partition owners.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long its task may take to end.
+/// How long `close` waits for the background task.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why there is no client.
+/// Error from creating a client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// NATS is not there, refuses, or will not do.
+    /// NATS is unreachable, rejected the connection, or is unsuitable.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// No node has ever started this ring here.
+    /// No node has created this ring on this NATS deployment.
     #[error(
         "there is no ring '{ring}' on this NATS server (bucket '{bucket}' is missing or empty): start a node first, \
          or check the ring name"
     )]
     NoSuchRing {
-        /// The name that was asked for.
+        /// The requested ring name.
         ring: RingName,
-        /// Where a ring of that name would be.
+        /// The bucket that a ring of this name would use.
         bucket: String,
     },
-    /// The ring was made by a release that this one does not understand.
+    /// The ring's metadata was written by an incompatible version.
     #[error("ring '{ring}': {reason}")]
     Unreadable {
-        /// Which ring.
+        /// The ring's name.
         ring: RingName,
-        /// What cannot be read.
+        /// Why the metadata is unreadable.
         reason: String,
     },
-    /// The ring's bucket does not answer.
+    /// The ring's bucket could not be read.
     #[error("cannot read the bucket of ring '{ring}': {reason}; check JetStream with 'nats stream ls -a'")]
     Store {
-        /// Which ring.
+        /// The ring's name.
         ring: RingName,
-        /// What happened.
+        /// The underlying error.
         reason: String,
     },
 }
@@ -70,26 +70,27 @@ impl ClientError {
     }
 }
 
-/// What a client is made of: handed in by whoever starts it, so that tests hand in twins.
+/// A client's dependencies, injected so that tests can use in-memory fakes.
 #[derive(Clone)]
 pub struct ClientParts {
     /// Name of the ring.
     pub ring: RingName,
-    /// The ring's store; nothing is ever written to it.
+    /// The ring's metadata store. The client only reads it.
     pub store: Arc<dyn Store>,
     /// Core NATS.
     pub bus: Arc<dyn Bus>,
     /// For deadlines.
     pub clock: Arc<dyn Clock>,
-    /// Where jitter comes from.
+    /// Random number generator for jitter.
     pub chance: Chance,
 }
 
-/// Calls the owners of a ring's keys without being a node of it. Cheap to clone; its task ends with the last clone, or
-/// with [`RingClient::close`].
+/// Calls the owners of a ring's keys without joining the ring.
 ///
-/// It follows the ring's claims, so that a call goes to the key's owner in one hop, and goes on over lost connections,
-/// moved partitions and a ring that was started anew.
+/// The client watches the ring's claims, so a call reaches the owner in one hop. It keeps working across reconnects,
+/// partition moves and recreation of the ring.
+///
+/// Cheap to clone. The background task stops when the last clone is dropped, or on [`RingClient::close`].
 #[derive(Clone)]
 pub struct RingClient {
     inner: Arc<Inner>,
@@ -104,11 +105,12 @@ struct Inner {
 }
 
 impl RingClient {
-    /// A client of the ring of that name: on a connection of its own ([`crate::connect::ConnectOptions`]), or on
-    /// [`crate::connect::Connections`] that it shares with others of this process.
+    /// Connects to the named ring, either with a new connection ([`crate::connect::ConnectOptions`]) or over shared
+    /// [`crate::connect::Connections`].
     ///
     /// # Errors
-    /// [`ClientError::NoSuchRing`] where no node has started that ring: a client creates nothing.
+    /// Returns [`ClientError::NoSuchRing`] if no node has created the ring; a client never creates one. Also fails if
+    /// NATS or the ring's metadata is unusable.
     pub async fn connect(nats: impl Into<Nats>, ring: RingName) -> Result<Self, ClientError> {
         let connection = match nats.into() {
             Nats::Own(options) => Connection::open(&options).await?,
@@ -129,7 +131,7 @@ impl RingClient {
         .await
     }
 
-    /// A client made of these parts. On return it knows who owns what.
+    /// Creates a client from its dependencies. Returns once the partition owners are loaded.
     ///
     /// # Errors
     /// As [`RingClient::connect`].
@@ -167,7 +169,7 @@ impl RingClient {
         self.inner.routing.router().partition(key.as_ref())
     }
 
-    /// The owner of a key's partition, as far as is known here; `None` while there is none.
+    /// The last known owner of a key's partition, or `None` if it has no owner.
     pub fn node_for(&self, key: impl AsRef<[u8]>) -> Option<NodeId> {
         let router = self.inner.routing.router();
         router.table().route(router.partition(key.as_ref())).map(|route| route.owner)
@@ -190,7 +192,7 @@ impl RingClient {
         RoutedCall::new(self, key.as_ref(), operation, payload.into())
     }
 
-    /// How often this client has sent a request again because no answer came.
+    /// Number of times this client has retried a request that got no response.
     pub fn resends(&self) -> u64 {
         self.inner.routing.router().resends()
     }
@@ -199,7 +201,7 @@ impl RingClient {
         CallError::Unavailable { partition, waited: Duration::ZERO, reason: "this client was closed".to_owned() }
     }
 
-    /// Ends its task and waits for that. Calls made later are refused, those under way end as they would have.
+    /// Stops the background task and waits up to 2 s for it. Later calls fail; in-flight calls are not affected.
     pub async fn close(&self) {
         self.inner.stop.cancel();
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.inner.tasks.wait()).await;

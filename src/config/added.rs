@@ -1,4 +1,5 @@
-//! Settings that came after the first release: what programs write out as [`Settings`] and [`Config`] has no more fields since.
+//! Node settings that are not in [`Settings`] and [`Config`]. Callers construct those public structs with literals, so
+//! adding fields to them would be a breaking change.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,16 +10,16 @@ use super::{Config, ConfigError, parse};
 
 macro_rules! added {
     ($($field:ident $name:literal $what:literal),* $(,)?) => {
-        /// The same as texts.
+        /// The additional settings as unvalidated strings.
         #[derive(Clone, Default, PartialEq, Eq)]
         pub(crate) struct AddedSettings {
             $(#[doc = $what] pub(crate) $field: Option<String>,)*
-            /// The databases behind the cache; only files have them.
+            /// Backing databases. Only a settings file can define them.
             pub(crate) stores: Vec<StoreSettings>,
         }
 
         impl AddedSettings {
-            /// Those of a file, by the flags' names.
+            /// Keys in a settings file, which match the flag names.
             pub(crate) const NAMES: &[&str] = &[$($name),*];
 
             pub(crate) fn set(&mut self, name: &str, text: Option<String>) {
@@ -28,7 +29,7 @@ macro_rules! added {
                 }
             }
 
-            /// These, and those of `lower` where there is none here.
+            /// Merges two layers, taking values from `lower` only where `self` has none.
             pub(crate) fn or(self, mut lower: Self) -> Self {
                 lower.forget_other_logins(&self);
                 let stores = if self.stores.is_empty() { lower.stores } else { self.stores };
@@ -55,34 +56,34 @@ added! {
     otlp "otlp" "Where spans are sent.",
 }
 
-/// Checked.
+/// The additional settings, validated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Added {
-    /// How often copies are written down whole, and everything that changes at once; `None`: only as the node drains.
+    /// Snapshot interval, which also enables the write-ahead log. If `None`, replicas are saved only on drain.
     pub(crate) keep_every: Option<Duration>,
-    /// Whether a small process watches the node, to tell the others once it has died.
+    /// Whether a parent process supervises the node and reports its crash.
     pub(crate) watched: bool,
-    /// The file in which the node says which life it is in, if any.
+    /// File that records the node's current incarnation.
     pub(crate) life_file: Option<PathBuf>,
-    /// How long a node that is asked to end goes on as it is, but for `/ready`, so that load balancers leave it first.
+    /// On shutdown, how long to fail `/ready` but keep serving, so that load balancers can remove the node.
     pub(crate) drain_delay: Duration,
-    /// What whoever asks over HTTP has to show.
+    /// Credentials required from HTTP clients.
     pub(crate) http_login: HttpLogin,
-    /// Certificate and key of the node's HTTP, where it is encrypted.
+    /// Certificate and key files, if HTTP uses TLS.
     pub(crate) http_tls: Option<(PathBuf, PathBuf)>,
-    /// How many bytes of what was read over HTTP from other nodes are kept, and how old an answer may be; `None`: nothing is.
+    /// Size in bytes and maximum staleness of the near cache for HTTP reads. `None` disables it.
     pub(crate) near_cache: Option<(u64, Duration)>,
-    /// What is behind the cache.
+    /// Backing databases.
     pub(crate) stores: Vec<StoreConfig>,
-    /// What happens is written into a stream that keeps it so long; `None`: it is not.
+    /// Retention of the event journal. `None` disables the journal.
     pub(crate) journal: Option<Duration>,
-    /// In percent; `None`: it never is.
+    /// Utilisation above which the node is degraded. `None` disables the check.
     pub(crate) degraded_above_percent: Option<u8>,
     /// The URL that spans are posted to.
     pub(crate) otlp: Option<String>,
 }
 
-/// What whoever asks over HTTP has to show.
+/// Credentials required from HTTP clients.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) enum HttpLogin {
     #[default]
@@ -103,12 +104,12 @@ impl fmt::Debug for HttpLogin {
 }
 
 impl AddedSettings {
-    /// 0 for what cannot be read, which the check refuses.
+    /// Returns 0 if the value is unset or invalid. `check` reports invalid values.
     pub(crate) fn near_cache_bytes(&self) -> u64 {
         parse::optional("near-cache", self.near_cache.clone(), parse::near_cache).ok().flatten().unwrap_or(0)
     }
 
-    /// A way to log in over HTTP replaces the other one of a layer below.
+    /// An HTTP authentication method in `upper` replaces the other method in this layer.
     fn forget_other_logins(&mut self, upper: &Self) {
         if upper.http_token.is_some() {
             (self.http_user, self.http_password) = (None, None);
@@ -118,10 +119,10 @@ impl AddedSettings {
         }
     }
 
-    /// Checks them beside the others.
+    /// Validates the settings, including their dependencies on `config`.
     ///
     /// # Errors
-    /// [`ConfigError::Invalid`] where one cannot be used.
+    /// Returns [`ConfigError::Invalid`] for the first invalid setting.
     pub(crate) fn check(self, config: &Config) -> Result<Added, ConfigError> {
         let given = self.keep_every.clone().unwrap_or_default();
         let keep_every = parse::optional("keep-every", self.keep_every, parse::keep_every)?;
@@ -134,7 +135,7 @@ impl AddedSettings {
             Err(ConfigError::Invalid { field, given, limit })
         };
         let is_sendable = |text: &str| !text.is_empty() && text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
-        // Files and variables with a secret often end with a new line.
+        // Secrets from files and variables often end with a newline.
         let token = self.http_token.map(|token| token.trim().to_owned());
         let http_login = match (token, self.http_user, self.http_password) {
             (None, None, None) => HttpLogin::None,

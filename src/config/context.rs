@@ -1,9 +1,8 @@
-//! Contexts of the `nats` command line, read as the lowest layer of settings.
+//! Reads a `nats` CLI context as the lowest layer of [`Settings`].
 //!
-//! In: a context's name; `$XDG_CONFIG_HOME/nats/context/<name>.json`, or the same below `~/.config`. Out: [`Settings`],
-//! or what in it cannot be honoured: a context that is followed in part would end up at another server, or as somebody
-//! else. Which context the `nats` command line has selected is not looked at: what a node connects to is said where it
-//! is started.
+//! The file is `$XDG_CONFIG_HOME/nats/context/<name>.json`, or the same path under `~/.config`. A context with
+//! unsupported fields is rejected, because applying part of it could connect to the wrong server or as the wrong user.
+//! The CLI's selected context is ignored: a node's connection must be specified explicitly.
 
 use std::path::PathBuf;
 
@@ -12,7 +11,7 @@ use serde::Deserialize;
 use super::{ConfigError, Settings};
 use crate::text_file;
 
-/// What `nats context` writes. Fields that say nothing about the connection are left out.
+/// File format of `nats context`, without the fields that do not affect the connection.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct Context {
@@ -36,17 +35,17 @@ struct Context {
     windows_cert_store: String,
 }
 
-/// Begins of texts that name a secret kept elsewhere.
+/// Prefixes of references to externally stored secrets.
 const KEPT_ELSEWHERE: [&str; 3] = ["op://", "nsc://", "env://"];
 
-/// The settings that a context stands for.
+/// Reads the named context as a settings layer.
 pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
     let fail = |reason: String| ConfigError::Context { name: name.to_owned(), reason };
     let file = file(name).map_err(fail)?;
     let text = text_file::read(&file).map_err(|error| {
         fail(format!("{}: {error}; 'nats context ls' lists the available contexts", file.display()))
     })?;
-    // Its message has line and column; an excerpt might show a password.
+    // Report only the line and column, because an excerpt could contain a password.
     let context: Context =
         serde_json::from_str(&text).map_err(|error| fail(format!("{}: {}", file.display(), told(&error))))?;
     if let Some((field, instead)) = context.not_honoured() {
@@ -55,7 +54,7 @@ pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
     Ok(context.settings())
 }
 
-/// What is wrong with a file, without repeating what is in it.
+/// Describes a parse error without quoting the file.
 fn told(error: &serde_json::Error) -> String {
     let what = if error.is_data() { "a field has the wrong type" } else { "invalid JSON" };
     format!("{what} (line {}, column {})", error.line(), error.column())
@@ -72,7 +71,7 @@ fn file(name: &str) -> Result<PathBuf, String> {
 }
 
 impl Context {
-    /// The first field that is set and cannot be followed, and what to do.
+    /// Returns the first unsupported field that is set, and the suggested alternative.
     fn not_honoured(&self) -> Option<(&'static str, &'static str)> {
         let elsewhere = "put the secret in a file and use --nats-creds or --nats-nkey";
         let server = "use --nats to connect directly to a server in that JetStream domain or account";
@@ -94,7 +93,7 @@ impl Context {
         refused.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, instead)| (field, instead))
     }
 
-    /// Of several ways to log in the one that the `nats` command line takes.
+    /// If several authentication methods are set, picks the same one as the `nats` CLI.
     fn settings(self) -> Settings {
         let given = |text: String| Some(text).filter(|text| !text.is_empty());
         let mut settings = Settings {

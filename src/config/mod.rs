@@ -1,7 +1,7 @@
-//! Every setting of the program, checked.
+//! Validated configuration of the program.
 //!
-//! In: [`Settings`], the texts as people wrote them in flags, environment and file, merged by precedence. Out: a
-//! [`Config`] whose values are all within their limits, or a [`ConfigError`] naming field, value and limit.
+//! [`Settings`] holds the raw strings from flags, environment and file, merged by precedence. `Config::new` turns them
+//! into a [`Config`], or a [`ConfigError`] that names the field, the value and the accepted range.
 
 mod added;
 mod context;
@@ -23,10 +23,10 @@ pub(crate) use store::{Lookup, StoreConfig, StoreMode, Stores};
 
 use crate::types::{Consistency, Factor, KeyHash, NodeName, OnLoss, PartitionCount, RingName};
 
-/// How log lines look.
+/// Format of log lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
     /// One JSON object per line.
@@ -38,13 +38,13 @@ pub enum LogFormat {
 pub struct Config {
     /// This node's name.
     pub node: NodeName,
-    /// Where NATS is, and who this process says it is.
+    /// NATS servers, credentials and TLS settings.
     pub nats: NatsConfig,
-    /// Where HTTP listens; port 0 picks one.
+    /// HTTP listen address. Port 0 picks a free port.
     pub http: SocketAddr,
-    /// Partitions of the ring.
+    /// Number of partitions in the ring.
     pub partitions: PartitionCount,
-    /// How the ring maps keys to them.
+    /// Hash function that maps keys to partitions.
     pub key_hash: KeyHash,
     /// Name of the ring.
     pub platform: RingName,
@@ -52,31 +52,32 @@ pub struct Config {
     pub zone: Option<String>,
     /// Share of the partitions, relative to other nodes.
     pub weight: u32,
-    /// How long the others wait before they take over.
+    /// Lease duration: how long other nodes wait before taking over from this one.
     pub lease: Duration,
-    /// Bound on the cache's memory.
+    /// Memory limit of the cache.
     pub memory_bytes: u64,
-    /// Copies of each partition; the ring's, this is what it is created with.
+    /// Replicas per partition. A ring-wide setting, used when this node creates the ring.
     pub replicas: Option<Factor>,
-    /// What has to have a write before it is answered, likewise.
+    /// Default consistency level. Used when this node creates the ring.
     pub consistency: Option<Consistency>,
-    /// What becomes of a partition whose copies are all gone, likewise.
+    /// Policy for a partition that loses all replicas. Used when this node creates the ring.
     pub on_loss: Option<OnLoss>,
-    /// Copies of partitions that this node makes for others at once.
+    /// Maximum number of concurrent full syncs that this node sends.
     pub copy_parallel: usize,
-    /// Bytes a second of all of them together.
+    /// Combined rate limit of those full syncs.
     pub copy_bytes_per_second: u64,
-    /// How long a node that went away is reckoned with: what it misses is kept, and what it held. Zero: not at all.
+    /// How long an offline node's replica assignments, and the writes that it misses, are retained for its return. Zero
+    /// disables this.
     pub return_delay: Duration,
-    /// For so long nobody else gets this node's copies once it was evicted.
+    /// How long this node's replicas stay assigned to it after it is evicted.
     pub evicted_delay: Duration,
     /// `--data-dir`: where this node saves its replicas for the next start; `None` disables persistence.
     pub keep: Option<PathBuf>,
-    /// Copies of the ring's bucket; where not given, 3 on a JetStream cluster, else 1.
+    /// JetStream replicas of the ring's bucket. Defaults to 3 on a cluster, otherwise 1.
     pub kv_replicas: Option<usize>,
-    /// How long to wait for NATS at start.
+    /// How long to wait for NATS at startup.
     pub wait: Duration,
-    /// How log lines look.
+    /// Format of log lines.
     pub log_format: LogFormat,
 }
 
@@ -93,10 +94,10 @@ impl fmt::Debug for Config {
 }
 
 impl Config {
-    /// Checks every setting; what is not given has its default.
+    /// Validates the settings and applies defaults.
     ///
     /// # Errors
-    /// [`ConfigError`]: the first setting that cannot be used.
+    /// Returns a [`ConfigError`] for the first invalid setting.
     pub fn new(settings: Settings) -> Result<Self, ConfigError> {
         let nats = NatsConfig::new(settings.clone())?;
         Ok(Self {
@@ -141,13 +142,13 @@ fn invalid(field: &str, given: &str, limit: &str) -> String {
     }
 }
 
-/// Whether the values under the new name `setting` and under its old name mean the same.
+/// Whether the values given under a setting's new and old names are equivalent. `setting` is the new name.
 pub(crate) fn is_same_value(setting: &str, a: &str, b: &str) -> bool {
     let (a, b) = (a.trim(), b.trim());
     a == b || setting == "supervise" && parse::truth(a).is_ok_and(|a| parse::truth(b) == Ok(a))
 }
 
-/// Why the settings cannot be used: one line that names what to change.
+/// An invalid configuration. The message is one line that says what to change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A value is outside its limits.
@@ -156,31 +157,31 @@ pub enum ConfigError {
         /// Name of the setting: that of its flag and of its key in the file. Renamed settings keep their original
         /// names here: `keep`, `keep-every` and `watched`.
         field: &'static str,
-        /// The text that was refused.
+        /// The rejected value.
         given: String,
-        /// What is accepted.
+        /// Description of the accepted values.
         limit: String,
     },
-    /// More than one way to log in, or half of one.
+    /// Several authentication methods are set, or one is incomplete.
     #[error("invalid NATS credentials: {0}")]
     Credentials(&'static str),
-    /// The certificate without its key, or the key without its certificate.
+    /// Only one of the client certificate and its key is set.
     #[error("incomplete NATS TLS settings: set both nats-cert and nats-key")]
     HalfCertificate,
     /// The context of `--context` cannot be used.
     #[error("cannot use context '{}': {reason}", name.escape_debug())]
     Context {
-        /// Which context.
+        /// The context's name.
         name: String,
-        /// What is wrong with it.
+        /// Why the context is unusable.
         reason: String,
     },
     /// The file of `--config` cannot be used.
     #[error("cannot use config file '{}': {reason}", file.display())]
     File {
-        /// Which file.
+        /// The file's path.
         file: PathBuf,
-        /// What is wrong with it.
+        /// Why the file is unusable.
         reason: String,
     },
 }

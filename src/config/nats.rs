@@ -1,27 +1,27 @@
-//! The settings about NATS: servers, login, TLS. Every command of the program has them.
+//! NATS settings shared by all commands: servers, credentials and TLS.
 //!
-//! In: [`Settings`], merged; what they leave open comes from the context they name. Out: [`NatsConfig`], or a
-//! [`ConfigError`].
+//! [`NatsConfig`] is built from the merged [`Settings`]. Unset values come from the named `nats` CLI context, if any.
+//! Invalid values give a [`ConfigError`].
 
 use std::fmt;
 use std::path::PathBuf;
 
 use super::{ConfigError, Settings, context, parse};
 
-/// Where the program looks for NATS by default.
+/// Default NATS server URL.
 pub const DEFAULT_NATS: &str = "nats://localhost:4222";
 
-/// Who this process says it is, towards NATS.
+/// Credentials for NATS.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum NatsLogin {
-    /// Nobody in particular, or whom the servers' URLs name.
+    /// No credentials, other than any in the server URLs.
     #[default]
     None,
     /// User name and password.
     UserPassword {
-        /// The user.
+        /// The user name.
         user: String,
-        /// Its password.
+        /// The password.
         password: String,
     },
     /// A token.
@@ -45,27 +45,27 @@ impl fmt::Debug for NatsLogin {
     }
 }
 
-/// Encryption beyond what the servers' URLs (`tls://`) ask for. Any of it demands encryption.
+/// TLS settings in addition to `tls://` in the server URLs. Setting any of them makes TLS mandatory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NatsTls {
-    /// Authorities to trust in place of the system's.
+    /// CA certificates to trust instead of the system's.
     pub ca_file: Option<PathBuf>,
-    /// Certificate and key of this process.
+    /// Client certificate and private key files.
     pub client_certificate: Option<(PathBuf, PathBuf)>,
-    /// Encrypt before the server's first word.
+    /// Whether to start the TLS handshake before the server sends `INFO`.
     pub first: bool,
 }
 
-/// Where NATS is, and who asks.
+/// Validated NATS connection settings.
 #[derive(Clone, PartialEq, Eq)]
 pub struct NatsConfig {
-    /// Servers of one NATS, one URL each.
+    /// Server URLs, all of one NATS deployment.
     pub servers: Vec<String>,
-    /// Who this process says it is.
+    /// Credentials.
     pub login: NatsLogin,
-    /// Encryption.
+    /// TLS settings.
     pub tls: NatsTls,
-    /// First tokens of the subjects that answers come back on; where not given, `_INBOX`.
+    /// Prefix of reply subjects. Defaults to `_INBOX`.
     pub inbox_prefix: Option<String>,
 }
 
@@ -81,10 +81,10 @@ impl fmt::Debug for NatsConfig {
 }
 
 impl NatsConfig {
-    /// Checks the settings about NATS, and no others; reads the context that they name.
+    /// Validates only the NATS settings, and reads the context if one is named.
     ///
     /// # Errors
-    /// [`ConfigError`]: the first of them that cannot be used.
+    /// Returns a [`ConfigError`] for the first invalid setting.
     pub fn new(settings: Settings) -> Result<Self, ConfigError> {
         let settings = match settings.context.clone() {
             Some(name) => settings.or(context::read(&name)?),

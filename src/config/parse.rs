@@ -1,4 +1,4 @@
-//! One setting each: from its text to its value, or to what would have been accepted.
+//! Parsers for individual settings. Each returns the value, or a description of the accepted values.
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,13 +28,13 @@ const KV_REPLICAS: [usize; 3] = [1, 3, 5];
 const ZONE_MAX_BYTES: usize = 64;
 const INBOX_PREFIX_MAX_BYTES: usize = 128;
 
-/// How many bytes of a refused text are repeated.
+/// Maximum number of characters of a rejected value that an error quotes.
 const SHOWN_MAX_CHARS: usize = 80;
 
-/// The value of a text, or what is accepted instead.
+/// The error describes the accepted values.
 type Parsed<T> = Result<T, String>;
 
-/// The value of a setting that has a default.
+/// Parses a setting, using `default` if it is unset.
 pub(super) fn given<T>(
     field: &'static str,
     text: Option<String>,
@@ -44,7 +44,7 @@ pub(super) fn given<T>(
     checked(field, text.as_deref().unwrap_or(default), parse)
 }
 
-/// The value of a setting that need not be given.
+/// Parses a setting that may be unset.
 pub(super) fn optional<T>(
     field: &'static str,
     text: Option<String>,
@@ -53,20 +53,20 @@ pub(super) fn optional<T>(
     text.map(|text| checked(field, &text, parse)).transpose()
 }
 
-/// The value of a text.
+/// Parses trimmed text, converting a failure into `ConfigError::Invalid`.
 pub(super) fn checked<T>(
     field: &'static str,
     text: &str,
     parse: impl FnOnce(&str) -> Parsed<T>,
 ) -> Result<T, ConfigError> {
     parse(text.trim()).map_err(|limit| {
-        // Servers may hold a password.
+        // Server URLs may contain a password.
         let given = if field == "nats" { "…".to_owned() } else { shown(text) };
         ConfigError::Invalid { field, given, limit }
     })
 }
 
-/// One line, and not a long one.
+/// Truncates and escapes a value for a one-line error message.
 fn shown(text: &str) -> String {
     text.chars().take(SHOWN_MAX_CHARS).flat_map(char::escape_debug).collect()
 }
@@ -86,7 +86,7 @@ pub(super) fn servers(text: &str) -> Parsed<Vec<String>> {
     Ok(servers)
 }
 
-/// The path of a file; `~` at its begin is the home directory, also where no shell has seen it.
+/// Parses a path, expanding a leading `~`, because settings files and variables do not pass through a shell.
 pub(super) fn path(text: &str) -> PathBuf {
     let below_home = text.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'));
     match (below_home, std::env::home_dir()) {
@@ -112,7 +112,7 @@ pub(super) fn inbox_prefix(text: &str) -> Parsed<String> {
     Err("expected subject tokens such as _INBOX or _INBOX.ring, without wildcards".to_owned())
 }
 
-/// `:8081` is loopback: to be reached from elsewhere is asked for, not given.
+/// A bare port such as `:8081` means loopback, so that remote access must be enabled explicitly.
 pub(super) fn http_address(text: &str) -> Parsed<SocketAddr> {
     let loopback = |port: &str| port.parse().ok().map(|port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     let port_alone = text.strip_prefix(':').or_else(|| text.strip_prefix("localhost:"));
@@ -207,7 +207,7 @@ pub(super) fn degraded_above(text: &str) -> Parsed<Option<u8>> {
     }
 }
 
-/// A collector's address, with the path of traces or without.
+/// Parses a collector's URL, with or without the `/v1/traces` path.
 pub(super) fn otlp(text: &str) -> Parsed<String> {
     const TRACES: &str = "/v1/traces";
     if !cfg!(feature = "otlp") {
@@ -240,7 +240,7 @@ pub(super) fn max_staleness(text: &str) -> Parsed<Duration> {
     duration(text, "expected 100ms to 1m, such as 1s".to_owned(), |longest| MAX_STALENESS.contains(longest))
 }
 
-/// How long what was loaded is good.
+/// Parses the TTL of entries loaded from a backing store.
 pub(super) fn store_ttl(text: &str) -> Parsed<Duration> {
     duration(text, "expected 1s to 3650d, such as 10m".to_owned(), |ttl| {
         (Duration::from_secs(1)..=STORE_SPAN_MAX).contains(ttl)
@@ -281,7 +281,7 @@ pub(super) fn log_format(text: &str) -> Parsed<LogFormat> {
     }
 }
 
-/// At most one way to log in, whole.
+/// Returns the credentials. At most one authentication method may be set, and it must be complete.
 pub(super) fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
     let user = match (&settings.nats_user, &settings.nats_password) {
         (Some(user), Some(password)) => {

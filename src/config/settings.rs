@@ -1,4 +1,5 @@
-//! Settings as texts, before they are checked: from flags, environment or file, and merged by precedence.
+//! Unvalidated settings as strings: reading them from a file, and merging layers (flags, environment, file) by
+//! precedence.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use serde::Deserialize;
 use super::{AddedSettings, ConfigError, is_same_value, store, text};
 use crate::text_file;
 
-/// Settings that name something, whatever it looks like.
+/// Settings whose values are always strings, even if they look like numbers or booleans.
 const NAMES: [&str; 10] = [
     "node",
     "platform",
@@ -26,7 +27,7 @@ const NAMES: [&str; 10] = [
 pub(super) const RENAMED: [(&str, &str); 3] =
     [("data-dir", "keep"), ("snapshot-interval", "keep-every"), ("supervise", "watched")];
 
-/// Each setting as it was written, where it was. In a file they have the flags' names (`kv-replicas`).
+/// One layer of unvalidated settings, `None` where unset. Keys in a file match the flag names, such as `kv-replicas`.
 #[derive(Clone, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Settings {
@@ -38,7 +39,7 @@ pub struct Settings {
     pub context: Option<String>,
     /// User name for NATS.
     pub nats_user: Option<String>,
-    /// Its password.
+    /// Password for NATS.
     pub nats_password: Option<String>,
     /// Token for NATS.
     pub nats_token: Option<String>,
@@ -46,50 +47,50 @@ pub struct Settings {
     pub nats_creds: Option<String>,
     /// Path of a file with an nkey seed.
     pub nats_nkey: Option<String>,
-    /// Path of a file with the authorities to trust.
+    /// Path of the CA certificates to trust.
     pub nats_ca: Option<String>,
-    /// Path of this process's certificate.
+    /// Path of the client certificate.
     pub nats_cert: Option<String>,
-    /// Path of its private key.
+    /// Path of the client certificate's private key.
     pub nats_key: Option<String>,
-    /// `true` or `false`: encrypt before the server's first word.
+    /// `true` or `false`: whether to start the TLS handshake before the server sends `INFO`.
     pub nats_tls_first: Option<String>,
-    /// First tokens of the subjects that answers come back on.
+    /// Prefix of reply subjects.
     pub nats_inbox_prefix: Option<String>,
-    /// Where HTTP listens.
+    /// HTTP listen address.
     pub http: Option<String>,
     /// Number of partitions.
     pub partitions: Option<String>,
-    /// How keys are mapped to them.
+    /// Hash function that maps keys to partitions.
     pub key_hash: Option<String>,
     /// Name of the ring.
     pub platform: Option<String>,
     /// Failure zone.
     pub zone: Option<String>,
-    /// Share relative to other nodes.
+    /// Share of the partitions, relative to other nodes.
     pub weight: Option<String>,
-    /// Length of the lease.
+    /// Lease duration.
     pub lease: Option<String>,
-    /// Bound on memory.
+    /// Memory limit.
     pub memory: Option<String>,
-    /// Copies of each partition.
+    /// Replicas per partition.
     pub replicas: Option<String>,
-    /// What has to have a write before it is answered.
+    /// Default consistency level.
     pub consistency: Option<String>,
-    /// What becomes of a partition whose copies are all gone.
+    /// Policy for a partition that loses all replicas.
     pub on_loss: Option<String>,
-    /// Copies of partitions that this node makes for others at once.
+    /// Maximum number of concurrent full syncs that this node sends.
     pub copy_parallel: Option<String>,
-    /// Bytes of them a second.
+    /// Combined rate limit of full syncs, in bytes per second.
     pub copy_rate: Option<String>,
-    /// How long a node that went away is reckoned with.
+    /// How long an offline node's replicas are reserved for its return.
     pub return_delay: Option<String>,
-    /// How long one that was evicted is.
+    /// How long this node's replicas are reserved after it is evicted.
     pub evicted_delay: Option<String>,
     /// The data directory: `data-dir` in files, or by its old name, `keep`.
     #[serde(alias = "data-dir")]
     pub keep: Option<String>,
-    /// Copies of the bucket.
+    /// JetStream replicas of the ring's bucket.
     pub kv_replicas: Option<String>,
     /// How long to wait for NATS.
     pub wait: Option<String>,
@@ -104,15 +105,15 @@ macro_rules! merged {
 }
 
 impl Settings {
-    /// Reads a TOML, YAML or JSON file, told apart by its extension.
+    /// Reads a TOML, YAML or JSON file. The extension selects the format.
     ///
     /// # Errors
-    /// [`ConfigError::File`] where it cannot be read, or has a key that is no setting.
+    /// Returns [`ConfigError::File`] if the file cannot be read or parsed, or has an unknown key.
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
         Self::read_file(path).map(|(settings, _)| settings)
     }
 
-    /// The same, with what has been added since.
+    /// Like `from_file`, but also returns the `AddedSettings`.
     pub(crate) fn read_file(path: &Path) -> Result<(Self, AddedSettings), ConfigError> {
         let fail = |reason: String| ConfigError::File { file: path.to_owned(), reason };
         let format = match path.extension().and_then(|extension| extension.to_str()).map(str::to_lowercase).as_deref() {
@@ -126,7 +127,7 @@ impl Settings {
         read.and_then(|read| apart(read, &text)).map_err(|error| fail(with_all_names(&one_line(&error.to_string()))))
     }
 
-    /// These settings, and those of `lower` where there is none here.
+    /// Merges two layers, taking values from `lower` only where `self` has none.
     #[must_use]
     pub fn or(self, mut lower: Self) -> Self {
         lower.forget_other_logins(&self);
@@ -168,7 +169,8 @@ impl Settings {
         )
     }
 
-    /// A way to log in replaces any other way of a layer below; user and password may come from two layers.
+    /// An authentication method in `upper` replaces any other method in this layer. The user and password may come from
+    /// different layers.
     fn forget_other_logins(&mut self, upper: &Self) {
         let whole = upper.nats_token.is_some() || upper.nats_creds.is_some() || upper.nats_nkey.is_some();
         if whole {
@@ -180,7 +182,8 @@ impl Settings {
     }
 }
 
-/// What is no field is taken out first: unknown keys are refused.
+/// Splits a parsed file into `Settings` and `AddedSettings`. The latter's keys are removed first, because `Settings`
+/// rejects unknown keys.
 fn apart(read: config::Config, text: &str) -> Result<(Settings, AddedSettings), config::ConfigError> {
     let (mut all, mut added) = (read.collect()?, AddedSettings::default());
     for (new, old) in RENAMED {
@@ -229,7 +232,8 @@ fn with_all_names(text: &str) -> String {
     text.replace(", `keep`,", ",").replace(", `log-format`", &rest)
 }
 
-/// Parsers of files explain themselves over several lines, some with an excerpt behind a bar: it might show a password.
+/// Joins a multi-line parser error into one line, dropping source excerpts (lines with a `|` gutter), which could
+/// contain a password.
 fn one_line(text: &str) -> String {
     let is_excerpt = |line: &&str| line.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit()).starts_with('|');
     text.lines().filter(|line| !is_excerpt(line)).flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ")

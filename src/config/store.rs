@@ -1,4 +1,5 @@
-//! The databases behind the cache, `[store]` in the settings' file: each for the keys with some prefix.
+//! Settings of the backing databases: the `[store]` sections of the settings file. Each store serves the keys with one
+//! prefix.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,10 +11,11 @@ use serde::Deserialize;
 
 use super::{ConfigError, Settings, parse};
 
-/// What may not stand in a part of an address as it is: between host and port there may be a colon.
+/// Characters to percent-encode in a substituted URL component. The colon is exempt, so that a variable can hold
+/// `host:port`.
 const NOT_IN_A_PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 
-/// One of them, as it was written.
+/// One store's unvalidated settings.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) struct StoreSettings {
@@ -36,30 +38,30 @@ pub(crate) struct StoreSettings {
     notify: Option<String>,
 }
 
-/// What becomes of writes.
+/// How writes reach the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoreMode {
-    /// They stay in the cache.
+    /// Writes stay in the cache.
     Read,
-    /// Answered once the database has them.
+    /// A write is acknowledged once the database has it.
     WriteThrough,
-    /// The database has them so much later.
+    /// Writes reach the database asynchronously, after this delay.
     WriteBehind(Duration),
 }
 
-/// What of a database is looked up.
+/// How a key is looked up in the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Lookup {
     Table { table: String, key: String, value: Option<String> },
     Query(String),
 }
 
-/// Checked.
+/// One store's validated settings.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct StoreConfig {
-    /// With its password.
+    /// May contain a password.
     pub(crate) url: String,
-    /// What keys begin with that are looked up there, by what follows.
+    /// Prefix of the keys that this store serves. The rest of the key is used for the lookup.
     pub(crate) prefix: String,
     pub(crate) lookup: Lookup,
     pub(crate) content_type: Option<String>,
@@ -70,7 +72,7 @@ pub(crate) struct StoreConfig {
     pub(crate) timeout: Duration,
     pub(crate) connections: usize,
     pub(crate) mode: StoreMode,
-    /// The channel on which the database tells of keys that were changed there.
+    /// PostgreSQL notification channel on which the database announces changed keys.
     pub(crate) notify: Option<String>,
 }
 
@@ -89,21 +91,21 @@ impl fmt::Debug for StoreConfig {
     }
 }
 
-/// All that a file of settings names.
+/// All stores defined in a settings file.
 pub(crate) struct Stores(pub(crate) Vec<StoreConfig>);
 
 impl Stores {
-    /// Of all settings in the file, these alone.
+    /// Reads a settings file and validates only its stores.
     ///
     /// # Errors
-    /// [`ConfigError`] where the file or one of them cannot be used.
+    /// Returns a [`ConfigError`] if the file is unreadable or a store is invalid.
     pub(crate) fn of_file(path: &Path) -> Result<Self, ConfigError> {
         let (_, added) = Settings::read_file(path)?;
         checked(added.stores).map(Self)
     }
 }
 
-/// Checks them, with the environment of this process.
+/// Validates the stores, expanding variables from this process's environment. Prefixes must be unique.
 pub(super) fn checked(stores: Vec<StoreSettings>) -> Result<Vec<StoreConfig>, ConfigError> {
     let mut prefixes = BTreeSet::new();
     if let Some(twice) = stores.iter().find(|store| !prefixes.insert(store.prefix.clone())) {
@@ -113,7 +115,7 @@ pub(super) fn checked(stores: Vec<StoreSettings>) -> Result<Vec<StoreConfig>, Co
     stores.into_iter().map(|store| store.check(|name| std::env::var(name).ok())).collect()
 }
 
-/// One store, or a list of them.
+/// Deserialises a single store or a list of stores.
 pub(super) fn read(value: config::Value) -> Result<Vec<StoreSettings>, config::ConfigError> {
     match value.clone().into_array() {
         Ok(stores) => stores.into_iter().map(StoreSettings::deserialize).collect(),
@@ -122,10 +124,10 @@ pub(super) fn read(value: config::Value) -> Result<Vec<StoreSettings>, config::C
 }
 
 impl StoreSettings {
-    /// Checks them; `variable` reads the environment.
+    /// Validates the settings. `variable` looks up an environment variable.
     ///
     /// # Errors
-    /// [`ConfigError::Invalid`] where one cannot be used.
+    /// Returns [`ConfigError::Invalid`] for the first invalid setting.
     fn check(self, variable: impl Fn(&str) -> Option<String>) -> Result<StoreConfig, ConfigError> {
         let wrong = |field, given: String, limit: &str| ConfigError::Invalid { field, given, limit: limit.to_owned() };
         let lookup = match (self.table, self.key, self.query) {
@@ -184,7 +186,7 @@ impl StoreSettings {
     }
 }
 
-/// `${NAME}` stands for a variable of the environment: alone for a whole address, else for a part of one, whatever characters it has.
+/// Expands each `${NAME}` from the environment. The value is percent-encoded unless it is the whole URL.
 fn with_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, ConfigError> {
     let wrong = |given: &str, limit: &str| ConfigError::Invalid {
         field: "store.url",
@@ -198,7 +200,7 @@ fn with_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Resul
             variable(name).ok_or_else(|| wrong(&format!("${{{name}}}"), "the environment variable is not set"))?;
         let value = value.trim();
         out.push_str(before);
-        // The path of a file is taken as it is.
+        // A whole URL or an SQLite file path is inserted verbatim.
         if url.trim() == format!("${{{name}}}") || url.trim().starts_with("sqlite:") {
             out.push_str(value);
         } else {

@@ -1,8 +1,9 @@
-//! Numbers in settings files that are names: `0042` stays as it was written.
+//! Preserves the spelling of string settings that a file format parses as numbers or booleans, so that `0042` does not
+//! become `42`.
 
 use config::{Value, ValueKind};
 
-/// What was written for a name or a password, where the format takes it for a number or a truth value: `0042` is not 42.
+/// If `value` was parsed as a number or boolean, replaces it with the original token from the file's `text`.
 pub(super) fn as_written(text: &str, setting: &str, value: Value) -> Value {
     if !matches!(value.kind, ValueKind::I64(_) | ValueKind::U64(_) | ValueKind::Float(_) | ValueKind::Boolean(_)) {
         return value;
@@ -11,7 +12,7 @@ pub(super) fn as_written(text: &str, setting: &str, value: Value) -> Value {
     written.map_or(value, |token| Value::new(None, token))
 }
 
-/// The word behind the name of a setting, in TOML, YAML and JSON.
+/// Returns the token that follows the key `setting` on a TOML, YAML or JSON line.
 fn token_behind<'a>(line: &'a str, setting: &str) -> Option<&'a str> {
     let (before, after) = line.split_once(setting)?;
     let begins = before.trim_end_matches(['"', '\'']).trim_end();

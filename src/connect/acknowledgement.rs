@@ -1,10 +1,10 @@
-//! Tells what a JetStream stream answers from what a node of a ring does.
+//! Distinguishes a JetStream publish acknowledgement from a node's response.
 //!
-//! A stream that stores a subject answers each request there, mostly before whoever it was meant for.
+//! A stream that captures a subject acknowledges every request on it, usually before the intended node responds.
 
 use serde::Deserialize;
 
-/// No acknowledgement is longer: a stream's name has 255 bytes at most, and an error one line.
+/// Upper bound on an acknowledgement's length: a stream name has at most 255 bytes, and an error is one line.
 const LENGTH_MAX: usize = 2048;
 
 #[derive(Deserialize)]
@@ -14,9 +14,9 @@ struct Acknowledgement {
     _sequence: u64,
 }
 
-/// The stream that says with this answer that it has stored the question, or that it will not.
+/// Returns the stream's name if `answer` is a publish acknowledgement, whether positive or negative.
 pub(super) fn acknowledging_stream(answer: &[u8]) -> Option<String> {
-    // Nodes answer each other in a form that begins otherwise, and people in JSON that has other fields.
+    // Responses between nodes do not start with `{`, and JSON responses to clients have different fields.
     if answer.first() != Some(&b'{') || answer.len() > LENGTH_MAX {
         return None;
     }

@@ -1,103 +1,103 @@
-//! Why no usable connection came about: one line each that says what to do.
+//! Errors from connecting to NATS. Each message is one line that includes the remedy.
 
 use std::time::Duration;
 
-/// Oldest accepted server: before it, clustered compare-and-set was seen to accept two writers.
+/// Oldest supported server version. In older clusters, compare-and-set was observed to accept two concurrent writers.
 pub const SERVER_VERSION_MIN: (u64, u64, u64) = (2, 11, 0);
 
-/// Why no usable connection came about.
+/// Failure to establish a usable connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// A server's URL cannot be used.
     #[error("invalid NATS server URL '{url}': {reason}; expected nats://host:port, or several separated by commas")]
     BadUrl {
-        /// The text that was refused, without its password.
+        /// The rejected URL, without its password.
         url: String,
-        /// Why.
+        /// Why the URL is invalid.
         reason: String,
     },
     /// The credentials file cannot be used.
     #[error("cannot use credentials file '{file}': {reason}")]
     CredsFile {
-        /// The file.
+        /// The file's path.
         file: String,
-        /// Why.
+        /// Why the file is unusable.
         reason: String,
     },
-    /// A file for TLS cannot be used.
+    /// A TLS certificate or key file cannot be used.
     #[error("cannot use TLS file '{file}': {reason}; check --nats-ca, --nats-cert and --nats-key")]
     TlsFile {
-        /// The file.
+        /// The file's path.
         file: String,
-        /// Why.
+        /// Why the file is unusable.
         reason: String,
     },
-    /// No server answered in time.
+    /// No server responded in time.
     #[error("no NATS server reachable at {servers} within {waited:?} ({reason}): start one with 'nats-server -js'")]
     Unreachable {
-        /// All that were tried.
+        /// The servers that were tried.
         servers: String,
-        /// How long.
+        /// How long connecting was attempted.
         waited: Duration,
-        /// What the last attempt met.
+        /// The last attempt's error.
         reason: String,
     },
-    /// The server refused the credentials. Not retried.
+    /// The server rejected the credentials. Not retried.
     #[error("NATS at {servers} rejected the credentials ({kind}): check user, password, token, nkey or creds file")]
     Authorization {
-        /// Who refused.
+        /// The servers that were tried.
         servers: String,
         /// Which kind of credentials was given.
         kind: String,
     },
-    /// The server knows the user, who may not do what is needed. Not retried.
+    /// The user is authenticated but lacks a required permission. Not retried.
     #[error(
         "NATS at {servers} denied a required permission: {reason}; give the user the permissions listed in \
          docs/guides/security.md"
     )]
     Forbidden {
-        /// Who refused.
+        /// The servers that were tried.
         servers: String,
-        /// What the server said.
+        /// The server's error message.
         reason: String,
     },
-    /// Encryption could not be agreed on. Not retried.
+    /// TLS negotiation failed. Not retried.
     #[error(
         "TLS with {servers} failed: {reason}; check the certificates, host names and --nats-ca, and that the server \
          has TLS enabled"
     )]
     Tls {
-        /// With whom.
+        /// The servers that were tried.
         servers: String,
-        /// What the client said.
+        /// The NATS client's error message.
         reason: String,
     },
-    /// The server is older than this release can rely on.
+    /// The server is older than `SERVER_VERSION_MIN`.
     #[error(
         "NATS server {found} is too old: upgrade it to {}.{}.{} or later",
         SERVER_VERSION_MIN.0, SERVER_VERSION_MIN.1, SERVER_VERSION_MIN.2
     )]
     ServerTooOld {
-        /// Its version.
+        /// The server's version.
         found: String,
     },
     /// The server runs without JetStream.
     #[error("NATS at {servers} has no JetStream: start it with 'nats-server -js', or enable JetStream for the account")]
     NoJetStream {
-        /// Which server.
+        /// The servers that were tried.
         servers: String,
     },
-    /// JetStream did not answer in time.
+    /// JetStream did not become ready in time.
     #[error("JetStream at {servers} not ready within {waited:?} ({reason}): is a majority of its servers running?")]
     JetStreamNotReady {
-        /// Which server.
+        /// The servers that were tried.
         servers: String,
-        /// How long.
+        /// How long JetStream was waited for.
         waited: Duration,
-        /// What the last attempt met.
+        /// The last attempt's error.
         reason: String,
     },
-    /// The server is there and answers, and a node cannot work with it all the same: what is wrong, and what to do.
+    /// The server is reachable but unusable for another reason, which the message gives with its remedy.
     #[error("{0}")]
     Client(String),
 }

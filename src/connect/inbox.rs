@@ -1,8 +1,7 @@
-//! Request-reply over one subscription of our own.
+//! Request-reply over a dedicated inbox subscription.
 //!
-//! The client's `request` leaves an entry behind for every request that times out, and sends while disconnected once
-//! it is connected again. Here a waiting request is an entry that its own guard removes, and nothing is sent while
-//! disconnected.
+//! The NATS client's own `request` leaks an entry for every timeout, and buffers requests while disconnected to send
+//! them after reconnecting. Here, a guard removes each pending request's entry, and requests fail while disconnected.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,27 +21,27 @@ use super::told::Told;
 use super::waiting::{Answerer, InboxError, WaitingRequest, WaitingRequests};
 use crate::types::{panics, within};
 
-/// While fewer requests wait for answers, the next goes at once: there is hardly another to go with it.
+/// Number of pending requests from which bundling starts. With fewer, there is rarely another request to bundle with.
 const BUNDLED_FROM: usize = 4;
-/// Requests come in waves: so many after a busy moment are bundled as well.
+/// Requests come in bursts, so bundling continues for this many requests after the threshold was last reached.
 const BUSY_FOR_REQUESTS: u64 = 128;
-/// Soon enough for the request to be sent again, by itself, within its time.
+/// Delay after which a bundled response is overdue. Short enough for an unbundled retry within the request's deadline.
 const OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
-/// The replies of one connection's requests.
+/// Sends one connection's requests and matches their replies.
 pub(crate) struct Inbox {
     client: Client,
     prefix: String,
     asked: AtomicU64,
     answered: AtomicU64,
-    /// As `asked` counts.
+    /// Bundling stays on until `asked` reaches this value.
     busy_until: AtomicU64,
     waiting: Arc<WaitingRequests>,
     bundler: Bundler,
     _reader: AbortOnDropHandle<()>,
 }
 
-/// Gives what has come to those who wait for it.
+/// Routes an inbox message to the pending requests that it completes.
 fn deliver(message: Message, waiting: &WaitingRequests, bundler: &Bundler, told: &Told) {
     let Some((_, reply_to)) = ReplyTo::of(&message.subject) else { return };
     let is_unheard = message.status == Some(StatusCode::NO_RESPONDERS);
@@ -76,7 +75,7 @@ fn bare(payload: Bytes) -> Message {
 }
 
 impl Inbox {
-    /// Subscribes; in force for every request that follows.
+    /// Subscribes to the inbox. The subscription precedes all later requests on this connection.
     pub(super) async fn open(client: Client, told: Arc<Told>) -> Result<Self, async_nats::SubscribeError> {
         let prefix = format!("{}.", client.new_inbox());
         let mut replies = client.subscribe(format!("{prefix}*")).await?;
@@ -109,7 +108,7 @@ impl Inbox {
         &self.bundler
     }
 
-    /// Sends and waits for the first answer of that kind.
+    /// Sends a request and waits for the first response from the given kind of responder.
     pub(crate) async fn request(
         &self,
         answerer: Answerer,
@@ -124,7 +123,7 @@ impl Inbox {
         self.exchange(answerer, ReplyTo::Single, timeout, send).await
     }
 
-    /// The same to a node, in a bundle where that is worth it.
+    /// Sends a request to a node, in a bundle if the connection is busy.
     pub(crate) async fn request_node(
         &self,
         subject: &str,
@@ -139,7 +138,7 @@ impl Inbox {
         };
         let message = |reply| Outbound { subject: subject.into(), reply: Some(reply), headers: None, payload };
         let send = |reply| self.bundler.send_single(message(reply), Some(timeout));
-        // Boxed: it is several times as large as all that a bundled request needs.
+        // Boxed, because this future is several times larger than the bundled path's.
         Box::pin(self.exchange(Answerer::Listener, reply_to, timeout, send)).await
     }
 
@@ -164,17 +163,17 @@ impl Inbox {
         request < self.busy_until.load(Ordering::Relaxed)
     }
 
-    /// What was asked was answered, by JetStream and not by one server for itself.
+    /// Records a response from JetStream itself, as opposed to one that a single server produced locally.
     pub(crate) fn was_answered(&self) {
         self.answered.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many requests were made, and how many answers [`Self::was_answered`] was told of.
+    /// Returns the number of requests sent, and of responses recorded by [`Self::was_answered`].
     pub(super) fn counts(&self) -> (u64, u64) {
         (self.asked.load(Ordering::Relaxed), self.answered.load(Ordering::Relaxed))
     }
 
-    /// Whether what another connection sends arrives here in time.
+    /// Whether a message published on `other` reaches this inbox within the timeout.
     pub(super) async fn hears(&self, other: &Client, timeout: Duration) -> bool {
         let send = |own| async {
             InboxError::of_sending(within(timeout, pin!(other.publish::<String>(own, Bytes::new()))).await)
@@ -182,14 +181,15 @@ impl Inbox {
         self.exchange(Answerer::Server, ReplyTo::Single, timeout, send).await.is_ok()
     }
 
-    /// A message from this connection to itself: what was sent before it has reached the server when it is back.
+    /// Sends a message to this inbox and waits for it. Success proves that all earlier messages have reached the
+    /// server.
     pub(crate) async fn round_trip(&self, timeout: Duration) -> Result<(), InboxError> {
         let message = |own: String| Outbound { subject: own.into(), reply: None, headers: None, payload: Bytes::new() };
         let send = |own| self.bundler.send_single(message(own), Some(timeout));
         self.exchange(Answerer::Server, ReplyTo::Single, timeout, send).await.map(|_| ())
     }
 
-    /// Sends what `send` makes of a reply subject, and waits for the first message on that.
+    /// Calls `send` with a new reply subject, and waits for the first response on it.
     async fn exchange<F>(
         &self,
         answerer: Answerer,
@@ -210,7 +210,7 @@ impl Inbox {
         request.answer(deadline).await
     }
 
-    /// Requests that wait for an answer.
+    /// Number of requests awaiting a response.
     pub(crate) fn pending(&self) -> usize {
         self.waiting.len()
     }

@@ -1,5 +1,6 @@
-//! Whether the connection is up, as a value to watch: fed by the client's events and, because those can be dropped,
-//! by its polled state.
+//! Publishes the connection's up/down state on a watch channel, and logs outages.
+//!
+//! The NATS client can drop events, so its state is also polled.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,18 +17,18 @@ use super::told::Told;
 /// How often the state is polled, in case an event was dropped.
 const POLL_EVERY: Duration = Duration::from_millis(250);
 
-/// When a connection that stays away is reported first; then after twice as long each time, up to an hour.
+/// Time into an outage at which it is first logged again. The interval then doubles, up to an hour.
 const AWAY_REPORT_FIRST: Duration = Duration::from_secs(10);
 const AWAY_REPORT_MAX: Duration = Duration::from_secs(3600);
 
-/// Follows one connection until it is dropped.
+/// Monitors one connection until dropped.
 pub(super) struct Link {
     connected: watch::Receiver<bool>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Link {
-    /// Follows `client`, looking at it whenever it told something and every [`POLL_EVERY`].
+    /// Starts monitoring `client`. Its state is checked on each client event and every [`POLL_EVERY`].
     pub(super) fn follow(client: Client, told: Arc<Told>) -> Self {
         let (tx, connected) = watch::channel(is_connected(&client));
         let task = AbortOnDropHandle::new(tokio::spawn(run(client, told, tx)));
@@ -54,7 +55,8 @@ async fn run(client: Client, told: Arc<Told>, tx: watch::Sender<bool>) {
             _ = poll.tick() => {}
         }
         let (now, count) = (is_connected(&client), statistics.connects.load(Ordering::Relaxed));
-        // A loss and a reconnect between two looks still has to wake whoever compares the store afterwards.
+        // Notify even if the connection dropped and recovered between two checks, because watchers must verify the
+        // store after a reconnect.
         let changed = now != *tx.borrow() || count != connects;
         if !told.is_leaving() {
             log.look(now, changed);
@@ -66,11 +68,11 @@ async fn run(client: Client, told: Arc<Told>, tx: watch::Sender<bool>) {
     }
 }
 
-/// Says that the connection is lost and that it is back, and in between, now and then, why it is not. The client itself
-/// complains of each attempt.
+/// Logs disconnects and reconnects, and periodically the reason for a continuing outage. This replaces the NATS
+/// client's message for every attempt.
 struct Log {
     told: Arc<Told>,
-    /// Since when, and after how long that is said again.
+    /// Start of the current outage, and the elapsed time at which to log it next.
     away: Option<(Instant, Duration)>,
 }
 

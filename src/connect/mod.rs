@@ -1,8 +1,8 @@
-//! Where connections to NATS are made, and the one place that decides whether a server will do.
+//! Opens NATS connections, and checks in one place that the server is suitable.
 //!
-//! In: [`ConnectOptions`]. Out: a [`Connection`] that the two adapters (`coord::nats`, `rpc::nats`) are built on.
-//! [`Connections`] is the pair that nodes need, and that everything in a process can share.
-#![allow(clippy::disallowed_methods)] // The client's own timers: nothing here decides ownership.
+//! [`ConnectOptions`] produce a [`Connection`], on which the `coord::nats` and `rpc::nats` adapters are built.
+//! [`Connections`] is the pair that a node needs, and can be shared within a process. Start at `Connection::open`.
+#![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 
 mod acknowledgement;
 mod bundle;
@@ -40,18 +40,18 @@ use told::Told;
 pub(crate) use version::{check_version, loses_keys};
 pub(crate) use waiting::{Answerer, InboxError};
 
-/// How long JetStream may take until it is there, for a client that is connected already.
+/// How long to wait for JetStream on a client supplied by the caller.
 const OWN_CLIENT_WAIT: Duration = Duration::from_secs(30);
 /// Pause between two attempts at the first connection.
 const RETRY_EVERY: Duration = Duration::from_millis(250);
-/// How often a wait is reported.
+/// Interval between log messages while waiting.
 const REPORT_EVERY: Duration = Duration::from_secs(3);
-/// How often to look whether a question was forbidden.
+/// Polling interval for permission violations.
 const FORBIDDEN_EVERY: Duration = Duration::from_millis(10);
-/// How long JetStream may take to answer one question at the start.
+/// Timeout for one JetStream request at startup.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection to a NATS server that will do. Cheap to clone; closed when the last clone is dropped.
+/// A connection to a supported NATS server. Cheap to clone; closed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Connection {
     inner: Arc<Inner>,
@@ -67,10 +67,10 @@ struct Inner {
 }
 
 impl Connection {
-    /// Connects, waiting for an absent server as long as `options.wait` says.
+    /// Connects and checks the server's version and JetStream. Retries for up to `options.wait`.
     ///
     /// # Errors
-    /// [`ConnectError`]: what is wrong and what to do about it, in one line.
+    /// Returns a [`ConnectError`] whose message gives the problem and its remedy.
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let started = Instant::now();
         let connection = Self::open_core(options).await?;
@@ -79,7 +79,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// The same, where requests to nodes are all that is wanted: these answer while JetStream is away.
+    /// Like `open`, but does not check JetStream. Use it for requests to nodes, which can respond while JetStream is
+    /// unavailable.
     ///
     /// # Errors
     /// As [`Connection::open`].
@@ -97,7 +98,7 @@ impl Connection {
         Ok(Self { inner: Arc::new(Inner { client, inbox, link, told, wait: options.wait, clustered }) })
     }
 
-    /// A connection that somebody else has made, and may use beside this.
+    /// Wraps a client that the caller created and may continue to use.
     async fn over(client: Client, name: &str) -> Result<Self, ConnectError> {
         check_version(&client.server_info().version)?;
         let (told, wait) = (Told::new(name), OWN_CLIENT_WAIT);
@@ -109,22 +110,22 @@ impl Connection {
         Ok(Self { inner: Arc::new(Inner { client, inbox, link, told, wait, clustered }) })
     }
 
-    /// Version of the server this connection is with.
+    /// Version of the connected server.
     pub fn server_version(&self) -> String {
         self.inner.client.server_info().version
     }
 
-    /// Largest message the server takes, in bytes, headers included.
+    /// Largest message that the server accepts, in bytes, including headers.
     pub fn max_payload(&self) -> usize {
         self.inner.client.max_payload()
     }
 
-    /// The JetStream domain of its server, where it has one.
+    /// The server's JetStream domain, if it has one.
     pub(crate) fn domain(&self) -> Option<String> {
         self.inner.client.server_info().domain.filter(|domain| !domain.is_empty())
     }
 
-    /// Whether the server it was first made to is one of several.
+    /// Whether the first server connected to is part of a cluster.
     pub(crate) fn is_clustered(&self) -> bool {
         self.inner.clustered
     }
@@ -134,12 +135,12 @@ impl Connection {
         link::is_connected(&self.inner.client)
     }
 
-    /// Whether the connection is up, to be watched. A change that reads `true` means that it was lost and is back.
+    /// Watches whether the connection is up. A change that reads `true` means that it was lost and restored.
     pub fn connected(&self) -> watch::Receiver<bool> {
         self.inner.link.watch()
     }
 
-    /// How long the caller was ready to wait for the server at the start.
+    /// How long the caller allowed for the server to become available at startup.
     pub(crate) fn wait(&self) -> Duration {
         self.inner.wait
     }
@@ -152,7 +153,8 @@ impl Connection {
         &self.inner.inbox
     }
 
-    /// Answers once the server has refused this user something of that name: it leaves such a question unanswered.
+    /// Completes once the server has reported a permission violation that mentions `what`. A denied request itself gets
+    /// no response.
     pub(crate) async fn forbids(&self, what: &str) {
         while !self.inner.told.forbidden().is_some_and(|said| said.contains(what)) {
             tokio::time::sleep(FORBIDDEN_EVERY).await;
@@ -171,7 +173,7 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-/// Tries until a server answers, or refuses for good, or the wait is over.
+/// Retries until a server accepts the connection, rejects it permanently, or `wait` elapses.
 async fn reach(
     wait: Duration,
     login: &Credentials,
@@ -196,7 +198,8 @@ async fn reach(
             return Err(ConnectError::Tls { servers, reason });
         }
         if error.kind() == ConnectErrorKind::TimedOut || reason.contains("got nothing") {
-            // Such a server waits for the client's first word: it looks like one that hangs, until it hangs up.
+            // A TLS-first server waits for the client's handshake, so it appears to hang until it closes the
+            // connection.
             reason.push_str("; a server with handshake_first needs --nats-tls-first");
         }
         if started.elapsed() >= wait {
@@ -207,18 +210,19 @@ async fn reach(
     }
 }
 
-/// Whether the server knows who asks and will not have it, now or later.
+/// Whether the server rejected the credentials, so that a retry is pointless.
 fn refused(error: &async_nats::ConnectError) -> bool {
     if matches!(error.kind(), ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication) {
         return true;
     }
     let said = error.source().and_then(|source| source.downcast_ref::<async_nats::ServerError>());
-    // Such as "user authentication revoked"; a time-out is the server's being slow.
+    // Matches errors such as "user authentication revoked". An authentication timeout only means that the server is
+    // slow.
     said.map(|said| said.to_string().to_lowercase())
         .is_some_and(|said| said.contains("authentication") && !said.contains("timeout"))
 }
 
-/// Asks JetStream for the account's figures: the cheapest question that needs a working JetStream.
+/// Waits for JetStream by requesting the account statistics, the cheapest request that needs it to work.
 async fn check_jetstream(
     client: &Client,
     told: &Told,
@@ -234,11 +238,11 @@ async fn check_jetstream(
             Err(error) => error,
         };
         let servers = servers.to_owned();
-        // The server says it apart from the question.
+        // Permission violations are reported asynchronously, not in the response.
         if let Some(reason) = told.forbidden() {
             return Err(ConnectError::Forbidden { servers, reason });
         }
-        // In a cluster the question may come before the servers have found each other.
+        // In a cluster, the request may arrive before the servers have found each other.
         let server = client.server_info();
         let starting = server.jetstream || server.cluster.is_some();
         match error.kind() {
@@ -262,7 +266,7 @@ async fn pause(deadline: Instant) {
     tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_EVERY)).await;
 }
 
-/// Says at once that something is waited for, then every few seconds.
+/// Logs progress while waiting: immediately, then every `REPORT_EVERY`.
 struct Report {
     what: String,
     last: Option<Instant>,

@@ -1,4 +1,4 @@
-//! `status`, `nodes`, `ring`: how the ring is, in a few lines, per node, per partition.
+//! The `status`, `nodes` and `ring` commands: the state of the ring as a summary, per node and per partition.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ Examples:
   nats-ring ring --color always | less -R
   nats-ring ring --json | jq '.partitions[17].owner'";
 
-/// So many moves, and copies under way, are listed one by one.
+/// Maximum number of moves, and of full syncs in progress, that are listed individually.
 const MOVES_LISTED: usize = 8;
 
 #[derive(Args)]
@@ -84,7 +84,7 @@ pub(in crate::cli) struct RingArgs {
     overview: OverviewArgs,
 }
 
-/// What `status --json` says.
+/// Output of `status --json`.
 #[derive(Serialize)]
 struct Summary<'a> {
     ring: &'a str,
@@ -93,16 +93,16 @@ struct Summary<'a> {
     partitions: u16,
     unowned: usize,
     orphaned: usize,
-    /// Owned by nodes that were not seen to renew their leases.
+    /// Partitions whose owner was not seen to renew its lease.
     suspect: usize,
-    /// With one that is suspended, and serves nothing.
+    /// Partitions whose owner is suspended and not serving.
     not_served: usize,
     moving: usize,
-    /// With fewer live copies in sync than asked for, and than there are nodes for.
+    /// Partitions with fewer live in-sync replicas than are both configured and possible with the current nodes.
     under_replicated: usize,
-    /// Whose copies are being made or dropped.
+    /// Partitions with replicas being synced or dropped.
     copying: usize,
-    /// For nodes that are away and may come back.
+    /// Replica assignments reserved for offline nodes that may return.
     places_kept: &'a [PlacesKeptFor],
     copies_wanted: usize,
     plan_version: u64,
@@ -110,12 +110,12 @@ struct Summary<'a> {
     config: &'a ConfigView,
     nodes: &'a [NodeOverview],
     warnings: &'a [String],
-    /// What the nodes say of themselves.
+    /// Status reported by the nodes themselves.
     #[serde(flatten)]
     told: &'a Told,
 }
 
-/// What `nodes --json` says, its fields in the order that `status --json` has them in.
+/// Output of `nodes --json`. Fields are in the same order as in `status --json`.
 #[derive(Serialize)]
 struct Nodes<'a> {
     ring: &'a str,
@@ -124,7 +124,7 @@ struct Nodes<'a> {
 }
 
 impl<'a> Summary<'a> {
-    /// `nodes_answer`: nobody else does so in their place.
+    /// `nodes_answer` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
     fn of(overview: &'a Overview, told: &'a Told, nodes_answer: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
         let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
@@ -162,7 +162,8 @@ impl OverviewArgs {
     }
 }
 
-/// Long enough to tell for leases of up to twice as much.
+/// Observation time when no owner responds. Long enough to detect missed renewals of leases of up to twice this
+/// duration.
 const SILENT_OBSERVED_FOR: Duration = Duration::from_secs(5);
 
 pub(super) async fn status(args: StatusArgs) -> Done {
@@ -177,7 +178,7 @@ pub(super) async fn status(args: StatusArgs) -> Done {
             admin.answering_stream(&operations),
             alerts::health_if_told(client)
         );
-        // Where all have died, nobody ends their leases.
+        // If all nodes have crashed, none is left to evict them, so observe the leases directly.
         let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || told.silent.contains(&node.node));
         if observe.is_zero() && !told.silent.is_empty() && all_silent {
             overview = admin.overview(SILENT_OBSERVED_FOR).await?;
@@ -312,7 +313,7 @@ fn counted(nodes: &[NodeOverview]) -> String {
     format!("{}{zones}", states.join(", "))
 }
 
-/// What operators have asked for, where that is anything.
+/// Table rows for the operator overrides in force: pause, cordons and pins.
 fn asked(config: &ConfigView) -> Vec<(&'static str, String)> {
     let mut asked = Vec::new();
     if config.paused {

@@ -1,4 +1,4 @@
-//! `owner`: who owns a key, and who else has a copy.
+//! The `owner` command: shows a key's owner and in-sync replicas.
 
 use anstyle::Style;
 use clap::Args;
@@ -56,7 +56,8 @@ pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Done {
     }
 }
 
-/// Who else has a copy, as an older node does not say.
+/// Formats the owner's followers. Falls back to the `replicas` field if the response has no `in_sync`; empty if an
+/// older node sends neither.
 fn followers(answer: &RawValue) -> Result<String, Failure> {
     let in_sync = known::<Vec<String>>(answer, "in_sync")?;
     let replicas = in_sync.or(known(answer, "replicas")?).unwrap_or_default();

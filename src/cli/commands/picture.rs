@@ -1,17 +1,16 @@
-//! All partitions at one look: a letter and a colour per owner, in rows.
+//! Renders the partition map: one cell per partition, with a letter and a colour per owner.
 //!
-//! In: for each partition the number of its owner among the nodes. Out: lines. Without colour the letters say it all.
+//! Nodes are identified by their index. The letters alone are enough when colour is off.
 
 use anstyle::{AnsiColor, Color, Style};
 
 use super::output::Output;
 
 const SYMBOLS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
-/// For an owner beyond those that have a letter of their own.
+/// Symbol for owners beyond the end of `SYMBOLS`.
 const OTHER: char = '*';
-/// For a partition that nobody owns.
 const NOBODY: char = '.';
-/// Backgrounds on which black letters can be read.
+/// Background colours on which black text is legible.
 const COLOURS: [AnsiColor; 12] = [
     AnsiColor::Green,
     AnsiColor::Cyan,
@@ -29,27 +28,26 @@ const COLOURS: [AnsiColor; 12] = [
 /// Width of the longest bar.
 const BAR_MAX: usize = 32;
 
-/// The letter of a node.
 pub(super) fn symbol(node: usize) -> char {
     SYMBOLS.chars().nth(node).unwrap_or(OTHER)
 }
 
-/// How cells of a node look.
+/// Style of a node's cells.
 pub(super) fn style(node: usize) -> Style {
     Style::new().fg_color(Some(Color::Ansi(AnsiColor::Black))).bg_color(Some(COLOURS[node % COLOURS.len()].into()))
 }
 
-/// How what nobody serves looks.
+/// Style for errors and for partitions that are not served.
 pub(super) fn alarm() -> Style {
     AnsiColor::Red.on_default().bold()
 }
 
-/// A bar for a share of the most.
+/// A bar whose length is proportional to `count / most`.
 pub(super) fn bar(count: usize, most: usize) -> String {
     "#".repeat((count * BAR_MAX.min(most)).div_ceil(most.max(1)))
 }
 
-/// Partitions in a row: a picture that is neither a column nor wider than a terminal.
+/// Partitions per row, chosen so that the map is neither very tall nor wider than a terminal.
 fn columns(partitions: usize) -> usize {
     match partitions {
         0..=128 => 16,
@@ -58,10 +56,10 @@ fn columns(partitions: usize) -> usize {
     }
 }
 
-/// The rows, each after the number of its first partition.
+/// Renders the rows, each prefixed with the number of its first partition.
 pub(super) fn rows(owners: &[Option<usize>], output: &Output) -> Vec<String> {
     let columns = columns(owners.len());
-    // Two characters a cell make the picture about square, one a cell keeps the widest within a terminal.
+    // Two characters per cell make the map roughly square. The widest layout uses one, to fit a terminal.
     let cell = |owner: &Option<usize>| {
         let (symbol, style) = owner.map_or((NOBODY, alarm()), |node| (symbol(node), style(node)));
         output.paint(style, &if columns < 64 { format!("{symbol} ") } else { symbol.to_string() })

@@ -1,4 +1,4 @@
-//! `plan`: what would move if a node went or came. Nothing is changed.
+//! The `plan` command: previews the moves caused by adding or removing a node. Changes nothing.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ pub(in crate::cli) struct PlanArgs {
     client: ClientArgs,
 }
 
-/// `node-4:zone-b`, or `node-4` alone.
+/// Parses `NAME[:ZONE]`, such as `node-4:zone-b` or `node-4`.
 fn newcomer(text: &str) -> Result<(NodeName, Option<String>), String> {
     let (name, zone) = text.split_once(':').map_or((text, None), |(name, zone)| (name, Some(zone)));
     if zone == Some("") {
@@ -50,7 +50,7 @@ pub(super) async fn plan(args: PlanArgs) -> Done {
     let preview = match (&args.without, &args.with) {
         (Some(node), _) => admin.plan_without(node).await?,
         (None, Some((node, zone))) => admin.plan_with(node, zone.as_deref(), args.weight).await?,
-        // The command line asks for one of them.
+        // Unreachable: clap requires one of the two flags.
         (None, None) => return Ok(()),
     };
     if output.json { output.document(&preview) } else { write(&preview, &mut output) }

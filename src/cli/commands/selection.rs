@@ -1,4 +1,4 @@
-//! `keys`, `count`, `invalidate`, `top`: what is in the whole cache, making some of it gone, and what is asked for most.
+//! The `keys`, `count`, `invalidate` and `top` commands, which operate on the whole cache.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -94,7 +94,7 @@ pub(in crate::cli) struct TopArgs {
     client: ClientArgs,
 }
 
-/// Of the answer.
+/// One row of the `hot` response.
 #[derive(Deserialize)]
 struct HotRow {
     key: String,
@@ -131,7 +131,7 @@ pub(super) async fn keys(KeysArgs { of, limit, client }: KeysArgs) -> Done {
             if output.json { output.document(&key)? } else { output.value(&key)? }
         }
         cursor = known::<String>(&page, "cursor")?;
-        // On a terminal the keys themselves show that it goes on.
+        // Show progress only if stdout is redirected; on a terminal the keys themselves show progress.
         if io::stderr().is_terminal() && !io::stdout().is_terminal() {
             let end = if cursor.is_none() || left == 0 { "\n" } else { "" };
             let _ = write!(io::stderr(), "\r{} keys{end}", limit.unwrap_or(usize::MAX) - left);

@@ -1,6 +1,7 @@
-//! `store`: the databases behind the cache, by the settings' file that the nodes have: what they refused, whose they are, and filling the
-//! cache from them.
-#![allow(clippy::disallowed_methods)] // Time that decides nothing about the ring.
+//! The `store` command: administers the backing databases defined in the nodes' configuration file.
+//!
+//! Lists and retries rejected writes, transfers a table to this ring, and preloads the cache.
+#![allow(clippy::disallowed_methods)] // Real time is fine here: it affects no ring decision.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -26,7 +27,7 @@ Examples:
   nats-ring store warm --config ring.toml --prefix user: --query 'select id from users where active'
   nats-ring store adopt --config ring.toml        # take over a table from a retired ring";
 
-/// Keys that are asked for in one request as the cache is filled.
+/// Keys per request when warming the cache.
 const WARMED_AT_ONCE: usize = 200;
 const BATCHES_AT_ONCE: usize = 4;
 const TOLD_EVERY: Duration = Duration::from_secs(1);
@@ -190,7 +191,7 @@ async fn warm(WarmArgs { of, query }: WarmArgs) -> Done {
     tell_warmed(&mut output, &done, began.elapsed())
 }
 
-/// What became of keys that were read.
+/// Totals of a warm-up.
 #[derive(Default)]
 struct Warmed {
     asked: usize,

@@ -1,4 +1,4 @@
-//! `watch`: what happens to the ring, or to entries, live.
+//! The `watch` command: streams ring events or entry changes.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub(in crate::cli) struct WatchArgs {
     client: ClientArgs,
 }
 
-/// An event and when it was seen here, as `watch --json` writes it.
+/// One line of `watch --json`: an event and the local time at which it was received.
 #[derive(Serialize)]
 struct SeenEvent<'a> {
     at: &'a str,
@@ -120,7 +120,7 @@ async fn follow_entries(mut watch: EntryWatch, (watched, count): (&Watched, Opti
     Err(Failure::new(Code::Nats, "the NATS connection was closed: run watch again").into())
 }
 
-/// ` user:1 version 4.17`.
+/// Formats a change, for example ` user:1 version 4.17`.
 fn shown(change: &EntryChange) -> String {
     let what = match change {
         EntryChange { key: Some(key), .. } => printable(key).to_string(),
@@ -156,7 +156,7 @@ fn timestamp(at: OffsetDateTime) -> String {
     crate::journal::timestamp(at.into())
 }
 
-/// One line for people.
+/// Formats an event as one human-readable line.
 fn told_as(event: &RingEvent) -> (Style, String) {
     let (good, attention) = (AnsiColor::Green.on_default(), AnsiColor::Yellow.on_default());
     match event {

@@ -1,4 +1,4 @@
-//! The command lines of `dev` and `demo`.
+//! Command-line arguments of `dev` and `demo`.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use crate::types::{Consistency, Factor, OnLoss};
 
-/// More would be a ring to measure, not to look at.
+/// `dev` is for watching a ring, not for benchmarking a large one.
 const NODES_MAX: i64 = 32;
 
 const AFTER_DEV: &str = "\
@@ -96,7 +96,7 @@ pub(super) struct RunArgs {
 }
 
 impl RunArgs {
-    /// What each node is started with.
+    /// Flags passed to every node.
     pub(super) fn flags(&self) -> Vec<String> {
         let given = [
             ("--replicas", self.replicas.map(|copies| copies.to_string())),
@@ -111,7 +111,8 @@ impl RunArgs {
 /// Which ring, on which NATS.
 #[derive(Args)]
 pub(super) struct RingArgs {
-    // Not from NATS_RING_NATS: a ring to play with must not land on a NATS that was set for something else.
+    // Deliberately ignores `NATS_RING_NATS`, so that a development ring cannot end up on a NATS deployment configured
+    // for something else.
     /// Comma-separated URLs of an existing NATS deployment; credentials come from NATS_RING_NATS_* variables
     #[arg(long, value_name = "URLS")]
     pub(super) nats: Option<String>,

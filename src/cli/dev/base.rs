@@ -1,4 +1,4 @@
-//! What `dev` and `demo` stand on: a temporary folder, logs, the keeper, and a private NATS server.
+//! Setup shared by `dev` and `demo`: a temporary directory, logs, the cleanup process and a private NATS server.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -10,25 +10,26 @@ use super::keeper::Keeper;
 use super::server::{self, Found, Server};
 use crate::cli::exit::Failure;
 
-/// What a node is to know of whoever asks over HTTP, and shows them.
+/// Prefix of the environment variables that configure a node's HTTP server, including authentication and TLS.
 const ABOUT_HTTP: &str = "NATS_RING_HTTP";
-/// Begins of variables that say which NATS, and how to log in there: nothing for nodes on a private server.
+/// Prefixes of the variables that select a NATS deployment and its credentials. Nodes on a private server must not
+/// inherit them.
 const ABOUT_NATS: [&str; 3] = ["NATS_RING_NATS", "NATS_RING_CONTEXT", "NATS_RING_CONFIG"];
-/// Those that could log nodes in as somebody else than `dev`, which looks at neither.
+/// Variables that `dev` ignores. Nodes that inherited them could log in as a different user from `dev`.
 const LEFT_ASIDE: [&str; 2] = ["NATS_RING_CONTEXT", "NATS_RING_CONFIG"];
 
-/// Gone with everything in it when dropped.
+/// Working directory of a run. Dropping it removes the directory and its contents.
 pub(super) struct Base {
     folder: TempDir,
     pub(super) logs: PathBuf,
-    /// Whether the logs outlive this.
+    /// Whether the logs are outside the temporary directory, and so outlive the run.
     pub(super) keeps_logs: bool,
-    /// This program, of which each node is one process.
+    /// Path of this executable, which is also run for each node.
     pub(super) program: PathBuf,
 }
 
 impl Base {
-    /// A folder, and a keeper that removes it should nobody else.
+    /// Creates the directory and starts a `Keeper`, which removes it if this process cannot.
     pub(super) fn open(logs: Option<PathBuf>) -> Result<(Self, Keeper), Failure> {
         let fail = |error: std::io::Error| Failure::internal("cannot create the directory for logs and data", error);
         let program = std::env::current_exe()
@@ -55,11 +56,12 @@ impl Base {
         }
     }
 
-    /// Variables that nodes do not get: on the private server all about NATS, else those that `dev` itself leaves aside.
+    /// Returns the environment variables that nodes must not inherit: the HTTP settings, plus all NATS settings on a
+    /// private server, or otherwise only those that `dev` ignores.
     pub(super) fn forget(on_private_server: bool) -> Vec<OsString> {
         let names = std::env::vars_os().map(|(name, _)| name);
         let begins: &[&str] = if on_private_server { &ABOUT_NATS } else { &LEFT_ASIDE };
-        // Nodes are looked at here over HTTP, without a login or certificate.
+        // `dev` polls the nodes over plain HTTP, without credentials or certificates.
         let about = |name: &OsString| {
             let name = name.to_string_lossy();
             name.starts_with(ABOUT_HTTP) || begins.iter().any(|begin| name.starts_with(begin))
@@ -68,12 +70,12 @@ impl Base {
     }
 }
 
-/// A server that will do, and where it shall listen.
+/// Finds a suitable `nats-server` binary and chooses its port.
 pub(super) async fn find_server(asked: u16) -> Result<(Found, u16), Failure> {
     Ok((server::find().await?, server::choose_port(asked)?))
 }
 
-/// A line for people. Who reads it may be gone: that must not keep anything from being ended.
+/// Prints a line to stdout. Errors are ignored, because a closed pipe must not prevent shutdown.
 pub(super) fn print(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());

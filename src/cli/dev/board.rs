@@ -1,6 +1,7 @@
-//! What is shown of the ring, pure: many nodes' views merged into one picture, and what changed between two of them.
+//! Merges the running nodes' views of the ring into one [`Cell`] per partition, and describes what changed since the
+//! last update.
 //!
-//! In: the latest reading of each node that runs. Out: one [`Cell`] per partition, counts, lines about owners that changed.
+//! Does no I/O. Start at `Board::look`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,45 +12,45 @@ use crate::admin::Told;
 use crate::rpc::status::{CopiesUnderWay, CopyStatus, LISTED_MAX, LearnerStatus, Suspended, Waiting};
 use crate::types::{NodeName, PartitionId, Time};
 
-/// Lines that are kept to be shown.
+/// Maximum number of events retained for display.
 const EVENTS_MAX: usize = 200;
 
-/// What each running node said last, if it has said anything yet. One that has ended or stands still is not in it.
+/// Latest reading of each running node, or `None` if it has not responded yet. Exited and frozen nodes are excluded.
 pub(super) type Readings<'a> = BTreeMap<&'a str, Option<&'a Reading>>;
 
-/// One partition, as far as all nodes together know.
+/// Merged state of one partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Cell {
     pub(super) owner: Option<String>,
     pub(super) epoch: u64,
     pub(super) moving: bool,
-    /// It has an owner that runs and serves it.
+    /// Whether the owner is running and serving the partition.
     pub(super) served: bool,
 }
 
-/// Something that happened, and when: since the start.
+/// An event, with its time since the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Happened {
     pub(super) after: Duration,
     pub(super) text: String,
 }
 
-/// The ring as it was seen last.
+/// Latest merged view of the ring.
 #[derive(Debug, Default)]
 pub(super) struct Board {
     pub(super) cells: Vec<Cell>,
     pub(super) moves: Vec<String>,
     pub(super) copies: CopiesUnderWay,
-    /// Partitions that wait, every copy of them lost.
+    /// Partitions that have lost all replicas and are waiting for one to return.
     pub(super) waiting: Told,
     pub(super) events: VecDeque<Happened>,
-    /// Since when some partition is not served; the first time around, since the start.
+    /// Start of the current period in which some partition is not served. Startup does not count.
     gap_since: Option<Time>,
     complete_before: bool,
 }
 
 impl Board {
-    /// Keeps a line to be shown.
+    /// Records an event for display.
     pub(super) fn note(&mut self, after: Duration, text: String) {
         if self.events.len() == EVENTS_MAX {
             self.events.pop_front();
@@ -57,7 +58,7 @@ impl Board {
         self.events.push_back(Happened { after, text });
     }
 
-    /// How many partitions this node holds.
+    /// Number of partitions that `node` owns.
     pub(super) fn held(&self, node: &str) -> usize {
         self.cells.iter().filter(|cell| cell.owner.as_deref() == Some(node)).count()
     }
@@ -66,12 +67,12 @@ impl Board {
         self.cells.iter().filter(|cell| cell.served).count()
     }
 
-    /// Whether there is a ring and every partition of it is served.
+    /// Whether the ring has been seen and all its partitions are served.
     pub(super) fn is_complete(&self) -> bool {
         !self.cells.is_empty() && self.served() == self.cells.len()
     }
 
-    /// Takes in what the running nodes say, by name; the lines that say what changed.
+    /// Updates the view from the latest readings. Returns lines describing the changes.
     pub(super) fn look(&mut self, readings: &Readings<'_>, now: Time) -> Vec<String> {
         let next = merge(readings);
         self.moves = under_way(readings);
@@ -86,7 +87,7 @@ impl Board {
         lines
     }
 
-    /// Nobody is left to say anything: nothing is served.
+    /// No running node has a reading, so no partition is served.
     fn all_gone(&mut self, now: Time) -> Vec<String> {
         self.cells.iter_mut().for_each(|cell| (cell.served, cell.moving) = (false, false));
         self.gap(now).into_iter().collect()
@@ -112,7 +113,8 @@ impl Board {
     }
 }
 
-/// Per partition the view with the highest epoch; of equal ones the owner's own, which knows its state.
+/// For each partition, takes the view with the highest epoch. Ties go to the owner's own view, which has the actual
+/// state.
 fn merge(readings: &Readings<'_>) -> Vec<Cell> {
     let count = said(readings).map(|(_, reading)| reading.partitions.len()).max().unwrap_or(0);
     let best = |at: usize| {
@@ -127,7 +129,8 @@ fn said<'a>(readings: &Readings<'a>) -> impl Iterator<Item = (&'a str, &'a Readi
 }
 
 fn cell(seen: &PartitionSeen, readings: &Readings<'_>) -> Cell {
-    // A process that has ended serves nothing, whatever the others still believe; a suspended one says what it does.
+    // An exited owner serves nothing, even if other nodes still list it. A suspended owner reports whether it is
+    // serving.
     let owner = seen.owner.as_deref().and_then(|owner| readings.get(owner));
     let serves = |reading: &Reading| reading.phase != "suspended" || does_serve(reading.suspended);
     let runs = owner.is_some_and(|said| said.is_none_or(serves));
@@ -139,7 +142,7 @@ fn does_serve(suspended: Option<Suspended>) -> bool {
     suspended.is_some_and(|suspended| suspended.serves_with_copies)
 }
 
-/// What owners say of the copies they make.
+/// Replica syncs in progress, as reported by the owners.
 fn copies(readings: &Readings<'_>) -> CopiesUnderWay {
     let of = |node: &str, reading: &Reading| {
         let from = NodeName::new(node).ok();
@@ -156,7 +159,7 @@ fn copies(readings: &Readings<'_>) -> CopiesUnderWay {
     CopiesUnderWay::together(said(readings).map(|(node, reading)| of(node, reading)), LISTED_MAX)
 }
 
-/// As whichever node sees them.
+/// Waiting partitions, from the node that reports the most.
 fn waiting(readings: &Readings<'_>) -> Told {
     let of = |reading: &Reading| {
         let numbered = reading.partitions.iter().zip(0_u16..);
@@ -170,13 +173,13 @@ fn waiting(readings: &Readings<'_>) -> Told {
     Told { waiting_partitions: waiting.len(), waiting, ..Told::default() }
 }
 
-/// `17: node-1 → node-3`.
+/// Moves in progress, formatted as `17: node-1 → node-3`.
 fn under_way(readings: &Readings<'_>) -> Vec<String> {
     let moves = said(readings).flat_map(|(node, reading)| reading.moves.iter().map(move |one| (node, one)));
     moves.map(|(node, one)| format!("{}: {node} → {}", one.partition, one.to)).collect()
 }
 
-/// Who gave how many to whom.
+/// Summarises ownership changes, one line per pair of old and new owner.
 fn changes(before: &[Cell], now: &[Cell]) -> Vec<String> {
     let nobody = Cell::default();
     let mut moved: BTreeMap<(Option<&str>, &str), usize> = BTreeMap::new();

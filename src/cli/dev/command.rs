@@ -1,9 +1,9 @@
-//! Commands to a running `dev`, from keys and from a second terminal, and their answers. Pure: text in, text out.
+//! Encoding of commands to a running `dev`, and of their responses. Commands come from key presses or a second
+//! terminal. Does no I/O.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// What can be asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Command {
     Add(Option<String>),
@@ -11,7 +11,7 @@ pub(super) enum Command {
     Status,
 }
 
-/// What can be done to one node.
+/// An operation on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verb {
     Stop,
@@ -29,7 +29,7 @@ const VERBS: [(Verb, &str); 5] = [
     (Verb::Thaw, "thaw"),
 ];
 
-/// `{"node":"node-2"}`; nothing counts as `{}`.
+/// Request payload, such as `{"node":"node-2"}`. An empty payload is treated as `{}`.
 #[derive(Default, Serialize, Deserialize)]
 struct Body {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -56,7 +56,7 @@ impl Command {
         serde_json::to_string(&Body { node }).unwrap_or_default()
     }
 
-    /// Reads word and payload; says what is wrong with them.
+    /// Parses a command from the last subject token and the payload. The error is a message for the user.
     pub(super) fn parse(word: &str, payload: &[u8]) -> Result<Self, String> {
         let blank = payload.iter().all(u8::is_ascii_whitespace);
         let body = if blank { Ok(Body::default()) } else { serde_json::from_slice::<Body>(payload) };
@@ -76,22 +76,22 @@ impl Command {
     }
 }
 
-/// `<ring>.dev.<command>`, the last token left out.
+/// Subject prefix for commands, which are sent to `<ring>.dev.<command>`.
 pub(super) fn subject(ring: &str) -> String {
     format!("{ring}.dev")
 }
 
-/// What was done.
+/// Builds a success response.
 pub(super) fn done(node: &str, text: &str, seconds: f64) -> Value {
     json!({ "ok": true, "node": node, "message": text, "seconds": (seconds * 1000.0).round() / 1000.0 })
 }
 
-/// What was not, in the shape of errors everywhere.
+/// Builds an error response in the standard format.
 pub(super) fn failed(code: &str, message: &str) -> Value {
     json!({ "error": { "code": code, "message": message } })
 }
 
-/// Code and message, where the answer is an error.
+/// Returns the code and message of an error response.
 pub(super) fn error_of(answer: &Value) -> Option<(&str, &str)> {
     let error = answer.get("error")?;
     Some((error["code"].as_str().unwrap_or("internal"), error["message"].as_str().unwrap_or("no reason given")))

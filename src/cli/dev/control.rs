@@ -1,7 +1,6 @@
-//! Control from a second terminal, over NATS: `<ring>.dev.<command>`.
+//! Controls a running `dev` from a second terminal, through NATS requests to `<ring>.dev.<command>`.
 //!
-//! On the side of `dev`: requests in, answers out when what was asked has come about. On the other: one request, its answer
-//! as one line or as JSON.
+//! `Control` is the server side; it responds once a command has taken effect. `ask` is the client side.
 
 use std::io::ErrorKind::BrokenPipe;
 use std::io::Write;
@@ -21,29 +20,29 @@ use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, Message, RequestError, Subscription};
 
-/// Requests that may wait for the loop.
+/// Maximum number of requests queued for the main loop.
 const REQUESTS_MAX: usize = 64;
-/// How long a command may take until what was asked has come about.
+/// Maximum time for a command to take effect.
 pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(60);
-/// Above it, so that `dev` itself says what did not come about.
+/// Client timeout. Longer than `COMMAND_LIMIT`, so that `dev` can report its own, more specific timeout.
 const ANSWER_LIMIT: Duration = Duration::from_secs(65);
-/// How long an absent NATS is waited for: `dev` runs already, or it does not.
+/// How long to wait for NATS. Short, because `dev` is either already running or not coming.
 const WAIT: Duration = Duration::from_secs(2);
 
-/// A request, and where its answer is expected.
+/// A received command and its reply subject.
 pub(super) struct Asked {
     pub(super) command: Result<Command, String>,
     pub(super) reply: Option<String>,
 }
 
-/// The side of `dev`.
+/// Server side, owned by `dev`.
 pub(super) struct Control {
     bus: NatsBus,
     requests: Subscription,
 }
 
 impl Control {
-    /// Listens for this ring; refuses where another `dev` does already.
+    /// Subscribes to this ring's commands. Fails if another `dev` already serves them.
     pub(super) async fn open(connection: Connection, ring: &str) -> Result<Self, Failure> {
         let bus = NatsBus::new(connection);
         let fail = |error: &dyn std::fmt::Display| {
@@ -62,7 +61,7 @@ impl Control {
         Ok(Self { bus, requests })
     }
 
-    /// The next request. Cancel-safe; never ready once the connection is closed for good.
+    /// Returns the next request. Cancel-safe. Never completes once the connection is permanently closed.
     pub(super) async fn next(&mut self) -> Asked {
         let Some(message) = self.requests.next().await else { return std::future::pending().await };
         let word = message.subject.rsplit('.').next().unwrap_or_default();
@@ -72,7 +71,7 @@ impl Control {
     pub(super) async fn answer(&self, reply: Option<String>, answer: &Value) {
         let Some(subject) = reply else { return };
         let payload = Bytes::from(answer.to_string());
-        // Whoever asked sees no answer, and asks again.
+        // If publishing fails, the client times out and can retry.
         let _ = self.bus.publish(Message { subject, payload, ..Message::default() }).await;
     }
 }
@@ -81,14 +80,14 @@ fn topic(ring: &str, word: &str) -> String {
     format!("{}.{word}", command::subject(ring))
 }
 
-/// Checked: the ring's name, and how to connect to a NATS that runs already.
+/// Validates and returns the ring name and the options for connecting to an existing NATS deployment.
 pub(super) fn target(at: &RingArgs) -> Result<(String, ConnectOptions), Failure> {
     let from_environment = super::credentials()?;
     let config = Config::new(Settings { nats: at.nats.clone(), platform: at.platform.clone(), ..from_environment })?;
     Ok((config.platform.as_str().to_owned(), login::connect_options(&config.nats, config.wait)?))
 }
 
-/// The other side: one command, its answer printed.
+/// Client side: sends one command and prints the response.
 pub(super) async fn ask(command: &Command, how: &AskArgs, out: &mut impl Write) -> Result<(), Failure> {
     let (ring, options) = target(&how.at)?;
     let servers = options.servers_without_users();
@@ -119,7 +118,7 @@ pub(super) async fn ask(command: &Command, how: &AskArgs, out: &mut impl Write) 
     print(&answer, how.json, out)
 }
 
-/// With `--json` also an error is an answer, and stays one to the exit code.
+/// Prints a response. An error response is printed only with `--json`, and always determines the exit code.
 fn print(answer: &Value, json: bool, out: &mut impl Write) -> Result<(), Failure> {
     let error = command::error_of(answer);
     let text = if json {
@@ -130,7 +129,7 @@ fn print(answer: &Value, json: bool, out: &mut impl Write) -> Result<(), Failure
         status::text(answer)
     };
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        // Whoever reads may have gone (`| head`), which is no failure.
+        // A closed pipe (`| head`) is not an error.
         Err(error) if error.kind() != BrokenPipe => {
             return Err(Failure::internal("cannot print the response", error));
         }

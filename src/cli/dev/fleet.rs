@@ -1,6 +1,6 @@
-//! The nodes that run here, and what can be done to them.
+//! Manages the node processes of `dev` and `demo`.
 //!
-//! In: commands and [`NodeEvent`]s. Out: lines that say what happened, and the members as they are now.
+//! Commands and [`NodeEvent`]s update the members' state, and return lines describing what happened.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,17 +17,17 @@ use super::server::is_free;
 use crate::cli::http_client::Http;
 use crate::types::{BootClock, Clock, NodeName};
 
-/// How long one look at a node may take.
+/// Timeout for each HTTP request that polls a node.
 const LOOK_LIMIT: Duration = Duration::from_secs(1);
-/// Events that may wait for the loop.
+/// Maximum number of events queued for the main loop.
 const EVENTS_MAX: usize = 256;
-/// More would only fill the machine.
+/// Limits the load on the machine.
 const MEMBERS_MAX: usize = 64;
-/// How long nodes may take to drain when all end together, and killed ones to be gone.
+/// Time allowed at shutdown for all nodes to drain. `KILL_LIMIT` is the further wait for killed nodes to exit.
 const DRAIN_LIMIT: Duration = Duration::from_secs(20);
 const KILL_LIMIT: Duration = Duration::from_secs(5);
 
-/// Why a command was not carried out.
+/// Reason why a command was rejected or failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("there is no node '{asked}'; known nodes: {known}")]
@@ -45,7 +45,7 @@ pub(super) enum Refusal {
 }
 
 impl Refusal {
-    /// For programs: one of the codes of errors everywhere.
+    /// The standard error code for this error.
     pub(super) fn code(&self) -> &'static str {
         match self {
             Self::NoSuchNode { .. } => "not_found",
@@ -55,7 +55,7 @@ impl Refusal {
     }
 }
 
-/// All nodes.
+/// All nodes, including those that have exited.
 pub(super) struct Fleet {
     pub(super) members: Vec<Member>,
     zones: usize,
@@ -68,7 +68,7 @@ pub(super) struct Fleet {
     keeper: Keeper,
 }
 
-/// Where and how nodes run.
+/// Settings shared by all nodes.
 pub(super) struct Ground {
     pub(super) recipe: Recipe,
     pub(super) zones: usize,
@@ -83,7 +83,7 @@ impl Fleet {
         Self { members: Vec::new(), zones, http_from, recipe, logs, http: Http::new(LOOK_LIMIT), told, events, keeper }
     }
 
-    /// Starts one more; its index, and what happened.
+    /// Starts a new node. Returns its index and an event line.
     pub(super) fn add(&mut self, name: Option<String>) -> Result<(usize, String), Refusal> {
         if self.members.len() >= MEMBERS_MAX {
             return Err(Refusal::Full);
@@ -103,7 +103,7 @@ impl Fleet {
         begun.map(|line| (at, line))
     }
 
-    /// TERM: it drains.
+    /// Sends SIGTERM, which drains the node, and SIGCONT in case it is frozen.
     pub(super) fn stop(&mut self, at: usize) -> Result<String, Refusal> {
         self.signal(at, &[Signal::TERM, Signal::CONT])?;
         let member = &mut self.members[at];
@@ -111,7 +111,7 @@ impl Fleet {
         Ok(format!("{} stopping (SIGTERM): handing off its partitions", member.name))
     }
 
-    /// kill -9.
+    /// Sends SIGKILL.
     pub(super) fn kill(&mut self, at: usize) -> Result<String, Refusal> {
         self.signal(at, &[Signal::KILL])?;
         let member = &mut self.members[at];
@@ -119,7 +119,7 @@ impl Fleet {
         Ok(format!("{} killed (kill -9): other nodes take over when its lease expires", member.name))
     }
 
-    /// Ended if it runs, and started again.
+    /// Starts the node again, stopping it first if it is running.
     pub(super) fn restart(&mut self, at: usize) -> Result<String, Refusal> {
         if self.members[at].process.is_none() {
             return self.begin(at);
@@ -129,7 +129,7 @@ impl Fleet {
         Ok(line)
     }
 
-    /// SIGSTOP.
+    /// Sends SIGSTOP.
     pub(super) fn freeze(&mut self, at: usize) -> Result<String, Refusal> {
         self.signal(at, &[Signal::STOP])?;
         let member = &mut self.members[at];
@@ -137,12 +137,12 @@ impl Fleet {
         Ok(format!("{} frozen (SIGSTOP)", member.name))
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub(super) fn thaw(&mut self, at: usize) -> Result<String, Refusal> {
         self.signal(at, &[Signal::CONT])?;
         let member = &mut self.members[at];
         if member.state == State::Frozen {
-            // What it is now it says itself.
+            // The next successful poll sets the actual state.
             member.state = State::Silent;
         }
         Ok(format!("{} thawed (SIGCONT)", member.name))
@@ -173,12 +173,12 @@ impl Fleet {
         Ok(member.begin(process, BootClock.now()))
     }
 
-    /// The next thing that happened to a node. Cancel-safe.
+    /// Returns the next node event. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<NodeEvent> {
         self.events.recv().await
     }
 
-    /// Takes it in; what there is to say about it.
+    /// Applies an event and returns lines describing it. Events from a node's earlier processes are ignored.
     pub(super) fn hear(&mut self, event: NodeEvent) -> Vec<String> {
         let Some(at) = self.members.iter().position(|m| m.name == event.node && m.life == event.life) else {
             return Vec::new();
@@ -202,7 +202,8 @@ impl Fleet {
         self.members.iter().any(|member| member.process.is_some())
     }
 
-    /// Ends all: TERM, and KILL for those that have not drained in time or when `hurry` is ready. Says what happened.
+    /// Drains all nodes, then kills any that remain after the timeout or once `hurry` completes. Passes event lines to
+    /// `say`.
     pub(super) async fn end(&mut self, hurry: impl Future<Output = ()>, mut say: impl FnMut(String)) {
         for at in 0..self.members.len() {
             self.members[at].again = false;
@@ -232,7 +233,7 @@ impl Fleet {
         (1..).map(|number: usize| format!("node-{number}")).find(free).unwrap_or_default()
     }
 
-    /// The zone with the fewest nodes, the first of them.
+    /// The first zone with the fewest running nodes.
     fn next_zone(&self) -> String {
         let mut count: BTreeMap<String, usize> = zone_names(self.zones).map(|zone| (zone, 0)).collect();
         for member in self.members.iter().filter(|member| !matches!(member.state, State::Ended(_))) {

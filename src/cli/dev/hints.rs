@@ -1,4 +1,4 @@
-//! What to try on a ring that runs, as lines to be typed in another terminal. Pure.
+//! Builds the example commands that `dev` suggests trying in another terminal. Does no I/O.
 
 use std::net::SocketAddr;
 
@@ -8,11 +8,11 @@ pub(super) const UNOPTIMISED: &str = "note: this is an unoptimised build, severa
 /// The line that `dev` and `bench` print in an unoptimised build, so that nobody judges performance by that build.
 pub(in crate::cli) const BUILD_NOTICE: Option<&str> = if cfg!(debug_assertions) { Some(UNOPTIMISED) } else { None };
 
-/// Where things are.
+/// Values to substitute into the commands.
 pub(super) struct Where<'a> {
     pub(super) ring: &'a str,
     pub(super) nats: &'a str,
-    /// As it was called.
+    /// Path by which this program was invoked.
     pub(super) program: &'a str,
     /// The command that runs the `nats` CLI; `None` if it is not installed.
     pub(super) nats_cli: Option<&'a str>,
@@ -26,7 +26,7 @@ const ENTRY: &str = r#"{"key":"user:1","value":"Alice"}"#;
 /// Commands are padded to this width so that their comments line up.
 const COMMAND_COLUMNS: usize = 38;
 
-/// The lines; none while no node is known.
+/// Returns the suggested commands, or none if no node's address is known yet.
 pub(super) fn lines(at: &Where<'_>) -> Vec<String> {
     let Some((first, _)) = at.nodes.first() else { return Vec::new() };
     let port = |n: usize| at.nodes[n.min(at.nodes.len() - 1)].1.port();
@@ -55,7 +55,7 @@ fn quoted(path: &str) -> String {
     if is_plain { path.to_owned() } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
-/// What a second terminal must say to find this ring.
+/// Flags that a second terminal needs to reach this ring.
 fn flags(at: &Where<'_>) -> String {
     let nats = if is_default(at.nats) { String::new() } else { format!(" --nats {}", at.nats) };
     let ring = if at.ring == DEFAULT_RING { String::new() } else { format!(" --platform {}", at.ring) };

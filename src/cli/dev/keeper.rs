@@ -1,8 +1,10 @@
-//! Nothing stays behind, even where `dev` itself is killed: a small process of its own that holds the other end of a
-//! pipe, and ends what it was told of once that pipe closes without a word.
+//! A helper process that cleans up if `dev` itself is killed.
 //!
-//! In: one line per change on stdin (`node PID`, `server PID`, `ended PID`, `folder PATH`, at last `done`). A parent's
-//! death signal would need code that runs between fork and exec, and a frozen node could not notice by itself.
+//! `dev` writes one line per change to the helper's stdin: `node PID`, `server PID`, `ended PID`, `folder PATH` and
+//! finally `done`. If the pipe closes without `done`, the helper stops the processes and removes the directory.
+//!
+//! A parent-death signal would need code between fork and exec, and a frozen node cannot notice by itself that its
+//! parent has exited.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,19 +19,19 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use crate::cli::exit::Failure;
 use crate::types::{BootClock, Clock};
 
-/// How long processes may take to end by themselves, and how long killed ones are waited for. Where nobody asks how they
-/// ended, as in some containers, they look alive to the last.
+/// Time allowed for processes to exit after SIGTERM; `KILL_LIMIT` is the same for SIGKILL. Both waits must be bounded:
+/// if nothing reaps orphans, as in some containers, they appear alive indefinitely.
 const TERM_LIMIT: Duration = Duration::from_secs(4);
 const KILL_LIMIT: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 
-/// The handle that `dev` holds.
+/// Handle to the cleanup process, held by `dev`.
 pub(super) struct Keeper {
     process: Child,
 }
 
 impl Keeper {
-    /// Starts it, out of reach of Ctrl-C.
+    /// Starts the helper in its own process group, so that Ctrl-C does not reach it.
     pub(super) fn start(program: &Path) -> Result<Self, Failure> {
         let mut command = Command::new(program);
         command.args(["dev", "keeper"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -54,7 +56,7 @@ impl Keeper {
         self.tell(&format!("folder {}", path.display()));
     }
 
-    /// A keeper that is gone leaves `dev` to end its processes itself, as it does whenever it can.
+    /// Write errors are ignored: `dev` normally stops its processes itself, and the helper is only a fallback.
     fn tell(&mut self, line: &str) {
         if let Some(pipe) = &mut self.process.stdin {
             let _ = writeln!(pipe, "{line}");
@@ -63,7 +65,7 @@ impl Keeper {
 }
 
 impl Drop for Keeper {
-    /// Everything has been ended: it has nothing to do. It ends as soon as it reads that.
+    /// Reports that no cleanup is needed, and waits for the helper to exit.
     fn drop(&mut self) {
         self.tell("done");
         drop(self.process.stdin.take());
@@ -71,7 +73,7 @@ impl Drop for Keeper {
     }
 }
 
-/// What the keeper has been told of.
+/// Resources registered with the helper.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Kept {
     nodes: BTreeSet<i32>,
@@ -97,7 +99,7 @@ impl Kept {
     }
 }
 
-/// The keeper's own life: listens until the pipe closes, then cleans up unless told that all is done.
+/// Entry point of the helper: reads stdin until it closes, then cleans up unless `done` was received.
 pub(super) fn keep() {
     let mut kept = Kept::default();
     for line in io::stdin().lock().lines().map_while(Result::ok) {
@@ -113,17 +115,17 @@ pub(super) fn keep() {
     }
 }
 
-/// TERM, so that nodes leave a ring on a shared NATS properly; KILL for those that do not manage in time.
+/// Sends SIGTERM first, so that nodes leave a ring on a shared NATS cleanly, then SIGKILL after the timeout.
 fn end(pids: &BTreeSet<i32>) {
     for (signal, limit) in [(Signal::TERM, TERM_LIMIT), (Signal::KILL, KILL_LIMIT)] {
         for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
             let _ = kill_process(pid, signal);
-            // A frozen process takes no other signal until it goes on.
+            // A stopped process does not handle SIGTERM until it is resumed.
             let _ = kill_process(pid, Signal::CONT);
         }
         let begin = BootClock.now();
         while pids.iter().any(|pid| lives(*pid)) && BootClock.now().since(begin) < limit {
-            // No runtime here: nobody else waits for this thread.
+            // Blocking is fine: the helper has no async runtime.
             #[allow(clippy::disallowed_methods)]
             std::thread::sleep(LOOK_EVERY);
         }

@@ -1,20 +1,20 @@
-//! The log files of what was started: read again, to learn an address or a reason.
+//! Reads the log files of child processes, to find a listening address or the reason for an exit.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Enough for the last line and for what is said at a start.
+/// Enough for the startup messages or the last line.
 const READ_MAX_BYTES: u64 = 256 * 1024;
 const LAST_BYTES: u64 = 4096;
 
-/// Bytes the file has by now.
+/// Current size of the file in bytes, or 0 if it is missing.
 pub(super) fn length(file: &Path) -> u64 {
     std::fs::metadata(file).map_or(0, |about| about.len())
 }
 
-/// The text from this byte on; empty where there is none.
+/// Reads up to `READ_MAX_BYTES` from offset `from`. Returns an empty string on error.
 pub(super) fn since(file: &Path, from: u64) -> String {
     let read = || {
         let mut open = File::open(file)?;
@@ -26,7 +26,7 @@ pub(super) fn since(file: &Path, from: u64) -> String {
     read().unwrap_or_default()
 }
 
-/// The last line that says something.
+/// The last non-blank line, or a note that the log is empty.
 pub(super) fn last_line(file: &Path) -> String {
     let tail = since(file, length(file).saturating_sub(LAST_BYTES));
     let last = tail.lines().rev().map(str::trim).find(|line| !line.is_empty());

@@ -1,5 +1,6 @@
-//! One node of the ring that runs here: what it is, its present process, and what is known of it. Pure but for the
-//! process handle: what an event changes, and the line that says so.
+//! State of one `dev` node: its identity, current process and latest reading.
+//!
+//! Does no I/O. `Member::hear` applies an event and returns a line describing the change.
 
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
@@ -12,28 +13,28 @@ use super::node::{Process, What};
 use super::reading::Reading;
 use crate::types::Time;
 
-/// Looks that fail in a row before a node counts as silent: one may fall into a busy moment.
+/// Consecutive failed polls after which a node counts as unresponsive. One failure may only mean that the node was
+/// busy.
 const SILENT_AFTER: u32 = 2;
 
-/// Where a node stands, as shown.
+/// A node's state, as displayed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum State {
-    /// Its process runs and has not answered yet.
+    /// The process is running but has not yet been ready.
     Starting,
-    /// It answers, and cannot serve yet or for now.
+    /// The node responds but cannot serve, for the given reason.
     NotReady(String),
     Ready,
     Draining,
-    /// Stopped by a signal from here.
+    /// Stopped with SIGSTOP by `dev`.
     Frozen,
-    /// It answered before and does not now.
+    /// The node responded earlier but no longer does.
     Silent,
-    /// How, and its last log line where that was not as asked.
+    /// Holds the exit status and, if the exit was unexpected, the last log line.
     Ended(String),
 }
 
 impl State {
-    /// One word.
     pub(super) fn word(&self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -46,7 +47,7 @@ impl State {
         }
     }
 
-    /// What there is to say beside the word.
+    /// Detail to show next to the label.
     pub(super) fn detail(&self) -> Option<&str> {
         match self {
             Self::NotReady(text) | Self::Ended(text) => Some(text),
@@ -55,24 +56,24 @@ impl State {
     }
 }
 
-/// One node.
+/// One node, across restarts of its process.
 pub(super) struct Member {
     pub(super) name: String,
     pub(super) zone: String,
-    /// The HTTP port it is started with; 0: a free one.
+    /// Configured HTTP port; 0 means any free port.
     pub(super) port: u16,
     pub(super) log: PathBuf,
-    /// Counts its processes.
+    /// Incremented each time a process is started for this node.
     pub(super) life: u64,
     pub(super) process: Option<Process>,
     pub(super) state: State,
     pub(super) address: Option<SocketAddr>,
     pub(super) reading: Option<Reading>,
-    /// Requests per second between the last two looks.
+    /// Requests per second between the last two polls.
     pub(super) rate: f64,
-    /// Its last process ended otherwise than as asked.
+    /// Whether the last process exited unexpectedly.
     pub(super) failed: bool,
-    /// Started anew as soon as it has ended.
+    /// Whether to restart the node as soon as it exits.
     pub(super) again: bool,
     started: Time,
     looked: Time,
@@ -102,7 +103,7 @@ impl Member {
         }
     }
 
-    /// A new process of it runs.
+    /// Resets the state for a newly started process. Returns an event line.
     pub(super) fn begin(&mut self, process: Process, now: Time) -> String {
         let line = format!("{} started in zone {} (pid {})", self.name, self.zone, process.pid);
         self.process = Some(process);
@@ -113,7 +114,7 @@ impl Member {
         line
     }
 
-    /// It has been told to end, in order (`TERM`) or not.
+    /// Records that the node was sent SIGTERM (`in_order`) or SIGKILL.
     pub(super) fn ends(&mut self, in_order: bool) {
         self.asked_to_end = true;
         if in_order {
@@ -121,7 +122,7 @@ impl Member {
         }
     }
 
-    /// Takes in an event of its present process; the line that says what it changed, if it did.
+    /// Applies an event from the current process. Returns a line if there is a change to report.
     pub(super) fn hear(&mut self, what: What, last_line: impl FnOnce() -> String, now: Time) -> Option<String> {
         match what {
             What::Listens(address) => {
@@ -133,7 +134,7 @@ impl Member {
         }
     }
 
-    /// One word for how it is, and what there is to say beside it.
+    /// Label and detail to display.
     pub(super) fn shown(&self) -> (&'static str, Option<String>) {
         let suspended = self.reading.as_ref().and_then(|reading| reading.suspended);
         match suspended.filter(|_| self.state == State::Ready) {
@@ -172,7 +173,7 @@ impl Member {
             return State::Draining;
         }
         match &reading.not_ready {
-            // An answer that was on its way.
+            // The response was already in flight when the node was frozen.
             _ if self.state == State::Frozen => State::Frozen,
             None => State::Ready,
             Some(_) if self.state == State::Starting => State::Starting,
@@ -206,7 +207,8 @@ impl Member {
             Some((None, Some(signal))) => format!("signal {signal}"),
             _ => "exit status unknown".to_owned(),
         };
-        // Only a node that was asked to leave ends with 0; `nats-ring drain` asks it elsewhere than here.
+        // Exit code 0 is always expected: it means that the node was drained, possibly by `nats-ring drain` rather than
+        // by `dev`.
         let as_asked = how == "exit code 0" || (self.asked_to_end && how == "killed");
         self.failed = !as_asked;
         let how = if as_asked { how } else { format!("{how}: {}", last_line()) };
@@ -217,7 +219,7 @@ impl Member {
     }
 }
 
-/// As people say it.
+/// Formats a duration such as `1.5 s`.
 pub(super) fn seconds(span: Duration) -> String {
     format!("{:.1} s", span.as_secs_f64())
 }

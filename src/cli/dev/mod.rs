@@ -1,11 +1,14 @@
-//! A ring on one machine, to play with and to look at: `nats-ring dev`, and the story that `nats-ring demo` tells.
+//! `nats-ring dev` and `nats-ring demo`: a ring on one machine, with a private NATS server and the nodes as child
+//! processes. Nothing is left behind on exit.
 //!
-//! In: flags, keys, commands from a second terminal. Out: a private NATS server and nodes as child processes, shown live
-//! or one line per event, and none of it left behind.
+//! Start at `run`, the main loop of `dev`. The other modules are:
 //!
-//! `run` is the loop of `dev`; `fleet` has the nodes, `member` what is known of one, `node` its process, `reading` what it
-//! says of itself; `board` is the ring as all of them see it; `view` and `screen` draw it; `control`, `command` and
-//! `pending` are for a second terminal; `server` is NATS; `keeper` ends what a killed `dev` left; `demo` is the story.
+//! - `fleet`, `member`, `node` and `reading`: the set of nodes, and one node's state, process and polled status.
+//! - `board`: the merged view of the ring, which `view` and `screen` draw.
+//! - `control`, `command` and `pending`: commands from a second terminal.
+//! - `server`: the private NATS server.
+//! - `keeper`: cleanup if `dev` is killed.
+//! - `demo`: the scripted demo.
 
 mod args;
 mod base;
@@ -40,7 +43,7 @@ use super::exit::Failure;
 use super::nats_args::NatsArgs;
 use crate::config::Settings;
 
-/// `nats-ring dev`, or one command to one that runs.
+/// Runs `nats-ring dev`, or sends one command to a running instance.
 pub(super) fn dev(args: DevArgs) -> Result<(), Failure> {
     match args.command {
         None => block_on(run::run(args.run)),
@@ -62,7 +65,7 @@ fn ask(command: &Command, how: &AskArgs) -> Result<(), Failure> {
     block_on(control::ask(command, how, &mut std::io::stdout()))
 }
 
-/// One thread is enough: the nodes are processes of their own.
+/// One thread is enough, because the nodes are separate processes.
 fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::internal("cannot start the async runtime", error))?;
@@ -71,7 +74,7 @@ fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failu
     ended
 }
 
-/// Credentials for a NATS that runs already: from where nodes have them, the environment.
+/// Reads credentials for an existing NATS deployment from the same environment variables as the nodes.
 #[derive(Parser)]
 struct FromEnvironment {
     #[command(flatten)]
@@ -81,7 +84,8 @@ struct FromEnvironment {
 fn credentials() -> Result<Settings, Failure> {
     let read = FromEnvironment::try_parse_from(["nats-ring"]);
     let nats = read.map_err(|error| Failure::internal("invalid NATS settings in the environment", error))?.nats;
-    // Where it is must be said on purpose: a ring to play with never lands in a place that is set for something else.
+    // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
+    // else.
     Ok(NatsArgs { nats: None, context: None, ..nats }.settings())
 }
 

@@ -1,7 +1,7 @@
-//! One node as a child process: started, followed, signalled; its end is told once.
+//! Runs one node as a child process: spawns, polls and signals it, and reports [`NodeEvent`]s. The exit is reported
+//! once.
 //!
-//! In: how to start it, signals. Out: [`NodeEvent`]s. One task owns the process, so that a signal can never go to another
-//! process that got the number of one which has ended.
+//! One task both sends signals and reaps the child, so a signal cannot reach another process that reused the PID.
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
@@ -20,14 +20,13 @@ use super::logs;
 use super::reading::{self, Reading};
 use crate::cli::http_client::Http;
 
-/// How often a node is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
-/// How often its log is read until it says where it listens.
+/// How often the log is read until it contains the listening address.
 const ADDRESS_EVERY: Duration = Duration::from_millis(30);
-/// Signals that may wait for the task that sends them.
+/// Maximum number of queued signals.
 const SIGNALS_MAX: usize = 16;
 
-/// What happened to the process with this life number.
+/// An event from one incarnation of a node.
 #[derive(Debug)]
 pub(super) struct NodeEvent {
     pub(super) node: String,
@@ -48,12 +47,12 @@ pub(super) struct Recipe {
     pub(super) program: PathBuf,
     pub(super) nats: String,
     pub(super) ring: String,
-    /// Variables it does not get.
+    /// Environment variables to remove.
     pub(super) forget: Vec<OsString>,
     pub(super) flags: Vec<String>,
 }
 
-/// A process; dropping it kills it.
+/// A running node process. Dropping it kills the process.
 pub(super) struct Process {
     pub(super) pid: u32,
     signals: mpsc::Sender<Signal>,
@@ -61,7 +60,7 @@ pub(super) struct Process {
     _looks: AbortOnDropHandle<()>,
 }
 
-/// Which process of which node, and where it tells what happens to it.
+/// Sends events, tagged with the node's name and incarnation.
 #[derive(Clone)]
 pub(super) struct Teller {
     pub(super) node: String,
@@ -71,13 +70,13 @@ pub(super) struct Teller {
 
 impl Teller {
     async fn tell(&self, what: What) {
-        // Nobody listens any more once everything ends.
+        // The receiver is dropped at shutdown.
         let _ = self.events.send(NodeEvent { node: self.node.clone(), life: self.life, what }).await;
     }
 }
 
 impl Process {
-    /// Starts a node; `port` 0: a free one, which its log then names.
+    /// Starts a node. If `port` is 0, the node picks a free port, which is then read from its log.
     pub(super) fn spawn(
         recipe: &Recipe,
         zone: &str,
@@ -100,9 +99,9 @@ impl Process {
         Ok(Self { pid, signals, _owner: AbortOnDropHandle::new(owner), _looks: AbortOnDropHandle::new(looks) })
     }
 
-    /// Sends a signal, if the process still lives.
+    /// Sends a signal, unless the process has exited.
     pub(super) fn signal(&self, signal: Signal) {
-        // A full queue has the same signals in it.
+        // A full queue already holds the same signals.
         let _ = self.signals.try_send(signal);
     }
 }
@@ -115,14 +114,14 @@ fn command(recipe: &Recipe, node: &str, zone: &str, port: u16, log: &Path) -> st
     for variable in &recipe.forget {
         command.env_remove(variable);
     }
-    // What is done to a node here is done to its process.
+    // Disable the supervisor, so that signals reach the node process itself.
     command.env("NATS_RING_SUPERVISE", "false").env_remove("NATS_RING_WATCHED");
     if port == 0 {
-        // The line with the address must not be filtered out.
+        // A log filter could hide the line with the address.
         command.env_remove("RUST_LOG");
     }
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-    // A group of its own: Ctrl-C reaches `dev` alone, which ends the nodes in order.
+    // In its own process group, the node does not receive Ctrl-C, so `dev` can shut down in order.
     command.process_group(0).kill_on_drop(true);
     Ok(command)
 }
@@ -141,7 +140,7 @@ async fn until_ended(child: &mut Child, pid: u32, wanted: &mut mpsc::Receiver<Si
     }
 }
 
-/// Finds out where the node listens, then looks at it again and again.
+/// Determines the node's HTTP address, then polls it until aborted.
 async fn follow(http: Http, known: Option<SocketAddr>, log: PathBuf, from: u64, teller: Teller) {
     let address = loop {
         if let Some(address) = known.or_else(|| logs::listening_address(&logs::since(&log, from))) {

@@ -1,4 +1,4 @@
-//! Commands whose answers wait for what was asked to come about. Pure.
+//! Commands whose response is deferred until they take effect. Does no I/O.
 
 use serde_json::Value;
 
@@ -7,17 +7,16 @@ use super::control::COMMAND_LIMIT;
 use super::member::{Member, State};
 use crate::types::Time;
 
-/// One of them.
 pub(super) struct Pending {
     pub(super) reply: Option<String>,
     pub(super) node: String,
-    /// The process it is about, or the first that may be.
+    /// The incarnation that the command applies to; for `Until::Ready`, the earliest that satisfies it.
     pub(super) life: u64,
     pub(super) until: Until,
     pub(super) since: Time,
 }
 
-/// What is waited for.
+/// Condition that completes the command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
     Now,
@@ -26,7 +25,7 @@ pub(super) enum Until {
 }
 
 impl Pending {
-    /// The answer, once there is one: it came about, it will not any more, or it took too long.
+    /// Returns the response once the command has succeeded, failed or timed out.
     pub(super) fn outcome(&self, members: &[Member], now: Time) -> Option<Value> {
         let name = &self.node;
         let member = members.iter().find(|member| member.name == *name)?;
@@ -34,7 +33,7 @@ impl Pending {
         let done = |text: String| Some(command::done(name, &text, waited.as_secs_f64()));
         let how = member.state.detail().unwrap_or_default();
         match (self.until, &member.state) {
-            // Thawed a moment ago; what it is now it says itself.
+            // Just thawed: the actual state is unknown until the next poll.
             (Until::Now, State::Silent) => done(format!("{name} thawed")),
             (Until::Now, state) => done(format!("{name} is {}", state.word())),
             (Until::Ready, State::Ready) if member.life >= self.life => {

@@ -1,4 +1,4 @@
-//! What a node says of itself and of the ring, read from its `/stats`, `/ring` and `/metrics`.
+//! Polls a node's `/stats`, `/ring` and `/metrics` for its status and its view of the ring.
 
 use std::net::SocketAddr;
 use std::str;
@@ -8,18 +8,18 @@ use serde::Deserialize;
 use crate::cli::http_client::{Answer, Http};
 use crate::rpc::status::{LearnerStatus, Suspended, Waits};
 
-/// One look at one node.
+/// Result of polling one node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Reading {
-    /// Why it is not ready; `None` when it is.
+    /// Reason why the node is not ready; `None` if it is ready.
     pub(super) not_ready: Option<String>,
     /// `joining`, `active`, `suspended`, `draining`, `left`.
     pub(super) phase: String,
     pub(super) partitions: Vec<PartitionSeen>,
     pub(super) moves: Vec<MoveSeen>,
-    /// What it does while it is suspended; `None` where it is not.
+    /// Present only while the node is suspended.
     pub(super) suspended: Option<Suspended>,
-    /// Requests executed or refused there since its start.
+    /// Requests executed or rejected since the node started.
     pub(super) requests: u64,
 }
 
@@ -29,14 +29,14 @@ pub(super) struct PartitionSeen {
     pub(super) owner: Option<String>,
     pub(super) epoch: u64,
     pub(super) state: String,
-    /// Whom its owner brings up to date: known there only.
+    /// Replicas that are catching up. Reported only by the owner.
     #[serde(default)]
     pub(super) learners: Vec<LearnerStatus>,
-    /// What it waits for, every copy of it lost.
+    /// Present if the partition has lost all replicas and is waiting for one to return.
     pub(super) waits: Option<Waits>,
 }
 
-/// A move that node has under way as the giving side.
+/// An outgoing handoff in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct MoveSeen {
     pub(super) partition: u32,
@@ -66,7 +66,7 @@ struct Ring {
     partitions: Vec<PartitionSeen>,
 }
 
-/// Looks at a node.
+/// Polls a node once.
 pub(super) async fn take(http: &Http, node: SocketAddr) -> Result<Reading, String> {
     let Stats { node: about, ring } = parse(&http.get(node, "/stats").await?)?;
     let Ring { partitions } = parse(&http.get(node, "/ring").await?)?;
@@ -83,7 +83,7 @@ fn parse<'a, T: Deserialize<'a>>(answer: &'a Answer) -> Result<T, String> {
     serde_json::from_slice(&answer.body).map_err(|error| error.to_string())
 }
 
-/// The sum over operations and outcomes.
+/// Sums the request counters over all operations and outcomes.
 fn count_requests(metrics: &str) -> u64 {
     let counters = metrics.lines().filter(|line| line.starts_with("nats_ring_requests_total"));
     counters.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()

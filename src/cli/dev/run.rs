@@ -1,7 +1,7 @@
-//! `nats-ring dev`: started, one loop over everything that happens, ended in order.
+//! Startup, main loop and shutdown of `nats-ring dev`.
 //!
-//! In: signals, keys, requests from a second terminal, events of the processes. Out: the live view or one line per event,
-//! answers, and nothing left behind.
+//! The loop (`Dev::live`) handles signals, key presses, control requests and node events. It shows the live view, or
+//! prints one line per event.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -29,15 +29,15 @@ use crate::cli::signals::Signals;
 use crate::connect::{ConnectOptions, Connection};
 use crate::types::{BootClock, Clock, Time};
 
-/// How often the view is drawn anew and deadlines are looked at.
+/// How often the view is redrawn and deadlines are checked.
 const TICK: Duration = Duration::from_millis(200);
-/// How long the first nodes may take to be ready and to share out all partitions.
+/// Time allowed for the initial nodes to become ready and serve all partitions.
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// Commands whose answers may be outstanding at once.
+/// Maximum number of commands awaiting a response.
 const PENDING_MAX: usize = 64;
 const ZONES_DEFAULT: u16 = 3;
 
-/// Everything that runs.
+/// State of a running `dev`.
 struct Dev {
     ring: String,
     nats: String,
@@ -54,7 +54,7 @@ struct Dev {
     wants_try: bool,
 }
 
-/// Runs it until it is asked to end, or cannot go on.
+/// Runs `dev` until the user stops it or a fatal error occurs.
 pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let plain = args.plain || !Screen::is_possible();
@@ -192,7 +192,7 @@ impl Dev {
         lines.into_iter().for_each(|line| self.say(line));
     }
 
-    /// Until all are ready for the first time, a node that ends is a start that failed.
+    /// Tracks startup: fails if a node exits unexpectedly, or time runs out, before all nodes are first ready.
     fn check_start(&mut self) -> Result<(), Failure> {
         if self.running {
             return Ok(());
@@ -292,7 +292,7 @@ impl Dev {
         self.control.answer(reply, &answer).await;
     }
 
-    /// Does it, and remembers to answer when it has come about.
+    /// Executes a command and, if it has a reply subject, queues it for a response once it takes effect.
     fn begin(&mut self, command: Command, reply: Option<String>) -> Result<(), Refusal> {
         let (at, line, until) = match command {
             Command::Status => return Ok(()),
@@ -313,7 +313,7 @@ impl Dev {
             }
         };
         let member = &self.fleet.members[at];
-        // A restart is done by the process after the one that still ends.
+        // A restart completes with the next incarnation, not the one that is still stopping.
         let life = member.life + u64::from(member.again);
         let pending = Pending { reply, node: member.name.clone(), life, until, since: BootClock.now() };
         self.say(line);
@@ -323,7 +323,7 @@ impl Dev {
         Ok(())
     }
 
-    /// Answers what has come about, and what will not any more.
+    /// Responds to the pending commands that have succeeded, failed or timed out.
     async fn settle(&mut self) {
         let now = BootClock.now();
         let mut open = Vec::new();
@@ -341,9 +341,9 @@ impl Dev {
         status::json(&Whole { ring: &self.ring, nats: &self.nats, up: self.up(), members, board: &self.board })
     }
 
-    /// Ends everything in order: nodes drain while NATS still runs. A further signal hurries.
+    /// Drains the nodes, then stops NATS. A further signal kills the nodes without waiting for the drain.
     async fn end(mut self, signals: &mut Signals) {
-        // The terminal is given back first: what follows stays to be read.
+        // Restore the terminal first, so that the remaining output stays visible.
         drop(self.screen.take());
         if self.fleet.any_runs() {
             print("draining and stopping the nodes …");

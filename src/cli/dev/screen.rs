@@ -1,4 +1,4 @@
-//! The terminal: taken over while the live view is shown, given back as it was; keys become [`Action`]s.
+//! Terminal handling for the live view: takes over the terminal, restores it on drop, and maps keys to [`Action`]s.
 
 use std::io::{self, IsTerminal};
 
@@ -9,25 +9,24 @@ use ratatui::DefaultTerminal;
 use super::command::Verb;
 use super::view::{self, Picture};
 
-/// What a key asks for.
+/// The action bound to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Up,
     Down,
-    /// By its place in the list.
+    /// Selects a node by its index in the list.
     Select(usize),
     Add,
-    /// To the selected node.
+    /// Applies to the selected node.
     Do(Verb),
-    /// Stands still or goes on, whichever it does not.
     FreezeOrThaw,
     ToggleTry,
     Quit,
-    /// Another size, or a key that means nothing here.
+    /// A resize or an unbound key.
     Redraw,
 }
 
-/// The terminal while it is ours.
+/// The terminal, in raw mode for the live view.
 pub(super) struct Screen {
     terminal: DefaultTerminal,
     events: EventStream,
@@ -40,7 +39,7 @@ impl Screen {
         io::stdout().is_terminal() && io::stdin().is_terminal() && !dumb
     }
 
-    /// Takes the terminal over; also a panic gives it back.
+    /// Takes over the terminal. It is restored on panic too.
     pub(super) fn open() -> io::Result<Self> {
         Ok(Self { terminal: ratatui::try_init()?, events: EventStream::new() })
     }
@@ -49,12 +48,12 @@ impl Screen {
         self.terminal.draw(|frame| view::draw(frame, picture)).map(drop)
     }
 
-    /// The next key. Cancel-safe.
+    /// Waits for the next input event. Cancel-safe.
     pub(super) async fn next(&mut self) -> Action {
         match self.events.next().await {
             Some(Ok(Event::Key(key))) => action(key),
             Some(Ok(_)) => Action::Redraw,
-            // Without keys nobody could end it.
+            // Without keyboard input, the user could not quit.
             Some(Err(_)) | None => Action::Quit,
         }
     }

@@ -1,6 +1,4 @@
-//! The private NATS server: found, checked, started on a free port, ended.
-//!
-//! In: a port that would be nice, a folder for its files. Out: its URL once it is ready.
+//! The private NATS server: finds a binary, checks its version, starts it on a free port and stops it.
 
 use std::env;
 use std::fmt::Write as _;
@@ -18,22 +16,22 @@ use super::logs;
 use crate::cli::exit::{Code, Failure};
 use crate::connect::check_version;
 
-/// Names the server to start.
+/// Environment variable with the path of the server binary.
 const VARIABLE: &str = "NATS_SERVER";
 const PROGRAM: &str = "nats-server";
 /// Where `nats/install.sh` puts one.
 const INSTALLED: &str = "nats/.bin";
 const INSTALLER: &str = "nats/install.sh";
-/// Where Go puts one, which few have on their PATH.
+/// Target of `go install`, relative to the home directory. It is often not in PATH.
 const GO_FOLDER: &str = "go/bin";
-/// How far apart the ports are that are tried one after the other.
+/// Distance between candidate ports.
 const PORT_STEP: u16 = 100;
 const VERSION_LIMIT: Duration = Duration::from_secs(10);
 const READY_LIMIT: Duration = Duration::from_secs(20);
 const END_LIMIT: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// A program that will do.
+/// A `nats-server` binary of a supported version.
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) program: PathBuf,
@@ -48,7 +46,7 @@ pub(super) struct Server {
     pub(super) log: PathBuf,
 }
 
-/// Finds a server: the one that is named, else the first of PATH and `nats/.bin` that is new enough.
+/// Returns the binary named by `NATS_SERVER`, or else the first supported one in PATH, `nats/.bin` or `~/go/bin`.
 pub(super) async fn find() -> Result<Found, Failure> {
     let mut refused = String::new();
     for program in candidates() {
@@ -57,7 +55,7 @@ pub(super) async fn find() -> Result<Found, Failure> {
             Err(reason) => drop(write!(refused, " ({}: {reason})", program.display())),
         }
     }
-    // In a checkout there is a way that needs nothing else.
+    // In a checkout, the install script is the simplest option.
     let how = if Path::new(INSTALLER).is_file() {
         format!("run {INSTALLER}")
     } else {
@@ -82,7 +80,7 @@ fn candidates() -> Vec<PathBuf> {
     folders.map(|folder| folder.join(PROGRAM)).filter(|program| program.is_file()).collect()
 }
 
-/// What it says of itself, or why it cannot be used.
+/// Returns the binary's version, or the reason why it is unusable.
 async fn version(program: &Path) -> Result<String, String> {
     let asked = Command::new(program).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
     let said = timeout(VERSION_LIMIT, asked).await.map_err(|_| "--version timed out".to_owned())?;
@@ -99,7 +97,8 @@ fn parse_version(said: &str) -> Option<&str> {
     version.starts_with(|c: char| c.is_ascii_digit()).then_some(version)
 }
 
-/// The port asked for, or the next free one of that plus 100, 200, …; 0 stays 0: the server picks.
+/// Returns the first free port among `asked`, `asked + 100`, `asked + 200` and so on. Port 0 is returned unchanged, for
+/// the server to pick one.
 pub(super) fn choose_port(asked: u16) -> Result<u16, Failure> {
     let mut candidates = (0..).map_while(|step: u16| asked.checked_add(step.checked_mul(PORT_STEP)?));
     candidates.find(|port| *port == 0 || is_free(*port)).ok_or_else(|| {
@@ -110,13 +109,13 @@ pub(super) fn choose_port(asked: u16) -> Result<u16, Failure> {
     })
 }
 
-/// Whether nobody listens there and this process could.
+/// Whether nothing listens on the port and this process can bind it.
 pub(super) fn is_free(port: u16) -> bool {
     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
 }
 
-/// A frozen process keeps its subscriptions until the server gives up on it: after 6 s here, as in the files of
-/// `nats/`. The store goes with the folder: nothing waits for the disk.
+/// A frozen node keeps its subscriptions until the server disconnects it. These ping settings make that 6 s, as in the
+/// files in `nats/`. The store is temporary, so it needs no disk sync.
 fn configuration(port: u16, store: &Path) -> String {
     let port = if port == 0 { "-1".to_owned() } else { port.to_string() };
     format!(
@@ -126,7 +125,7 @@ fn configuration(port: u16, store: &Path) -> String {
 }
 
 impl Server {
-    /// Starts it; waits for nothing, so that the keeper can be told of it first.
+    /// Spawns the server without waiting for it, so that its PID can be registered with the `Keeper` first.
     pub(super) fn spawn(found: &Found, port: u16, folder: &Path, log: PathBuf) -> Result<Self, Failure> {
         let fail = |error: std::io::Error| Failure::internal("cannot start nats-server", error);
         let file = folder.join("nats.conf");
@@ -134,7 +133,7 @@ impl Server {
         let output = File::create(&log).map_err(fail)?;
         let mut command = Command::new(&found.program);
         command.arg("-c").arg(&file).stdin(Stdio::null()).stdout(output.try_clone().map_err(fail)?).stderr(output);
-        // A group of its own: Ctrl-C reaches `dev` alone, and nodes drain while NATS still runs.
+        // In its own process group, the server does not receive Ctrl-C, and keeps running while the nodes drain.
         let child = command.process_group(0).kill_on_drop(true).spawn().map_err(fail)?;
         let pid = child.id().unwrap_or_default();
         Ok(Self { child, pid, url: String::new(), log })
@@ -167,7 +166,7 @@ impl Server {
         }
     }
 
-    /// Waits until it has ended, which it should not; says why.
+    /// Waits for the server to exit unexpectedly, and describes the exit.
     pub(super) async fn ended(&mut self) -> String {
         let ended = self.child.wait().await;
         self.epitaph(&ended)
@@ -178,7 +177,7 @@ impl Server {
         format!("nats-server exited ({how}): {}", logs::last_line(&self.log))
     }
 
-    /// Ends it.
+    /// Sends SIGTERM, then SIGKILL after a timeout.
     pub(super) async fn end(mut self) {
         if let Some(pid) = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process(pid, Signal::TERM);

@@ -1,4 +1,4 @@
-//! The answer to `status`: as JSON, and as the table that people read. Pure.
+//! Builds the `dev status` response as JSON, and renders responses as text.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use super::super::told;
 use super::board::Board;
 use super::member::Member;
 
-/// Lines of the past that come along.
+/// Number of recent events included.
 const EVENTS_SHOWN: usize = 10;
-/// Copies under way that are listed one by one.
+/// Maximum number of replica syncs listed individually.
 const COPIES_SHOWN: usize = 8;
 
-/// What runs where.
+/// State of `dev` from which the response is built.
 pub(super) struct Whole<'a> {
     pub(super) ring: &'a str,
     pub(super) nats: &'a str,
@@ -23,7 +23,7 @@ pub(super) struct Whole<'a> {
     pub(super) board: &'a Board,
 }
 
-/// `{"ring","nats","pid","uptime_seconds","nodes":[…],"partitions":{…},"moves":[…],"copies_under_way":{…},"waiting":[…],"lines":[…],"events":[…]}`.
+/// Builds the `status` response.
 pub(super) fn json(whole: &Whole<'_>) -> Value {
     let board = whole.board;
     let nodes: Vec<Value> = whole.members.iter().map(|member| node(member, board)).collect();
@@ -44,7 +44,7 @@ pub(super) fn json(whole: &Whole<'_>) -> Value {
     })
 }
 
-/// Copies under way and partitions that wait, for people.
+/// Human-readable lines about replica syncs and waiting partitions.
 fn lines(board: &Board) -> Vec<String> {
     let together = told::copies_together(&board.copies).map(|text| format!("replica syncs: {text}"));
     let copies = told::copy_lines(&board.copies, COPIES_SHOWN).into_iter().map(|line| format!("  {line}"));
@@ -70,7 +70,7 @@ fn rounded(number: f64) -> f64 {
     (number * 10.0).round() / 10.0
 }
 
-/// Any answer as text: the table of a status, else what was done.
+/// Renders a response: a table for `status`, otherwise its message and duration.
 pub(super) fn text(answer: &Value) -> String {
     match answer["nodes"].as_array() {
         Some(nodes) => table(answer, nodes),

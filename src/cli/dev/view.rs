@@ -1,4 +1,4 @@
-//! The live view, drawn: nodes, the partitions coloured by owner, moves, events. Pure: a [`Picture`] in, a frame out.
+//! Renders a [`Picture`] as the live view: nodes, partitions coloured by owner, moves and events. Does no I/O.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -10,7 +10,7 @@ use super::super::told;
 use super::board::{Board, Cell};
 use super::member::{Member, State};
 
-/// One colour a node, the same again after the last.
+/// Node colours, reused cyclically.
 const COLOURS: [Color; 10] = [
     Color::Cyan,
     Color::Yellow,
@@ -24,16 +24,17 @@ const COLOURS: [Color; 10] = [
     Color::LightBlue,
 ];
 const BAR_COLUMNS: usize = 16;
-/// Partitions in one row of the picture, and how many columns each takes, while they are few enough.
+/// Partitions per row of the map, each `CELL_COLUMNS` wide. Rings that would exceed `CELL_ROWS_MAX` rows use longer
+/// rows of narrow cells.
 const CELLS_PER_ROW: usize = 16;
 const CELL_COLUMNS: u16 = 3;
 const CELL_ROWS_MAX: usize = 8;
 const LABEL_COLUMNS: u16 = 5;
-/// What the events need beside the list of things to try.
+/// Minimum height of the event list when the hints are shown too.
 const EVENT_LINES_MIN: u16 = 8;
 const KEYS: &str = " ↑↓ 1-9 node · a add · s stop · k kill · r restart · f freeze · t try · q quit";
 
-/// Everything that is shown.
+/// State to render in one frame.
 pub(super) struct Picture<'a> {
     pub(super) title: String,
     /// A warning below the title.
@@ -41,12 +42,11 @@ pub(super) struct Picture<'a> {
     pub(super) members: &'a [Member],
     pub(super) board: &'a Board,
     pub(super) selected: usize,
-    /// What to try is wanted in the place of everything else.
+    /// Whether to show only the hints.
     pub(super) wants_try: bool,
     pub(super) to_try: &'a [String],
 }
 
-/// Draws it.
 pub(super) fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
     let node_lines = to_u16(picture.members.len()).saturating_add(3);
     let cell_lines = to_u16(rows_of(&picture.board.cells)).saturating_add(2);
@@ -116,7 +116,7 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     frame.render_widget(Table::new(rows, widths).header(header).block(framed(" nodes ")), area);
 }
 
-/// `held` of the `most` that any node holds.
+/// `held` is this node's partition count and `most` the highest count, which scales the bar.
 fn node_row(at: usize, member: &Member, (held, most): (usize, usize), selected: bool) -> Row<'_> {
     let tone = match member.state {
         State::Ready => Color::Green,
@@ -185,7 +185,7 @@ fn picture_lines<'a>(picture: &Picture<'a>, numbered: bool) -> Vec<Line<'a>> {
     cells.chunks(row).enumerate().map(line).collect()
 }
 
-/// The owner's number on its colour; `·` while nobody serves it, `>` while it moves.
+/// The owner's number on its colour, or `·` if the partition is not served, or `>` if it is moving.
 fn cell_span(members: &[Member], cell: &Cell, numbered: bool) -> Span<'static> {
     let owner = members.iter().position(|member| Some(&member.name) == cell.owner.as_ref());
     let number = owner.map_or_else(|| "?".to_owned(), |at| (at + 1).to_string());
@@ -207,7 +207,7 @@ fn move_lines(picture: &Picture<'_>, height: u16) -> Vec<Line<'static>> {
     let room = usize::from(height).saturating_sub(1).max(1);
     let mut lines = vec![Line::from(format!("moves in progress: {}", moves.len())).fg(Color::DarkGray)];
     let copies = &picture.board.copies;
-    // Beside copies, the first few moves have to do.
+    // Leave half the space for replica syncs, if there are any.
     let moves_shown = if copies.learners > 0 { room / 2 } else { room };
     lines.extend(moves.iter().take(moves_shown).map(|text| Line::from(text.clone())));
     if let Some(text) = told::copies_together(copies) {
@@ -218,9 +218,9 @@ fn move_lines(picture: &Picture<'_>, height: u16) -> Vec<Line<'static>> {
     lines
 }
 
-/// What to try stands below the events where there is room for both.
+/// Draws the events, with the hints below them if both fit.
 fn draw_rest(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
-    // Lines are broken between words, which may take one more.
+    // Wrapping at word boundaries can take one extra row.
     let rows = |line: &String| match line.chars().count().div_ceil(usize::from(area.width).max(1)) {
         broken @ 2.. => broken + 1,
         _ => 1,
@@ -234,7 +234,7 @@ fn draw_rest(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     draw_try(frame, to_try, picture);
 }
 
-/// The latest at the bottom.
+/// Draws the most recent events, newest last.
 fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     let events = &picture.board.events;
     let waiting = told::waiting_lines(&picture.board.waiting);
@@ -247,7 +247,7 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     frame.render_widget(Paragraph::new(waiting.chain(shown).collect::<Vec<_>>()).block(framed(" events ")), area);
 }
 
-/// Whole lines without a frame beside them, to be copied.
+/// Draws the hints without side borders, so that they can be copied.
 fn draw_try(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     let lines: Vec<Line<'_>> = picture.to_try.iter().map(|line| Line::from(line.as_str())).collect();
     let block = framed(" try in another terminal, in this directory ").borders(Borders::TOP);
@@ -282,7 +282,7 @@ mod tests {
         names.iter().map(member).collect()
     }
 
-    /// Each of `count` partitions with the node whose turn it is, as all running nodes see it.
+    /// A board with `count` partitions assigned round-robin to `nodes`, of which only `running` are up.
     fn board(count: usize, nodes: &[&str], running: &[&str]) -> Board {
         let seen = |at: usize| PartitionSeen {
             owner: Some(nodes[at % nodes.len()].to_owned()),

@@ -1,6 +1,7 @@
-//! Whether all nodes have the same databases behind the cache: they tell each other, and the log says where one differs.
+//! Detects nodes with different backing store settings. Each node broadcasts a fingerprint of its settings and logs a
+//! warning on a mismatch.
 //!
-//! What a node without them owns is neither read from a database nor written to it, and nobody would notice.
+//! Without this check, a node that lacks a store would silently neither load nor write the keys that it owns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,22 +15,22 @@ use crate::config::{StoreConfig, StoreMode};
 use crate::rpc::{Bus, Message};
 use crate::types::{NodeName, RingName};
 
-/// How often each node tells the others.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 const SUBSCRIBE_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Of a hundred nodes that start at once.
+/// Enough for a hundred nodes starting at once.
 const UNREAD_MAX: usize = 1024;
-/// Nodes that are remembered; of more than a ring has all are forgotten.
+/// Maximum number of nodes remembered, more than any ring has. The map is cleared when it is full.
 const KNOWN_MAX: usize = 4096;
 
-/// What a node says of itself.
+/// A node's broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Told {
     node: NodeName,
     stores: Stores,
 }
 
-/// For each prefix a number that stands for what is looked up there, and what becomes of writes. Where the database is may differ.
+/// For each key prefix, a hash of the lookup and the write mode. The database URL is excluded, because it may differ
+/// between nodes.
 type Stores = BTreeMap<String, u64>;
 
 fn stores(of: &[StoreConfig]) -> Stores {
@@ -44,13 +45,13 @@ fn stores(of: &[StoreConfig]) -> Stores {
     of.iter().map(|store| (store.prefix.clone(), summary(store))).collect()
 }
 
-/// The first prefix that two nodes do not have alike.
+/// The first prefix whose settings differ between two nodes.
 fn difference<'a>(here: &'a Stores, there: &'a Stores) -> Option<&'a str> {
     let prefixes = here.keys().chain(there.keys());
     prefixes.map(String::as_str).find(|prefix| here.get(*prefix) != there.get(*prefix))
 }
 
-/// Tells the others, and compares what they tell, for as long as it is polled.
+/// Broadcasts this node's fingerprints and compares those of other nodes. Never returns.
 pub(in crate::cli) async fn keep_comparing(
     bus: Arc<dyn Bus>,
     ring: RingName,
@@ -77,7 +78,7 @@ pub(in crate::cli) async fn keep_comparing(
                     },
                 };
                 let Some(told) = told else {
-                    // Nobody has to hear it: it is said again.
+                    // Best effort: the broadcast repeats periodically.
                     let _ = bus.publish(message.clone()).await;
                     continue;
                 };
@@ -89,7 +90,7 @@ pub(in crate::cli) async fn keep_comparing(
                     && known.insert(told.node.clone(), told.stores.clone()).as_ref() != Some(&told.stores)
                 {
                     report(&own.stores, &told);
-                    // It may have started just now, and have heard of nobody.
+                    // Reply at once, because the other node may have just started and missed earlier broadcasts.
                     let _ = bus.publish(message.clone()).await;
                 }
             }

@@ -1,5 +1,5 @@
-//! The databases behind a node's cache: from the settings to what loads from them and writes to them. `agreement` sees whether all nodes have
-//! the same.
+//! Builds the loaders and writers for a node's backing databases from its settings. `agreement` checks that all nodes
+//! have the same settings.
 
 mod agreement;
 
@@ -14,10 +14,10 @@ use crate::config::{Lookup, StoreConfig, StoreMode};
 use crate::sql::{CheckError, Database, DatabaseError, RowLoader, RowWriter, Rows};
 pub(super) use agreement::keep_comparing;
 
-/// How long a database may take to say whether it has what is looked up.
+/// Timeout for checking a database's table or query at startup.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A database, and which rows of it are entries.
+/// A database and the mapping of its rows to entries.
 pub(super) struct NamedStore {
     pub(super) database: Database,
     pub(super) prefix: String,
@@ -42,7 +42,7 @@ fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> Failure {
     Failure::new(Code::Usage, format!("cannot use store '{prefix}': {reason}"))
 }
 
-/// What the settings name.
+/// Resolves a store's settings into a database handle and a row mapping.
 pub(super) fn place(store: &StoreConfig) -> Result<NamedStore, Failure> {
     let prefix = store.prefix.clone();
     let database = Database::at(&store.url, store.connections).map_err(|error| not_usable(&prefix, error))?;
@@ -58,7 +58,7 @@ pub(super) fn place(store: &StoreConfig) -> Result<NamedStore, Failure> {
     Ok(NamedStore { database, rows: rows.after(&prefix), prefix })
 }
 
-/// What is behind the cache. A database that is away is no reason not to start, one that has not what is looked up is.
+/// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
 pub(super) async fn open(stores: &[StoreConfig]) -> Result<Vec<BackingStore>, Failure> {
     try_join_all(stores.iter().map(one)).await
 }
@@ -99,7 +99,7 @@ async fn one(store: &StoreConfig) -> Result<BackingStore, Failure> {
         .loads_at_once(store.connections))
 }
 
-/// Takes out of the cache what the databases say was changed there, as long as the handles are held.
+/// Evicts entries when their database sends a change notification, until the returned handles are dropped.
 pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<AbortOnDropHandle<()>>, Failure> {
     let told = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
     let listening = told.map(|(store, channel)| {

@@ -1,8 +1,11 @@
-//! Sends small requests to one node in one NATS message where they are made at the same moment, and their answers likewise.
+//! Batches small concurrent requests to one node into a single NATS message, called a bundle. Responses are batched in
+//! the same way.
 //!
-//! Nothing waits for a timer, or for another's answer: a bundle leaves once the tasks that can run have run. A subject gets
-//! bundles only after its reader has accepted an offer, by the very way that bundled answers will take. So releases that do not know
-//! them get none, nor does a node that may not answer so. See `docs/internals/decisions/0023-bundles.md`.
+//! Batching adds no timer and never waits for another response: a bundle is sent once the runnable tasks have run.
+//!
+//! A subject receives bundles only after its subscriber has accepted an offer. The acceptance takes the same path as
+//! bundled responses, so older versions, and nodes without permission to publish there, never receive bundles. See
+//! `docs/internals/decisions/0023-bundles.md`.
 
 mod queue;
 mod wire;
@@ -24,10 +27,10 @@ pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, Peers, Queued, SendQueue, Support};
 pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
 
-/// How long a message may wait for room in the client's send queue, which only a stuck server keeps full.
+/// Maximum wait for space in the NATS client's send queue, which stays full only if the server is stuck.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A message as the client takes it.
+/// A message to publish.
 pub(crate) struct Outbound {
     pub(crate) subject: Subject,
     pub(crate) reply: Option<String>,
@@ -37,15 +40,15 @@ pub(crate) struct Outbound {
 
 type SingleMessage = (Outbound, oneshot::Sender<Result<(), InboxError>>);
 
-/// How a request goes.
+/// How a request is sent.
 pub(super) enum Carriage<'a> {
-    /// It is on its way.
+    /// Already queued in a bundle.
     Bundled(WaitingRequest<'a>),
     WithOffer,
     Single,
 }
 
-/// The bundles of one connection. What is queued when the last clone is dropped is still sent.
+/// Bundles the messages of one connection. Messages still queued when the last clone is dropped are sent.
 #[derive(Clone)]
 pub(crate) struct Bundler {
     outgoing: Arc<BundleSender>,
@@ -59,7 +62,7 @@ struct BundleSender {
     waiting: Arc<WaitingRequests>,
     peers: Mutex<Peers>,
     queue: Mutex<SendQueue<SingleMessage>>,
-    /// Some are queued, or being handed to the client. Changed under the queue's lock.
+    /// Whether messages are queued or being passed to the NATS client. Modified only under the queue's lock.
     has_unsent: AtomicBool,
 }
 
@@ -87,7 +90,7 @@ impl Bundler {
         };
         match support {
             Support::Accepted => self.queue(subject, payload.len(), add).unwrap_or(Carriage::Single),
-            // Ever more rarely: a server logs each acceptance that it forbids.
+            // Back off exponentially, because the server logs every acceptance that permissions deny.
             Support::Unknown(requests) if requests.is_power_of_two() => Carriage::WithOffer,
             Support::Unknown(_) => Carriage::Single,
         }
@@ -97,12 +100,14 @@ impl Bundler {
         locked(&self.outgoing.peers).accepted(&String::from_utf8_lossy(subject));
     }
 
-    /// An answer is overdue. Perhaps the node may not answer in bundles any more: it has to accept anew.
+    /// Called when a bundled response is overdue. The node may have lost permission to send bundles, so it must accept
+    /// a new offer.
     pub(super) fn doubt(&self, subject: &str) {
         locked(&self.outgoing.peers).forget(subject);
     }
 
-    /// The requests in a message to a node, with their reply subjects; `None` where it is no bundle. An offer is accepted.
+    /// Splits a bundle into requests with their reply subjects. Returns `None` if the message is not a bundle. Accepts
+    /// the message's offer, if it has one.
     pub(crate) fn unbundle(&self, message: &async_nats::Message) -> Option<impl Iterator<Item = (String, Bytes)>> {
         let (inbox, reply_to) = ReplyTo::of(message.reply.as_ref()?)?;
         if let ReplyTo::Offer(_) = reply_to {
@@ -113,7 +118,7 @@ impl Bundler {
         matches!(reply_to, ReplyTo::Bundle(_)).then(|| frames(message.payload.clone()).map(addressed))
     }
 
-    /// Whether it is the answer to a request of a bundle, and on its way in one.
+    /// Queues the response in a bundle if its request arrived in one. Returns false if the caller must send it singly.
     pub(crate) fn answer(&self, subject: &str, payload: &[u8]) -> bool {
         let Some((inbox, ReplyTo::Bundled(token))) = ReplyTo::of(subject) else { return false };
         self.queue(inbox, payload.len(), |bundle| bundle.add(token, payload)).is_some()
@@ -126,8 +131,11 @@ impl Bundler {
         Some(added)
     }
 
-    /// Hands a message to the client behind all that was given here before: a farewell's answer, or a round trip, says that
-    /// all before it has arrived. Without `patience` it is known at the end whether it was sent, after twice [`SEND_TIMEOUT`] at most.
+    /// Sends an unbundled message after everything queued earlier. Callers rely on this order: a round trip, or the
+    /// response to a leave notification, proves that all earlier messages have arrived.
+    ///
+    /// Without `patience`, waits until it is known whether the message was sent, which takes at most twice
+    /// [`SEND_TIMEOUT`].
     pub(crate) async fn send_single(&self, message: Outbound, patience: Option<Duration>) -> Result<(), InboxError> {
         if !self.outgoing.has_unsent.load(Ordering::Acquire) {
             return self.outgoing.send(message, patience.unwrap_or(SEND_TIMEOUT)).await;
@@ -142,7 +150,7 @@ impl Bundler {
         sent.and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }
 
-    /// Under the queue's lock.
+    /// Must be called with the queue locked.
     fn wake_sender(&self) {
         if !self.outgoing.has_unsent.swap(true, Ordering::AcqRel) {
             let _ = self.wake.try_send(());
@@ -153,7 +161,7 @@ impl Bundler {
 impl BundleSender {
     async fn keep_sending(self: Arc<Self>, mut woken: mpsc::Receiver<()>) {
         while woken.recv().await.is_some() {
-            // A task that is woken runs next, before the others that have something to add.
+            // Tokio runs a newly woken task next. Yield, so that other runnable tasks can add to the bundle first.
             tokio::task::yield_now().await;
             while panics("bundle sender", self.send_queued()).await {}
         }

@@ -1,4 +1,4 @@
-//! Fills bundles, and knows which subjects take them. No I/O.
+//! The send queue in which bundles are filled, and the record of which subjects accept bundles. Does no I/O.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -7,34 +7,34 @@ use foldhash::fast::RandomState;
 
 use super::wire::{FRAME_HEAD_BYTES, add_frame};
 
-/// Frames of one bundle. One of requests has so many tokens to itself.
+/// Maximum frames per bundle. A request bundle reserves this many tokens.
 pub(in crate::connect) const FRAMES_MAX: u64 = 64;
-/// Larger payloads gain less than copying them costs.
+/// For larger payloads, the copy costs more than bundling saves.
 const PAYLOAD_MAX_BYTES: usize = 4 * 1024;
 const BUNDLE_MAX_BYTES: usize = 32 * 1024;
 const BUNDLE_USUAL_BYTES: usize = 1024;
-/// Beyond, messages wait for these to be sent, and go by themselves.
+/// Queue length beyond which no bundle is added. Further messages are sent singly, behind the queued ones.
 const BUNDLES_MAX: usize = 64;
-/// Subjects that are remembered; each life of a node has two.
+/// Maximum number of subjects remembered. Each incarnation of a node has two.
 const SUBJECTS_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct Bundle {
-    /// The subject of requests, or the inbox of answers.
+    /// The request subject, or the inbox for a bundle of responses.
     pub(super) to: String,
-    /// `None` of answers.
+    /// `None` for a bundle of responses.
     first_token: Option<u64>,
     frames: u64,
     pub(super) bytes: Vec<u8>,
 }
 
 impl Bundle {
-    /// Of the requests in it.
+    /// Tokens of the bundled requests; `None` for responses.
     pub(super) fn tokens(&self) -> Option<Range<u64>> {
         self.first_token.map(|first| first..first + self.frames)
     }
 
-    /// Only requests have a next token.
+    /// Token for the next request, reserving a range on first use. Only for request bundles.
     pub(super) fn next_token(&mut self, reserve: impl FnOnce() -> u64) -> u64 {
         *self.first_token.get_or_insert_with(reserve) + self.frames
     }
@@ -48,16 +48,17 @@ impl Bundle {
 #[derive(Debug)]
 pub(super) enum Queued<S> {
     Bundle(Bundle),
-    /// Goes by itself. Its sender waits meanwhile, which bounds their number.
+    /// An unbundled message. Its sender waits until it is sent, which bounds the number queued.
     Single(S),
 }
 
-/// What is to be sent, in order.
+/// Outgoing messages, in send order.
 #[derive(Debug)]
 pub(super) struct SendQueue<S>(pub(super) Vec<Queued<S>>);
 
 impl<S> SendQueue<S> {
-    /// One with room for that payload, within the server's `max_payload`, and behind all single messages.
+    /// Returns a bundle for `to` that has room for the payload within `max_bytes` (the server's `max_payload`) and is
+    /// behind all single messages. Returns `None` if the payload is too large or the queue is full.
     pub(super) fn bundle_for(&mut self, to: &str, payload_bytes: usize, max_bytes: usize) -> Option<&mut Bundle> {
         let room = max_bytes.min(BUNDLE_MAX_BYTES).checked_sub(FRAME_HEAD_BYTES + payload_bytes)?;
         if payload_bytes > PAYLOAD_MAX_BYTES {
@@ -78,23 +79,24 @@ impl<S> SendQueue<S> {
     }
 }
 
-/// Whether a subject takes bundles.
+/// Whether a subject accepts bundles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Support {
     Accepted,
-    /// Not known, after so many requests.
+    /// No acceptance yet, after this many requests.
     Unknown(u64),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     subjects: HashMap<String, Support, RandomState>,
-    /// How often the connection had been made: from another server the way back may be another.
+    /// The client's connection count. A reconnect clears `subjects`, because the reply path may differ on another
+    /// server.
     connects: u64,
 }
 
 impl Peers {
-    /// Counts a request.
+    /// Counts a request to `subject` and returns its support.
     pub(super) fn support(&mut self, subject: &str, connects: u64) -> Support {
         if std::mem::replace(&mut self.connects, connects) != connects || self.subjects.len() > SUBJECTS_MAX {
             self.subjects.clear();

@@ -1,30 +1,32 @@
-//! Writes and reads bundles, and the reply subjects that tell them from other messages.
+//! Wire format of bundles, and the reply subjects that distinguish them from other messages.
 //!
-//! A bundle is frames, one after the other: 8 bytes token, 4 bytes length, both little-endian, then the payload.
+//! A bundle is a sequence of frames. Each has an 8-byte token and a 4-byte length, both little-endian, followed by the
+//! payload.
 
 use bytes::{Buf, Bytes};
 
 pub(super) const FRAME_HEAD_BYTES: usize = 12;
-/// Token of the frame that accepts an offer; its payload is the subject at which bundles are taken.
+/// Token of a frame that accepts an offer. Its payload is the subject that accepts bundles.
 pub(in crate::connect) const ACCEPTANCE: u64 = u64::MAX;
 
-/// The last token of a subject of an inbox.
+/// The last token of an inbox subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::connect) enum ReplyTo {
-    /// A request by itself.
+    /// An unbundled request.
     Single(u64),
-    /// The same, whose sender would like to send bundles.
+    /// An unbundled request whose sender offers to send bundles.
     Offer(u64),
-    /// A bundle of requests, by its first token. Only a server answers there: that nobody listens.
+    /// A bundle of requests, identified by its first token. Nodes never reply here; the server does if there are no
+    /// responders.
     Bundle(u64),
-    /// A request that came in a bundle, and may be answered in one.
+    /// A request that arrived in a bundle. Its response may be bundled too.
     Bundled(u64),
-    /// Where bundles of answers go.
+    /// Destination of response bundles.
     Answers,
 }
 
 impl ReplyTo {
-    /// With the inbox, which ends in a dot.
+    /// Parses a subject into its inbox prefix, including the trailing dot, and its last token.
     pub(in crate::connect) fn of(subject: &str) -> Option<(&str, Self)> {
         let (inbox, last) = subject.split_at(subject.bytes().rposition(|byte| byte == b'.')? + 1);
         let (kind, digits) = last.split_at(last.bytes().position(|byte| byte.is_ascii_digit()).unwrap_or(last.len()));
@@ -57,7 +59,7 @@ pub(super) fn add_frame(bundle: &mut Vec<u8>, token: u64, payload: &[u8]) {
     bundle.extend_from_slice(payload);
 }
 
-/// Tokens and payloads, as far as they are whole; nothing is copied.
+/// Iterates over tokens and payloads without copying, stopping at an incomplete frame.
 pub(in crate::connect) fn frames(mut bundle: Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     std::iter::from_fn(move || {
         let (token, length) = (bundle.try_get_u64_le().ok()?, bundle.try_get_u32_le().ok()? as usize);

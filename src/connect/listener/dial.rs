@@ -1,4 +1,4 @@
-//! Connects a listener to the server that the data connection is with.
+//! Connects a listener to the same server as the data connection, including TLS and authentication.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,43 +18,43 @@ use super::protocol::{self, ServerSays};
 use super::send;
 use crate::connect::{ConnectOptions, Connection};
 
-/// How long the client library may take to say which servers it knows.
+/// Timeout for querying the NATS client's server pool.
 const POOL_LIMIT: Duration = Duration::from_secs(1);
-/// One address may stand for several servers: so often each is asked for the right one.
+/// Attempts per address to reach the wanted server, because one address may lead to several servers.
 const ROUNDS: usize = 8;
 
-/// Bytes to and from a server, encrypted or not.
+/// A byte stream to a server, with or without TLS.
 pub(super) type Wire = Box<dyn ReadWrite>;
 
 pub(super) trait ReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ReadWrite for T {}
 
-/// A connection that the server has accepted.
+/// A connection that has completed the handshake.
 pub(super) struct Dialled {
     pub(super) wire: Wire,
-    /// What it said behind its greeting.
+    /// Bytes received after the handshake.
     pub(super) read: BytesMut,
-    /// Which server the data connection was with: where that changes, this one follows.
+    /// ID of the data connection's server at dial time. The listener reconnects if it changes.
     pub(super) beside: String,
 }
 
-/// What holds for all servers.
+/// Settings that apply to all servers.
 pub(super) struct Terms<'a> {
     pub(super) options: &'a ConnectOptions,
     pub(super) login: &'a Login,
-    /// The addresses that were given. Where one asks for encryption it holds for all, also for those that the client library heard of.
+    /// The configured addresses. If any requires TLS, it is required for all servers, including discovered ones.
     pub(super) given: &'a [ServerAddr],
 }
 
-/// Which server the data connection is with.
+/// ID of the server that the data connection is connected to.
 pub(super) fn server_of(data: &Connection) -> String {
     data.client().server_info().server_id
 }
 
-/// The same server as the data connection's; where none of the addresses leads there, any.
+/// Connects to the data connection's server, or to any server if no address reaches that one.
 ///
 /// # Errors
-/// Why none would have it.
+/// Returns the last error if no server accepts the connection.
 pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled, String> {
     let known = timeout(POOL_LIMIT, data.client().server_pool()).await;
     let known = known.ok().and_then(Result::ok).map(|pool| pool.into_iter().map(|server| server.addr).collect());
@@ -63,7 +63,7 @@ pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled
     let mut reason = "no server address is known".to_owned();
     for round in 0..=ROUNDS {
         let wanted = (round < ROUNDS).then_some(beside.as_str());
-        // All at once: of those that were heard of long ago, many may be gone.
+        // Dial concurrently, because many servers discovered long ago may be gone.
         let greeted =
             addresses.iter().map(|address| timeout(terms.options.connection_timeout, greet(address, terms, wanted)));
         let mut greeted: FuturesUnordered<_> = greeted.collect();
@@ -79,7 +79,7 @@ pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled
     Err(reason)
 }
 
-/// `None` where another server than the wanted one answers.
+/// Connects and performs the handshake. Returns `None` if the server is not the wanted one.
 async fn greet(
     address: &ServerAddr,
     terms: &Terms<'_>,

@@ -1,4 +1,7 @@
-//! What a listener is subscribed to, who reads it, and the lines that its server has not been told yet.
+//! A listener's protocol state: its subscriptions, outstanding PINGs and unsent bytes. Does no I/O.
+//!
+//! The server replies to PINGs in order, so each PONG confirms everything sent before the matching PING. Subscriptions
+//! are restored on reconnect.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -7,9 +10,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::protocol::Arrived;
 
-/// Servers take no longer number of messages for the end of a subscription, and end it at once.
+/// Largest message count that servers accept in `UNSUB`. A larger count unsubscribes immediately.
 const LAST_MAX: u64 = 999_999_999;
-/// Nothing is read while it is written.
+/// Bounds the publish buffer, because the listener does not read while it writes.
 const UNSENT_MAX_BYTES: usize = 256 * 1024;
 
 /// All subscriptions of one listener.
@@ -18,21 +21,21 @@ pub(super) struct Interests {
     next: u64,
     known: HashMap<u64, Interest>,
     connected: bool,
-    /// For the server, in order; empty while there is none.
+    /// Bytes to send, in order. Empty while disconnected.
     unsent: Vec<u8>,
-    /// What each round trip under way is for.
+    /// Purpose of each outstanding PING, oldest first.
     round_trips: VecDeque<Purpose>,
-    /// Whoever waits for a round trip on the next connection.
+    /// Flush requests deferred until the next connection.
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-/// What is known once a round trip is over.
+/// What a PONG confirms.
 enum Purpose {
-    /// The server lives.
+    /// The server is alive.
     Life,
-    /// All that was subscribed to before is in force.
+    /// All earlier subscriptions are active.
     Force(oneshot::Sender<()>),
-    /// The server knows with which message this subscription ends: what was on its way before has arrived.
+    /// The server has processed this subscription's `UNSUB`, and all messages sent before that have arrived.
     End(u64),
 }
 
@@ -40,15 +43,16 @@ struct Interest {
     subject: String,
     queue: Option<String>,
     to: mpsc::Sender<Arrived>,
-    /// On this connection: the server counts from zero on each.
+    /// Messages received on the current connection. The server's count also restarts on each connection.
     received: u64,
     end: Option<End>,
 }
 
-/// A subscription ends with this message of its connection, or with a later one that was on its way already.
+/// A pending auto-unsubscribe. The subscription ends at message number `last`, or later if more messages were already
+/// in flight.
 struct End {
     last: u64,
-    /// The server has heard of it.
+    /// Whether the server has confirmed the `UNSUB`.
     is_known: bool,
 }
 
@@ -62,7 +66,7 @@ impl Interest {
 }
 
 impl Interests {
-    /// A subscription's number, and its messages: at most `capacity` wait unread.
+    /// Adds a subscription. Returns its ID and a receiver that buffers at most `capacity` messages.
     pub(super) fn add(
         &mut self,
         subject: &str,
@@ -78,7 +82,7 @@ impl Interests {
         (self.next, from)
     }
 
-    /// Whether there is a server, and room for a message to it.
+    /// Queues a message. Returns false if disconnected or the buffer is full.
     pub(super) fn publish(&mut self, head: &str, payload: &[u8]) -> bool {
         let is_taken = self.connected && self.unsent.len() < UNSENT_MAX_BYTES;
         if is_taken {
@@ -87,20 +91,21 @@ impl Interests {
         is_taken
     }
 
-    /// Nobody reads it any more.
+    /// Unsubscribes immediately.
     pub(super) fn remove(&mut self, number: u64) {
         if self.known.remove(&number).is_some() {
             self.say(&format!("UNSUB {number}\r\n"));
         }
     }
 
-    /// It ends after so many more messages than were received: the server and this count alike.
+    /// Unsubscribes after `more` further messages. The server and `received` count from the same start, so both sides
+    /// agree on the last one.
     pub(super) fn end_after(&mut self, number: u64, more: u64) {
         let Some(interest) = self.known.get_mut(&number) else { return };
         let last = interest.received + more;
         let (last, line) = match last <= LAST_MAX {
             true => (last, format!("UNSUB {number} {last}\r\n")),
-            // What is on its way arrives before the server's sign.
+            // In-flight messages still arrive before the PONG.
             false => (interest.received, format!("UNSUB {number}\r\n")),
         };
         interest.end = Some(End { last, is_known: false });
@@ -108,9 +113,9 @@ impl Interests {
         self.round_trip(Purpose::End(number));
     }
 
-    /// Hands a message to its reader; `false` where it was dropped, since too many wait there.
+    /// Delivers a message to its subscription. Returns false if it was dropped because the buffer is full.
     pub(super) fn deliver(&mut self, number: u64, message: Arrived) -> bool {
-        // It may have been removed a moment ago.
+        // The subscription may have just been removed.
         let Some(interest) = self.known.get_mut(&number) else { return true };
         interest.received += 1;
         let delivered = !matches!(interest.to.try_send(message), Err(TrySendError::Full(_)));
@@ -127,7 +132,7 @@ impl Interests {
         }
     }
 
-    /// A new connection: it is told of everything.
+    /// Restores all subscriptions and deferred flushes on a new connection.
     pub(super) fn connected(&mut self) {
         self.connected = true;
         self.known.retain(|_, interest| interest.end.as_ref().is_none_or(|end| interest.received < end.last));
@@ -147,7 +152,7 @@ impl Interests {
         }
     }
 
-    /// The connection is gone. Whoever waits for a round trip waits for one on the next.
+    /// Discards per-connection state. Pending flushes carry over to the next connection.
     pub(super) fn disconnected(&mut self) {
         self.connected = false;
         self.unsent.clear();
@@ -158,12 +163,11 @@ impl Interests {
         self.waiting.extend(unsure);
     }
 
-    /// Whether there is a server.
     pub(super) fn is_connected(&self) -> bool {
         self.connected
     }
 
-    /// Tells once all that was subscribed to before is in force, be it on the next connection.
+    /// Signals `waiting` once all earlier subscriptions are active, on this connection or a later one.
     pub(super) fn tell_in_force(&mut self, waiting: oneshot::Sender<()>) {
         if self.connected {
             self.round_trip(Purpose::Force(waiting));
@@ -173,7 +177,7 @@ impl Interests {
         }
     }
 
-    /// Asks the server whether it lives.
+    /// Sends a keepalive PING.
     pub(super) fn ask_for_life(&mut self) {
         self.round_trip(Purpose::Life);
     }
@@ -185,10 +189,10 @@ impl Interests {
         }
     }
 
-    /// The oldest round trip is over.
+    /// Handles a PONG, which completes the oldest round trip.
     pub(super) fn returned(&mut self) {
         match self.round_trips.pop_front() {
-            // It may have given up.
+            // The caller may have stopped waiting.
             Some(Purpose::Force(waiting)) => _ = waiting.send(()),
             Some(Purpose::End(number)) => {
                 if let Some(end) = self.known.get_mut(&number).and_then(|interest| interest.end.as_mut()) {
@@ -200,19 +204,18 @@ impl Interests {
         }
     }
 
-    /// How many questions whether it lives the server has left unanswered. Of the others any number may be under way.
+    /// Number of outstanding keepalive PINGs. Other PINGs do not count, because any number of them may be in flight.
     pub(super) fn unanswered(&self) -> usize {
         self.round_trips.iter().filter(|purpose| matches!(purpose, Purpose::Life)).count()
     }
 
-    /// A line for the server, if there is one.
+    /// Queues a protocol line. Does nothing while disconnected.
     pub(super) fn say(&mut self, line: &str) {
         if self.connected {
             self.unsent.extend_from_slice(line.as_bytes());
         }
     }
 
-    /// What is to be sent now.
     pub(super) fn take_unsent(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.unsent)
     }
@@ -257,7 +260,7 @@ mod tests {
         assert_eq!(said(&mut interests), "", "it has ended by itself");
     }
 
-    /// More were on their way than was thought.
+    /// More messages were in flight than the `UNSUB` count allows for.
     #[test]
     fn a_subscription_let_go_of_has_all_that_was_sent_before_the_server_heard_of_it() {
         let mut interests = Interests::default();

@@ -1,4 +1,4 @@
-//! What a client says first: who it is, and what it understands.
+//! Builds the listener's `CONNECT` line, with its credentials and capabilities.
 
 #[cfg(feature = "nkeys")]
 use base64::Engine;
@@ -10,7 +10,7 @@ use super::super::Credentials;
 #[cfg(feature = "nkeys")]
 use crate::text_file;
 
-/// Who this process says it is, with what a `.creds` file had when it was read first: as for the other connections.
+/// The listener's credentials. As for the other connections, a `.creds` file is read only once.
 pub(super) enum Login {
     Known(Credentials),
     #[cfg(feature = "nkeys")]
@@ -20,12 +20,14 @@ pub(super) enum Login {
     },
 }
 
-/// Messages with headers, and servers that tell of changes in their cluster.
+/// Protocol level 1: the client accepts asynchronous `INFO` updates about the cluster.
 const PROTOCOL: u8 = 1;
 
 impl Login {
+    /// Resolves the credentials, reading the `.creds` file if there is one.
+    ///
     /// # Errors
-    /// Why the file cannot be used.
+    /// Fails if the file is unreadable or lacks a JWT or seed.
     pub(super) fn read(who: Credentials) -> Result<Self, String> {
         #[cfg(feature = "nkeys")]
         if let Credentials::CredsFile(file) = &who {
@@ -37,10 +39,10 @@ impl Login {
     }
 }
 
-/// The line `CONNECT`, for a server that sent this nonce to be signed.
+/// Builds the `CONNECT` line, signing the server's `nonce` if the credentials require it.
 ///
 /// # Errors
-/// Why these credentials cannot be used.
+/// Fails if the credentials are invalid or unsupported.
 pub(super) fn connect_line(name: &str, who: &Login, nonce: &str, encrypted: bool) -> Result<String, String> {
     let mut hello = json!({
         "verbose": false, "pedantic": false, "tls_required": encrypted, "name": name, "lang": "rust",
@@ -52,7 +54,7 @@ pub(super) fn connect_line(name: &str, who: &Login, nonce: &str, encrypted: bool
     Ok(format!("CONNECT {hello}\r\n"))
 }
 
-/// The fields that say who it is, and prove it.
+/// The authentication fields of `CONNECT`.
 fn proof(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
     #[cfg(not(feature = "nkeys"))]
     let _ = nonce;
@@ -71,12 +73,12 @@ fn proof(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String
             let (key, signature) = signed(seed, nonce)?;
             vec![("nkey", key), ("sig", signature)]
         }
-        // The feature is missing, or the file was read before.
+        // Reached only without the `nkeys` feature: with it, `Login::read` has already resolved a `.creds` file.
         _ => return Err(format!("credentials ({who:?}) are not supported on this connection")),
     })
 }
 
-/// Public key and signature.
+/// Signs the nonce. Returns the public key and the signature.
 #[cfg(feature = "nkeys")]
 fn signed(seed: &str, nonce: &str) -> Result<(String, String), String> {
     let pair = nkeys::KeyPair::from_seed(seed.trim()).map_err(|error| error.to_string())?;
@@ -84,7 +86,7 @@ fn signed(seed: &str, nonce: &str) -> Result<(String, String), String> {
     Ok((pair.public_key(), BASE64_URL_SAFE_NO_PAD.encode(signature)))
 }
 
-/// Each stands below a line of dashes with its name.
+/// Extracts the JWT and seed from a `.creds` file, where each follows a `-----BEGIN ...-----` line.
 #[cfg(feature = "nkeys")]
 fn jwt_and_seed(text: &str) -> Option<(&str, &str)> {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();

@@ -1,11 +1,12 @@
-//! A connection of its own for what any client may send.
+//! A separate, minimal NATS connection that receives requests from plain NATS clients.
 //!
-//! The client library gives its connection up at a message that it cannot read: a subject or a header that is not UTF-8, a
-//! header line without a colon. What others had asked meanwhile would be lost. So requests of plain clients arrive here, and are read
-//! byte by byte (`protocol`).
+//! The NATS client library drops its connection on a message that it cannot parse, such as a subject or header that is
+//! not UTF-8, or a header line without a colon. That would lose other clients' requests. The listener instead treats
+//! subjects and headers as raw bytes (`protocol`).
 //!
-//! It is with the server that the data connection is with, and connected only while that is: another server may not know yet where
-//! the asker listens. In a cluster the answers go by here, too.
+//! The listener connects to the same server as the data connection, and only while that connection is up, because
+//! another server may not yet know of the requester's inbox subscription. In a cluster, responses are sent on this
+//! connection too. Start at `run`.
 
 mod dial;
 mod interests;
@@ -31,16 +32,17 @@ use login::Login;
 pub(crate) use protocol::Arrived;
 use protocol::ServerSays;
 
-/// Free room for what comes next.
+/// Buffer space reserved before each read.
 const READ_BYTES: usize = 64 * 1024;
-/// How long the server may take in nothing.
+/// Timeout for one write to the server.
 const WRITE_LIMIT: Duration = Duration::from_secs(2);
-/// So many questions whether it lives may be unanswered, as the client library has it.
+/// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const UNANSWERED_MAX: usize = 3;
-/// How often what goes wrong is told.
+/// Minimum interval between warnings.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// Cheap to clone. Connects at the first subscription; closed when the last clone and the last subscription are dropped.
+/// Handle to the listener connection. Cheap to clone. Connects on the first subscription, and closes when the last
+/// clone and subscription are dropped.
 #[derive(Clone)]
 pub(crate) struct Listener {
     shared: Arc<Shared>,
@@ -51,10 +53,10 @@ struct Shared {
     options: ConnectOptions,
     data: Connection,
     interests: Mutex<Interests>,
-    /// Something is to be sent.
+    /// Signalled when there are bytes to send.
     unsent: Notify,
     dropped: AtomicU64,
-    /// No server would have it when it was tried last.
+    /// Whether the last dial failed while the data connection was up.
     is_refused: AtomicBool,
     reports: Throttle,
     refusals: Throttle,
@@ -74,7 +76,7 @@ impl std::fmt::Debug for Listener {
 }
 
 impl Listener {
-    /// Beside this data connection, which was made with these options.
+    /// Creates a listener that follows `data`. `options` must be those of `data`.
     pub(super) fn beside(data: Connection, options: ConnectOptions) -> Self {
         let (interests, unsent, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
         let [reports, refusals] = [(); 2].map(|()| Throttle::new(REPORT_EVERY));
@@ -83,22 +85,24 @@ impl Listener {
         Self { shared, task: Arc::default() }
     }
 
-    /// Subscribes; at most `capacity` messages wait unread. In force once [`Self::in_force`] is over.
+    /// Subscribes, buffering at most `capacity` unread messages. The subscription is active once [`Self::in_force`]
+    /// returns.
     pub(crate) fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Heard {
         self.task.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(run(Arc::clone(&self.shared)))));
         let (number, from) = self.shared.change(|interests| interests.add(subject, queue, capacity));
         Heard { listener: self.clone(), number, from }
     }
 
-    /// Over once the server knows of all that was subscribed to before.
+    /// Waits until the server has registered all earlier subscriptions.
     pub(crate) async fn in_force(&self) {
         let (waiting, in_force) = oneshot::channel();
         self.shared.change(|interests| interests.tell_in_force(waiting));
-        // Whoever would tell lives as long as this.
+        // Cannot fail: `self` keeps the sender alive.
         let _ = in_force.await;
     }
 
-    /// Sends a message; `false` where that cannot be done here and now.
+    /// Queues a message. Returns false if the listener is disconnected, its buffer is full, or the subject or headers
+    /// are invalid.
     pub(crate) fn publish(&self, subject: &str, headers: &[(String, String)], payload: &[u8]) -> bool {
         let head = protocol::publishing(subject, headers, payload.len());
         let is_taken = head.is_some_and(|head| self.shared.interests().publish(&head, payload));
@@ -106,12 +110,11 @@ impl Listener {
         is_taken
     }
 
-    /// Whether no server would have it when it was tried last: there is nothing to wait for.
+    /// Whether no server accepted the last connection attempt, in which case callers should not wait for the listener.
     pub(crate) fn is_refused(&self) -> bool {
         self.shared.is_refused.load(Ordering::Relaxed)
     }
 
-    /// Whether it is connected right now.
     pub(crate) fn is_connected(&self) -> bool {
         self.shared.interests().is_connected()
     }
@@ -128,7 +131,7 @@ impl Heard {
         self.from.poll_recv(cx)
     }
 
-    /// Ends it after so many more messages, which are all still read.
+    /// Unsubscribes after `more` further messages, all of which are still delivered.
     pub(crate) fn end_after(&self, more: u64) {
         self.listener.shared.change(|interests| interests.end_after(self.number, more));
     }
@@ -151,14 +154,14 @@ impl Shared {
         changed
     }
 
-    /// Such as a subject that this user may not listen to: the others go on.
+    /// Logs a server error, such as a denied subscription. Other subscriptions are unaffected.
     fn refused(&self, error: &str) {
         if let Some(held_back) = self.refusals.pass(BootClock.now()) {
             tracing::warn!(connection = self.options.name, error, held_back, "NATS reported an error");
         }
     }
 
-    /// `login` is read once.
+    /// `login` caches the credentials across attempts.
     async fn dial(&self, login: &mut Option<Login>) -> Result<Dialled, String> {
         let (given, who) = self.options.login().map_err(|error| error.to_string())?;
         let login = match login {
@@ -176,7 +179,7 @@ impl Shared {
     }
 }
 
-/// Connected for as long as the data connection is.
+/// Keeps the listener connected for as long as the data connection is up.
 async fn run(shared: Arc<Shared>) {
     let mut data = shared.data.connected();
     let (mut attempt, mut login) = (0, None);
@@ -193,7 +196,7 @@ async fn run(shared: Arc<Shared>) {
                 let ended = listen(&shared, dialled).await;
                 shared.interests().disconnected();
                 tracing::debug!(connection = shared.options.name, ended, "listener connection closed");
-                // A server that hangs up at once is not asked at once.
+                // Back off if the server closes the connection soon after accepting it.
                 attempt = if began.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
             }
             Err(reason) => {
@@ -207,11 +210,11 @@ async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Until the connection ends, or ought to: why.
+/// Serves one connection until it fails or must be replaced. Returns the reason.
 async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled) -> String {
     let mut data = shared.data.connected();
     let mut questions = tokio::time::interval(shared.options.ping_interval);
-    // After a pause of this process the server has to have the time to answer.
+    // After this process is paused, a burst of ticks would give the server no time to respond.
     questions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         if let Err(reason) = take_in(shared, &mut read) {
@@ -227,7 +230,7 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled
         tokio::select! {
             got = wire.read_buf(&mut read) => match got {
                 Ok(0) => return "the server closed the connection".to_owned(),
-                // Whoever says something lives.
+                // Any received data shows that the server is alive.
                 Ok(_) => questions.reset(),
                 Err(error) => return error.to_string(),
             },
@@ -248,7 +251,7 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled
     }
 }
 
-/// Everything that is there as a whole.
+/// Handles all complete protocol operations in `read`.
 fn take_in(shared: &Shared, read: &mut BytesMut) -> Result<(), String> {
     while let Some(said) = protocol::next(read)? {
         match said {
@@ -260,7 +263,7 @@ fn take_in(shared: &Shared, read: &mut BytesMut) -> Result<(), String> {
             ServerSays::Ping => shared.interests().say("PONG\r\n"),
             ServerSays::Pong => shared.interests().returned(),
             ServerSays::Error(error) => shared.refused(&error),
-            // The data connection hears of the cluster, too.
+            // Cluster changes are tracked by the data connection.
             ServerSays::Info(_) | ServerSays::Ok => {}
         }
     }

@@ -1,45 +1,46 @@
-//! Reads what a NATS server sends, byte by byte: subjects and headers stay as they came, whatever is in them.
+//! Parses the NATS server protocol, and encodes publishes. Received subjects and headers are kept as raw bytes, without
+//! validation.
 
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
-/// A longer line is no line of NATS'.
+/// Longer than any valid protocol line.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
-/// Above what a server can be configured to take.
+/// Upper bound on any server's `max_payload`.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const LINE_END: &[u8] = b"\r\n";
-/// `HMSG`, subject, number, reply subject and two sizes.
+/// `HMSG`, subject, subscription ID, reply subject and two sizes.
 const WORDS_MAX: usize = 6;
 
-/// One thing that a server says.
+/// A protocol operation sent by the server.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ServerSays {
-    /// About itself, as JSON.
+    /// Server information, as JSON.
     Info(Bytes),
     Ping,
     Pong,
     Ok,
-    /// What it refuses, and why.
+    /// The text of an `-ERR`.
     Error(String),
-    /// To the subscription of this number.
+    /// A message for the subscription with this ID.
     Message(u64, Arrived),
 }
 
-/// A message as it came: subject, reply subject and headers may hold any bytes.
+/// A received message. The subject, reply subject and headers may contain any bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Arrived {
     pub(crate) subject: Bytes,
     pub(crate) reply: Option<Bytes>,
-    /// The whole block with its first line; empty where there is none.
+    /// The whole header block, including its version line. Empty if there are no headers.
     pub(crate) headers: Bytes,
     pub(crate) payload: Bytes,
 }
 
-/// Takes the next thing off the front of `read`; `None` while it is not there as a whole.
+/// Consumes the next operation from `read`. Returns `None` if it is incomplete.
 ///
 /// # Errors
-/// What cannot be NATS: the connection is of no use any more.
+/// Fails on a protocol violation, after which the connection is unusable.
 pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerSays>, String> {
     let Some(end) = memchr::memmem::find(read, LINE_END) else {
         return if read.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
@@ -61,13 +62,13 @@ pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerSays>, String> {
     }))
 }
 
-/// The line in front of a message.
+/// The parsed control line of a message.
 struct Head {
     subject: Range<usize>,
     subscription: u64,
     reply: Option<Range<usize>>,
     header_bytes: usize,
-    /// Headers and payload.
+    /// Combined length of headers and payload.
     bytes: usize,
 }
 
@@ -94,7 +95,7 @@ impl Head {
     }
 }
 
-/// Where the words of a line are, and how many; `None` where there are too many.
+/// Returns the ranges of a line's words and their count, or `None` if there are too many.
 fn words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
     let (mut words, mut count, mut at) = ([const { 0..0 }; WORDS_MAX], 0, 0);
     for word in line.split(|byte| *byte == b' ' || *byte == b'\t') {
@@ -114,7 +115,7 @@ fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option
     let start = end + LINE_END.len();
     let whole = start + head.bytes + LINE_END.len();
     if read.len() < whole {
-        // Room for all of it at once, rather than as it comes.
+        // Reserve the whole message at once, to avoid repeated reallocation.
         read.reserve(whole - read.len());
         return Ok(None);
     }
@@ -129,7 +130,8 @@ fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option
     Ok(Some(ServerSays::Message(head.subscription, arrived)))
 }
 
-/// What stands before the payload of a message to the server; `None` where subject or headers would end their lines early.
+/// Encodes everything before the payload of a `PUB` or `HPUB`. Returns `None` if the subject or a header would break
+/// the framing.
 pub(super) fn publishing(subject: &str, headers: &[(String, String)], payload_bytes: usize) -> Option<String> {
     let breaks = |text: &str| text.contains(['\r', '\n']);
     if subject.is_empty()
@@ -153,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    /// All that is read of these pieces, which arrive one after the other.
+    /// Parses input that arrives in these pieces.
     fn read(pieces: &[&[u8]]) -> Result<Vec<ServerSays>, String> {
         let (mut buffer, mut said) = (BytesMut::new(), Vec::new());
         for piece in pieces {
@@ -165,7 +167,7 @@ mod tests {
         Ok(said)
     }
 
-    /// As a server writes it.
+    /// Encodes a message as a server would.
     fn written(subscription: u64, message: &Arrived) -> Vec<u8> {
         let Arrived { subject, reply, headers, payload } = message;
         let mut line = if headers.is_empty() { b"MSG ".to_vec() } else { b"HMSG ".to_vec() };

@@ -1,4 +1,4 @@
-//! What is shown of a ring that was made up: of one where everything is the matter, and of its parts.
+//! Tests of the rendered output, using a synthetic ring that has every kind of problem.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ fn node(text: &str, state: NodeState, owned: usize, planned: usize) -> NodeOverv
     }
 }
 
-/// Four partitions: `a` has 0 and 2, `b` has 1, which goes to `a`, and nobody has 3. `gone` has left.
+/// Four partitions: `a` owns 0 and 2, `b` owns 1 (moving to `a`), and 3 has no owner. Node `gone` has left.
 fn overview() -> Overview {
     let owners = [Some("a"), Some("b"), Some("a"), None];
     let partition = |(number, owner): (usize, &Option<&str>)| PartitionOverview {

@@ -1,4 +1,4 @@
-//! What runs while the story is told: a private server, the nodes, and a connection; waited for by what they say.
+//! The demo's cluster: a private NATS server, the nodes and the clients, with helpers that wait for a condition.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,16 +17,16 @@ use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::types::{BootClock, Clock, Time};
 
-/// The ring of the story.
+/// Name of the demo's ring.
 pub(super) const RING: &str = "demo";
 const ZONES: usize = 2;
-/// How long a step's own wait may take: a machine may be busy.
+/// Timeout for each wait in a step. Generous, because the machine may be busy.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
-/// A process that died is reaped, and its last log lines are read, within this.
+/// Time allowed for a crashed process to be reaped and its last log lines read.
 const DEATH_HEARD_WITHIN: Duration = Duration::from_secs(1);
 
-/// Everything that runs.
+/// All processes and connections of the demo.
 pub(super) struct Cast {
     pub(super) fleet: Fleet,
     pub(super) board: Board,
@@ -38,7 +38,7 @@ pub(super) struct Cast {
 }
 
 impl Cast {
-    /// Starts the server, no node yet.
+    /// Starts the NATS server, but no nodes.
     pub(super) async fn gather(logs: Option<PathBuf>) -> Result<Self, Failure> {
         let begin = BootClock.now();
         let (base, mut keeper) = Base::open(logs)?;
@@ -66,13 +66,14 @@ impl Cast {
         Ok(cast)
     }
 
-    /// A line with the time since the start.
+    /// Prints a line, prefixed with the elapsed time.
     pub(super) fn say(&self, text: &str) {
         print(&format!("{:>6.1} s  {text}", BootClock.now().since(self.begin).as_secs_f64()));
     }
 
-    /// Waits until `is_so`, hearing what happens meanwhile; says how things stand where it does not come about. A node that
-    /// ends otherwise than as asked ends the wait.
+    /// Processes node events until `is_so` holds, and returns the time taken.
+    ///
+    /// Fails if a node exits unexpectedly, or on timeout, with a description of the cluster's state.
     pub(super) async fn until(
         &mut self,
         what: &str,
@@ -95,13 +96,14 @@ impl Cast {
         Ok(BootClock.now().since(since))
     }
 
-    /// The first node that ended otherwise than as asked, and how.
+    /// Describes the first node that exited unexpectedly, if any.
     fn unexpected_end(&self) -> Option<String> {
         let ended = self.fleet.members.iter().find(|member| member.failed)?;
         Some(format!("{} ended ({})", ended.name, ended.state.detail().unwrap_or_default()))
     }
 
-    /// Names the node whose death made a step fail: its requests may fail before anybody has heard of the death.
+    /// Adds an unexpected node exit to `failure` as its likely cause. Waits briefly, because requests can fail before
+    /// the exit is noticed.
     pub(super) async fn with_cause(&mut self, failure: Failure) -> Failure {
         let heard = async {
             while self.unexpected_end().is_none()
@@ -110,7 +112,7 @@ impl Cast {
                 self.fleet.hear(event);
             }
         };
-        // Nobody may have died.
+        // A timeout means that no node crashed.
         let _ = tokio::time::timeout(DEATH_HEARD_WITHIN, heard).await;
         match self.unexpected_end() {
             Some(ended) if !failure.message.contains(&ended) => {
@@ -120,7 +122,7 @@ impl Cast {
         }
     }
 
-    /// Each running node, its state and what it holds.
+    /// Describes each node's state and partition count.
     fn standing(&self) -> String {
         let one = |m: &crate::cli::dev::member::Member| {
             format!("{} is {} with {} partitions", m.name, m.state.word(), self.board.held(&m.name))
@@ -129,7 +131,7 @@ impl Cast {
         format!("{}; {} of {} partitions served", nodes.join(", "), self.board.served(), self.board.cells.len())
     }
 
-    /// Why the story ends here.
+    /// Builds the failure that ends the demo.
     pub(super) fn failed(&self, what: &str) -> Failure {
         let logs = if self.base.keeps_logs {
             format!("see {}", self.base.logs.display())
@@ -139,20 +141,20 @@ impl Cast {
         Failure::new(Code::Internal, format!("the demo failed: {what}; {logs}"))
     }
 
-    /// Addresses of the nodes that run, but for this one.
+    /// Addresses of the ready nodes, excluding the one at index `without`.
     pub(super) fn addresses(&self, without: Option<usize>) -> Vec<SocketAddr> {
         let members = self.fleet.members.iter().enumerate();
         let runs = members.filter(|(at, member)| member.state == State::Ready && Some(*at) != without);
         runs.filter_map(|(_, member)| member.address).collect()
     }
 
-    /// How many partitions each running node holds.
+    /// Number of partitions owned by each running node.
     pub(super) fn shares(&self) -> Vec<usize> {
         let runs = self.fleet.members.iter().filter(|member| member.process.is_some());
         runs.map(|member| self.board.held(&member.name)).collect()
     }
 
-    /// Ends everything; how long the whole story took.
+    /// Stops all processes. Returns the demo's total duration in seconds.
     pub(super) async fn end(mut self, signals: &mut Signals) -> Result<f64, Failure> {
         let hurry = async {
             signals.next().await;
@@ -171,7 +173,7 @@ impl Cast {
     }
 }
 
-/// The story's nodes have the defaults, whatever is set here.
+/// Matches the variables to remove, so that the demo's nodes always run with default settings.
 fn is_setting(name: &std::ffi::OsString) -> bool {
     name.to_string_lossy().starts_with("NATS_RING_")
 }

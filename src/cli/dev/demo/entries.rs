@@ -1,4 +1,4 @@
-//! What the story keeps in the ring: some entries in each partition, written and read over HTTP.
+//! The demo's test data: a few entries in every partition, written and read over HTTP.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use crate::cli::http_client::Http;
 use crate::types::{KeyHash, PartitionCount};
 
 const PER_PARTITION: usize = 5;
-/// Requests under way at once.
+/// Maximum number of requests in flight.
 const CONCURRENCY: usize = 16;
 
 /// Keys, by partition.
@@ -18,18 +18,18 @@ pub(super) struct Entries {
     keys: Vec<Vec<String>>,
 }
 
-/// What a round of gets found.
+/// Results of a round of reads.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) right: usize,
-    /// Keys that were answered as not there.
+    /// Keys reported as not found.
     pub(super) missing: Vec<String>,
-    /// What was answered otherwise.
+    /// Wrong values and errors.
     pub(super) wrong: Vec<String>,
 }
 
 impl Entries {
-    /// The first keys `user:N` that fall into each partition, equally many for each.
+    /// Picks the first `PER_PARTITION` keys of the form `user:N` that hash to each partition.
     pub(super) fn new() -> Self {
         let count = PartitionCount::DEFAULT;
         let mut keys = vec![Vec::new(); count.ids().len()];
@@ -51,7 +51,7 @@ impl Entries {
         self.keys.iter().flatten().map(String::as_str).collect()
     }
 
-    /// Those in the partitions for which `of` holds.
+    /// Keys in the partitions that satisfy `of`.
     pub(super) fn of_partitions(&self, of: impl Fn(usize) -> bool) -> Vec<&str> {
         let chosen = self.keys.iter().enumerate().filter(|(partition, _)| of(*partition));
         chosen.flat_map(|(_, keys)| keys).map(String::as_str).collect()
@@ -67,7 +67,7 @@ fn value(key: &str) -> Value {
     json!({ "name": format!("the value of {key}") })
 }
 
-/// Sets these keys through the nodes in turn.
+/// Writes the keys, round-robin over the nodes.
 pub(super) async fn set(http: &Http, nodes: &[SocketAddr], keys: &[&str]) -> Result<(), String> {
     let requests = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| async move {
         let body = json!({ "key": key, "value": value(key) }).to_string();
@@ -97,7 +97,7 @@ pub(super) async fn get(http: &Http, nodes: &[SocketAddr], keys: &[&str]) -> Fou
     found
 }
 
-/// `None` where the ring answers that there is no such entry.
+/// Returns `None` if the key is not found.
 pub(super) async fn get_one(http: &Http, node: SocketAddr, key: &str) -> Result<Option<Value>, String> {
     let answer = http.get(node, &format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))).await?;
     let body: Value = serde_json::from_slice(&answer.body).map_err(|error| error.to_string())?;

@@ -1,5 +1,4 @@
-//! Requests that go on while the ring changes: plain NATS clients and HTTP clients, each writing a key and reading back what
-//! it wrote.
+//! Background load for the demo: plain NATS and HTTP clients that repeatedly write a key and read it back.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,13 +15,13 @@ use crate::rpc::Bus;
 use crate::rpc::nats::NatsBus;
 use crate::types::{BootClock, Clock};
 
-/// Of each kind.
+/// Number of clients per transport.
 const CLIENTS: usize = 4;
-/// Different keys of each client.
+/// Number of distinct keys per client.
 const KEYS: usize = 50;
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
-/// What became of the requests.
+/// Request statistics.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     pub(super) requests: u64,
@@ -30,13 +29,12 @@ pub(super) struct Tally {
     pub(super) slowest: Duration,
 }
 
-/// Clients at work.
+/// Handle to the running clients.
 pub(super) struct Load {
     stop: CancellationToken,
     clients: JoinSet<Tally>,
 }
 
-/// How a client reaches the ring.
 #[derive(Clone)]
 enum Way {
     Nats(NatsBus),
@@ -44,7 +42,7 @@ enum Way {
 }
 
 impl Load {
-    /// Starts them: over NATS, where any node may be the one that answers, and over HTTP at these nodes.
+    /// Starts the clients. Any node may handle a NATS request; HTTP requests go only to `nodes`.
     pub(super) fn start(bus: &NatsBus, http: &Http, nodes: &[SocketAddr]) -> Self {
         let stop = CancellationToken::new();
         let mut clients = JoinSet::new();
@@ -56,7 +54,7 @@ impl Load {
         Self { stop, clients }
     }
 
-    /// Lets each finish its request and adds up.
+    /// Waits for each client to finish its current round, and returns the totals.
     pub(super) async fn stop(self) -> Tally {
         self.stop.cancel();
         let mut sum = Tally::default();
@@ -81,7 +79,7 @@ async fn client(number: usize, way: Way, stop: CancellationToken) -> Tally {
         tally.slowest = tally.slowest.max(BootClock.now().since(begin));
         tally.requests += 2;
         tally.failures.extend(outcome.err().map(|reason| format!("{key}: {reason}")));
-        // One thread runs them all, and whoever waits for the ring.
+        // All clients share one thread with the task that monitors the ring.
         tokio::task::yield_now().await;
     }
     tally

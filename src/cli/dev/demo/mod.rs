@@ -1,8 +1,8 @@
-//! `nats-ring demo`: five nodes in two zones, joined, drained and killed while requests go on; each step is told with its
-//! time and holds, or the story ends there.
+//! `nats-ring demo`: runs five nodes in two zones, then adds, drains, kills and freezes nodes. Each step is verified
+//! and printed with its time. The first failure ends the demo.
 //!
-//! In: a `nats-server`. Out: lines for people, and an exit code. `cast` is what runs, `entries` what is kept in the ring,
-//! `load` who asks meanwhile, `story` the steps.
+//! Start at `story`, which has the steps. `cast` runs the processes, `entries` is the test data, and `load` generates
+//! background requests.
 
 mod cast;
 mod entries;
@@ -15,7 +15,7 @@ use crate::cli::exit::{Code, Failure};
 use crate::cli::signals::Signals;
 use cast::Cast;
 
-/// Tells the story; an error names the step that did not hold.
+/// Runs the demo. An error names the step that failed.
 pub(super) async fn run(args: DemoArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     print("nats-ring demo: five nodes in two zones share 64 partitions on a private NATS server\n");

@@ -1,4 +1,4 @@
-//! The steps, in order. Each says what it did, or why it did not hold.
+//! The demo's steps, in order. Each prints what it did, or fails with the reason.
 
 use std::time::Duration;
 
@@ -13,15 +13,16 @@ use crate::cli::exit::Failure;
 use crate::types::{BootClock, Clock};
 
 const NODES: usize = 5;
-/// The second node drains, the third is killed, the fourth stands still for a while.
+/// Indexes of the nodes that are drained, killed and frozen.
 const DRAINED: usize = 1;
 const KILLED: usize = 2;
 const FROZEN: usize = 3;
-/// How long partitions of a killed node may go without an answer: a lease is 3 s, a machine may be busy.
+/// Maximum time for a killed node's partitions to respond again. Well above the 3 s lease, because the machine may be
+/// busy.
 const HEAL_LIMIT: Duration = Duration::from_secs(30);
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
-/// Tells it; a sentence that sums it up.
+/// Runs all steps and returns a one-line summary.
 pub(super) async fn tell(cast: &mut Cast) -> Result<String, Failure> {
     let entries = Entries::new();
     gather(cast).await?;
@@ -71,7 +72,7 @@ async fn fill(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     read_all(cast, entries).await
 }
 
-/// Every entry from every node.
+/// Reads and verifies every entry through every node.
 async fn read_all(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     let (all, nodes) = (entries.all(), cast.addresses(None));
     let found = entries::get(&cast.http, &nodes, &all).await;
@@ -89,7 +90,7 @@ fn expect_right(cast: &Cast, found: &Found, wanted: usize) -> Result<(), Failure
     Err(cast.failed(&format!("of {wanted} reads, {missing} missed and {wrong} failed (first: {first})")))
 }
 
-/// Nothing may fail in a planned change.
+/// No request may fail during a planned change.
 fn expect_none_failed(cast: &Cast, what: &str, tally: &Tally) -> Result<(), Failure> {
     match tally.failures.first() {
         None => Ok(()),
@@ -138,7 +139,7 @@ fn tell_load(cast: &Cast, tally: &Tally) {
 }
 
 async fn drain(cast: &mut Cast, entries: &Entries) -> Result<Tally, Failure> {
-    // Over NATS also the node that drains is asked; over HTTP a client goes to one that stays.
+    // NATS requests also reach the draining node. HTTP clients use only the remaining nodes.
     let load = Load::start(&cast.bus, &cast.http, &cast.addresses(Some(DRAINED)));
     let name = cast.fleet.members[DRAINED].name.clone();
     cast.fleet.stop(DRAINED).map_err(|refusal| cast.failed(&refusal.to_string()))?;
@@ -162,7 +163,7 @@ async fn drain(cast: &mut Cast, entries: &Entries) -> Result<Tally, Failure> {
     Ok(tally)
 }
 
-/// How long some partition did not answer.
+/// Kills a node. Returns the time until all partitions responded again.
 async fn kill(cast: &mut Cast, entries: &Entries) -> Result<Duration, Failure> {
     let name = cast.fleet.members[KILLED].name.clone();
     let owners: Vec<Option<String>> = cast.board.cells.iter().map(|cell| cell.owner.clone()).collect();
@@ -173,7 +174,7 @@ async fn kill(cast: &mut Cast, entries: &Entries) -> Result<Duration, Failure> {
     let held = owners.iter().filter(|owner| owner.as_deref() == Some(name.as_str())).count();
     cast.say(&format!("{name} killed (kill -9) with {held} partitions and {} entries", of_its.len()));
     let nodes = cast.addresses(Some(KILLED));
-    // Not before: it could still answer.
+    // Wait for the exit first, or the killed node itself might still respond.
     cast.until("waiting for the killed node to exit", |fleet, _| {
         matches!(fleet.members[KILLED].state, State::Ended(_))
     })
@@ -189,7 +190,7 @@ async fn kill(cast: &mut Cast, entries: &Entries) -> Result<Duration, Failure> {
     Ok(gap)
 }
 
-/// A node that stands still beyond its lease is as good as dead to the others, and knows it once it goes on.
+/// Freezes a node beyond its lease. The others must take over, and the node must detect its eviction when thawed.
 async fn freeze(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     let name = cast.fleet.members[FROZEN].name.clone();
     let before: Vec<(Option<String>, u64)> =
@@ -214,7 +215,7 @@ async fn freeze(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
         fleet.members[FROZEN].state == State::Ready && board.is_complete() && board.moves.is_empty() && balanced(shares)
     });
     let back = back.await?;
-    // Asked of the node itself: it is to answer with what the ring has, not with what it had in memory.
+    // Read through the thawed node, which must return the ring's data rather than its own stale state.
     let of_its = entries.of_partitions(had);
     let itself = cast.fleet.members[FROZEN].address.map_or_else(Vec::new, |address| vec![address]);
     let found = entries::get(&cast.http, &itself, &of_its).await;
@@ -226,7 +227,7 @@ async fn freeze(cast: &mut Cast, entries: &Entries) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Asks for one key of every partition until each was answered, found or not.
+/// Reads each key until it gets a response, whether a hit or a miss.
 async fn answered_by_all(cast: &Cast, nodes: &[std::net::SocketAddr], keys: &[&str]) -> Result<(), Failure> {
     let asked = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| {
         let http = cast.http.clone();

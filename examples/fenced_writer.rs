@@ -2,10 +2,12 @@
 //!
 //! `cargo run --example fenced_writer -- --node writer-1 --sink 127.0.0.1:9000 [--nats URL] [--ring NAME] [--lease 3s]`
 //!
-//! `nats req fenced-writer.write
-//! '{"key":"a","value":1}'` reaches the owner of key `a`. The owner connects to the sink, sends `{"ask":…}` and waits for the line `go`,
-//! which represents any delay before a write. It then sends `{"partition":…,"token":{…},"value":…}`, and the sink
-//! replies `{"accepted":true}` or `{"accepted":false}`.
+//! `nats req fenced-writer.write '{"key":"a","value":1}'` reaches the owner of key `a`, which then:
+//!
+//! 1. connects to the sink and sends `{"ask":…}`;
+//! 2. waits for the line `go`, which represents any delay before a write;
+//! 3. sends `{"partition":…,"token":{…},"value":…}`;
+//! 4. receives `{"accepted":true}` or `{"accepted":false}`.
 //!
 //! The process can freeze after any local check, so every write carries the token. The sink keeps the highest token per
 //! partition, and rejects a write unless `FencingToken::admits` accepts it.

@@ -68,8 +68,7 @@ impl TestRing {
     ///
     /// # Panics
     /// See [`TestRingBuilder::build`].
-    // It needs a runtime and pauses its clock, which would be surprising for `Default`.
-    #[allow(clippy::new_without_default)]
+    #[allow(clippy::new_without_default)] // Needs a runtime and pauses its clock, so no `Default`.
     pub fn new() -> Self {
         Self::builder().build()
     }

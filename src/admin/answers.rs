@@ -1,4 +1,4 @@
-//! What operators are told: plain data, the same as JSON.
+//! Result types of the admin API. They are plain data and serialise directly to JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,20 +10,20 @@ use crate::types::{
     Consistency, CopyRules, Epoch, Factor, Generation, NodeName, OnLoss, PartitionCount, PartitionId, RingName,
 };
 
-/// What operators have asked for.
+/// The ring's operator-controlled configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ConfigView {
-    /// No partition moves between healthy members.
+    /// Whether rebalancing between healthy members is paused.
     pub paused: bool,
-    /// Nodes that get nothing new.
+    /// Nodes that receive no new partitions.
     pub cordoned: BTreeSet<NodeName>,
-    /// Partitions that belong to a certain node while it can own them.
+    /// Partitions pinned to a node. A pin applies only while that node can own the partition.
     pub pins: BTreeMap<PartitionId, NodeName>,
-    /// Copies of each partition, the owner's included.
+    /// Replicas per partition, including the owner's.
     pub replicas: Factor,
-    /// What has to have a write before it is answered, where the request does not say.
+    /// Default consistency level, for requests that specify none.
     pub consistency: Consistency,
-    /// What becomes of a partition whose copies are all gone.
+    /// Policy for a partition that has lost all its replicas.
     pub on_loss: OnLoss,
 }
 
@@ -35,26 +35,26 @@ impl From<&RingConfig> for ConfigView {
     }
 }
 
-/// Where a node stands, by its lease, what it says of itself, and the plan.
+/// A node's state, derived from its lease, its member record and the plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// Its lease is live, the plan does not know this incarnation yet.
+    /// The lease is live, but the plan does not include this incarnation yet.
     Joining,
-    /// A member.
+    /// A full member.
     Active,
-    /// A member on its way out.
+    /// A member that is handing off its partitions.
     Draining,
-    /// Its lease is live, but was not seen renewed while it was observed, for half a lease or more.
+    /// The lease is live, but no renewal was observed for at least half a lease.
     Suspect,
-    /// Gone by its own will.
+    /// The node left voluntarily.
     Left,
-    /// Its lease was taken away.
+    /// The node's lease was revoked.
     Evicted,
 }
 
 impl NodeState {
-    /// As in JSON.
+    /// The name used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Joining => "joining",
@@ -72,160 +72,161 @@ impl NodeState {
     }
 }
 
-/// A node that is or was in the ring.
+/// A current or former member of the ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeOverview {
-    /// Its name.
+    /// Node name.
     pub node: NodeName,
-    /// Where it stands.
+    /// Current state.
     pub state: NodeState,
-    /// Whether it is on its way out, by its own word.
+    /// Whether the node reports that it is draining.
     pub draining: bool,
-    /// Whether operators keep new partitions from it.
+    /// Whether the node is cordoned.
     pub cordoned: bool,
-    /// Whether it writes the plan: the oldest live member.
+    /// Whether the node is the coordinator: the oldest live member.
     pub coordinator: bool,
     /// How many partitions it owns.
     pub owned: usize,
     /// How many partitions the plan gives it.
     pub planned: usize,
-    /// How many partitions it has a copy of that is in sync, those it owns included.
+    /// Number of in-sync replicas on the node, including the partitions it owns.
     pub copies: usize,
     /// Failure zone, if any.
     pub zone: Option<String>,
-    /// Share relative to other nodes; `None` while it has not announced itself.
+    /// Weight relative to other nodes; `None` until the node writes its member record.
     pub weight: Option<u32>,
-    /// The program's version, likewise.
+    /// Software version; `None` until the node writes its member record.
     pub version: Option<String>,
-    /// Where its HTTP listens, if it does.
+    /// HTTP listen address, if any.
     pub http: Option<String>,
-    /// How often this name was started.
+    /// Number of times a node with this name has started.
     pub start: u64,
-    /// This start, as in the node's subject.
+    /// The incarnation token, as used in the node's subject.
     pub incarnation: String,
-    /// Partitions it could not start and is not given for now.
+    /// Partitions that the node failed to start and is temporarily not assigned.
     pub excluded: Vec<PartitionId>,
 }
 
-/// Where a partition stands.
+/// A partition's ownership state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PartitionStanding {
-    /// Owned by whom the plan says.
+    /// Owned by the planned node.
     Owned,
     /// Owned by a live node, planned for another.
     Moving,
-    /// Its owner gathers its state.
+    /// The owner is recovering the partition's state.
     Recovering,
-    /// Its owner is gone.
+    /// The owner has left or was evicted.
     Orphaned,
-    /// Nobody owns it.
+    /// The partition has no owner.
     Unowned,
 }
 
-/// A partition.
+/// A partition's owner and replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PartitionOverview {
-    /// Its number.
+    /// Partition number.
     pub partition: PartitionId,
-    /// Who owns it, by its claim.
+    /// Owner according to the claim.
     pub owner: Option<NodeName>,
-    /// At which epoch.
+    /// Epoch of the claim.
     pub epoch: Epoch,
-    /// Where it stands.
+    /// Ownership state.
     pub state: PartitionStanding,
-    /// Who should own it, by the plan.
+    /// Owner according to the plan.
     pub planned: Option<NodeName>,
-    /// Whom operators pinned it to, in force or not.
+    /// The node it is pinned to, whether or not the pin is in effect.
     pub pinned: Option<NodeName>,
-    /// Who has a copy in sync, by its claim: the owner first.
+    /// The claim's in-sync set, owner first.
     pub replicas: Vec<NodeName>,
-    /// Who should have one, by the plan, and is brought up to date.
+    /// Planned replicas that are not yet in sync.
     pub learners: Vec<NodeName>,
-    /// Whether it has fewer live copies in sync than are asked for, and than there are nodes for.
+    /// Whether it has fewer live in-sync replicas than `Overview::copies_wanted`.
     pub under_replicated: bool,
 }
 
-/// A node that is away, or on its way out, and may come back: nobody else gets its places among the copies for now.
+/// Replica assignments reserved for an offline or draining node that may return.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct PlacesKeptFor {
-    /// Which.
+    /// Node name.
     pub node: NodeName,
-    /// How many partitions have one copy less meanwhile.
+    /// Number of partitions that are one replica short in the meantime.
     pub places: usize,
-    /// For how long from when it had gone, in milliseconds; `/ring` of a node says for how long yet.
+    /// Duration of the reservation from the node's departure, in milliseconds. A node's `/ring` reports the remaining
+    /// time.
     pub for_ms: u64,
 }
 
-/// A partition that changes its owner.
+/// A change of a partition's owner.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct PartitionMove {
-    /// Which.
+    /// Partition number.
     pub partition: PartitionId,
-    /// Its owner; `None` where nobody owns it.
+    /// Current owner, if any.
     pub from: Option<NodeName>,
-    /// Its owner-to-be; `None` where nobody can own it.
+    /// Future owner; `None` if no node is eligible.
     pub to: Option<NodeName>,
 }
 
-/// The whole ring.
+/// A snapshot of the whole ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Overview {
-    /// Its name.
+    /// Ring name.
     pub ring: RingName,
-    /// How many partitions.
+    /// Number of partitions.
     pub partition_count: PartitionCount,
-    /// How keys map to them.
+    /// The hash that maps keys to partitions.
     pub key_hash: String,
     /// Store generation.
     pub generation: Generation,
-    /// The plan's version; zero where there is none.
+    /// Plan version; zero if there is no plan.
     pub plan_version: u64,
-    /// Whether the plan was made with the configuration below.
+    /// Whether the plan reflects `config`.
     pub plan_current: bool,
-    /// Who writes the plan.
+    /// The node that writes the plan.
     pub coordinator: Option<NodeName>,
-    /// What operators have asked for.
+    /// Current configuration.
     pub config: ConfigView,
     /// Nodes by name, those that left included.
     pub nodes: Vec<NodeOverview>,
     /// Partitions by number.
     pub partitions: Vec<PartitionOverview>,
-    /// Where claims differ from the plan.
+    /// Partitions whose claim differs from the plan.
     pub moves: Vec<PartitionMove>,
-    /// Partitions nobody owns.
+    /// Partitions without an owner.
     pub unowned: Vec<PartitionId>,
-    /// Partitions whose owner is gone.
+    /// Partitions whose owner has left or was evicted.
     pub orphaned: Vec<PartitionId>,
-    /// How many copies of each partition there can be of those asked for: not more than nodes that stay.
+    /// Effective replication factor: the configured one, capped at the number of live, non-draining nodes.
     pub copies_wanted: usize,
-    /// Partitions with fewer live copies in sync than that.
+    /// Partitions with fewer live in-sync replicas than `copies_wanted`.
     pub under_replicated: Vec<PartitionId>,
-    /// Partitions whose copies in sync are not those planned.
+    /// Partitions whose in-sync set differs from the plan.
     pub copying: Vec<PartitionId>,
-    /// For whom places among the copies are kept.
+    /// Nodes with reserved replica assignments.
     pub places_kept: Vec<PlacesKeptFor>,
-    /// Whether nodes were observed long enough to tell suspects.
+    /// Whether leases were observed for long enough to identify suspects.
     pub observed: bool,
-    /// What could not be read, and pins that are not in force.
+    /// Unreadable records, and pins that have no effect.
     pub warnings: Vec<String>,
 }
 
-/// What became of a change of the configuration.
+/// The result of a configuration change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Change {
-    /// Whether anything was changed; `false` where it was so already.
+    /// `false` if the configuration already had the requested value.
     pub changed: bool,
-    /// The configuration now.
+    /// The resulting configuration.
     pub config: ConfigView,
-    /// What an operator should know, if anything: a pin that is not in force, a ring that is paused.
+    /// Notes for the operator, for example that a pin has no effect or that rebalancing is paused.
     pub notes: Vec<String>,
 }
 
-/// A node in a plan that is only tried.
+/// A node's share of the partitions in a plan preview.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NodeShare {
-    /// Which.
+    /// Node name.
     pub node: NodeName,
     /// How many partitions it owns now.
     pub before: usize,
@@ -233,67 +234,67 @@ pub struct NodeShare {
     pub after: usize,
 }
 
-/// What would move.
+/// The moves that a hypothetical membership change would cause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Preview {
-    /// From claims as they are now; what the ring has planned and not carried out is part of it.
+    /// Moves relative to the current claims, including moves that are already planned but incomplete.
     pub moves: Vec<PartitionMove>,
-    /// By name.
+    /// Each node's share, sorted by name.
     pub nodes: Vec<NodeShare>,
-    /// Partitions that nobody could own.
+    /// Partitions that no node could own.
     pub stranded: Vec<PartitionId>,
-    /// Whether rebalancing is paused: then it is as if only crashes, drains and pins moved anything.
+    /// Whether rebalancing is paused, in which case only crashes, drains and pins cause moves.
     pub paused: bool,
 }
 
 /// Why a node is not safe to stop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Reason {
-    /// For scripts: `no_plan`, `unowned`, `orphaned`, `moving`, `draining`, `suspect`, `joining`, `replanning`,
-    /// `nobody_else`, `only_copy`, `copying`.
+    /// Machine-readable code: `no_plan`, `unowned`, `orphaned`, `moving`, `draining`, `suspect`, `joining`,
+    /// `replanning`, `nobody_else`, `only_copy` or `copying`.
     pub code: &'static str,
-    /// For people.
+    /// Human-readable explanation.
     pub message: String,
 }
 
 /// Whether a node may be stopped now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Safety {
-    /// Which.
+    /// Node name.
     pub node: NodeName,
-    /// Whether there is no reason against it.
+    /// Whether `reasons` is empty.
     pub safe: bool,
-    /// All reasons against it.
+    /// All reasons not to stop the node.
     pub reasons: Vec<Reason>,
 }
 
-/// How a drain is asked for.
+/// Options for a drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainOptions {
-    /// Also where nobody can take the node's partitions: what it holds for them is lost.
+    /// Drain even if no other node can take the partitions, which loses their data.
     pub force: bool,
-    /// How long it is watched; it goes on beyond.
+    /// How long to watch the drain. The drain itself continues after this limit.
     pub limit: Duration,
-    /// It does not come back: its places among the copies are not kept for it.
+    /// The node will not return, so its replica assignments are not reserved.
     pub for_good: bool,
 }
 
 impl Default for DrainOptions {
-    /// Not forced, watched for 90 s: a node's drain ends after a minute, one way or the other.
+    /// Not forced, and watched for 90 s, because a node ends its drain after a minute at the latest.
     fn default() -> Self {
         Self { force: false, limit: Duration::from_secs(90), for_good: false }
     }
 }
 
-/// How far a drain is.
+/// A progress report of a drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum DrainStep {
-    /// The node has begun.
+    /// The node has started to drain.
     Acknowledged {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// Its start.
+        /// The node's start count.
         start: u64,
         /// How many partitions it owned.
         partitions: usize,
@@ -302,108 +303,108 @@ pub enum DrainStep {
     Progress {
         /// How many it still owns.
         left: usize,
-        /// Of how many.
+        /// How many it owned when the drain began.
         of: usize,
     },
-    /// The node has given up its lease: its process ends.
+    /// The node has released its lease and its process is exiting.
     Left {
-        /// Which.
+        /// Node name.
         node: NodeName,
     },
 }
 
-/// One change of the ring, as its bucket tells it.
+/// A change to the ring, as observed in its bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum RingEvent {
-    /// First: from now on changes are told.
+    /// Always the first event: changes are reported from this point on.
     Watching {
         /// The plan's version at that moment.
         plan_version: u64,
         /// Members of the plan.
         members: Vec<NodeName>,
     },
-    /// A node took its lease.
+    /// A node acquired its lease.
     MemberStarted {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// How often it was started.
+        /// The node's start count.
         start: u64,
     },
     /// A node is in the plan for the first time.
     MemberJoined {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// How often it was started.
+        /// The node's start count.
         start: u64,
     },
-    /// A node gives everything away.
+    /// A node started to drain.
     MemberDraining {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// How often it was started.
+        /// The node's start count.
         start: u64,
     },
-    /// A node gave up its lease.
+    /// A node released its lease.
     MemberLeft {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// How often it was started.
+        /// The node's start count.
         start: u64,
     },
-    /// A node's lease was taken away.
+    /// A node's lease was revoked.
     MemberEvicted {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// How often it was started.
+        /// The node's start count.
         start: u64,
     },
-    /// A partition has another owner, or a new epoch.
+    /// A partition has a new owner or a new epoch.
     PartitionOwned {
-        /// Which.
+        /// Partition number.
         partition: PartitionId,
-        /// Who owned it last; `None` where that is not known.
+        /// Previous owner, if known.
         from: Option<NodeName>,
-        /// Who owns it.
+        /// New owner.
         to: NodeName,
-        /// At which epoch.
+        /// Epoch of the new claim.
         epoch: Epoch,
     },
-    /// A partition was given back to nobody.
+    /// A partition was released without a successor.
     PartitionReleased {
-        /// Which.
+        /// Partition number.
         partition: PartitionId,
-        /// By whom.
+        /// Previous owner.
         from: NodeName,
-        /// At which epoch.
+        /// Epoch of the released claim.
         epoch: Epoch,
     },
     /// A plan was written.
     PlanWritten {
         /// Its version.
         version: u64,
-        /// Who wrote it.
+        /// The node that wrote it.
         author: NodeName,
         /// Its members.
         members: Vec<NodeName>,
-        /// How many partitions have to move for it.
+        /// Number of moves needed to reach the plan.
         moves: usize,
     },
     /// Operators changed the configuration.
     ConfigChanged {
-        /// As it is now.
+        /// The new configuration.
         config: ConfigView,
     },
-    /// A record cannot be read by this release.
+    /// This version cannot decode a record.
     Unreadable {
         /// Its key.
         key: String,
-        /// Why.
+        /// The decoding error.
         reason: String,
     },
-    /// The bucket is another one, or went back: the last event.
+    /// The bucket was replaced or rolled back. This is the last event.
     StoreReset {
-        /// What was seen.
+        /// How the reset was detected.
         reason: String,
     },
 }

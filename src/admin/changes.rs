@@ -1,4 +1,4 @@
-//! Changes of the ring as they are seen in its bucket, told as events.
+//! Translates changes in the ring's bucket into `RingEvent`s.
 
 use std::collections::VecDeque;
 
@@ -13,12 +13,13 @@ use crate::coord::{Claim, Entry, Key, LeaseState, MemberState, PlanRecord, Watch
 use crate::types::{NodeId, NodeName, PartitionId};
 
 impl Admin {
-    /// Changes from now on; the first item is [`RingEvent::Watching`]. Changes of one key come in their order; of two
-    /// keys in the order they are seen, which is not always that in which they were written. What changed while NATS was
-    /// away is told by its last state.
+    /// Streams future changes, starting with [`RingEvent::Watching`].
+    ///
+    /// Changes to one key arrive in order. Changes to different keys arrive in the order observed, which may differ
+    /// from the order written. For a key that changed while NATS was unavailable, only the latest state is reported.
     ///
     /// # Errors
-    /// Where the bucket cannot be watched.
+    /// Fails if the bucket cannot be watched.
     pub async fn watch(&self) -> Result<RingEvents, AdminError> {
         let (state, items) = self.follow().await?;
         let watching = RingEvent::Watching {
@@ -67,7 +68,7 @@ impl Teller {
     }
 }
 
-/// Takes the entry in, and says what it changed.
+/// Applies `entry` to `state` and returns the resulting events.
 fn tell(state: &mut State, entry: &Entry) -> Vec<RingEvent> {
     let Some(key) = Key::parse(&entry.key) else { return Vec::new() };
     let unreadable = state.unreadable.get(&entry.key).cloned();

@@ -1,4 +1,4 @@
-//! A drain, asked of the node itself and followed in the bucket.
+//! Sends a drain request to a node and follows its progress in the bucket.
 
 use std::time::Duration;
 
@@ -16,21 +16,22 @@ use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::subject::{self, Intent};
 use crate::types::{NodeId, NodeName};
 
-/// How long one request may take to be acknowledged, and how often it is sent: asking twice does no harm.
+/// Timeout of each attempt. Drain requests are idempotent, so they can be retried.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const ACK_TRIES: u32 = 3;
-/// Nobody watches a drain for longer: a node's ends after a minute, one way or the other.
+/// Upper bound on the watch time. A node ends its drain after a minute at the latest.
 const LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Admin {
-    /// Asks a node to give everything away and to end, exactly as TERM does; the steps tell how far it is. The node has
-    /// acknowledged once this returns, and goes on whether the steps are read or not.
+    /// Drains and stops a node, exactly as SIGTERM does, and returns a stream of progress reports.
+    ///
+    /// The node has acknowledged the request when this returns. The drain continues whether or not the stream is read.
     ///
     /// # Errors
     /// [`AdminError::NotLive`], [`AdminError::NobodyElse`] unless forced, [`AdminError::NoAnswer`].
-    #[allow(clippy::disallowed_methods)] // The deadline of a wait that decides nothing.
+    #[allow(clippy::disallowed_methods)] // This deadline only bounds a wait; no protocol decision depends on it.
     pub async fn drain(&self, node: &NodeName, options: DrainOptions) -> Result<DrainSteps, AdminError> {
-        // Followed from before it is asked, so that nothing is missed.
+        // Start watching before the request is sent, so that no change is missed.
         let (state, items) = self.follow().await?;
         let id = live_node(&state, node)?;
         let owned = state.owned(&id);
@@ -67,7 +68,7 @@ impl Admin {
     }
 }
 
-/// A drain under way, as the bucket shows it.
+/// Tracks a running drain through the bucket.
 struct Watched {
     admin: Admin,
     id: NodeId,
@@ -77,7 +78,7 @@ struct Watched {
     told: usize,
     deadline: Instant,
     limit: Duration,
-    /// Whether all was read anew since the node's lease ended.
+    /// Whether the bucket was read again after the node's lease ended.
     reread: bool,
     over: bool,
 }
@@ -107,7 +108,7 @@ impl Watched {
                 return Ok(DrainStep::Progress { left, of: self.of });
             }
             if let Some(end) = self.end(left) {
-                // Its lease may be seen to end before the last of its claims is: two keys have no order.
+                // Changes to different keys are unordered: the lease may appear to end before the last claim moves.
                 if left > 0 && !std::mem::replace(&mut self.reread, true) {
                     self.state = self.admin.read().await?;
                     continue;
@@ -121,7 +122,8 @@ impl Watched {
         }
     }
 
-    /// How it ended, if it did. The bucket keeps one record of a lease: a node that is back already hides how it went.
+    /// Returns the outcome if the drain has ended. The bucket keeps only the latest lease record, so a restart hides
+    /// how the previous incarnation ended.
     fn end(&self, left: usize) -> Option<Result<DrainStep, AdminError>> {
         let node = self.id.node.clone();
         let lease = self.state.leases.get(&node)?;
@@ -175,7 +177,8 @@ mod tests {
         Entry { key: key.text(), value: Some(record.encode()), revision: Revision(revision) }
     }
 
-    /// A drain of `a`, which owned the only partition, as its lease is seen to end; the bucket says who owns it by now.
+    /// Returns the steps of a drain of `a`, the only partition's owner, when the watch reports just the end of its
+    /// lease. The bucket already names `owner_by_now` as the owner.
     async fn lease_seen_to_end(owner_by_now: NodeId) -> Vec<Result<DrainStep, AdminError>> {
         let a = id("a");
         let store = MemStore::new(1);

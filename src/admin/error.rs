@@ -1,4 +1,4 @@
-//! Why an operator's command failed, with what to do about it.
+//! Errors of the admin API. Messages suggest a remedy where there is one.
 
 use std::time::Duration;
 
@@ -13,82 +13,82 @@ pub enum AdminError {
         "there is no ring '{ring}' on this NATS (bucket '{bucket}' {what}): check the ring's name, or start its first node"
     )]
     NoRing {
-        /// Which.
+        /// Ring name.
         ring: RingName,
-        /// Where it would be.
+        /// Name of the ring's bucket.
         bucket: String,
         /// `does not exist`, or `is empty`.
         what: &'static str,
     },
-    /// NATS or JetStream did not do its part.
+    /// A NATS or JetStream operation failed.
     #[error("cannot use the ring's bucket: {0}")]
     Store(String),
-    /// No answer in time.
+    /// An operation timed out.
     #[error("{what} timed out after {limit:?}: retry, or check JetStream with 'nats stream ls -a'")]
     Timeout {
-        /// What was done.
+        /// The operation.
         what: String,
-        /// How long it may take.
+        /// The timeout.
         limit: Duration,
     },
     /// A record that the command depends on cannot be read.
     #[error("cannot read key '{key}' in the ring's bucket: {reason}")]
     Unreadable {
-        /// Which.
+        /// The record's key.
         key: String,
-        /// Why.
+        /// The decoding error.
         reason: String,
     },
-    /// Others kept changing the same key.
+    /// Every compare-and-set attempt lost to a concurrent write.
     #[error("not applied: other clients changed key '{key}' during all {tries} attempts; retry the command")]
     Contended {
-        /// Which.
+        /// The contended key.
         key: String,
-        /// How often it was tried.
+        /// Number of attempts.
         tries: u32,
     },
-    /// A node nobody has heard of.
+    /// The ring has no record of the node.
     #[error("there is no node '{node}' in this ring; known nodes: {}", names(known))]
     UnknownNode {
-        /// As given.
+        /// The requested name.
         node: NodeName,
-        /// Those there are.
+        /// All known nodes.
         known: Vec<NodeName>,
     },
-    /// A name that is in use.
+    /// A live node already has this name.
     #[error("node '{node}' is already a member of the ring")]
     AlreadyMember {
-        /// Which.
+        /// Node name.
         node: NodeName,
     },
-    /// A partition outside the ring's.
+    /// The partition number is out of range.
     #[error("there is no partition {partition}: this ring has {}, numbered from 0", partitions.get())]
     UnknownPartition {
-        /// As given.
+        /// The requested partition.
         partition: PartitionId,
-        /// How many there are.
+        /// The ring's partition count.
         partitions: PartitionCount,
     },
-    /// The node does not run.
+    /// The node is not running.
     #[error("node '{node}' is not live ({state}): only a running node can be drained or used with 'plan --without'")]
     NotLive {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// What its lease says.
+        /// The state of its lease.
         state: &'static str,
     },
-    /// Nobody could take what the node owns.
+    /// No other node can take some of the node's partitions.
     #[error(
         "drain not started: no other node can take {} of the {owned} partitions of node '{node}', so their data \
          could be lost; start another node first, or use 'drain --force'",
         stranded.len()
     )]
     NobodyElse {
-        /// Which node.
+        /// Node name.
         node: NodeName,
-        /// How many it owns.
+        /// Number of partitions it owns.
         owned: usize,
-        /// Those without another node.
+        /// Partitions that no other node can take.
         stranded: Vec<PartitionId>,
     },
     /// The node did not acknowledge.
@@ -97,40 +97,40 @@ pub enum AdminError {
          version; check with 'nats-ring nodes'"
     )]
     NoAnswer {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// What was seen.
+        /// Why the request failed.
         reason: String,
     },
-    /// The node ended in another way than by leaving.
+    /// The node stopped without completing its drain.
     #[error(
         "the drain of node '{node}' failed because the node was {how}; other nodes take over its remaining partitions"
     )]
     DrainBroken {
-        /// Which.
+        /// Node name.
         node: NodeName,
-        /// `evicted`, or `restarted`.
+        /// `evicted`, `restarted` or `stopped before it had finished`.
         how: &'static str,
     },
-    /// The drain goes on, but the time to watch it is over.
+    /// The watch timed out; the drain continues.
     #[error("node '{node}' still owns {left} partitions after {limit:?}; the drain continues")]
     DrainSlow {
-        /// Which.
+        /// Node name.
         node: NodeName,
         /// How many it still owns.
         left: usize,
         /// How long it was watched.
         limit: Duration,
     },
-    /// The ring did not come to rest in time.
+    /// The ring did not finish rebalancing in time.
     #[error("the ring has not finished rebalancing after {limit:?}: {reason}")]
     Restless {
         /// How long it was watched.
         limit: Duration,
-        /// What is missing.
+        /// The condition that is still unmet.
         reason: String,
     },
-    /// The planner refused its input.
+    /// The planner rejected its input.
     #[error("cannot compute a plan: {0}")]
     Plan(String),
     /// There is no connection.
@@ -139,7 +139,7 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    /// For scripts: one word per kind of error.
+    /// A machine-readable code for the kind of error.
     pub fn code(&self) -> &'static str {
         match self {
             Self::NoRing { .. } => "no_ring",

@@ -1,10 +1,10 @@
-//! The operators' control plane: look at a ring and steer it, over a connection, without joining it.
+//! The admin API: inspects and configures a ring without joining it.
 //!
-//! [`Admin`] reads the ring's bucket (`snapshot`) and writes one key of it, `config` (`steer`); a drain is asked of the
-//! node itself, over its subject (`drain`), and so is what the bucket does not say (`told`). What would move is found by the nodes' own planner (`preview`). In: a
-//! connection and the ring's name. Out: plain data that is JSON as it stands (`answers`).
+//! Start at [`Admin`]. It reads the ring's bucket (`reading`) and writes only the `config` key (`steer`). Drain
+//! requests (`drain`) and queries for state that is not in the bucket (`told`) go directly to the nodes. Previews run
+//! the same planner as the nodes (`preview`). Results are plain data that serialises to JSON (`answers`).
 //!
-//! Nothing here decides about liveness by a clock: what the leases say, and whether they are renewed while one looks.
+//! Liveness is never inferred from timestamps, only from the lease records and from renewals observed while watching.
 
 mod answers;
 mod changes;
@@ -40,7 +40,7 @@ pub use told::{SuspendedNode, Told};
 use reading::{Observed, ended, entries};
 use steer::Wish;
 
-/// How long one command may take where nothing else is said.
+/// Default timeout of a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A handle on a ring for operators. Cheap to clone.
@@ -54,14 +54,14 @@ pub struct Admin {
 
 /// Steps of a drain, up to [`DrainStep::Left`] or an error.
 pub type DrainSteps = BoxStream<'static, Result<DrainStep, AdminError>>;
-/// Changes of a ring, one after the other; ends after [`RingEvent::StoreReset`], or when the connection is closed.
+/// A stream of ring changes. Ends after [`RingEvent::StoreReset`] or when the connection closes.
 pub type RingEvents = BoxStream<'static, RingEvent>;
 
 impl Admin {
-    /// Opens a ring that exists. Nothing is created, nothing joins.
+    /// Opens an existing ring without creating or joining anything.
     ///
     /// # Errors
-    /// [`AdminError::NoRing`] where there is none of this name.
+    /// [`AdminError::NoRing`] if the ring does not exist.
     pub async fn open(connection: &Connection, ring: &RingName) -> Result<Self, AdminError> {
         let found = NatsStore::find(connection, ring).await.map_err(|error| AdminError::Store(error.to_string()))?;
         let what = "does not exist";
@@ -70,17 +70,17 @@ impl Admin {
         Self::over(ring.clone(), store, Arc::new(NatsBus::new(connection.clone()))).await
     }
 
-    /// The same over any store and bus.
+    /// Like `open`, but over any store and bus.
     ///
     /// # Errors
-    /// [`AdminError::NoRing`] where no node has ever started there.
+    /// [`AdminError::NoRing`] if no node has ever started in this store.
     pub async fn over(ring: RingName, store: Arc<dyn Store>, bus: Arc<dyn Bus>) -> Result<Self, AdminError> {
         let admin = Self { ring, store, bus, timeout: TIMEOUT };
         admin.read().await?;
         Ok(admin)
     }
 
-    /// How long one command may take; 10 s by default. Observation and the watching of a drain come on top.
+    /// Sets the command timeout (default 10 s). Time spent observing leases or watching a drain is not counted.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -92,11 +92,13 @@ impl Admin {
         &self.ring
     }
 
-    /// The ring as it is. With `observe` above zero, nodes are watched for that long at the most whether they renew
-    /// their leases: those that do not for half a lease or more are suspects. It ends as soon as all did.
+    /// Returns the current state of the ring.
+    ///
+    /// If `observe` is non-zero, watches the leases for up to that long, or until all have been renewed. Nodes that do
+    /// not renew for at least half a lease are reported as suspects.
     ///
     /// # Errors
-    /// [`AdminError`] where the bucket cannot be read.
+    /// [`AdminError`] if the bucket cannot be read.
     pub async fn overview(&self, observe: Duration) -> Result<Overview, AdminError> {
         let (state, observed) = match observe {
             Duration::ZERO => (self.read().await?, Observed::default()),
@@ -105,15 +107,15 @@ impl Admin {
         Ok(overview::overview(&self.ring, &state, &observed))
     }
 
-    /// Keeps new partitions from a node; it keeps what it has.
+    /// Stops assigning new partitions to a node. The node keeps its current ones.
     ///
     /// # Errors
-    /// [`AdminError::UnknownNode`], or where the bucket cannot be written.
+    /// [`AdminError::UnknownNode`], or a failure to write the bucket.
     pub async fn cordon(&self, node: &NodeName) -> Result<Change, AdminError> {
         self.wish(Wish::Cordon(node)).await
     }
 
-    /// Gives a node its share again.
+    /// Makes a cordoned node eligible for new partitions again.
     ///
     /// # Errors
     /// As [`Admin::cordon`].
@@ -121,118 +123,120 @@ impl Admin {
         self.wish(Wish::Uncordon(node)).await
     }
 
-    /// Stops moves between healthy members. Moves under way end; drains and crashes still find new owners.
+    /// Pauses rebalancing between healthy members. Handoffs in flight complete, and the partitions of drained or
+    /// crashed nodes are still reassigned.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn pause(&self) -> Result<Change, AdminError> {
         self.wish(Wish::Pause).await
     }
 
-    /// Balances again, at once.
+    /// Resumes rebalancing immediately.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn resume(&self) -> Result<Change, AdminError> {
         self.wish(Wish::Resume).await
     }
 
-    /// Moves a partition to a node, where it stays while the node can own it.
+    /// Moves a partition to a node and keeps it there while the node can own it.
     ///
     /// # Errors
-    /// [`AdminError::UnknownNode`], [`AdminError::UnknownPartition`], or where the bucket cannot be written.
+    /// [`AdminError::UnknownNode`], [`AdminError::UnknownPartition`], or a failure to write the bucket.
     pub async fn pin(&self, partition: PartitionId, node: &NodeName) -> Result<Change, AdminError> {
         self.wish(Wish::Pin(partition, node)).await
     }
 
-    /// Leaves a partition to the planner again.
+    /// Removes a partition's pin.
     ///
     /// # Errors
-    /// [`AdminError::UnknownPartition`], or where the bucket cannot be written.
+    /// [`AdminError::UnknownPartition`], or a failure to write the bucket.
     pub async fn unpin(&self, partition: PartitionId) -> Result<Change, AdminError> {
         self.wish(Wish::Unpin(partition)).await
     }
 
-    /// Asks for so many copies of each partition, the owner's included. Never more are kept than there are nodes.
+    /// Sets the number of replicas per partition, including the owner's. The effective number is capped at the node
+    /// count.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn set_replicas(&self, replicas: Factor) -> Result<Change, AdminError> {
         self.wish(Wish::Replicas(replicas)).await
     }
 
-    /// Sets what has to have a write before it is answered, for requests that do not say.
+    /// Sets the consistency level for requests that specify none.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn set_consistency(&self, consistency: Consistency) -> Result<Change, AdminError> {
         self.wish(Wish::Consistency(consistency)).await
     }
 
-    /// Sets what becomes of a partition whose copies are all gone; also of those that wait already.
+    /// Sets the policy for partitions that have lost all replicas, including those already waiting.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn set_on_loss(&self, on_loss: OnLoss) -> Result<Change, AdminError> {
         self.wish(Wish::OnLoss(on_loss)).await
     }
 
-    /// Has entries that are stored without a time to live from now on end after so long; `None`: they stay for ever.
+    /// Sets the TTL of future entries that are stored without one. With `None` they never expire.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn set_default_ttl(&self, ttl: Option<Duration>) -> Result<Change, AdminError> {
         self.wish(Wish::DefaultTtl { ttl, sliding: false }).await
     }
 
-    /// Has values that are stored without a time to live from now on end so long after they were read last.
+    /// Sets a sliding TTL, renewed by each read, for future values that are stored without a TTL.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn set_sliding_ttl(&self, ttl: Duration) -> Result<Change, AdminError> {
         self.wish(Wish::DefaultTtl { ttl: Some(ttl), sliding: true }).await
     }
 
-    /// Whether reads renew the [default time to live](Self::default_ttl).
+    /// Whether reads renew the [default TTL](Self::default_ttl).
     ///
     /// # Errors
-    /// Where the bucket cannot be read.
+    /// Fails if the bucket cannot be read.
     pub async fn is_ttl_sliding(&self) -> Result<bool, AdminError> {
         Ok(self.read().await?.config_in_force().sliding)
     }
 
-    /// Sets who answers reads at *eventual* that do not say it themselves.
+    /// Sets the read preference for `eventual` reads that specify none.
     ///
     /// # Errors
-    /// Where the bucket cannot be written.
+    /// Fails if the bucket cannot be written.
     pub async fn set_reads_from(&self, from: ReadFrom) -> Result<Change, AdminError> {
         self.wish(Wish::ReadFrom(from)).await
     }
 
-    /// Who answers reads at *eventual* that do not say it themselves.
+    /// Returns the read preference for `eventual` reads that specify none.
     ///
     /// # Errors
-    /// Where the bucket cannot be read.
+    /// Fails if the bucket cannot be read.
     pub async fn reads_from(&self) -> Result<ReadFrom, AdminError> {
         Ok(self.read().await?.config_in_force().read_from)
     }
 
-    /// How long entries live that are stored without a time to live.
+    /// Returns the TTL of entries that are stored without one.
     ///
     /// # Errors
-    /// Where the bucket cannot be read.
+    /// Fails if the bucket cannot be read.
     pub async fn default_ttl(&self) -> Result<Option<Duration>, AdminError> {
         Ok(self.read().await?.config_in_force().default_ttl_ms.map(Duration::from_millis))
     }
 
-    /// The ring's own number, by which databases that it writes to know it.
+    /// The ring's unique ID, which identifies it to the databases that it writes to.
     pub(crate) async fn ring_number(&self) -> Result<uuid::Uuid, AdminError> {
         let meta = self.read().await?.meta;
         meta.map(|meta| meta.nonce).ok_or_else(|| AdminError::Store("its 'meta' key is missing".to_owned()))
     }
 
-    /// Waits until the plan was made with the present configuration, nobody joins or drains, and every claim is as
-    /// planned, copies included: what follows a change has been carried out then.
+    /// Waits until the ring has converged: the plan reflects the current configuration, no node is joining or draining,
+    /// and every claim, including its in-sync set, matches the plan.
     ///
     /// # Errors
     /// [`AdminError::Restless`] after `limit`.

@@ -1,4 +1,4 @@
-//! The ring as people see it, from its records.
+//! Builds an `Overview` from the bucket's records.
 
 use super::answers::{
     ConfigView, NodeOverview, NodeState, Overview, PartitionMove, PartitionOverview, PartitionStanding, PlacesKeptFor,
@@ -8,7 +8,6 @@ use super::state::State;
 use crate::coord::{ClaimState, KeptPlaces, Lease, LeaseState, MemberState, RingConfig};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName};
 
-/// The whole of it.
 pub(super) fn overview(ring: &RingName, state: &State, observed: &Observed) -> Overview {
     let config = state.config_in_force();
     let partitions: Vec<PartitionOverview> = state.partitions().ids().map(|id| partition(state, &config, id)).collect();
@@ -42,7 +41,7 @@ pub(super) fn overview(ring: &RingName, state: &State, observed: &Observed) -> O
     }
 }
 
-/// Those of nodes that are back are taken.
+/// Lists reserved replica assignments, except those of nodes that have already returned.
 fn places_kept(state: &State) -> Vec<PlacesKeptFor> {
     let plan = state.plan.as_ref();
     let is_back =
@@ -56,7 +55,7 @@ fn places_kept(state: &State) -> Vec<PlacesKeptFor> {
     vacant.map(told).collect()
 }
 
-/// Where claims differ from the plan.
+/// The moves needed to make the claims match the plan.
 pub(super) fn outstanding(state: &State) -> Vec<PartitionMove> {
     let differs = |partition: PartitionId| {
         let planned = state.planned(partition)?;
@@ -67,25 +66,25 @@ pub(super) fn outstanding(state: &State) -> Vec<PartitionMove> {
     state.partitions().ids().filter_map(differs).collect()
 }
 
-/// How many copies of each partition there can be of those asked for; 1 while a member does not know how to keep them.
+/// The effective replication factor. It is 1 while any live member lacks replication support.
 pub(super) fn copies_wanted(state: &State, config: &RingConfig) -> usize {
     let members = state.live_members();
     let staying = members.iter().filter(|member| !member.draining).count();
     if keeps_copies(state) { config.factor().get().min(staying.max(1)) } else { 1 }
 }
 
-/// Whether partitions have copies: all live members know how to keep them.
+/// Whether all live members support replication.
 fn keeps_copies(state: &State) -> bool {
     state.live_members().iter().all(|member| member.replicates)
 }
 
-/// Members of the partition's set that are live, as the start that is in it.
+/// Members of the partition's in-sync set whose recorded incarnation is still live.
 pub(super) fn live_replicas(state: &State, partition: PartitionId) -> Vec<&NodeId> {
     let replicas = state.claims.get(&partition).map_or(&[][..], |claim| &claim.replicas);
     replicas.iter().filter(|id| state.live(&id.node).as_ref() == Some(*id)).collect()
 }
 
-/// Who is planned to have a copy and has none that is in sync.
+/// Planned replicas that are not in sync.
 fn learners(state: &State, partition: PartitionId) -> Vec<NodeName> {
     let row = state.plan.as_ref().and_then(|plan| plan.rows.get(partition.index()));
     let replicas = live_replicas(state, partition);
@@ -132,7 +131,7 @@ fn node(
     lease: &Lease,
 ) -> NodeOverview {
     let id = NodeId { node: name.clone(), incarnation: lease.incarnation };
-    // What an earlier incarnation said of itself is as good as nothing.
+    // Ignore the member record of an earlier incarnation.
     let member = state.members.get(name).filter(|member| member.incarnation == lease.incarnation);
     let draining = member.is_some_and(|member| member.state != MemberState::Active);
     let rows = state.plan.iter().flat_map(|plan| &plan.rows);
@@ -168,7 +167,7 @@ fn warnings(state: &State, config: &RingConfig) -> Vec<String> {
     unreadable.chain(pins).collect()
 }
 
-/// Why a pin is not in force, if so.
+/// Returns a warning if the pin has no effect.
 pub(super) fn idle_pin(state: &State, partition: PartitionId, node: &NodeName) -> Option<String> {
     let members = state.live_members();
     let member = members.iter().find(|member| member.id.node == *node);

@@ -1,4 +1,4 @@
-//! What would move, and whether a node may go: the nodes' own planner on the ring as it is.
+//! Plan previews and the safe-to-stop check. Both run the nodes' planner on the current state and write nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::coord::{LeaseState, PlanMember, Revision};
 use crate::ring::plan::{Wishes, plan_rows};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
-/// Most partitions named in one reason.
+/// Maximum number of partitions listed in one message.
 const NAMED_MAX: usize = 8;
 
-/// The ring's plan with these members instead of those it has.
+/// Computes the plan for `members` and compares it with the current claims.
 pub(super) fn preview(state: &State, members: &[PlanMember]) -> Result<Preview, AdminError> {
     let config = state.config_in_force();
     let claim = |partition| state.claims.get(&partition);
@@ -44,12 +44,12 @@ pub(super) fn preview(state: &State, members: &[PlanMember]) -> Result<Preview, 
     Ok(Preview { moves, nodes: shares.into_iter().map(share).collect(), stranded, paused: config.paused })
 }
 
-/// The members without this one.
+/// All live members except `node`.
 pub(super) fn others(state: &State, node: &NodeName) -> Vec<PlanMember> {
     state.live_members().into_iter().filter(|member| member.id.node != *node).collect()
 }
 
-/// The name's live incarnation, or why there is none.
+/// Returns the node's live incarnation.
 pub(super) fn live_node(state: &State, node: &NodeName) -> Result<NodeId, AdminError> {
     let state_of = |lease: LeaseState| if lease == LeaseState::Evicted { NodeState::Evicted } else { NodeState::Left };
     match (state.live(node), state.leases.get(node)) {
@@ -59,7 +59,7 @@ pub(super) fn live_node(state: &State, node: &NodeName) -> Result<NodeId, AdminE
     }
 }
 
-/// What of this node's partitions nobody else could own.
+/// The node's partitions that no other node could own.
 pub(super) fn stranded_by(state: &State, id: &NodeId) -> Result<Vec<PartitionId>, AdminError> {
     let without = preview(state, &others(state, &id.node))?;
     let owned = |partition: &PartitionId| state.holder(*partition) == Some(id);
@@ -67,7 +67,7 @@ pub(super) fn stranded_by(state: &State, id: &NodeId) -> Result<Vec<PartitionId>
 }
 
 impl Admin {
-    /// What would move if this node left.
+    /// Previews the moves that would follow if `node` left.
     ///
     /// # Errors
     /// [`AdminError::UnknownNode`], or [`AdminError::NotLive`].
@@ -77,10 +77,10 @@ impl Admin {
         preview(&state, &others(&state, node))
     }
 
-    /// What would move if a node of this name, zone and weight joined.
+    /// Previews the moves that would follow if a node with this name, zone and weight joined.
     ///
     /// # Errors
-    /// [`AdminError::AlreadyMember`], or [`AdminError::Plan`] where the weight is zero.
+    /// [`AdminError::AlreadyMember`], or [`AdminError::Plan`] if the weight is zero.
     pub async fn plan_with(&self, node: &NodeName, zone: Option<&str>, weight: u32) -> Result<Preview, AdminError> {
         let state = self.read().await?;
         if state.live(node).is_some() {
@@ -100,11 +100,15 @@ impl Admin {
         preview(&state, &members)
     }
 
-    /// Whether this node may be stopped (TERM, then wait for its end) without a request refused or an entry lost: the
-    /// question between two steps of a rolling restart. Yes where every partition is owned as planned, the plan is made
-    /// with the present configuration, no node is joining, draining or silent (they are watched for up to a lease), and
-    /// others could take all that this one owns; and where copies are kept, each partition that this one has a copy of has
-    /// another one in sync. It is an answer about this moment: ask for one node at a time.
+    /// Checks whether `node` can be stopped gracefully without rejecting a request or losing an entry. Call it between
+    /// the steps of a rolling restart. Stopping is safe if:
+    ///
+    /// - the plan reflects the current configuration and every partition is owned as planned;
+    /// - no node is joining, draining or suspect (leases are observed for up to one lease);
+    /// - other nodes can take all of this node's partitions;
+    /// - with replication, each partition on this node has another in-sync replica.
+    ///
+    /// The result holds only for the present moment, so check and stop one node at a time.
     ///
     /// # Errors
     /// [`AdminError::UnknownNode`].
@@ -131,7 +135,7 @@ impl Admin {
     }
 }
 
-/// Where copies are kept: what this node alone has one of that is in sync.
+/// Reports partitions whose only live in-sync replica is on this node, unless the ring is unreplicated.
 fn only_copies(state: &State, id: &NodeId) -> Option<Reason> {
     let config = state.config_in_force();
     let alone = |partition: &PartitionId| {
@@ -146,13 +150,13 @@ fn only_copies(state: &State, id: &NodeId) -> Option<Reason> {
     Some(Reason { code: "only_copy", message })
 }
 
-/// What keeps copies from being where the plan wants them.
+/// Reports partitions whose in-sync set differs from the plan.
 pub(super) fn copying(seen: &Overview) -> Option<Reason> {
     let message = || format!("replicas of {} are being synced or dropped", list(&seen.copying));
     (!seen.copying.is_empty()).then(|| Reason { code: "copying", message: message() })
 }
 
-/// What keeps a ring from being at rest, its copies apart; `but` may drain.
+/// Lists the reasons why the ring has not converged, ignoring replicas. Node `but` is allowed to be draining.
 pub(super) fn restlessness(seen: &Overview, but: Option<&NodeName>) -> Vec<Reason> {
     let mut reasons = Vec::new();
     let mut because = |code, message: String| reasons.push(Reason { code, message });
@@ -203,7 +207,7 @@ mod tests {
         NodeId { node: NodeName::new(name).unwrap(), incarnation: Incarnation { start: 1, id: Uuid::from_u128(7) } }
     }
 
-    /// Live nodes a and b, both planned for partition 0, of whose copies these are in sync.
+    /// Live nodes `a` and `b`, both planned for partition 0, with `replicas` as its in-sync set.
     fn state(replicas: &[&str], replicates: bool) -> State {
         let mut state = State::default();
         for (name, since) in [("a", 1), ("b", 2)] {

@@ -1,4 +1,4 @@
-//! Reading the bucket: from watches, not gets, for a get may be answered by a replica that lags.
+//! Reads the bucket through watches, because a lagging JetStream replica may serve a get.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -15,11 +15,11 @@ use crate::coord::nats::bucket_name;
 use crate::coord::{Entry, LeaseState, Revision, WatchItem, WatchScope, WatchStream};
 use crate::types::NodeName;
 
-/// What the ring's watch and that of all leases yield, as they come.
+/// The merged items of the ring watch and the lease watch.
 pub(super) type Items = BoxStream<'static, WatchItem>;
 
 impl Admin {
-    /// The work, or that it took too long.
+    /// Runs `work` under the command timeout.
     pub(super) async fn within<T>(
         &self,
         what: &str,
@@ -30,12 +30,12 @@ impl Admin {
         tokio::time::timeout(limit, work).await.map_err(late)?
     }
 
-    /// The ring as it is now.
+    /// Reads the current state.
     pub(super) async fn read(&self) -> Result<State, AdminError> {
         Ok(self.follow().await?.0)
     }
 
-    /// The ring as it is now, and what changes from then on.
+    /// Reads the current state and returns it with a stream of later changes.
     pub(super) async fn follow(&self) -> Result<(State, Items), AdminError> {
         self.within("reading the ring's metadata", async {
             let mut state = State::default();
@@ -73,8 +73,8 @@ impl Admin {
         }
     }
 
-    /// The ring as it is after `limit`, or as soon as every live lease was seen renewed; and the nodes that were silent
-    /// for half of their lease or more, where `limit` is long enough to tell.
+    /// Watches until every live lease has been renewed or `limit` passes. Nodes that did not renew are suspects if
+    /// `limit` is at least half their lease.
     pub(super) async fn observe(&self, limit: Duration) -> Result<(State, Observed), AdminError> {
         let (mut state, mut items) = self.follow().await?;
         let mut renewed = BTreeSet::new();
@@ -103,12 +103,12 @@ impl Admin {
     }
 }
 
-/// What came of watching the leases.
+/// The result of observing the leases.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
-    /// Live by their lease, and silent.
+    /// Nodes with a live lease that was not renewed.
     pub(super) suspects: BTreeSet<NodeName>,
-    /// Whether every node's silence can be judged.
+    /// Whether the observation was long enough to classify every node.
     pub(super) told: bool,
 }
 
@@ -117,8 +117,8 @@ fn silent<'a>(state: &'a State, renewed: &'a BTreeSet<NodeName>) -> impl Iterato
     live.map(|(node, _)| node.clone()).filter(|node| !renewed.contains(node))
 }
 
-/// Both watches as one, the older change first where both have one: whoever reads late is told in order all the same.
-/// Ends with either.
+/// Merges two watches, taking the lower revision when both are ready, so that a slow reader still sees changes in
+/// order. Ends when either watch ends.
 fn in_order(first: WatchStream, second: WatchStream) -> Items {
     let (mut first, mut second) = (first.peekable(), second.peekable());
     futures::stream::poll_fn(move |context| {
@@ -140,7 +140,7 @@ fn written(item: &WatchItem) -> Revision {
     if let WatchItem::Change(entry) = item { entry.revision } else { Revision::NONE }
 }
 
-/// The entries of a watch's item, after its beginning.
+/// Extracts the entries of a watch item. A bucket reset is an error.
 pub(super) fn entries(item: WatchItem) -> Result<Vec<Entry>, AdminError> {
     match item {
         WatchItem::Snapshot(entries) => Ok(entries),
@@ -150,7 +150,7 @@ pub(super) fn entries(item: WatchItem) -> Result<Vec<Entry>, AdminError> {
     }
 }
 
-/// A watch that ended by itself.
+/// The error for a watch that closed unexpectedly.
 pub(super) fn ended() -> AdminError {
     AdminError::Store("the watch on the bucket was closed".to_owned())
 }

@@ -1,6 +1,6 @@
-//! What the bucket says, record by record: read once for an answer, or kept up by a watch.
+//! A decoded view of the bucket's records, read once or kept current by a watch.
 //!
-//! Views order the changes of one key, never of two: what is shown here may be a moment older in one key than in another.
+//! Changes are ordered per key only, so one key may be slightly more out of date than another.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +18,17 @@ pub(super) struct State {
     pub(super) members: BTreeMap<NodeName, Member>,
     pub(super) leases: BTreeMap<NodeName, Lease>,
     pub(super) claims: BTreeMap<PartitionId, Claim>,
-    /// `config` and where to write the next one.
+    /// The decoded `config` record. `config_revision` is the expected revision for the next write.
     pub(super) config: Option<Result<RingConfig, String>>,
     pub(super) config_revision: Revision,
-    /// Keys that cannot be read, and why.
+    /// Keys that failed to decode, with the error.
     pub(super) unreadable: BTreeMap<String, String>,
     revisions: BTreeMap<String, Revision>,
 }
 
 impl State {
-    /// Takes in one entry; `false` where a newer one of that key was known, or the key is of another release.
+    /// Applies an entry. Returns `false` if the entry is not newer than the known one, or if this version does not know
+    /// the key.
     pub(super) fn apply(&mut self, entry: &Entry) -> bool {
         let known = self.revisions.get(&entry.key).copied().unwrap_or(Revision::NONE);
         let Some(key) = Key::parse(&entry.key).filter(|_| entry.revision > known) else { return false };
@@ -63,8 +64,8 @@ impl State {
         }
     }
 
-    /// Only people delete keys. That a key is not there proves nothing: what was known of it stays, but for `config`,
-    /// which is then written anew.
+    /// Only operators delete keys, and absence proves nothing, so the last known record is retained. The exception is
+    /// `config`, which the next change recreates.
     fn deleted(&mut self, key: &Key) {
         if *key == Key::Config {
             (self.config, self.config_revision) = (None, Revision::NONE);
@@ -72,7 +73,7 @@ impl State {
         }
     }
 
-    /// What operators want, as the coordinator takes it: the newest `config` that can be read, else that of the plan.
+    /// The configuration that the coordinator uses: the latest `config` record if it is readable, otherwise the plan's.
     pub(super) fn config_in_force(&self) -> RingConfig {
         match (&self.config, &self.plan) {
             (Some(Ok(config)), _) => config.known(),
@@ -81,12 +82,12 @@ impl State {
         }
     }
 
-    /// How many partitions; none where there is no ring.
+    /// The partition count, or the default if there is no `meta` record.
     pub(super) fn partitions(&self) -> PartitionCount {
         self.meta.as_ref().map_or(PartitionCount::DEFAULT, |meta| meta.partitions)
     }
 
-    /// Names that the ring has heard of.
+    /// Names of all nodes with a lease or member record.
     pub(super) fn known_nodes(&self) -> Vec<NodeName> {
         let names: std::collections::BTreeSet<&NodeName> = self.leases.keys().chain(self.members.keys()).collect();
         names.into_iter().cloned().collect()
@@ -109,7 +110,7 @@ impl State {
         live
     }
 
-    /// Whether the plan says, or the leases prove, that this incarnation will never act again: the nodes' own rule.
+    /// Whether the plan or the leases show that this incarnation will never act again. Nodes apply the same rule.
     pub(super) fn is_gone(&self, id: &NodeId) -> bool {
         if self.plan.as_ref().is_some_and(|plan| plan.gone.contains(id)) {
             return true;
@@ -123,7 +124,7 @@ impl State {
         })
     }
 
-    /// Whom the partition's claim names, while it is held.
+    /// The owner named by the partition's claim, unless the claim is released.
     pub(super) fn holder(&self, partition: PartitionId) -> Option<&NodeId> {
         self.claims.get(&partition).and_then(Claim::holder)
     }
@@ -133,7 +134,7 @@ impl State {
         self.claims.values().filter(|claim| claim.holder() == Some(id)).count()
     }
 
-    /// The plan's owner-to-be.
+    /// The planned owner.
     pub(super) fn planned(&self, partition: PartitionId) -> Option<&NodeName> {
         self.plan.as_ref()?.rows.get(partition.index())?.first()
     }

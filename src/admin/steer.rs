@@ -1,4 +1,4 @@
-//! Changing `config`: by compare-and-set on what was read, again where somebody else was faster.
+//! Updates the `config` record by compare-and-set, retrying on conflict.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use super::{Admin, AdminError};
 use crate::coord::{CasError, Key, Record, RingConfig};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom};
 
-/// How often a change is tried.
+/// Maximum number of compare-and-set attempts.
 const TRIES: u32 = 8;
 
-/// One wish of operators.
+/// A configuration change requested by an operator.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Wish<'a> {
     Cordon(&'a NodeName),
@@ -29,7 +29,7 @@ pub(super) enum Wish<'a> {
 }
 
 impl Wish<'_> {
-    /// Refuses names and numbers the ring does not have. Those that are in `config` by now can be taken out of it.
+    /// Rejects unknown nodes and partitions, except that entries already in `config` can always be removed.
     fn check(&self, state: &State, config: &RingConfig) -> Result<(), AdminError> {
         let node = match self {
             Self::Cordon(node) | Self::Pin(_, node) => Some(*node),
@@ -72,7 +72,7 @@ impl Wish<'_> {
         }
     }
 
-    /// What an operator should know of its effect.
+    /// Caveats for the operator about the change's effect.
     fn notes(&self, state: &State, config: &RingConfig) -> Vec<String> {
         let mut notes = Vec::new();
         if let Self::Pin(partition, node) = *self {
@@ -96,7 +96,7 @@ impl Wish<'_> {
 }
 
 impl Admin {
-    /// Carries a wish out.
+    /// Applies a configuration change. Any failure after a write with no response is reported as an unknown outcome.
     pub(super) async fn wish(&self, wish: Wish<'_>) -> Result<Change, AdminError> {
         let mut tried = false;
         let result = self.write_config(wish, &mut tried).await;
@@ -122,7 +122,7 @@ impl Admin {
             wish.check(&state, &current)?;
             let mut wanted = current.clone();
             wish.apply(&mut wanted);
-            // Where it is so already after a write without an answer, that write has landed.
+            // If the value already matches after a write with no response, that write was applied.
             let mut changed = *tried;
             if wanted != current {
                 let value = Record::Config(Ok(wanted.clone())).encode();
@@ -145,7 +145,7 @@ impl Admin {
     }
 }
 
-/// What there are too few nodes for, if anything.
+/// Warns if the members cannot provide the configured replication or consistency.
 fn want_of_nodes(state: &State, config: &RingConfig) -> Vec<String> {
     let members = state.live_members();
     let older = members.iter().find(|member| !member.replicates).map(|member| &member.id.node);
@@ -168,7 +168,7 @@ fn want_of_nodes(state: &State, config: &RingConfig) -> Vec<String> {
     notes
 }
 
-/// What a change begins with: fields of other releases included.
+/// The configuration to modify, including fields that only other versions know.
 fn editable(state: &State) -> Result<RingConfig, AdminError> {
     match &state.config {
         Some(Ok(config)) => Ok(config.clone()),

@@ -1,7 +1,7 @@
-//! What the bucket does not say: each live node is asked how it is, over its own subject.
+//! Queries each live node for state that is not in the bucket: replica syncs in flight, suspension, and partitions that
+//! wait for a lost replica.
 //!
-//! In: the ring as its records have it. Out: copies under way, suspended nodes, partitions that wait, put together. Nodes that do
-//! not answer in time are named, no more: a frozen one, one that is cut off, one of an older release.
+//! A node that does not respond in time (frozen, isolated or running an older version) is only listed as silent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,33 +17,32 @@ use crate::rpc::status::{CopiesUnderWay, LISTED_MAX, StatusAnswer, Suspended, Wa
 use crate::rpc::subject::{self, Intent};
 use crate::types::{NodeName, PartitionId};
 
-/// How long a node may take to answer: what is asked for is in its memory.
+/// Short, because nodes serve the status from memory.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// So many are asked at a time.
 const ASKED_AT_ONCE: usize = 64;
 
-/// A node whose lease has run out for now, without anybody having evicted it.
+/// A node whose lease has expired but that has not been evicted.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct SuspendedNode {
-    /// Which.
+    /// Node name.
     pub node: NodeName,
-    /// What it does meanwhile.
+    /// Its behaviour while suspended.
     #[serde(flatten)]
     pub suspended: Suspended,
 }
 
-/// What the nodes say of themselves.
+/// The combined status reports of the live nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Told {
-    /// Copies that owners make for others.
+    /// Replica syncs in flight.
     pub copies_under_way: CopiesUnderWay,
-    /// Nodes whose lease has run out for now.
+    /// Suspended nodes.
     pub suspended: Vec<SuspendedNode>,
-    /// How many partitions wait, every copy of them lost.
+    /// Number of partitions that are waiting after losing all replicas.
     pub waiting_partitions: usize,
-    /// The first of them, by number.
+    /// The lowest-numbered waiting partitions.
     pub waiting: Vec<Waiting>,
-    /// Live nodes that did not answer.
+    /// Live nodes that did not respond.
     pub silent: Vec<NodeName>,
 }
 
@@ -57,7 +56,7 @@ impl Told {
                 continue;
             };
             told.suspended.extend(answer.suspended.map(|suspended| SuspendedNode { node, suspended }));
-            // All of them see the same ring, some a moment later.
+            // Every node reports on the whole ring, some with a delay, so take the maximum and not the sum.
             told.waiting_partitions = told.waiting_partitions.max(answer.waiting_partitions);
             waiting.extend(answer.waiting.into_iter().map(|one| (one.partition, one)));
             copies.push(answer.copies_under_way);
@@ -71,7 +70,8 @@ impl Told {
 }
 
 impl Admin {
-    /// A JetStream stream that answers requests for these operations in place of the ring's nodes, if there is one and this user may know.
+    /// Finds a JetStream stream that captures these operations' subjects and replies in place of the nodes. Returns
+    /// `None` if there is none or the lookup fails, for example for lack of permission.
     pub async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
         let found = self.store.answering_stream(&subject::all(&self.ring, operations)).await;
         found.unwrap_or_else(|error| {
@@ -80,7 +80,8 @@ impl Admin {
         })
     }
 
-    /// Asks every live node of this overview how it is. Nodes that do not answer within a second are told of as silent.
+    /// Queries the status of every live node in `overview`. Nodes that do not respond within a second are listed as
+    /// silent.
     pub async fn ask_nodes(&self, overview: &Overview) -> Told {
         let live: Vec<NodeOverview> = overview.nodes.iter().filter(|node| node.state.is_live()).cloned().collect();
         let asked = live.into_iter().map(|node| self.ask_node(node));

@@ -1,7 +1,7 @@
-//! Invalidations in force: what a selection covered when it was invalidated counts as gone, though it is still held.
+//! Lazy invalidation: entries that an active invalidation covers count as absent although they are still stored.
 //!
-//! Versions order all writes of a partition. So "what has this tag, or this prefix, and was written before here" is one small record,
-//! however many entries it covers. The sweeper takes these out; then the record goes.
+//! Versions order all writes to a partition, so one small record (a tag or prefix, and a version) covers any number of
+//! older entries. The sweeper removes those entries and then retires the record.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,17 +13,16 @@ use super::item::Item;
 use super::tags::tags_of;
 use crate::types::Version;
 
-/// So many may be in force in a partition at a time.
+/// Maximum number of active invalidations per partition.
 const BANS_MAX: usize = 4096;
 
-/// Which entries are meant.
+/// Selects entries for listing, counting or invalidation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Selector<'a> {
-    /// All there are.
     All,
-    /// Those whose keys begin so.
+    /// Entries whose key has this prefix.
     Prefix(#[serde(serialize_with = "as_bytes")] &'a [u8]),
-    /// Those with this tag.
+    /// Entries with this tag.
     Tag(#[serde(serialize_with = "as_bytes")] &'a [u8]),
 }
 
@@ -37,12 +36,12 @@ impl Selector<'_> {
     }
 }
 
-/// Those of one partition. Each covers what was written before its version.
+/// A partition's active invalidations. Each covers the matching entries written before its version.
 #[derive(Debug, Default)]
 pub(super) struct Bans {
     newest: Version,
     prefixes: HashMap<Box<[u8]>, Version, RandomState>,
-    /// At which a key is cut to be looked up: few, however many prefixes there are.
+    /// The distinct prefix lengths. A key needs one lookup per length, and there are few even with many prefixes.
     prefix_lengths: BTreeSet<usize>,
     tags: HashMap<Box<[u8]>, Version, RandomState>,
 }
@@ -52,7 +51,7 @@ impl Bans {
         self.prefixes.is_empty() && self.tags.is_empty()
     }
 
-    /// Whether it is time to make room for more.
+    /// Whether enough invalidations have accumulated that they should be swept.
     pub(super) fn are_many(&self) -> bool {
         self.prefixes.len() + self.tags.len() >= BANS_MAX / 16
     }
@@ -61,7 +60,7 @@ impl Bans {
         self.prefixes.len() + self.tags.len() >= BANS_MAX
     }
 
-    /// Everything is the empty prefix.
+    /// Adds an invalidation. `Selector::All` is stored as the empty prefix.
     pub(super) fn add(&mut self, selector: Selector<'_>, version: Version) {
         self.newest = self.newest.max(version);
         let (bans, what) = match selector {
@@ -73,12 +72,12 @@ impl Bans {
         *known = version.max(*known);
         if let Selector::All | Selector::Prefix(_) = selector {
             self.prefix_lengths.insert(what.len());
-            // What it covers as well needs no record of its own.
+            // Drop older, longer prefixes that this one subsumes.
             self.prefixes.retain(|known, of| *of >= version || known.len() == what.len() || !known.starts_with(what));
         }
     }
 
-    /// Whether an entry counts as gone. What is newer than all of them, as most is, costs one comparison.
+    /// Whether an entry is invalidated. The common case, an entry newer than all invalidations, costs one comparison.
     pub(super) fn cover(&self, item: &Item<'_>) -> bool {
         item.version < self.newest && (self.covers_key(item) || self.covers_tag(item))
     }
@@ -93,7 +92,7 @@ impl Bans {
             && tags_of(item.content_type).any(|tag| self.tags.get(tag).is_some_and(|version| item.version < *version))
     }
 
-    /// All up to this version have been carried out: nothing that they cover is held any more.
+    /// Drops the invalidations up to `upto`. The entries that they cover must already have been removed.
     pub(super) fn retire(&mut self, upto: Version) {
         self.prefixes.retain(|_, version| *version > upto);
         self.tags.retain(|_, version| *version > upto);
@@ -128,7 +127,7 @@ mod tests {
     }
 
     proptest! {
-        /// Beside a list of all there were.
+        /// Compares with a linear scan of all invalidations.
         #[test]
         fn what_is_covered_is_what_any_of_them_selects_that_came_later(
             bans in prop::collection::vec((prop::collection::vec(0_u8..3, 0..4), any::<bool>()), 0..20),

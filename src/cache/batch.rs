@@ -1,4 +1,6 @@
-//! Several commands at once: one message to each owner, answers in the order they were asked, each with an outcome of its own.
+//! Batches: several commands sent with one message per owner.
+//!
+//! A batch is not atomic. Each command has its own result, and results are returned in request order.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,16 +25,16 @@ use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
 use crate::service::{Copies, ServiceError};
 use crate::types::{ErrorCode, RequestId};
 
-/// Most commands of a batch in JSON.
+/// Maximum number of commands in a JSON batch.
 pub const MAX_BATCH: usize = 10_000;
-/// A command takes over a kilobyte while it is executed, thirty times its JSON. Memory is the process's, so this bound is, too.
+/// Process-wide limit on batched commands in flight. An executing command uses over a kilobyte, thirty times its JSON.
 static COMMANDS_AT_ONCE: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);
-/// No larger one is waited for by a batch of so many.
+/// Batches up to this size bypass the limit, so they never wait behind large ones.
 const SMALL_BATCH: usize = 100;
 const TURN_WITHIN: Duration = Duration::from_secs(5);
 
 impl CacheClient {
-    /// Reads entries; their outcomes in the order of the keys.
+    /// Reads several entries. Results are in the order of the keys.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<GetReply, CallError>> {
         let near: Vec<_> = keys.iter().map(|key| self.read_near(key)).collect();
         let asked = || keys.iter().zip(&near).filter(|(_, near)| near.is_none()).map(|(key, _)| key);
@@ -52,8 +54,8 @@ impl CacheClient {
         answers.collect()
     }
 
-    /// Stores values, whatever was there; their outcomes in the order of the entries. There is nothing that holds for all of them: some may be
-    /// stored and others not.
+    /// Stores several values unconditionally. Results are in the order of the entries. Not atomic: some may succeed
+    /// while others fail.
     pub async fn set_many(&self, entries: Vec<(Bytes, NewEntry)>) -> Vec<Result<SetReply, CallError>> {
         let call = |(key, new): (Bytes, NewEntry)| {
             let (ttl_ms, condition) = (new.ttl_ms()?, Condition::NONE);
@@ -69,7 +71,7 @@ impl CacheClient {
         self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
     }
 
-    /// Deletes entries; their outcomes in the order of the keys.
+    /// Deletes several entries. Results are in the order of the keys.
     pub async fn delete_many(&self, keys: Vec<Bytes>) -> Vec<Result<DeleteReply, CallError>> {
         let command = Command::Delete { condition: Condition::NONE };
         let calls = keys.into_iter().map(|key| self.one_call(key, &command)).collect();
@@ -80,7 +82,7 @@ impl CacheClient {
         self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
     }
 
-    /// For the command at this place of a batch: each has a name of its own, made of what the batch is called.
+    /// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
     fn for_place(&self, place: usize) -> Result<Cow<'_, Self>, ServiceError> {
         let Some(name) = self.name() else { return Ok(Cow::Borrowed(self)) };
         let id = RequestId::named(name, "batch", &place.to_le_bytes());
@@ -94,14 +96,14 @@ impl CacheClient {
         Ok(OneCall { key, partition: None, operation: command.name().to_owned(), payload, resend })
     }
 
-    /// The same past the near cache.
+    /// Like `ask_all`, but tells the near cache that the keys are being written.
     async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let keys = calls.iter().flatten().map(|call| &call.key);
         let _past: Vec<_> = keys.filter_map(|key| self.begin_writing(key)).collect();
         self.ask_all(calls).await
     }
 
-    /// Those that can be made; the others keep their places.
+    /// Sends the valid calls. Invalid calls keep their error at their index.
     async fn ask_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let (count, mut rejected) = (calls.len(), BTreeMap::new());
         // Collecting reuses the allocation of `calls`, which is megabytes for a large batch.
@@ -122,7 +124,7 @@ fn without_outcome() -> CallError {
 /// their own client, so that is boxed.
 type Item<'a> = Result<(Command<'a>, Option<Box<CacheClient>>, Bytes), ServiceError>;
 
-/// What the headers of a message say of all its commands.
+/// Applies a batch message's consistency and request ID headers to the client.
 pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> Result<CacheClient, ServiceError> {
     let header = |name: &str| headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, text)| text);
     let others = headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(CONSISTENCY_HEADER));
@@ -137,11 +139,12 @@ pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> 
     })
 }
 
-/// Executes `{"commands":[{"command":"get","key":…},…]}`, or the list alone. Each command has its fields as elsewhere; so has each answer in
-/// `{"answers":[…]}`, or else `{"error":{…}}`.
+/// Executes `{"commands":[{"command":"get","key":…},…]}`, or the bare array. Commands and results have the same fields
+/// as single requests. The response is `{"answers":[…]}`, with `{"error":{…}}` for each failed command.
 ///
 /// # Errors
-/// `bad_request` where it is no such list; then nothing was executed.
+/// `bad_request` if the body is malformed, `too_large` if it has too many commands, `overloaded` if the node is busy
+/// with other large batches. Nothing is executed in these cases.
 pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usize) -> Result<Bytes, ServiceError> {
     let commands = commands(body)?;
     let _turn = turn(commands.len()).await?;
@@ -160,7 +163,7 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
     for (number, item) in items.into_iter().enumerate() {
         let answer = match item {
             Ok((command, own, key)) => match replies.next() {
-                // Its owner is of a release before: by itself it is asked in that one's words.
+                // The owner runs an older version. Sent singly, the command falls back to a form that it knows.
                 Some(Err(CallError::Service(error))) if is_unknown(&error) => {
                     shown(&command, own.as_deref().unwrap_or(client).run(key, &command).await)
                 }

@@ -1,23 +1,25 @@
-//! How the memory bound of a node is shared by the partitions it holds.
+//! Divides a node's memory limit among its partitions.
 //!
-//! Each partition has a capacity, and their sum never exceeds the bound. A partition that needs more takes what is free,
-//! then takes from the one that has most, as long as that one stays ahead: a busy partition may use what idle ones do
-//! not need, and when all are busy they end up equal (max-min fairness). Memory that a partition no longer needs is
-//! given back by the sweeper. What is no entry is reserved, and entries make room for it. Pure bookkeeping: the store
-//! applies what is decided here.
+//! Each partition has a capacity. Capacities, reserved memory and free memory always sum to the limit. A growing
+//! partition takes free memory first, then takes from the largest partition as long as that stays larger. A busy
+//! partition can therefore use what idle ones do not need, and busy partitions converge on equal shares (max-min
+//! fairness).
+//!
+//! The sweeper releases unused capacity. Memory for anything other than entries is reserved, at the expense of entries.
+//! This module only does the accounting; the store performs the evictions.
 
 use std::collections::BTreeMap;
 
 use crate::types::PartitionId;
 
-/// Memory moves in parts of a fair share, so that it moves rarely.
+/// Capacity moves in steps of this fraction (1/n) of a fair share, so that it moves rarely.
 const STEPS_PER_SHARE: u64 = 8;
 
 #[derive(Debug)]
 pub(super) struct Budget {
     bound: u64,
     free: u64,
-    /// Taken by what is no entry.
+    /// Memory used by anything other than entries.
     reserved: u64,
     capacities: BTreeMap<PartitionId, u64>,
 }
@@ -27,17 +29,17 @@ impl Budget {
         Self { bound, free: bound, reserved: 0, capacities: BTreeMap::new() }
     }
 
-    /// A partition is held from now on.
+    /// Registers a partition with zero capacity.
     pub(super) fn add(&mut self, partition: PartitionId) {
         self.capacities.entry(partition).or_insert(0);
     }
 
-    /// A partition is no longer held.
+    /// Removes a partition and frees its capacity.
     pub(super) fn remove(&mut self, partition: PartitionId) {
         self.free += self.capacities.remove(&partition).unwrap_or(0);
     }
 
-    /// What it may hold now, in bytes.
+    /// The partition's capacity in bytes.
     pub(super) fn capacity(&self, partition: PartitionId) -> u64 {
         self.capacities.get(&partition).copied().unwrap_or(0)
     }
@@ -47,8 +49,8 @@ impl Budget {
         (self.bound / (self.capacities.len().max(1) as u64) / STEPS_PER_SHARE).max(1)
     }
 
-    /// Lets a partition grow towards `wanted`, and to `must` at any rate, where others have it; returns those that
-    /// must shrink first, to [`Budget::capacity`].
+    /// Grows a partition towards `wanted` as far as is fair, and to `must` even at the expense of smaller partitions.
+    /// Returns the partitions that must first shrink to their new [`Budget::capacity`].
     pub(super) fn grow(&mut self, partition: PartitionId, wanted: u64, must: u64) -> Vec<PartitionId> {
         let Some(&before) = self.capacities.get(&partition) else { return Vec::new() };
         let step = self.step();
@@ -75,18 +77,18 @@ impl Budget {
         shrunk
     }
 
-    /// What nobody has.
+    /// Unassigned memory.
     pub(super) fn free(&self) -> u64 {
         self.free
     }
 
-    /// What partitions may have together.
+    /// Memory available to all partitions together.
     pub(super) fn for_entries(&self) -> u64 {
         self.bound - self.reserved
     }
 
-    /// So much is taken by what is no entry, of which half the bound counts at most: from what is free, then from the largest
-    /// partitions. Returns those that must shrink, to [`Budget::capacity`].
+    /// Sets the reservation, capped at half the limit. It comes from free memory first, then from the largest
+    /// partitions. Returns the partitions that must shrink to their new [`Budget::capacity`].
     pub(super) fn reserve(&mut self, bytes: u64) -> Vec<PartitionId> {
         let (bytes, step) = (bytes.min(self.bound / 2), self.step());
         let mut shrunk = Vec::new();
@@ -105,7 +107,7 @@ impl Budget {
         shrunk
     }
 
-    /// Takes back what a partition of this weight has far too much of; returns whether it must shrink.
+    /// Frees capacity that exceeds `weight` by more than two steps. Returns whether the capacity was reduced.
     pub(super) fn give_back(&mut self, partition: PartitionId, weight: u64) -> bool {
         let step = self.step();
         let Some(capacity) = self.capacities.get_mut(&partition) else { return false };

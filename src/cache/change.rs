@@ -1,13 +1,20 @@
-//! A write of the cache as it goes to the copies: one format byte, then postcard: what it did, then by which name it came, if by
-//! any, then what releases before do not know: how old a value was already, if that was not zero, or the name of what changed nothing. Releases
-//! overlook what follows what they know; a change that ends after the effect is of one that knows no names. Last comes how long the prefix is
-//! whose database is to have the write, where one is: see `outbox`.
+//! The wire format of a replicated cache write.
 //!
-//! What a change does depends on no clock but its own age: a copy does it to whatever is there. One that only reached entries that
-//! live would be lost where the copy, later than its owner, takes them for expired.
+//! A change is one format byte followed by these postcard values:
 //!
-//! Ages and times to live are as of the moment the change was made ([`Change::made`](crate::replica::Change)); the holder
-//! of a copy adds and subtracts what has passed since.
+//! 1. The effect.
+//! 2. The optional dedup record. A change that ends before it comes from a version without request IDs.
+//! 3. For a `Set`, the value's age; otherwise the dedup record of a no-op. Omitted if zero or absent and nothing
+//!    follows.
+//! 4. If the write is pending for a backing database, the length of that store's prefix (see `outbox`).
+//!
+//! Readers ignore trailing values that they do not know, so new values must be appended.
+//!
+//! A replica applies a change unconditionally, and its effect depends on no clock except the change's own age. A change
+//! that applied only to live entries would be lost on a lagging replica that considers the entry expired.
+//!
+//! Ages and TTLs are relative to the time the change was made ([`Change::made`](crate::replica::Change)). The replica
+//! adjusts them by the time elapsed since.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -31,7 +38,7 @@ pub(super) enum Effect<'a> {
         #[serde(serialize_with = "as_bytes")]
         content_type: &'a [u8],
         ttl_ns: Option<u64>,
-        /// How old the value is already, in nanoseconds: a new time to live leaves it as it was written.
+        /// The value's age in nanoseconds. Non-zero when a write changes only the TTL.
         #[serde(skip)]
         age_ns: u64,
     },
@@ -39,18 +46,19 @@ pub(super) enum Effect<'a> {
         #[serde(serialize_with = "as_bytes")]
         key: &'a [u8],
     },
-    /// Another time to live; value and age stay. Only releases before send it: where the copy takes the entry for expired, it is
-    /// lost.
+    /// Changes the TTL and keeps the value and age. Only previous versions send this, because it is lost if the replica
+    /// considers the entry expired.
     Lifetime {
         #[serde(serialize_with = "as_bytes")]
         key: &'a [u8],
         ttl_ns: Option<u64>,
     },
-    /// What this selects, and was written before, is gone. Releases up to 0.1 do not know it: it is not done while a member is of one.
+    /// Invalidates the selected entries written earlier. Not used while any member runs version 0.1 or older.
     Ban(#[serde(borrow)] Selector<'a>),
-    /// What was written up to there to keys with this prefix is in the database behind them. Only where all members know it.
-    /// If the prefix length follows, the write at `upto` was rejected instead. Release 0.2 ignores the length, and drops
-    /// the pending write all the same.
+    /// The backing database has all writes to this prefix up to `upto`. Sent only if all members support it.
+    ///
+    /// If the prefix length follows, the write at `upto` was rejected instead. Release 0.2 ignores the length, and
+    /// drops the pending write all the same.
     Arrived {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],
@@ -58,23 +66,23 @@ pub(super) enum Effect<'a> {
     },
 }
 
-/// The name that a write came by, if it did; or that this is not known.
+/// A write's dedup record, if it has one; `Err` if the sender does not support request IDs.
 pub(super) type Name = Result<Option<Executed>, Nameless>;
 
-/// Made by a release that does not know names of requests.
+/// Marks a change from a version that does not support request IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Nameless;
 
-/// A change that cannot be read.
+/// A change that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode a replicated cache change: {0}")]
 pub(super) struct Unreadable(String);
 
 impl<'a> Effect<'a> {
-    /// None: no entry has an empty key.
+    /// A no-op, because no entry has an empty key.
     pub(super) const NOTHING: Self = Self::Delete { key: b"" };
 
-    /// `behind`: how long the prefix is whose database is to have it.
+    /// `behind` is the prefix length of the backing store that must receive the write.
     pub(super) fn encode(&self, executed: Option<Executed>, behind: Option<u16>) -> Bytes {
         let hint = match self {
             Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
@@ -85,7 +93,7 @@ impl<'a> Effect<'a> {
         out.push(FORMAT);
         let changed_nothing = executed.filter(|executed| matches!(executed.outcome, Outcome::Nothing { .. }));
         let known_before = executed.filter(|_| changed_nothing.is_none());
-        // Plain bytes and numbers into memory: cannot fail; were it to, the reader would refuse it.
+        // Serialising bytes and numbers to memory cannot fail. If it did, the reader would reject the empty change.
         let told = postcard::to_io(&(self, known_before), out);
         let told = match self {
             Self::Set { age_ns, .. } if *age_ns > 0 || behind.is_some() => {
@@ -104,8 +112,7 @@ impl<'a> Effect<'a> {
         told.unwrap_or_default().into()
     }
 
-    /// What the write did, its name if it has one (`Err`: a release before made it, which knows of no names), and the length of the prefix
-    /// whose database is to have it.
+    /// Returns the effect, the dedup record, and the prefix length of the backing store that must receive the write.
     pub(super) fn decode(body: &'a [u8]) -> Result<(Self, Name, Option<u16>), Unreadable> {
         let Some((format, rest)) = body.split_first() else { return Err(Unreadable("the change is empty".to_owned())) };
         if *format != FORMAT {
@@ -160,7 +167,7 @@ mod tests {
                     assert_eq!(Effect::decode(&body).unwrap(), (effect.clone(), Ok(executed), behind));
                 }
                 let body = effect.encode(executed, None);
-                // As the release before reads it: what follows the effect is overlooked. And as it writes it.
+                // The previous version ignores everything after the effect, and writes only the effect.
                 assert_eq!(postcard::from_bytes::<Effect<'_>>(&body[1..]).unwrap(), effect);
                 let before = postcard::to_extend(&effect, vec![FORMAT]).unwrap();
                 assert_eq!(Effect::decode(&before).unwrap(), (effect.clone(), Err(Nameless), None));
@@ -170,7 +177,7 @@ mod tests {
         let named = Executed { id: RequestId::named(b"n", "touch", b"k").unwrap(), asks: 7, outcome };
         let body = Effect::NOTHING.encode(Some(named), None);
         assert_eq!(Effect::decode(&body).unwrap(), (Effect::NOTHING, Ok(Some(named)), None));
-        // As the release before reads it.
+        // Decode as the previous version does.
         let before: (Effect<'_>, Option<Executed>) = postcard::from_bytes(&body[1..]).unwrap();
         assert_eq!(before, (Effect::NOTHING, None));
         let set = Effect::Set { key: b"k", value: b"[1]", content_type: b"", ttl_ns: Some(7), age_ns: 0 };
@@ -179,7 +186,7 @@ mod tests {
             assert!(Effect::decode(bad).is_err(), "{bad:?}");
         }
     }
-    /// The release before reads all but the age, with the name or without one.
+    /// The previous version decodes everything except the age, with or without a request ID.
     #[test]
     fn the_age_of_a_value_comes_behind_all_that_is_known_elsewhere() {
         let executed =

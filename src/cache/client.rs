@@ -1,4 +1,4 @@
-//! The cache as callers see it: its operations by key, routed to whichever node owns it.
+//! `CacheClient`: the typed cache API. Each operation is encoded as a `Command` and routed to the key's owner.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::rpc::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, W
 use crate::service::ServiceError;
 use crate::types::{Consistency, Decimal, PartitionCount, ReadFrom, RequestId};
 
-/// The cache, from anywhere in the ring.
+/// A client of the cache that can reach any key in the ring.
 #[derive(Clone)]
 pub struct CacheClient {
     pub(super) caller: Arc<dyn Caller>,
@@ -29,10 +29,10 @@ pub struct CacheClient {
     read_timeout: Duration,
     write_timeout: Duration,
     pub(super) consistency: Option<Consistency>,
-    /// As it was asked for.
+    /// The read preference, if one was set explicitly.
     pub(super) read_from: Option<ReadFrom>,
     named: Option<Bytes>,
-    /// Behind the content type of what is stored.
+    /// Encoded tags, appended to the content type of stored values.
     tags: Bytes,
     pub(super) near: Option<Arc<NearCache>>,
 }
@@ -44,7 +44,7 @@ impl fmt::Debug for CacheClient {
 }
 
 impl CacheClient {
-    /// A client with the default timeouts. What is over the limits is refused before it is sent.
+    /// Creates a client with the default timeouts. Requests that exceed `limits` are rejected before they are sent.
     pub fn new(caller: Arc<dyn Caller>, limits: Limits) -> Self {
         let (read_timeout, write_timeout) = (READ_TIMEOUT, WRITE_TIMEOUT);
         let (consistency, read_from) = (None, None);
@@ -52,36 +52,37 @@ impl CacheClient {
         Self { caller, limits, read_timeout, write_timeout, consistency, read_from, named, tags, near }
     }
 
-    /// Whose reads and writes are of this consistency, whatever the ring's is.
+    /// Overrides the ring's consistency level for this client's reads and writes.
     #[must_use]
     pub fn with_consistency(self, consistency: Consistency) -> Self {
         Self { consistency: Some(consistency), ..self }
     }
 
-    /// Whose [`read`](CacheClient::read)s may be answered by others than the owner, where their consistency is *eventual*.
+    /// Sets the read preference, which lets replicas serve a [`read`](CacheClient::read) at `eventual` consistency.
     #[must_use]
     pub fn with_reads_from(self, read_from: ReadFrom) -> Self {
         Self { read_from: Some(read_from), ..self }
     }
 
-    /// Whose writes have this name: one that is made again under it, by whatever client of this kind or over HTTP, is executed once and answered the
-    /// same, for as long as a minute. Every other write needs another name. Without one, each call has a name of its own,
-    /// by which it is sent again where no answer comes.
+    /// Sets the request ID of this client's writes.
+    ///
+    /// A write repeated with the same ID within a minute, by any client or over HTTP, is executed once and gets the
+    /// same response. Each distinct write needs its own ID. By default, every call generates an ID for its own retries.
     #[must_use]
     pub fn with_request_id(self, name: impl Into<Bytes>) -> Self {
         Self { named: Some(name.into()), ..self }
     }
 
-    /// Whose values are stored with these tags, up to 16: by any of them they can be listed and invalidated. What changes an entry leaves its
-    /// tags; what stores another value in its place gives it new ones, or none.
+    /// Sets up to 16 tags on the values that this client stores, by which they can be listed and invalidated. Modifying
+    /// an entry keeps its tags; replacing its value replaces or clears them.
     ///
     /// # Errors
-    /// `bad_request` or `too_large` where one is none.
+    /// `bad_request` or `too_large` if the tags are invalid.
     pub fn with_tags<'t>(self, tags: impl IntoIterator<Item = &'t str>) -> Result<Self, ServiceError> {
         Ok(Self { tags: tags::suffix(tags)?.into(), ..self })
     }
 
-    /// The content type as its owner stores it.
+    /// The content type in its stored form, including the tags.
     pub(crate) fn stored_type(&self, content_type: &ContentType) -> Bytes {
         if self.tags.is_empty() {
             return content_type.stored_bytes();
@@ -89,23 +90,23 @@ impl CacheClient {
         [content_type.stored(), &self.tags].concat().into()
     }
 
-    /// With other timeouts.
+    /// Sets the read and write timeouts.
     #[must_use]
     pub fn with_timeouts(self, read_timeout: Duration, write_timeout: Duration) -> Self {
         Self { read_timeout, write_timeout, ..self }
     }
 
-    /// What is accepted.
+    /// The limits that this client enforces.
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// Reads an entry: from its owner, or from what [`CacheClient::with_near_cache`] keeps.
+    /// Reads an entry from its owner, or from the near cache (see [`CacheClient::with_near_cache`]).
     ///
     /// # Errors
-    /// As routed calls have them; [`CallError::Service`] where the key is refused.
+    /// Any routing error, or [`CallError::Service`] if the key is invalid.
     pub async fn get(&self, key: Bytes) -> Result<GetReply, CallError> {
-        // Before anything is awaited: it takes no longer than a look into a map.
+        // Fast path: a near cache hit costs one map lookup and awaits nothing.
         if let Some((reply, _)) = self.read_near(&key) {
             return Ok(reply);
         }
@@ -121,8 +122,10 @@ impl CacheClient {
         answer.map(|(reply, _)| reply)
     }
 
-    /// Reads an entry as [`CacheClient::with_reads_from`] says; by default, and in any case at *quorum* and *strong*, from its owner. What a
-    /// copy has may lack the owner's last writes: with it comes how much older than the owner's answer it may be.
+    /// Reads an entry using the read preference set by [`CacheClient::with_reads_from`]. By default, and always at
+    /// `quorum` and `strong`, the owner serves the read.
+    ///
+    /// A replica may lack the latest writes, so its reply comes with an upper bound on its staleness.
     ///
     /// # Errors
     /// As [`CacheClient::get`].
@@ -142,7 +145,7 @@ impl CacheClient {
         answer
     }
 
-    /// A command that only reads, wherever it may be answered.
+    /// Runs a read-only command using the read preference.
     pub(crate) async fn run_anywhere(
         &self,
         key: Bytes,
@@ -162,18 +165,18 @@ impl CacheClient {
         self.caller.read_from(key, command.name(), payload, (read_from, self.read_timeout)).await
     }
 
-    /// What is known of an entry without its value; counts neither as a read nor as a use of it.
+    /// Returns an entry's metadata. Does not count as a read or as a use of the entry.
     ///
     /// # Errors
-    /// As routed calls have them; [`CallError::Service`] where the key is refused.
+    /// Any routing error, or [`CallError::Service`] if the key is invalid.
     pub async fn inspect(&self, key: Bytes) -> Result<InspectReply, CallError> {
         inspected(self.call(key, &Command::Inspect, self.read_timeout).await?)
     }
 
-    /// Stores a value, JSON text, for ever or for a time.
+    /// Stores a JSON value with an optional TTL.
     ///
     /// # Errors
-    /// As routed calls have them; [`CallError::Service`] where key, value or time to live are refused.
+    /// Any routing error, or [`CallError::Service`] if the key, value or TTL is invalid.
     pub async fn set(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<SetReply, CallError> {
         self.put(key, NewEntry { value, content_type: ContentType::JSON, ttl }, Condition::NONE).await
     }
@@ -181,8 +184,8 @@ impl CacheClient {
     /// Stores a value of any content type, if the condition holds.
     ///
     /// # Errors
-    /// As routed calls have them; [`CallError::Service`] where key, value, time to live or condition are refused, and
-    /// with the code [`PRECONDITION_FAILED`](super::PRECONDITION_FAILED) where the condition does not hold.
+    /// Any routing error, or [`CallError::Service`] if the key, value, TTL or condition is invalid. The code is
+    /// [`PRECONDITION_FAILED`](super::PRECONDITION_FAILED) if the condition does not hold.
     pub async fn put(&self, key: Bytes, entry: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
         self.check_entry(&entry)?;
         let NewEntry { value, content_type, ttl } = entry;
@@ -197,13 +200,12 @@ impl CacheClient {
     /// Deletes an entry.
     ///
     /// # Errors
-    /// As routed calls have them; [`CallError::Service`] where the key is refused.
+    /// Any routing error, or [`CallError::Service`] if the key is invalid.
     pub async fn delete(&self, key: Bytes) -> Result<DeleteReply, CallError> {
         self.delete_if(key, Condition::NONE).await
     }
 
-    /// Deletes an entry if the condition holds for it. Where there is none, nothing is to be done and the condition is
-    /// not asked.
+    /// Deletes an entry if the condition holds. If there is no entry, the condition is not evaluated.
     ///
     /// # Errors
     /// As [`CacheClient::put`].
@@ -213,8 +215,8 @@ impl CacheClient {
         Ok(DeleteReply { node: reply.node, existed, version })
     }
 
-    /// Gives an entry another time to live, from now on, if the condition holds for it. It gets a new version; value and
-    /// age stay.
+    /// Sets an entry's TTL, counted from now, if the condition holds. The entry gets a new version and keeps its value
+    /// and age.
     ///
     /// # Errors
     /// As [`CacheClient::put`].
@@ -223,7 +225,7 @@ impl CacheClient {
         self.change(key, &Command::Touch { ttl_ms, condition }).await
     }
 
-    /// Takes an entry's time to live away, if the condition holds for it. It gets a new version where it had one.
+    /// Removes an entry's TTL if the condition holds. The entry gets a new version only if it had a TTL.
     ///
     /// # Errors
     /// As [`CacheClient::put`].
@@ -231,12 +233,12 @@ impl CacheClient {
         self.change(key, &Command::Persist { condition }).await
     }
 
-    /// Adds to the integer that the entry is, or to 0 where there is none: exactly once, whoever else does so at the same
-    /// time. With a time to live it lives that long from now on, else as long as it would have.
+    /// Atomically adds to an integer entry, exactly once. A missing entry counts as 0. `ttl` restarts the entry's TTL;
+    /// with `None` its expiry is unchanged.
     ///
     /// # Errors
-    /// As routed calls have them; [`CallError::Service`] where key or time to live are refused, the entry is no integer, or
-    /// the sum is beyond an `i64`.
+    /// Any routing error, or [`CallError::Service`] if the key or TTL is invalid, the entry is not an integer, or the
+    /// sum overflows an `i64`.
     pub async fn increment(&self, key: Bytes, by: i64, ttl: Option<Duration>) -> Result<IncrementReply, CallError> {
         let ttl_ms = ttl.map(milliseconds).transpose()?;
         let reply = self.call(key, &Command::Increment { by, ttl_ms }, self.write_timeout).await?;
@@ -244,11 +246,11 @@ impl CacheClient {
         Ok(IncrementReply { node: reply.node, value, version })
     }
 
-    /// The same for numbers with a fraction, added exactly. With `new_ttl` an entry that there was not before lives that long: so many calls a
-    /// minute are counted by a key that ends a minute after the first.
+    /// Like `increment`, with exact decimal arithmetic. `new_ttl` applies only if the entry is created, which suits a
+    /// rate-limit counter that expires a minute after its first call.
     ///
     /// # Errors
-    /// As [`CacheClient::increment`]; where the entry is no number.
+    /// As [`CacheClient::increment`], or if the entry is not a number.
     pub async fn add(&self, key: Bytes, by: Decimal, new_ttl: Option<Duration>) -> Result<AddReply, CallError> {
         let new_ttl_ms = new_ttl.map(milliseconds).transpose()?;
         let reply = self.run(key, &Command::Add { by, ttl_ms: None, new_ttl_ms }).await?;
@@ -260,7 +262,7 @@ impl CacheClient {
         Ok(AddReply { node: reply.node, value, version })
     }
 
-    /// Whether there is an entry; counts neither as a read nor as a use of it.
+    /// Whether the entry exists. Does not count as a read or as a use of the entry.
     ///
     /// # Errors
     /// As [`CacheClient::get`].
@@ -270,7 +272,7 @@ impl CacheClient {
         Ok(exists)
     }
 
-    /// Reads an entry, which lives so long from now on. Copies learn of it: it holds after a crash as well.
+    /// Reads an entry and restarts its TTL. The new TTL is replicated, so it survives a failover.
     ///
     /// # Errors
     /// As [`CacheClient::touch`].
@@ -281,8 +283,10 @@ impl CacheClient {
         Ok(GetReply { node: reply.node, found })
     }
 
-    /// Stores a value, if the condition holds, and answers the entry before it. What it answered is
-    /// not kept: where its answer is lost on the way, so is the old entry, and the error has the code `answer_gone`.
+    /// Stores a value if the condition holds, and returns the previous entry.
+    ///
+    /// The previous entry is not retained for retries: if the response is lost, the call fails with the code
+    /// `answer_gone`.
     ///
     /// # Errors
     /// As [`CacheClient::put`].
@@ -292,7 +296,8 @@ impl CacheClient {
         self.replace(key, &Command::GetAndSet { value, content_type, ttl_ms, condition }).await
     }
 
-    /// Takes an entry out and answers it: of many who ask at once, one gets it. A lost answer is as with [`CacheClient::get_and_set`].
+    /// Atomically removes and returns an entry, so only one of several concurrent callers gets it. A lost response
+    /// behaves as in [`CacheClient::get_and_set`].
     ///
     /// # Errors
     /// As [`CacheClient::put`].
@@ -307,21 +312,21 @@ impl CacheClient {
         Ok(GetReply { node: reply.node, found })
     }
 
-    /// Puts text behind a text, elements behind those of a JSON array, or bytes behind bytes of the same type; where there is no entry, it is
-    /// stored. Without a time to live the entry keeps its own.
+    /// Appends text to text, elements to a JSON array, or bytes to bytes of the same content type. Creates the entry if
+    /// it is missing. Without a TTL, the entry keeps its current one.
     ///
     /// # Errors
-    /// As [`CacheClient::put`]; where the two are not alike.
+    /// As [`CacheClient::put`], or if the two values are of different kinds.
     pub async fn append(&self, key: Bytes, new: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
         self.check_entry(&new)?;
         let (value, content_type, ttl_ms) = (&new.value[..], &self.stored_type(&new.content_type)[..], new.ttl_ms()?);
         self.store(key, &Command::Append { value, content_type, ttl_ms, condition }).await
     }
 
-    /// Applies a JSON merge patch (RFC 7396) to an entry, or to an empty object where there is none.
+    /// Applies a JSON merge patch (RFC 7396) to an entry, or to an empty object if there is none.
     ///
     /// # Errors
-    /// As [`CacheClient::put`]; where the entry is no JSON.
+    /// As [`CacheClient::put`], or if the entry is not JSON.
     pub async fn merge(&self, key: Bytes, patch: Bytes, condition: Condition) -> Result<SetReply, CallError> {
         self.limits.check_value(&patch)?;
         let content_type = &self.stored_type(&ContentType::JSON)[..];
@@ -339,10 +344,11 @@ impl CacheClient {
         Ok(SetReply { node: reply.node, version, created })
     }
 
-    /// Reads an entry; where there is none, stores this one. Of many who ask at once, one stores, and all get the same.
+    /// Reads an entry, or stores `new` if there is none. Of several concurrent callers, one stores and all get the same
+    /// entry.
     ///
     /// # Errors
-    /// As routed calls have them; [`CallError::Service`] where key, value or time to live are refused.
+    /// Any routing error, or [`CallError::Service`] if the key, value or TTL is invalid.
     pub async fn get_or_set(&self, key: Bytes, new: NewEntry) -> Result<GetOrSetReply, CallError> {
         self.check_entry(&new)?;
         let NewEntry { value, content_type, ttl } = new;
@@ -360,7 +366,7 @@ impl CacheClient {
     }
 
     fn check_entry(&self, NewEntry { value, .. }: &NewEntry) -> Result<(), ServiceError> {
-        // Whether it is the JSON that it says its owner looks at.
+        // The owner checks that a JSON value is well-formed.
         self.limits.check_value(value)
     }
 
@@ -370,7 +376,7 @@ impl CacheClient {
         Ok(ChangeReply { node: reply.node, version })
     }
 
-    /// Past the near cache.
+    /// Sends a command to the owner, and tells the near cache that the key may be changing.
     pub(super) async fn call(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
         let _past = self.begin_writing(&key);
         self.ask(key, command, timeout).await
@@ -398,7 +404,7 @@ impl CacheClient {
         self.caller.call_with(key, command.name(), payload, How { timeout, resend }).await
     }
 
-    /// A command as its owner takes it, and whether it may be sent again.
+    /// Encodes a command and returns its retry policy.
     pub(super) fn prepared(&self, key: &[u8], command: &Command<'_>) -> Result<(Bytes, Resend), ServiceError> {
         let payload = encode_command(command, self.consistency, command.value().map_or(0, |(value, _)| value.len()))?;
         let resend = match &self.named {
@@ -412,7 +418,7 @@ impl CacheClient {
         Ok((payload, resend))
     }
 
-    /// What its requests are called.
+    /// The request ID set by the caller, if any.
     pub(super) fn name(&self) -> Option<&[u8]> {
         self.named.as_deref()
     }
@@ -425,7 +431,7 @@ impl CacheClient {
         self.caller.call_many(calls, self.write_timeout).await
     }
 
-    /// Any command, for fronts that go by the table. Its answer is for [`answer_of`].
+    /// Runs any command, for the table-driven front ends. Decode the reply with [`answer_of`].
     pub(crate) async fn run(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         let timeout = if command.reads() { self.read_timeout } else { self.write_timeout };
         match self.call(key.clone(), command, timeout).await {
@@ -450,12 +456,12 @@ pub(crate) fn inspected(reply: Reply) -> Result<InspectReply, CallError> {
     Ok(InspectReply { partition: reply.partition, node: reply.node, found })
 }
 
-/// What a node of an older release says of a command that it does not know: it was surely not executed.
+/// Whether an older node rejected the command as unknown. Such a command was certainly not executed.
 pub(super) fn is_unknown(error: &ServiceError) -> bool {
     error.code == BAD_REQUEST && error.message.contains(UNKNOWN_COMMAND)
 }
 
-/// An entry as it was answered; it points into the answer.
+/// Converts a found entry without copying: the result shares the reply's buffer.
 pub(super) fn entry(reply: &Reply, found: &Found<'_>) -> Result<CacheEntry, CallError> {
     let content_type = ContentType::from_stored(reply.payload.slice_ref(found.content_type));
     Ok(CacheEntry {
@@ -467,13 +473,13 @@ pub(super) fn entry(reply: &Reply, found: &Found<'_>) -> Result<CacheEntry, Call
     })
 }
 
-/// A time to live in the messages' unit, rounded up.
+/// Validates a TTL and converts it to milliseconds, rounding up.
 pub(super) fn milliseconds(ttl: Duration) -> Result<u64, ServiceError> {
     check_ttl(ttl)?;
     Ok(ttl.as_nanos().div_ceil(1_000_000) as u64)
 }
 
-/// An answer that cannot be read says nothing about whether a write was executed.
+/// Decodes a reply. A decoding failure is an unknown outcome, because the write may have been executed.
 pub(crate) fn answer_of(reply: &Reply) -> Result<Answer<'_>, CallError> {
     decode(&reply.payload).map_err(|ServiceError { message, .. }| unreadable(reply, &message))
 }

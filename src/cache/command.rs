@@ -1,5 +1,7 @@
-//! What can be asked of the owner of a key, and what it answers. Both are the messages between nodes as well (`native`): their variants keep
-//! their places, new ones come last. What each takes of whoever asks is in `table`.
+//! The commands that a key's owner executes, and their responses.
+//!
+//! Both enums are also the wire format between nodes (`native`), so variants must keep their order and new ones go
+//! last. `table` lists the arguments of each command.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use super::tags::{is_tagged, type_of};
 use crate::service::ServiceError;
 use crate::types::{Consistency, Decimal, Version};
 
-/// What is asked of the owner. A `content_type` is empty for JSON.
+/// A request to the owner. An empty `content_type` means JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Command<'a> {
     Get,
@@ -38,12 +40,12 @@ pub(crate) enum Command<'a> {
         condition: Condition,
     },
     Inspect,
-    /// Only where the entry is an integer; see [`Command::Add`].
+    /// Requires an integer entry; see [`Command::Add`].
     Increment {
         by: i64,
         ttl_ms: Option<u64>,
     },
-    /// Answered as [`Command::Get`] where there is an entry, else as [`Command::Set`].
+    /// Responds like [`Command::Get`] if the entry exists, otherwise like [`Command::Set`].
     GetOrSet {
         #[serde(serialize_with = "as_bytes")]
         value: &'a [u8],
@@ -51,7 +53,7 @@ pub(crate) enum Command<'a> {
         content_type: &'a [u8],
         ttl_ms: Option<u64>,
     },
-    // Releases up to 7d474df know those above.
+    // The oldest versions support only the variants above.
     Exists,
     GetAndTouch {
         ttl_ms: u64,
@@ -75,7 +77,7 @@ pub(crate) enum Command<'a> {
         ttl_ms: Option<u64>,
         condition: Condition,
     },
-    /// A JSON merge patch, RFC 7396. Of the content type only the tags count, for an entry that there was not before.
+    /// A JSON merge patch (RFC 7396). Only the tags of `content_type` are used, and only if the entry is created.
     Merge {
         #[serde(serialize_with = "as_bytes")]
         value: &'a [u8],
@@ -87,10 +89,10 @@ pub(crate) enum Command<'a> {
     Add {
         by: Decimal,
         ttl_ms: Option<u64>,
-        /// For an entry that there was not before.
+        /// Applies only if the entry is created.
         new_ttl_ms: Option<u64>,
     },
-    // Those below are asked of a partition, not of a key.
+    // Addressed to a partition.
     List {
         #[serde(borrow)]
         selector: Selector<'a>,
@@ -99,43 +101,43 @@ pub(crate) enum Command<'a> {
     },
     Count(#[serde(borrow)] Selector<'a>),
     Invalidate(#[serde(borrow)] Selector<'a>),
-    // Of a key again.
-    /// The entry, or the permit to load it.
+    // Addressed to a key.
+    /// Returns the entry, or a permit to load it.
     GetOrLoad {
         lasts_ms: u64,
-        /// One that ends within that is to be loaded anew.
+        /// Reload an entry that expires within this time.
         refresh_ms: Option<u64>,
     },
     GiveUp {
         condition: Condition,
     },
-    /// Of a partition: what was written since that place, for near caches.
+    /// Lists a partition's writes since this version, for near caches.
     Changes {
         since: Option<Version>,
     },
-    /// Of a partition: the keys that are asked for most.
+    /// Lists a partition's most requested keys.
     Hot,
-    // Of a partition, by who holds a copy and compares it.
-    /// One digest for each group of entries, as many as these bits tell apart.
+    // Addressed to a partition, by a replica that compares itself with the owner.
+    /// Returns one digest for each of the `2^bits` groups of entries.
     Digests {
         bits: u8,
     },
     /// The entries of a group, without their values.
     Summaries(Group),
-    /// Entries whose keys have these hashes, as many as fit.
+    /// Returns the entries with these key hashes, as many as fit in a message.
     Entries {
         keys: Vec<u64>,
     },
-    /// Of a key again: who has the permit to load it found that there is none. For so long nobody is to look again.
+    /// The holder of a load permit found no value for the key. Suppresses further loads for `ttl_ms`.
     Missing {
         condition: Condition,
         ttl_ms: u64,
     },
-    /// Gone from the cache, not from the database behind it.
+    /// Removes the entry from the cache but not from the backing database.
     Evict {
         condition: Condition,
     },
-    /// Of a partition, by who writes to the database behind the cache: up to there everything with this prefix is in it.
+    /// Reports that the backing database has all of a partition's writes to this prefix up to `upto`.
     Arrived {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],
@@ -143,7 +145,7 @@ pub(crate) enum Command<'a> {
     },
 }
 
-/// Where a page of keys ended: behind this hash of a key, in this listing of its owner.
+/// A pagination cursor: the last key hash returned, and the ID of the owner's listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub(crate) hash: u64,
@@ -154,30 +156,30 @@ pub(crate) struct Position {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Key<'a>(#[serde(serialize_with = "as_bytes")] pub(crate) &'a [u8]);
 
-/// What the owner answers.
+/// The owner's response to a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer<'a> {
     #[serde(borrow)]
     Got(Option<Found<'a>>),
     Stored {
         version: Version,
-        /// There was none before.
+        /// The entry did not exist before.
         created: bool,
     },
     Deleted {
         existed: bool,
         version: Version,
     },
-    /// To touch and persist: the version it has now, if there is an entry.
+    /// Response to touch and persist: the entry's current version, if it exists.
     Changed(Option<Version>),
     Inspected(Option<Seen<'a>>),
     Incremented {
         value: i64,
         version: Version,
     },
-    // Releases up to 7d474df know those above.
+    // The oldest versions support only the variants above.
     Exists(bool),
-    /// What was there before this write.
+    /// The entry that this write replaced.
     Replaced {
         #[serde(borrow)]
         old: Option<Found<'a>>,
@@ -193,21 +195,21 @@ pub(crate) enum Answer<'a> {
         next: Option<Position>,
     },
     Counted(u64),
-    /// Who asked is to load the entry, and to store it on condition of this version.
+    /// The caller must load the entry and store it conditionally on the `permit` version.
     Permitted {
         permit: Version,
         lasts_ms: u64,
-        /// That is about to end.
+        /// The current entry, if it is about to expire.
         #[serde(borrow)]
         old: Option<Found<'a>>,
     },
-    /// To [`Command::Changes`].
+    /// Response to [`Command::Changes`].
     Changes {
-        /// The last write.
+        /// The version of the last write.
         upto: Version,
-        /// Hashes of the keys that were written since; `None`: any may have been.
+        /// Hashes of the keys written since; `None` if any key may have been.
         keys: Option<Vec<u64>>,
-        /// At which the ring reads where nothing is said.
+        /// The ring's default consistency level.
         usual: Consistency,
     },
     #[serde(borrow)]
@@ -215,7 +217,7 @@ pub(crate) enum Answer<'a> {
     Digests(Vec<u64>),
     Summaries {
         entries: Vec<EntrySummary>,
-        /// None had to make room: what is not among them was never stored, or deleted, or has ended.
+        /// Nothing was evicted, so an entry that is not listed was never stored, was deleted or has expired.
         is_complete: bool,
     },
     /// A chunk of a snapshot.
@@ -225,17 +227,17 @@ pub(crate) enum Answer<'a> {
     },
 }
 
-/// A key that is asked for often.
+/// A frequently requested key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hot<'a> {
     #[serde(borrow)]
     pub(crate) key: Key<'a>,
-    /// Requests a second, of those that reach its owner.
+    /// Requests per second that reach the owner.
     pub(crate) per_second: u64,
 }
 
 impl<'a> Answer<'a> {
-    /// As releases before and typed callers read it.
+    /// Strips the tags from the content type, for previous versions and typed callers.
     pub(super) fn without_tags(&self) -> std::borrow::Cow<'_, Answer<'a>> {
         match self {
             Self::Inspected(Some(seen)) if is_tagged(seen.content_type) => {
@@ -246,7 +248,7 @@ impl<'a> Answer<'a> {
         }
     }
 
-    /// How much of its message will be the value.
+    /// The length of the value in the response, if any.
     pub(super) fn value_len(&self) -> usize {
         match self {
             Self::Got(Some(found))
@@ -257,7 +259,7 @@ impl<'a> Answer<'a> {
     }
 }
 
-/// An entry as it is answered.
+/// An entry in a response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Found<'a> {
     #[serde(serialize_with = "as_bytes")]
@@ -280,13 +282,13 @@ pub(crate) struct Seen<'a> {
     pub(crate) remaining_ttl_ms: Option<u64>,
 }
 
-/// In one piece, not byte by byte.
+/// Serialises a byte slice as one block instead of as a sequence of `u8`.
 pub(super) fn as_bytes<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
     to.serialize_bytes(bytes)
 }
 
 impl<'a> Command<'a> {
-    /// As in its subject.
+    /// The operation name used in the subject.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Get => "get",
@@ -318,42 +320,42 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Whether it changes nothing.
+    /// Whether the command is read-only.
     pub(super) fn reads(&self) -> bool {
         matches!(self, Self::Get | Self::Inspect | Self::Exists)
             || self.is_about_partition() && !matches!(self, Self::Invalidate(_) | Self::Arrived { .. })
     }
 
-    /// Whether a database behind the cache is to have what it does. What was loaded under a permit comes from there.
+    /// Whether the effect must reach the backing database. A value stored under a load permit came from that database.
     pub(super) fn is_written_behind(&self) -> bool {
         let stays =
             matches!(self, Self::Evict { .. } | Self::GetOrLoad { .. } | Self::GiveUp { .. } | Self::Missing { .. });
         !stays && !self.reads() && !self.is_about_partition() && !self.condition().names_a_permit()
     }
 
-    /// Whether it is asked of a partition, not of a key.
+    /// Whether the command addresses a partition instead of a key.
     pub(super) fn is_about_partition(&self) -> bool {
         matches!(self, Self::List { .. } | Self::Count(_) | Self::Invalidate(_) | Self::Changes { .. } | Self::Hot)
             || matches!(self, Self::Arrived { .. })
             || self.compares()
     }
 
-    /// Whether who holds a copy asks it of the owner, to compare.
+    /// Whether a replica sends this command to compare itself with the owner.
     pub(super) fn compares(&self) -> bool {
         matches!(self, Self::Digests { .. } | Self::Summaries(_) | Self::Entries { .. })
     }
 
-    /// Whether members of releases up to 0.1 would lose what it does.
+    /// Whether a member running version 0.1 or older would lose the command's effect.
     pub(super) fn needs_all_members(&self) -> bool {
         matches!(self, Self::Invalidate(_)) || self.value().is_some_and(|(_, stored)| is_tagged(stored))
     }
 
-    /// Whether it comes to the same if it is executed again.
+    /// Whether the command is idempotent.
     pub(super) fn is_repeatable(&self) -> bool {
         self.reads() || matches!(self, Self::GetAndTouch { .. } | Self::Arrived { .. })
     }
 
-    /// The same for an owner of a release that does not know it, where there is such.
+    /// An equivalent command for an owner that does not support this one, if there is one.
     pub(super) fn for_older(&self) -> Option<Self> {
         match self {
             Self::Add { by, ttl_ms, new_ttl_ms: None } => by.to_i64().map(|by| Self::Increment { by, ttl_ms: *ttl_ms }),
@@ -362,7 +364,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// What must hold for it to be executed.
+    /// The command's precondition.
     pub(super) fn condition(&self) -> &Condition {
         match self {
             Self::Set { condition, .. }
@@ -380,7 +382,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Value and content type, where it brings them.
+    /// The value and content type, if the command carries them.
     pub(super) fn value(&self) -> Option<(&'a [u8], &'a [u8])> {
         match self {
             Self::Set { value, content_type, .. }
@@ -408,7 +410,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Whether all it brings can be taken; `is_json_checked`: it is known that a value is the JSON it says it is.
+    /// Validates the arguments. `is_json_checked` skips the JSON validation of a value that was already checked.
     pub(super) fn check(&self, limits: &Limits, is_json_checked: bool) -> Result<(), ServiceError> {
         self.condition().check_size()?;
         for ttl_ms in self.ttls_ms().into_iter().flatten() {

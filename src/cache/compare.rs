@@ -1,6 +1,7 @@
-//! What two holders of a partition compare: digests of its entries by groups of keys, and of a group that differs each entry.
+//! Digests for anti-entropy. A replica compares one digest per group of keys with its owner, and then the individual
+//! entries of any group that differs.
 //!
-//! Only live entries count. A digest is of keys, versions and values; whoever holds the same has the same digests.
+//! Digests cover the keys, versions and values of live entries, and do not depend on storage order.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,21 +18,21 @@ use super::snapshot;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
-/// Entries looked at under one lock.
+/// Maximum entries scanned per lock acquisition.
 const AT_ONCE: usize = 128;
-/// Bytes of values looked at under one lock.
+/// Approximate maximum value bytes scanned per lock acquisition.
 const AT_ONCE_BYTES: usize = 256 * 1024;
-/// About so many entries make a group.
+/// Target number of entries per group.
 const GROUP_ENTRIES: usize = 1024;
-/// Groups are told apart by so many bits of their keys' hashes, at most.
+/// Maximum number of key hash bits that select a group.
 const BITS_MAX: u8 = 12;
 
-/// An entry, as it is compared.
+/// The fingerprint of an entry that is used for comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntrySummary {
     pub(super) key: u64,
     pub(super) version: Version,
-    /// Of value and content type.
+    /// Covers the value and content type.
     pub(super) checksum: u32,
 }
 
@@ -52,7 +53,7 @@ impl EntrySummary {
     }
 }
 
-/// Some of a partition's keys: those whose hashes begin with these bits.
+/// The keys of a partition whose hashes have `number` in their top `bits` bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Group {
     pub(super) bits: u8,
@@ -61,7 +62,7 @@ pub(crate) struct Group {
 
 impl Group {
     fn of(bits: u8, key: u64) -> u32 {
-        // Shifted by all 64 bits there would be no result.
+        // Two shifts, because a single shift by 64 would overflow when `bits` is 0.
         (key >> 32 >> (32 - bits.min(BITS_MAX))) as u32
     }
 
@@ -70,14 +71,14 @@ impl Group {
     }
 }
 
-/// How many bits tell the groups of so many entries apart.
+/// The number of group bits for a partition with this many entries.
 pub(super) fn bits_for(entries: usize) -> u8 {
     let groups = (entries / GROUP_ENTRIES).next_power_of_two();
     (groups.trailing_zeros() as u8).min(BITS_MAX)
 }
 
 impl Partition {
-    /// Calls `see` for each live entry, a few under one lock.
+    /// Calls `see` for each live entry, releasing the lock between small batches.
     fn each(&self, now: Time, mut see: impl FnMut(KeyDigest, &Item<'_>)) {
         let digests = self.read().map.digests();
         let mut left = digests.iter().peekable();
@@ -101,13 +102,14 @@ impl Partition {
         self.each(now, |_, item| {
             let summary = EntrySummary::of(item);
             let group = &mut digests[Group::of(bits, summary.key) as usize];
-            // A sum, so that the order does not matter.
+            // Addition makes the digest independent of order.
             *group = group.wrapping_add(summary.digest());
         });
         digests
     }
 
-    /// The entries of a group, each by itself; and whether all that was stored and not deleted is still here: nothing had to make room.
+    /// Returns the summaries of a group's entries, and whether the partition is complete, meaning that nothing was
+    /// evicted.
     pub(super) fn summaries(&self, group: Group, now: Time) -> (Vec<EntrySummary>, bool) {
         let mut summaries = Vec::new();
         self.each(now, |_, item| {
@@ -118,7 +120,7 @@ impl Partition {
         (summaries, !self.read().map.has_evicted())
     }
 
-    /// The entries with these hashes.
+    /// Finds the entries with these key hashes.
     fn with_hashes(&self, keys: &[u64], now: Time) -> Vec<KeyDigest> {
         let mut found = Vec::new();
         self.each(now, |digest, item| {
@@ -131,7 +133,7 @@ impl Partition {
 }
 
 impl CacheService {
-    /// Answers who compares a copy with what is here; `None` where the command asks for something else.
+    /// Serves an anti-entropy command. Returns `None` for any other command.
     pub(super) async fn compared(&self, grant: &Grant, command: &Command<'_>) -> Option<Result<Bytes, ServiceError>> {
         let asked = match command {
             Command::Digests { bits } => Comparison::Digests(*bits),
@@ -157,7 +159,7 @@ impl CacheService {
                 native::encode(&Answer::Entries { chunk: &chunk }, chunk.len())
             }
         };
-        // It takes as long as there are entries.
+        // The scan is linear in the number of entries, so keep it off the async runtime.
         Some(self.process().run_blocking(look).await.unwrap_or_else(|error| Err(ServiceError::internal(error))))
     }
 }

@@ -1,4 +1,4 @@
-//! Preconditions: what must hold of an entry for a write to be executed. Judged at the owner, in one step with the write.
+//! Preconditions on writes. The owner evaluates them atomically with the write.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,21 +7,21 @@ use super::permits::is_permit;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, Version};
 
-/// Code of a request whose precondition does not hold: nothing was executed.
+/// Error code of a request whose precondition failed. The request was not executed.
 pub const PRECONDITION_FAILED: &str = ErrorCode::PreconditionFailed.as_str();
-/// Most versions a precondition may name.
+/// Maximum number of versions that a precondition may list.
 pub const MAX_VERSIONS: usize = 64;
 
 /// Which entries count as a match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Matching {
-    /// Any: there is one at all.
+    /// Any existing entry.
     Any,
-    /// One with one of these versions.
+    /// An entry with one of these versions.
     OneOf(Vec<Version>),
 }
 
-/// What must hold for a request to be executed: HTTP's `If-Match` and `If-None-Match`. By default nothing.
+/// A request's precondition, with the semantics of HTTP's `If-Match` and `If-None-Match`. Unconditional by default.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Condition {
     /// The entry must match.
@@ -31,28 +31,28 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Nothing needs to hold.
+    /// No precondition.
     pub const NONE: Self = Self { if_match: None, if_none_match: None };
 
-    /// The entry has this version: nobody wrote it since it was read.
+    /// Requires the entry to have this version, so that it has not changed since it was read.
     pub fn if_version(version: Version) -> Self {
         Self { if_match: Some(Matching::OneOf(vec![version])), if_none_match: None }
     }
 
-    /// There is no entry yet.
+    /// Requires that the entry does not exist.
     pub fn if_absent() -> Self {
         Self { if_match: None, if_none_match: Some(Matching::Any) }
     }
 
-    /// Whether nothing needs to hold.
+    /// Whether there is no precondition.
     pub fn is_none(&self) -> bool {
         *self == Self::NONE
     }
 
-    /// Whether it holds for an entry of this version; `None` stands for no entry.
+    /// Evaluates the condition against the entry's current version, or `None` if there is no entry.
     ///
     /// # Errors
-    /// [`PRECONDITION_FAILED`], saying what is there instead.
+    /// [`PRECONDITION_FAILED`], with the entry's actual state in the message.
     pub fn check(&self, current: Option<Version>) -> Result<(), ServiceError> {
         let matches = |matching: &Matching| match (matching, current) {
             (_, None) => false,
@@ -73,12 +73,12 @@ impl Condition {
         Ok(())
     }
 
-    /// Whether it names a permit to load, which no entry has as its version.
+    /// Whether `if_match` lists a load permit. Permits never collide with entry versions.
     pub(crate) fn names_a_permit(&self) -> bool {
         matches!(&self.if_match, Some(Matching::OneOf(versions)) if versions.iter().any(is_permit))
     }
 
-    /// Refuses lists that are too long.
+    /// Rejects version lists longer than `MAX_VERSIONS`.
     pub(super) fn check_size(&self) -> Result<(), ServiceError> {
         for matching in [&self.if_match, &self.if_none_match].into_iter().flatten() {
             if let Matching::OneOf(versions) = matching
@@ -110,7 +110,7 @@ mod tests {
         let (one, two) = [1, 2].map(|sequence| Version { epoch: Epoch::new(4), sequence }).into();
         let list = |versions: &[Version]| Some(Matching::OneOf(versions.to_vec()));
         let condition = |if_match, if_none_match| Condition { if_match, if_none_match };
-        // For no entry, for one of version `one`, for one of version `two`.
+        // Expected results for: no entry, version `one`, version `two`.
         for (condition, expected) in [
             (Condition::NONE, [true, true, true]),
             (Condition::if_version(one), [false, true, false]),

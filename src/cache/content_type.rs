@@ -1,6 +1,6 @@
-//! What the bytes of a value are: a media type, kept with the entry and given back with it.
+//! The media type of a value, which is stored with the entry and returned with it.
 //!
-//! JSON is the empty text in every format, so that the usual entry carries nothing for it.
+//! Every internal format stores JSON as the empty string, so the common case takes no space.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ const JSON: &str = "application/json";
 const BINARY: &str = "application/octet-stream";
 const FORM: &str = "application/x-www-form-urlencoded";
 
-/// A media type with its parameters, as HTTP has it: `text/html; charset=utf-8`.
+/// An HTTP media type with its parameters, such as `text/html; charset=utf-8`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ContentType {
     /// Visible ASCII and spaces; empty for JSON.
@@ -28,15 +28,15 @@ pub struct ContentType {
 impl ContentType {
     /// `application/json`: the value was checked to be JSON text.
     pub const JSON: Self = Self { stored: Bytes::new() };
-    /// `application/octet-stream`: bytes of which nobody said what they are.
+    /// `application/octet-stream`: bytes of unspecified type.
     pub const BINARY: Self = Self { stored: Bytes::from_static(BINARY.as_bytes()) };
     /// `text/plain; charset=utf-8`.
     pub const TEXT: Self = Self { stored: Bytes::from_static(b"text/plain; charset=utf-8") };
 
-    /// Checks a content type as a caller gives it.
+    /// Validates a caller's content type.
     ///
     /// # Errors
-    /// `bad_request` where it has not the form `type/subtype`, `too_large` over [`MAX_CONTENT_TYPE_BYTES`].
+    /// `bad_request` if it is not of the form `type/subtype`; `too_large` if it exceeds [`MAX_CONTENT_TYPE_BYTES`].
     pub fn new(text: &str) -> Result<Self, ServiceError> {
         if text == JSON {
             return Ok(Self::JSON);
@@ -44,28 +44,28 @@ impl ContentType {
         Self::from_stored(Bytes::copy_from_slice(checked(text)?.as_bytes()))
     }
 
-    /// From the form it has in records and messages; nothing is copied.
+    /// Validates and wraps the stored form without copying.
     pub(crate) fn from_stored(stored: Bytes) -> Result<Self, ServiceError> {
         check_stored(&stored)?;
         Ok(Self { stored })
     }
 
-    /// The form it has in records and messages.
+    /// The form used in records and messages.
     pub(crate) fn stored(&self) -> &[u8] {
         &self.stored
     }
 
-    /// The same in memory of its own, where it was part of a message.
+    /// Copies the bytes, so that they no longer keep a message's buffer alive.
     pub(super) fn detached(&self) -> Self {
         Self { stored: Bytes::copy_from_slice(&self.stored) }
     }
 
-    /// The same, shared.
+    /// The stored form as shared bytes.
     pub(super) fn stored_bytes(&self) -> Bytes {
         self.stored.clone()
     }
 
-    /// As HTTP has it.
+    /// The media type as written in HTTP.
     pub fn as_str(&self) -> &str {
         as_str(&self.stored)
     }
@@ -75,12 +75,12 @@ impl ContentType {
         if self.stored.is_empty() { Bytes::from_static(JSON.as_bytes()) } else { self.stored }
     }
 
-    /// Whether they are meant to be read by people, and may be in UTF-8: `text/*`, forms, XML.
+    /// Whether values are human-readable and may be UTF-8: `text/*`, forms and XML.
     pub(crate) fn is_text(&self) -> bool {
         is_text(&self.stored)
     }
 
-    /// Whether values of this type are JSON text: `application/json` and whatever ends in `+json`.
+    /// Whether values of this type are JSON: `application/json` or any `+json` type.
     pub fn is_json(&self) -> bool {
         is_json(&self.stored)
     }
@@ -107,18 +107,19 @@ pub(super) fn is_json(stored: &[u8]) -> bool {
     }
 }
 
-/// Whether this is JSON, whatever its sender said: `curl -d` calls everything a form, and no form begins like an object, a list or a text.
+/// Whether the value is JSON, even if labelled as a form. `curl -d` labels everything a form, and no real form starts
+/// like a JSON object, array or string.
 pub(crate) fn is_json_text(stored: &[u8], value: &[u8]) -> bool {
     let begins = matches!(value.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
     is_json(stored) || begins && essence(as_str(stored)).eq_ignore_ascii_case(FORM) && check_json(value).is_ok()
 }
 
-/// Whether two stored types are the same but for their parameters.
+/// Whether two stored types are equal apart from their parameters.
 pub(super) fn is_alike(one: &[u8], other: &[u8]) -> bool {
     essence(as_str(one)).eq_ignore_ascii_case(essence(as_str(other)))
 }
 
-/// Whether values of a stored content type are meant to be read by people, and may be in UTF-8: `text/*`, forms, XML.
+/// Whether values of a stored content type are human-readable and may be UTF-8: `text/*`, forms and XML.
 pub(super) fn is_text(stored: &[u8]) -> bool {
     let mut parameters = as_str(stored).split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
     let charset = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"));
@@ -145,7 +146,7 @@ fn has_suffix(essence: &str, suffix: &str) -> bool {
     essence.get(start..).is_some_and(|end| end.eq_ignore_ascii_case(suffix))
 }
 
-/// Checks what came as a stored content type, with tags or without; empty is JSON.
+/// Validates a stored content type and its tags, if any. Empty means JSON.
 pub(super) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> {
     if is_tagged(stored) {
         tags::check_stored(stored)?;
@@ -158,7 +159,7 @@ pub(super) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> {
     checked(text).map(|_| ())
 }
 
-/// The form in which it is stored, or why it is refused.
+/// Validates a content type and returns its stored form.
 fn checked(text: &str) -> Result<&str, ServiceError> {
     let size = text.len();
     if size > MAX_CONTENT_TYPE_BYTES {

@@ -1,7 +1,8 @@
-//! Copies of other nodes' partitions: begun empty, filled with chunks of the owner's snapshot, then following its writes.
+//! The replica side of the store. A replica starts empty, is filled from chunks of the owner's snapshot, and then
+//! applies the owner's writes.
 //!
-//! A snapshot is made while writes go on: an entry in it may be newer than its beginning. All writes since its beginning follow
-//! in their order, and what is older than what is there is passed over; so no trace of deleted entries is needed.
+//! Writes continue during a snapshot, so an entry in it may be newer than the snapshot's start. All writes since that
+//! start are then applied in order, skipping any that are older than the stored entry. No tombstones are needed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,18 +25,18 @@ use crate::service::ServiceError;
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, Version};
 
-/// A part of a snapshot that is not acknowledged by then is given up.
+/// A snapshot chunk that is not acknowledged within this time is abandoned.
 const ON_ITS_WAY: Duration = Duration::from_secs(60);
 
 impl Store {
-    /// Another node's from now on: what is held is a copy.
+    /// Turns the local partition into a replica of another node's.
     pub(super) fn follow(&self, id: PartitionId) {
         if let Some(partition) = self.partition(id) {
             partition.write().follow();
         }
     }
 
-    /// Does to a copy what the owner did, in the same order.
+    /// Applies the owner's changes to a replica, in order.
     pub(super) fn copy_changes(&self, id: PartitionId, changes: &[Change]) -> Result<(), Unreadable> {
         let now = self.clock().now();
         let partition = self.copy(id);
@@ -67,7 +68,7 @@ impl Store {
         (version, age): (Version, Duration),
         now: Time,
     ) {
-        // First: whoever finds the place unchanged knows that no write was done since, not even in part.
+        // Advance the position first, so that an unchanged position proves that no write was applied, even partly.
         partition.write().wrote(version);
         let ends = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
         match effect {
@@ -97,8 +98,7 @@ impl Store {
         }
     }
 
-    /// Puts an entry of the owner's into a copy, unless a newer one is there. One that there is no room for is lost to the memory
-    /// bound, like any evicted entry.
+    /// Stores a replicated entry unless a newer one exists. An entry that does not fit in memory counts as evicted.
     fn copy_item(&self, partition: &Arc<Partition>, item: &Item<'_>, now: Time) {
         let newer = live_version(&partition.read(), item.key, now).is_some_and(|known| known >= item.version);
         if newer {
@@ -107,13 +107,13 @@ impl Store {
         if item.is_expired(now) {
             partition.write().map.remove(item.key, now);
         } else if self.put(partition, item).is_err() {
-            // What is there is older: better nothing than that.
+            // Remove the previous value, so that a stale one is never served.
             partition.write().map.remove(item.key, now);
             add(&self.counters.evicted, 1);
         }
     }
 
-    /// Puts the entries of one chunk of an owner's snapshot, made so long ago, into a copy.
+    /// Applies one chunk of an owner's snapshot to a replica. `age` is the time since the chunk was made.
     pub(super) fn copy_chunk(&self, id: PartitionId, chunk: &Bytes, age: Duration) -> Result<(), SnapshotError> {
         let now = self.clock().now();
         let partition = self.copy(id);
@@ -123,8 +123,8 @@ impl Store {
         if let Some(recalled) = snapshot::recalled(chunk, now, age)? {
             let memory = &mut partition.write().memory;
             recalled.into_memory(memory);
-            // As of a file that a process left, whose age is told by a clock which may have been set: what looks as old as that was
-            // perhaps executed just now.
+            // A chunk this old comes from a file, whose age depends on a wall clock that may have been changed. Records
+            // that look expired may be recent.
             if age > REMEMBERED_FOR {
                 memory.is_blind_until(now);
             }
@@ -136,7 +136,7 @@ impl Store {
         })
     }
 
-    /// Answers a command that only reads from a copy.
+    /// Serves a read-only command from a replica.
     pub(super) fn read_copy(
         &self,
         (id, key): (PartitionId, &[u8]),
@@ -160,13 +160,13 @@ impl Store {
         encode(&answer)
     }
 
-    /// The version of a live entry, whoever owns it.
+    /// The version of a live entry, in an owned or replicated partition.
     pub(super) fn held_version(&self, id: PartitionId, key: &[u8]) -> Option<Version> {
         let (partition, now) = (self.partition(id)?, self.clock().now());
         live_version(&partition.read(), key, now)
     }
 
-    /// An entry as it is held, whoever owns it.
+    /// An entry's version and value, in an owned or replicated partition.
     #[cfg(feature = "testing")]
     pub(super) fn held(&self, id: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
         let (partition, now) = (self.partition(id)?, self.clock().now());
@@ -184,7 +184,7 @@ impl Store {
         held.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now).1
     }
 
-    /// What the partition's entries weigh.
+    /// The memory weight of the partition's entries.
     pub(super) fn held_bytes(&self, id: PartitionId) -> Option<u64> {
         self.partition(id).map(|partition| partition.read().map.weight())
     }
@@ -194,7 +194,7 @@ impl Store {
     }
 }
 
-/// A write that the database behind the cache is to have, whoever owns the partition by then; or its rejection.
+/// Records a replicated write, or its rejection, in the outbox, so that a later owner can flush it to the database.
 fn due(outbox: &mut Outbox, effect: &Effect<'_>, (prefix_len, version): (usize, Version)) {
     let (key, entry) = match *effect {
         Effect::Set { key, value, content_type, .. } => (key, Some((value, content_type))),

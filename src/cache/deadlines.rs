@@ -1,7 +1,7 @@
-//! Which entries of a partition end next.
+//! A partition's expiry index: a binary heap of deadlines.
 //!
-//! A heap in one block of memory. What is removed or replaced stays in it until it is due or until there is more of that
-//! than of the rest: the caller knows which deadlines still count.
+//! Deletion is lazy. The deadline of a removed or replaced entry stays in the heap until it is due or until stale
+//! deadlines outnumber live ones. The caller knows which deadlines are still live.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -9,13 +9,13 @@ use std::collections::BinaryHeap;
 use super::map::KeyDigest;
 use crate::types::Time;
 
-/// Below this many, deadlines that no longer count are not worth clearing away.
+/// Up to this many stale deadlines never trigger a compaction.
 const STALE_IGNORED: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     heap: BinaryHeap<Reverse<(Time, KeyDigest)>>,
-    /// How many of them count.
+    /// Number of deadlines in the heap that are not stale.
     live: usize,
 }
 
@@ -25,18 +25,17 @@ impl Deadlines {
         self.live
     }
 
-    /// An entry ends then.
     pub(super) fn add(&mut self, deadline: Time, digest: KeyDigest) {
         self.heap.push(Reverse((deadline, digest)));
         self.live += 1;
     }
 
-    /// The deadline of one entry counts no longer.
+    /// Counts one deadline as stale.
     pub(super) fn forget_one(&mut self) {
         self.live -= 1;
     }
 
-    /// Takes out the first deadline that is over by now; it may be one that counts no longer.
+    /// Pops the earliest deadline if it has passed. It may be stale.
     pub(super) fn pop_due(&mut self, now: Time) -> Option<(Time, KeyDigest)> {
         let Reverse((deadline, _)) = self.heap.peek()?;
         if *deadline > now {
@@ -50,11 +49,11 @@ impl Deadlines {
         self.heap.len() > 2 * self.live + STALE_IGNORED
     }
 
-    /// Clears away those that count no longer.
+    /// Compacts the heap, keeping the deadlines for which `counts` returns true.
     pub(super) fn retain(&mut self, counts: impl Fn(Time, KeyDigest) -> bool) {
         let mut all = std::mem::take(&mut self.heap).into_vec();
         all.retain(|Reverse((deadline, digest))| counts(*deadline, *digest));
-        // An entry that was given the same end again is noted twice: kept, such would bring the next clearing at once.
+        // Setting the same deadline again creates duplicates. If kept, they would trigger another compaction at once.
         all.sort_unstable();
         all.dedup();
         all.shrink_to_fit();

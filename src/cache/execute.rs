@@ -1,7 +1,7 @@
-//! Executes commands on the partitions held here: the one place that does, whatever front they came by.
+//! Dispatches commands from every front end to the local partitions.
 //!
-//! In: a command, and how its answer is encoded. Out: the encoded answer, made before what it tells of can change, and the version of the
-//! write that it goes back to.
+//! The response is encoded before the data that it describes can change. It is returned with the version of the write
+//! that it depends on.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use super::write::Write;
 use crate::service::ServiceError;
 use crate::types::{Time, Version};
 
-/// Makes a message of an answer.
+/// Encodes a response.
 pub(super) type Encode<'e> = dyn Fn(&Answer<'_>) -> Result<Bytes, ServiceError> + 'e;
 
 pub(super) fn span(ttl_ms: Option<u64>) -> Option<Duration> {
@@ -27,7 +27,7 @@ pub(super) fn span(ttl_ms: Option<u64>) -> Option<Duration> {
 }
 
 impl Store {
-    /// Executes a command that was checked.
+    /// Executes a command that has passed validation.
     pub(super) fn execute(
         &self,
         write: &Write<'_>,
@@ -100,7 +100,7 @@ impl Store {
                 self.invalidate(write, selector, encode).inspect(|_| self.notes.invalidated(selector))
             }
             Command::GetOrLoad { lasts_ms, refresh_ms } => {
-                // What is to be loaded anew before its end has to get there.
+                // With refresh-ahead, sliding the TTL would keep the entry from ever becoming due for a reload.
                 if refresh_ms.is_none() {
                     self.slide(write);
                 }
@@ -127,14 +127,14 @@ impl Store {
     }
 }
 
-/// An entry as it is answered.
+/// Converts an entry for a response.
 pub(super) fn found<'a>(item: &Item<'a>, now: Time) -> Found<'a> {
     let Seen { content_type, version, age_ms, remaining_ttl_ms, .. } = seen(item, now);
     Found { value: item.value, content_type: type_of(content_type), version, age_ms, remaining_ttl_ms }
 }
 
 pub(super) fn seen<'a>(item: &Item<'a>, now: Time) -> Seen<'a> {
-    // Rounded up: an entry that was found has some time left.
+    // Round up, so that a live entry never reports a TTL of zero.
     let remaining_ttl_ms = item.remaining(now).map(|left| left.as_nanos().div_ceil(1_000_000) as u64);
     let Item { value, content_type, version, written, .. } = *item;
     let age_ms = written.age(now).as_millis() as u64;

@@ -1,7 +1,7 @@
-//! Tells whoever watches what changes at this node: keys and versions, no values; and nothing at all while nobody watches.
+//! The change feed: publishes the keys and versions of this node's writes, without values, while there are watchers.
 //!
-//! Who watches says so every few seconds on `<ring>.watch`. Each node then publishes what it writes on `<ring>.changes.<node>`, in messages that are
-//! numbered, so that a watcher knows when it has missed some.
+//! Watchers announce themselves every few seconds on `<ring>.watch`. Each node then publishes on
+//! `<ring>.changes.<node>`. Messages are numbered, so a watcher can detect gaps.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,23 +19,23 @@ use super::write::Write;
 use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{RingName, Time, Version, panics};
 
-/// Where watchers say that they are there.
+/// The subject on which watchers announce themselves.
 pub(super) fn interest(ring: &RingName) -> String {
     format!("{ring}.watch")
 }
 
-/// What is told in a ring, by whichever node.
+/// The wildcard subject for the changes of all nodes.
 pub(super) fn changes(ring: &RingName) -> String {
     format!("{ring}.changes.*")
 }
 
-/// How long a watcher is believed to be there.
+/// How long a watcher's announcement is valid.
 const WATCHED_FOR: Duration = Duration::from_secs(15);
-/// Changes that wait to be sent; beyond, watchers are told that they missed some. No writer ever waits for them.
+/// Limit on buffered changes. Beyond it, changes are dropped and watchers are notified, so writers never wait.
 const WAITING_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// Changes of one message, about.
+/// Approximate maximum size of a message.
 const MESSAGE_BYTES: usize = 128 * 1024;
-/// What was done in this time goes together.
+/// Changes within this interval are batched.
 const TOGETHER: Duration = Duration::from_millis(2);
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 const CAPACITY: usize = 1024;
@@ -55,7 +55,7 @@ struct Waiting {
 }
 
 impl Feed {
-    /// An entry was written or deleted; called under its partition's lock, so that the order is that of the versions.
+    /// Records a write or delete. Call it under the partition's lock, so that changes are in version order.
     pub(super) fn tell(&self, event: &str, write: &Write<'_>, version: Version, content_type: &[u8]) {
         if !self.is_watched() {
             return;
@@ -103,19 +103,19 @@ impl Feed {
     }
 }
 
-/// What is told, by one life of a node.
+/// Publishes the changes of one incarnation of a node.
 struct ChangeTeller {
     service: Arc<CacheService>,
     bus: Arc<dyn Bus>,
     subject: String,
-    /// Tells this life from others.
+    /// Distinguishes this incarnation from others of the same node.
     life: u64,
     number: u64,
     watched_until: Time,
 }
 
 impl CacheService {
-    /// Tells watchers of this ring what changes here, until it is dropped. To be run beside the node.
+    /// Publishes this node's changes to the ring's watchers until the future is dropped. Run it alongside the node.
     pub async fn keep_telling(self: Arc<Self>, bus: Arc<dyn Bus>, ring: RingName) {
         let subject = format!("{ring}.changes.{}", self.node());
         let life = self.store().number();
@@ -124,7 +124,7 @@ impl CacheService {
             match teller.bus.subscribe(&interest(&ring), None, CAPACITY).await {
                 Ok(asked) => {
                     if panics("change publisher", teller.run(asked)).await {
-                        // By the gap watchers know that they have missed some.
+                        // Skip a number, so that watchers see a gap.
                         teller.number += 1;
                     }
                 }
@@ -143,7 +143,7 @@ impl ChangeTeller {
             let is_watched = service.now() < self.watched_until;
             if feed.is_watched.swap(is_watched, Ordering::Relaxed) && !is_watched {
                 drop(feed.take());
-                // So whoever is still there, and only was slow, finds that some are missing.
+                // Skip a number, so that a watcher that was merely slow sees a gap.
                 self.number += 1;
             }
             let told = tokio::select! {
@@ -151,7 +151,7 @@ impl ChangeTeller {
                     Some(_) => {
                         self.watched_until = service.now() + WATCHED_FOR;
                         feed.is_watched.store(true, Ordering::Relaxed);
-                        // Also where there is nothing: so watchers know its number.
+                        // Publish even without changes, so that watchers learn the current number.
                         self.tell(feed.take()).await
                     }
                     None => return,

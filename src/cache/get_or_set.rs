@@ -1,6 +1,7 @@
-//! Reads an entry, or stores one where there is none, under the partition's lock.
+//! Atomic get-or-set.
 //!
-//! It looks before it makes room, so that what is only read costs nobody else's entries; what is found under the lock decides.
+//! A first lookup runs before any eviction, so a hit never evicts other entries. The second lookup, under the write
+//! lock, is authoritative.
 
 use super::item::{Item, heaviest};
 use super::once::Outcome;
@@ -13,8 +14,8 @@ use crate::service::{ServiceError, UNKNOWN};
 use crate::types::{Time, Version};
 
 impl Store {
-    /// Reads the live entry with this key, or stores the value where there is none. What `answer` made of the entry that was
-    /// found, `None` where the value was stored; and the version that either goes back to.
+    /// Reads the live entry, or stores `value` if there is none. Returns the result of `answer` for a found entry or
+    /// `None` if the value was stored, and the version that the result depends on.
     pub(super) fn get_or_set<T>(
         &self,
         write: &Write<'_>,
@@ -41,14 +42,15 @@ impl Store {
         Ok((None, self.replace(&mut held, write, value, now, Outcome::Stored { created: true })?))
     }
 
-    /// Counts the reading of an entry.
+    /// Counts a hit if an entry was found.
     fn counted<T>(&self, got: (Option<T>, Version)) -> (Option<T>, Version) {
         add(self.counters.hits.local(), u64::from(got.0.is_some()));
         got
     }
 }
 
-/// What a `get_or_set` comes to, as there, where there is nothing to store: it was done before, or there is an entry.
+/// Returns the result of `get_or_set` if nothing needs storing, because the request was already executed or the entry
+/// exists.
 fn got<T>(
     held: &Held,
     write: &Write<'_>,
@@ -67,7 +69,7 @@ fn got<T>(
             Ok(Some((Some(answer), version)))
         }
         (None, None) => Ok(None),
-        // To store now would undo what was done since it was answered.
+        // Storing now would undo whatever removed the entry after the first attempt.
         (None, Some(_)) => {
             let message = "outcome unknown: an earlier attempt found an existing entry, which has since been \
                            removed; nothing was stored, so send a new request";

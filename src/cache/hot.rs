@@ -1,4 +1,4 @@
-//! Tells which keys are asked for most, of those that this node owns: by a sample of the requests, in bounded memory.
+//! Hot key detection: estimates this node's most requested keys from a sample of requests, in bounded memory.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -13,16 +13,16 @@ use super::store::{Store, ensure_serving, not_held};
 use crate::service::{Grant, ServiceError};
 use crate::types::{PartitionId, Striped, Time, Version};
 
-/// One request in so many is looked at, by chance: what is asked for in a fixed order counts like anything else.
+/// One in this many requests is sampled, pseudo-randomly, so that periodic access patterns are not biased.
 const SAMPLED: u64 = 16;
-/// So long requests are counted before they are told.
+/// Rates are reported for the last complete window of this length.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Keys that are known by name, and what tells them from the others: together some 100 KiB.
+/// Number of tracked keys. With the sketch dimensions below, this takes about 100 KiB.
 const KEYS_MAX: usize = 64;
 const WIDTH: usize = 256;
 const DEPTH: usize = 4;
 const DECAY: f64 = 0.9;
-/// Fewer requests a second say nothing: they are a few that happened to be looked at.
+/// Lower rates are sampling noise and are not reported.
 const PER_SECOND_MIN: u64 = 10;
 
 type Sketch = CuckooTopK<(PartitionId, Bytes)>;
@@ -37,11 +37,11 @@ pub(super) struct HotKeys {
 struct Windows {
     began: Time,
     counted: Option<Sketch>,
-    /// Requests a second of the window before.
+    /// Requests per second in the previous window.
     told: Vec<(PartitionId, Bytes, u64)>,
 }
 
-/// By chance, and the same in each run: the mixing function of SplitMix64.
+/// Deterministic pseudo-random sampling, using the mixing function of SplitMix64.
 fn is_sampled(number: u64) -> bool {
     let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -49,18 +49,18 @@ fn is_sampled(number: u64) -> bool {
 }
 
 impl HotKeys {
-    /// A request for a key.
+    /// Counts a request for a key.
     pub(super) fn asked(&self, partition: PartitionId, key: &[u8], now: impl FnOnce() -> Time) {
         if is_sampled(self.requests.local().fetch_add(1, Ordering::Relaxed)) {
             let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
             windows.turn(now());
             let new = || Sketch::with_seed(KEYS_MAX, WIDTH, DEPTH, DECAY, 0);
-            // Copied: it is part of a message.
+            // Copy the key, so that it does not keep its message's buffer alive.
             windows.counted.get_or_insert_with(new).add(&(partition, Bytes::copy_from_slice(key)), SAMPLED);
         }
     }
 
-    /// The keys of a partition that are asked for most, with their requests a second.
+    /// A partition's most requested keys, with their requests per second.
     fn of(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.turn(now);
@@ -68,7 +68,7 @@ impl HotKeys {
         hot.map(|(_, key, per_second)| (key.clone(), *per_second)).collect()
     }
 
-    /// Requests a second of the key that is asked for most.
+    /// Requests per second of the most requested key.
     pub(super) fn hottest(&self, now: Time) -> u64 {
         self.hottest_key(now).map_or(0, |(_, per_second)| per_second)
     }
@@ -92,7 +92,7 @@ impl Windows {
         }
         let counted = self.counted.take().map(|sketch| sketch.list()).unwrap_or_default();
         let seconds = since.as_secs_f64();
-        // One that was last asked for long ago is cold.
+        // Discard the counts of a window that ended long ago.
         let counted = counted.into_iter().filter(|_| since < 2 * WINDOW);
         let per_second = |count: u64| (count as f64 / seconds) as u64;
         let rates = counted.map(|node| (node.item.0, node.item.1, per_second(node.count)));

@@ -1,38 +1,40 @@
-//! One entry, its record in the log, and what it weighs.
+//! A cache entry, its record format in the in-memory log, and its memory weight.
 
 use std::time::Duration;
 
 use crate::types::{Epoch, Time, Version};
 
-/// What an entry costs beside its record: its slot in the tables of the map with the slack they have after growing, and
-/// its part of the remembered evicted keys. `tests/cache_memory.rs` measures that it is enough.
+/// Per-entry overhead beyond the record: its hash table slots, including slack after growth, and its share of the
+/// evicted-key history. `tests/cache_memory.rs` checks that this is enough.
 const SLOT_BYTES: u64 = 96;
-/// What a time to live adds: its place in the index by deadline.
+/// Extra overhead of an entry with a TTL: its slot in the deadline index.
 const DEADLINE_BYTES: u64 = 64;
-/// The most that another version and end add to the weight of an entry.
+/// The most weight that an entry can gain from a new version and deadline.
 pub(super) const LIFETIME_MAX_BYTES: u64 = DEADLINE_BYTES + (HEAD_MAX_BYTES - head_len(0)) as u64;
 
-/// When something was written, on the holder's own clock; it may be before that clock's zero, for an entry can be older
-/// than the machine that holds it now has been running.
+/// A write time on the local clock. It is signed, because an entry can be older than this machine's uptime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct WrittenAt(i64);
 
 impl WrittenAt {
-    /// So long before now.
+    /// The time `age` before `now`.
     pub(super) fn before(now: Time, age: Duration) -> Self {
         let age = i64::try_from(age.as_nanos()).unwrap_or(i64::MAX);
         Self((now.as_nanos() as i64).saturating_sub(age))
     }
 
-    /// How long ago it is; zero where it was a moment later than `now` was read.
+    /// The time elapsed until `now`; zero if the write happened just after `now` was read.
     pub(super) fn age(self, now: Time) -> Duration {
         Duration::from_nanos((now.as_nanos() as i64).saturating_sub(self.0).max(0).unsigned_abs())
     }
 }
 
-/// A record's head says by its first byte which of two forms it has, and whether a deadline follows it. Then come, little-endian
-/// and in these widths: epoch, sequence, and the lengths of key, content type and value; and 8 bytes for the moment written.
-/// Key, content type and value follow. Most entries fit the narrow form. No record leaves the process.
+/// Field widths of the narrow header, which fits most entries.
+///
+/// A record starts with a flags byte (`IS_WIDE`, `HAS_DEADLINE`). Then come, little-endian and in these widths, the
+/// epoch, the sequence, and the lengths of the key, content type and value. The write time and the optional deadline
+/// follow with 8 bytes each, and then the key, content type and value. Records never leave the process, so the format
+/// can change freely.
 const NARROW: Widths = [2, 4, 1, 1, 2];
 const WIDE: Widths = [8, 8, 2, 2, 4];
 const IS_WIDE: u8 = 1;
@@ -46,7 +48,7 @@ const fn head_len(flags: u8) -> usize {
     1 + epoch + sequence + key + content_type + value + 8 + if flags & HAS_DEADLINE == 0 { 0 } else { 8 }
 }
 
-#[inline(always)] // With a width that is known it is one load.
+#[inline(always)] // Compiles to a single load when the width is constant.
 fn take_number(bytes: &mut &[u8], width: usize) -> u64 {
     let mut number = [0; 8];
     number[..width].copy_from_slice(&bytes[..width]);
@@ -63,7 +65,7 @@ fn take_numbers(bytes: &mut &[u8], widths: Widths) -> [u64; 5] {
     numbers
 }
 
-/// An entry; its bytes are elsewhere: in a request, a snapshot or the log.
+/// An entry that borrows its bytes from a request, a snapshot or the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Item<'a> {
     pub(super) key: &'a [u8],
@@ -71,7 +73,7 @@ pub(super) struct Item<'a> {
     /// As [`ContentType::stored`](super::ContentType::stored) gives it: empty for JSON.
     pub(super) content_type: &'a [u8],
     pub(super) version: Version,
-    /// When it ends; [`NEVER`] for one that does not.
+    /// Expiry time; [`NEVER`] if it has no TTL.
     pub(super) deadline: Time,
     pub(super) written: WrittenAt,
 }
@@ -81,7 +83,7 @@ impl<'a> Item<'a> {
         self.deadline <= now
     }
 
-    /// How long it still lives; `None` where it has no end.
+    /// The remaining TTL, if it has one.
     pub(super) fn remaining(&self, now: Time) -> Option<Duration> {
         (self.deadline != NEVER).then(|| self.deadline.since(now))
     }
@@ -100,12 +102,12 @@ impl<'a> Item<'a> {
         head_len(self.flags()) + self.key.len() + self.content_type.len() + self.value.len()
     }
 
-    /// As much of it counts as its first byte says.
+    /// Encodes the header. Only the first `head_len` bytes are valid.
     fn head(&self) -> [u8; HEAD_MAX_BYTES] {
         let (mut head, mut at) = ([self.flags(); HEAD_MAX_BYTES], 1);
         let numbers = self.numbers().into_iter().zip(if head[0] & IS_WIDE == 0 { NARROW } else { WIDE });
         for (number, width) in numbers.chain([(self.written.0 as u64, 8), (self.deadline.as_nanos(), 8)]) {
-            // What is beyond its width the next one overwrites.
+            // The next field overwrites the bytes beyond this one's width.
             head[at..at + 8].copy_from_slice(&number.to_le_bytes());
             at += width;
         }
@@ -120,7 +122,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// The record that these bytes begin with, as [`Item::write`] left it.
+    /// Decodes the record at the start of `record`, as written by [`Item::write`].
     pub(super) fn read(record: &'a [u8]) -> Self {
         let (flags, mut rest) = (record[0], &record[1..]);
         let [epoch, sequence, key_len, type_len, value_len] =
@@ -133,13 +135,14 @@ impl<'a> Item<'a> {
         Self { key, value: &rest[..value_len as usize], content_type, version, deadline, written }
     }
 
-    /// In bytes of memory.
+    /// Memory weight in bytes.
     pub(super) fn weight(&self) -> u64 {
         weight_of_record(self.record_len() as u64, self.deadline != NEVER)
     }
 }
 
-/// Gives a record another version and end in its place, unless its head would have another length; whether it did.
+/// Rewrites a record's version and deadline in place. Returns `false`, changing nothing, if the header's length would
+/// change.
 pub(super) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Time) -> bool {
     let head = Item { version, deadline, ..Item::read(record) }.head();
     let (fits, len) = (head[0] == record[0], head_len(head[0]));
@@ -149,17 +152,17 @@ pub(super) fn rewrite_lifetime(record: &mut [u8], version: Version, deadline: Ti
     fits
 }
 
-/// What an entry weighs whose record has this length.
+/// The weight of an entry with this record length.
 pub(super) fn weight_of_record(record_len: u64, has_deadline: bool) -> u64 {
     record_len + SLOT_BYTES + if has_deadline { DEADLINE_BYTES } else { 0 }
 }
 
-/// The most an entry can weigh whose key, content type and value have this length together.
+/// The maximum weight of an entry whose key, content type and value total `content_len` bytes.
 pub(super) fn heaviest(content_len: usize) -> u64 {
     weight_of_record((HEAD_MAX_BYTES + content_len) as u64, true)
 }
 
-/// No clock gets there in 580 years.
+/// The deadline of an entry without a TTL: over 580 years of uptime.
 pub(super) const NEVER: Time = Time::from_nanos(u64::MAX);
 
 #[cfg(test)]

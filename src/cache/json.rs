@@ -1,8 +1,8 @@
-//! The JSON of people and plain clients: what commands take and give, over NATS and over HTTP alike.
+//! The JSON request and response format, shared by the NATS and HTTP front ends.
 //!
-//! In: request bodies, as [`Fields`]; of them [`Fields::asked`] makes the command. Out: answer bodies. A value is any JSON and is kept as
-//! the text that was given, so that numbers keep their precision; values of other content types are shown as strings. Unknown
-//! fields are ignored, unless they seem to be meant for something that matters.
+//! A request body is split into [`Fields`], and [`Fields::asked`] builds the command. `answer` renders the response.
+//! JSON values are kept verbatim, so numbers keep their precision; values of other content types are rendered as
+//! strings. Unknown fields are ignored unless they look like a misnamed option that affects the command.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -29,10 +29,10 @@ use super::tags;
 use crate::service::{Copies, ServiceError};
 use crate::types::{Consistency, Decimal, NodeName, PartitionId, Version};
 
-/// How many of them are remembered: one is enough to refuse the request.
+/// Maximum number of misnamed fields recorded. One is enough to reject the request.
 const MISNAMED_MAX: usize = 8;
 
-/// The fields of a request, not yet looked at, so that a refusal can name the field.
+/// A request's raw fields. They are parsed one by one later, so that an error can name its field.
 #[derive(Default)]
 pub(crate) struct Fields<'a> {
     command: Option<&'a RawValue>,
@@ -48,48 +48,48 @@ pub(crate) struct Fields<'a> {
     request_id: Option<&'a RawValue>,
     tags: Option<&'a RawValue>,
     read_from: Option<&'a RawValue>,
-    /// The stored content type of a value: nothing but its tags.
+    /// The value's stored content type, which for JSON consists only of the tags.
     stored_type: OnceLock<Vec<u8>>,
-    /// One that is none of these, and seems to be meant for something that matters.
+    /// Unknown fields that look like misnamed options.
     misnamed: Vec<(String, Meant)>,
 }
 
-/// What a request asks.
+/// A parsed and validated request.
 pub(crate) struct Asked<'a> {
     pub(crate) command: Command<'a>,
     pub(crate) consistency: Option<Consistency>,
-    /// What its client calls it: one that comes again under the same name is executed once.
+    /// The client's request ID, for deduplication.
     pub(crate) name: Option<Bytes>,
 }
 
 impl<'a> Fields<'a> {
-    /// The body of any operation; one without a key may be left out.
+    /// Splits a request body into its fields.
     ///
     /// # Errors
-    /// `bad_request`, saying where it is no JSON object.
+    /// `bad_request` if the body is not a JSON object.
     pub(crate) fn read(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = without_mark(body);
         let refused = |why: &str| bad_request(format!("{operation}: expected a JSON object with a field \"key\"{why}"));
         match body.trim_ascii_start().first() {
             Some(b'{') => {}
-            // A struct may also be read from an array, by position: that is not meant here.
+            // Only objects are accepted, never a positional array.
             _ => return Err(refused(&encoding_of(body).map_or(String::new(), |named| format!(": {named}")))),
         }
         serde_json::from_slice(body).map_err(|error| refused(&format!(": {error}")))
     }
 
-    /// The same where the key came otherwise.
+    /// Like `read`, for a request whose key is given elsewhere. The body may be empty.
     pub(crate) fn read_beside_key(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
         if body.trim_ascii().is_empty() { Ok(Self::default()) } else { Self::read(operation, body) }
     }
 
-    /// What is asked for, where several things are.
+    /// The command name of a batch item.
     pub(super) fn command(&self) -> Result<String, ServiceError> {
         let missing = || bad_request("batch: field \"command\" is missing; expected a command name such as \"get\"");
         text_of("command", self.command.ok_or_else(missing)?)
     }
 
-    /// The key.
+    /// Parses and validates the key.
     ///
     /// # Errors
     /// `bad_request` or `too_large`, naming the field.
@@ -100,7 +100,7 @@ impl<'a> Fields<'a> {
         Ok(Bytes::from(key))
     }
 
-    /// What is asked of the entry.
+    /// Builds and validates the command.
     ///
     /// # Errors
     /// `bad_request` or `too_large`, naming field, value and limit.
@@ -154,7 +154,7 @@ impl<'a> Fields<'a> {
         Ok(self.stored_type.get_or_init(|| suffix))
     }
 
-    /// Preconditions: `if_version`, one or a list of them, and `if_absent`.
+    /// Parses `if_version` (one version or a list) and `if_absent`.
     pub(super) fn condition(&self) -> Result<Condition, ServiceError> {
         let if_match = self.if_version.map_or(Ok(None), versions_of)?;
         let condition = Condition { if_match, if_none_match: self.if_absent.map_or(Ok(None), absent_of)? };
@@ -171,7 +171,7 @@ impl<'a> Fields<'a> {
         levels::parse("field \"consistency\"", &text).map(Some)
     }
 
-    /// Whether whoever is nearest may answer a read.
+    /// Whether the request allows the nearest replica to serve the read.
     pub(super) fn is_for_nearest(&self) -> Result<bool, ServiceError> {
         match self.read_from.map(RawValue::get) {
             None | Some("null") => Ok(false),
@@ -194,7 +194,7 @@ impl<'de> Deserialize<'de> for Fields<'de> {
 
 struct Object;
 
-/// A name, copied only where it has an escape in it.
+/// A field name, copied only if it contains an escape.
 #[derive(Deserialize)]
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
@@ -238,12 +238,12 @@ impl<'de> Visitor<'de> for Object {
     }
 }
 
-/// Text without the mark that some editors and programs begin it with.
+/// Strips a leading UTF-8 byte order mark.
 pub(crate) fn without_mark(text: &[u8]) -> &[u8] {
     text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
 }
 
-/// What bytes are that should be text in UTF-8, where they are something known.
+/// Returns an error hint if the bytes look like UTF-16, gzip or zstd instead of UTF-8.
 pub(crate) fn encoding_of(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
@@ -255,10 +255,10 @@ pub(crate) fn encoding_of(bytes: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Whether these bytes are one JSON value.
+/// Checks that the bytes are exactly one JSON value.
 ///
 /// # Errors
-/// `bad_request`, saying where it is wrong.
+/// `bad_request`, with the position of the syntax error.
 pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
     let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
     parsed.map(|_| ()).map_err(|error| {
@@ -267,10 +267,10 @@ pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
     })
 }
 
-/// A version as it is given in a query or a list: `4.17`.
+/// Parses a version such as `4.17`.
 ///
 /// # Errors
-/// `bad_request` where it is no version.
+/// `bad_request` if the text is not a version.
 pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
     text.parse().map_err(|e| bad_request(format!("field \"if_version\" is '{}': {e}", text.escape_debug())))
 }
@@ -290,7 +290,7 @@ pub(super) fn ttl_of(field: &str, raw: &RawValue) -> Result<Option<Duration>, Se
     if text == "null" {
         return Ok(None);
     }
-    // JSON's numbers are all read by Rust; those beyond the range of an f64 as infinite.
+    // Every JSON number parses as an `f64`; out-of-range ones become infinite.
     match text.parse::<f64>() {
         Ok(seconds) => ttl_from_seconds(seconds),
         Err(_) => Err(bad_request(format!("field \"{field}\": expected a number of seconds, got {}", described(raw)))),
@@ -307,7 +307,7 @@ fn by_of(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
     })
 }
 
-/// What can be added: an integer of 64 bits, or a number with a fraction.
+/// Parses an addend: a 64-bit integer or a decimal fraction.
 pub(crate) fn number(text: &str) -> Option<Decimal> {
     text.parse().ok().filter(|number: &Decimal| !number.is_integer() || number.to_i64().is_some())
 }
@@ -342,7 +342,7 @@ fn absent_of(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
     }
 }
 
-/// The JSON type of a value, and its text where that is short.
+/// Describes a value for an error message: its JSON type, and its text if short.
 fn described(raw: &RawValue) -> String {
     let text = raw.get();
     let name = match text.as_bytes().first() {
@@ -356,14 +356,14 @@ fn described(raw: &RawValue) -> String {
     if text.len() <= 40 && name != "null" { format!("{name} ({text})") } else { name.to_owned() }
 }
 
-/// Who answers, and of which partition with what copies: `inspect` tells.
+/// The responding node, partition and replica counts, as reported by `inspect`.
 pub(crate) struct Place<'a> {
     pub(crate) node: &'a NodeName,
     pub(crate) partition: PartitionId,
     pub(crate) copies: Copies,
 }
 
-/// The answer to a command, as docs/reference/commands.md has it.
+/// Renders a response as specified in docs/reference/commands.md.
 pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'_>) -> Bytes {
     let node = place.node;
     let text = match (command, answer) {
@@ -403,7 +403,7 @@ pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'
         (_, Answer::Exists(exists)) => format!(r#"{{"exists":{exists},"node":"{node}"}}"#),
         (_, Answer::Incremented { value, version }) => sum(value, node, *version),
         (_, Answer::Sum { value, version }) => sum(value, node, *version),
-        // Of partitions: these are asked natively alone.
+        // Partition-level commands exist only in the native protocol.
         (
             _,
             Answer::Listed { .. }
@@ -420,14 +420,14 @@ pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'
 
 const FOUND: &[u8] = br#"{"found":true,"value":"#;
 
-/// An answer with a value, after what it begins with. A value that is not JSON is a string, with its `content_type` beside it, and
-/// `"encoding":"base64"` where it is not text.
+/// Renders a response that starts with `begin` and contains a value. A non-JSON value becomes a string with a
+/// `content_type` field, plus `"encoding":"base64"` if it is not text.
 fn with_value(begin: &[u8], found: &Found<'_>, node: &NodeName, version: Version) -> Bytes {
     let Found { value, content_type, .. } = *found;
     let mut body = Vec::with_capacity(value.len() + 160);
     body.extend_from_slice(begin);
     if is_json(content_type) {
-        // As it was checked when it was stored.
+        // Already validated when it was stored.
         body.extend_from_slice(value);
     } else {
         let text = std::str::from_utf8(value).ok().filter(|_| is_text(content_type));
@@ -437,7 +437,7 @@ fn with_value(begin: &[u8], found: &Found<'_>, node: &NodeName, version: Version
         let content_type = json_string(content_type::as_str(content_type));
         body.extend_from_slice(format!(r#","content_type":{content_type}{encoding}"#).as_bytes());
     }
-    // Names are letters, digits, - and _: nothing to escape.
+    // Node names contain only letters, digits, `-` and `_`, so they need no escaping.
     let (mut epoch, mut sequence) = (itoa::Buffer::new(), itoa::Buffer::new());
     let (epoch, sequence) = (epoch.format(version.epoch.get()), sequence.format(version.sequence));
     for part in [r#","node":""#, node.as_str(), r#"","version":""#, epoch, ".", sequence, r#""}"#] {
@@ -446,7 +446,7 @@ fn with_value(begin: &[u8], found: &Found<'_>, node: &NodeName, version: Version
     body.into()
 }
 
-/// Text as a JSON string; writing one to memory cannot fail.
+/// Quotes text as a JSON string. Serialising to memory cannot fail.
 pub(super) fn json_string(text: &str) -> String {
     serde_json::to_string(text).unwrap_or_default()
 }
@@ -455,14 +455,14 @@ fn sum(value: &impl fmt::Display, node: &NodeName, version: Version) -> String {
     format!(r#"{{"value":{value},"node":"{node}","version":"{version}"}}"#)
 }
 
-/// Without a version where there was no entry.
+/// Omits the version if there was no entry.
 fn changed(what: &str, version: Option<Version>, node: &NodeName) -> String {
     let version_field = version.map_or(String::new(), |version| format!(r#","version":"{version}""#));
     format!(r#"{{"{what}":{},"node":"{node}"{version_field}}}"#, version.is_some())
 }
 
-/// Times in seconds, `ttl` null where there is none. `"replicas"` are the copies asked for, `"in_sync"` those there are, and
-/// `"consistency"` is the level in force.
+/// Renders an `inspect` response. Times are in seconds, and `ttl` is null if there is none. `"replicas"` is the
+/// configured count, `"in_sync"` the actual count, and `"consistency"` the level in effect.
 fn inspected(entry: Option<&Seen<'_>>, Place { node, partition, copies }: &Place<'_>) -> String {
     let Copies { in_sync, factor, consistency } = copies;
     let copies = format!(r#""replicas":{factor},"in_sync":{in_sync},"consistency":"{consistency}""#);

@@ -1,8 +1,7 @@
-//! Requests with the key in the subject, `<ring>.key.<operation>.<key>`, made into the JSON of [`super::json`].
+//! Translates requests with the key in the subject, `<ring>.key.<operation>.<key>`, into the JSON of [`super::json`].
 //!
-//! In: key, payload and headers as they came. Out: the same request as `<ring>.<operation>` takes it. The payload of a `set`
-//! or `get-or-set` is the value itself, that of an `incr` the number, so that `nats req cache-platform.key.set.user:1 Alice`
-//! does what it says.
+//! The payload of `set` and `get-or-set` is the value itself, and that of `incr` is the number, so that
+//! `nats req cache-platform.key.set.user:1 Alice` works. Options come from headers.
 
 use std::borrow::Cow;
 
@@ -18,20 +17,20 @@ use super::tags::split_tags;
 use crate::service::ServiceError;
 use crate::types::Decimal;
 
-/// Header of what stores a value: the time to live in seconds, fractions allowed.
+/// The TTL in seconds; fractions are allowed.
 const TTL_HEADER: &str = "Nats-Ring-Ttl";
-/// The same for an entry that there was not before.
+/// The TTL that applies only if the entry is created.
 const NEW_TTL_HEADER: &str = "Nats-Ring-New-Ttl";
-/// Header of what stores a value: its tags, with commas between them.
+/// Comma-separated tags for a stored value.
 const TAGS_HEADER: &str = "Nats-Ring-Tags";
-/// Header of any operation: the consistency asked for.
+/// The request's consistency level.
 pub(super) const CONSISTENCY_HEADER: &str = "Nats-Ring-Consistency";
-/// Header of a read: `nearest`, where it may be answered so.
+/// `nearest` lets the nearest replica serve a read.
 const READ_FROM_HEADER: &str = "Nats-Ring-Read-From";
-/// Header of what takes a value: what the payload is, where that is not to be found out by looking at it.
+/// The payload's type. If absent, the type is detected from the payload.
 const CONTENT_TYPE: &str = "Content-Type";
 
-/// The body that `<ring>.<operation>` would have.
+/// Builds the equivalent request body for `<ring>.<operation>`.
 ///
 /// # Errors
 /// `bad_request` or `too_large`, naming payload or header.
@@ -67,7 +66,7 @@ pub(super) fn body(
         let by = if object.is_empty() { Decimal::from(1) } else { number_of(object)? };
         return Ok(format!(r#"{begin},"by":{by}}}"#).into());
     }
-    // Of the others, the object that they take otherwise, without the key.
+    // Other operations take their usual JSON object, without the key.
     match object.strip_prefix(b"{").map(<[u8]>::trim_ascii_start) {
         _ if object.is_empty() => Ok((begin + "}").into()),
         Some(b"}") => Ok((begin + "}").into()),
@@ -96,7 +95,7 @@ fn value<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u
     }
 }
 
-/// What an `incr` adds.
+/// Parses the payload of an `incr`.
 fn number_of(text: &[u8]) -> Result<Decimal, ServiceError> {
     std::str::from_utf8(text).ok().and_then(number).ok_or_else(|| {
         let expected = expected_number(&String::from_utf8_lossy(text));
@@ -106,7 +105,7 @@ fn number_of(text: &[u8]) -> Result<Decimal, ServiceError> {
     })
 }
 
-/// What matters and is not known must not be dropped.
+/// Rejects headers that look like misnamed options, so that they are not silently ignored.
 fn refuse_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), ServiceError> {
     let known = |name: &str| {
         let is = |other: &str| name.eq_ignore_ascii_case(other);
@@ -139,7 +138,7 @@ fn ttl(field: &str, text: &str) -> Result<String, ServiceError> {
         .parse()
         .map_err(|_| bad_request(format!("header \"{TTL_HEADER}\": expected a number of seconds, got '{text}'")))?;
     ttl_from_seconds(seconds)?;
-    // Never with an exponent, and finite by now: a JSON number.
+    // The value is finite and prints without an exponent, so it is a valid JSON number.
     Ok(format!(r#","{field}":{seconds}"#))
 }
 

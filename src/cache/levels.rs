@@ -1,4 +1,5 @@
-//! Consistency levels: whether there are enough copies for a request, and waiting until they have what it wrote or read.
+//! Enforces consistency levels. `check` runs before a request executes and requires enough in-sync replicas. `settle`
+//! runs afterwards and waits until they have the version that the request wrote or read.
 
 use std::time::Duration;
 
@@ -7,12 +8,12 @@ use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Copies, Grant, NOT_ENOUGH_REPLICAS, ServiceError, UNKNOWN};
 use crate::types::{Consistency, Version, within};
 
-/// How many copies the partition has, and what its ring asks for.
+/// The partition's replica counts and the ring's default consistency level.
 pub(super) fn copies(grant: &Grant) -> Copies {
     grant.log().map_or(Copies::ONE, |log| log.copies())
 }
 
-/// Refuses, before anything is executed, what too few copies are in sync for; answers the level in force.
+/// Returns the effective level, or rejects the request if too few replicas are in sync. Call it before executing.
 pub(super) fn check(grant: &Grant, asked: Option<Consistency>) -> Result<Consistency, ServiceError> {
     let copies = copies(grant);
     let level = asked.unwrap_or(copies.consistency);
@@ -30,19 +31,19 @@ pub(super) fn check(grant: &Grant, asked: Option<Consistency>) -> Result<Consist
     ))
 }
 
-/// The longest that a write waits for copies which it was not asked to wait for.
+/// Maximum time that backpressure delays a write whose level does not require waiting for replicas.
 const PACE_LIMIT: Duration = Duration::from_secs(1);
 
-/// Has who writes faster than the copies can follow wait for them, once what they lack takes too much memory: they would be left
-/// behind, and have to be made anew.
+/// Delays a write while the unreplicated backlog uses too much memory. Otherwise the replicas would fall behind and
+/// need a full sync.
 pub(super) async fn keep_pace(grant: &Grant, version: Version) {
     if let Some(log) = grant.log().filter(|log| log.is_far_ahead()) {
-        // Answered all the same: nothing was promised of copies.
+        // Respond even after a timeout, because this level promises no replication.
         let _ = within(PACE_LIMIT, log.committed(version)).await;
     }
 }
 
-/// Waits until everything up to `version` is where `level` wants it.
+/// Waits until all writes up to `version` are replicated as `level` requires. Any failure is an unknown outcome.
 pub(super) async fn settle(grant: &Grant, level: Consistency, version: Version) -> Result<(), ServiceError> {
     if level == Consistency::Eventual {
         return Ok(());
@@ -65,8 +66,8 @@ pub(super) async fn settle(grant: &Grant, level: Consistency, version: Version) 
     }
 }
 
-/// What the caller of a refused request is told: the refusal once the write that it was judged by is where `level` wants it, like
-/// any other reading of it; before that, it may still be lost.
+/// Returns a rejection once the write that it was based on is replicated as `level` requires. A rejection reveals that
+/// write, like a read, and until then the write could still be lost.
 pub(super) async fn settle_refusal(
     grant: &Grant,
     level: Consistency,
@@ -84,7 +85,7 @@ pub(super) async fn settle_refusal(
     ServiceError::new(NOT_ENOUGH_REPLICAS, message)
 }
 
-/// The level a request names.
+/// Parses a consistency level. `what` names the field or header in the error.
 pub(super) fn parse(what: &str, text: &str) -> Result<Consistency, ServiceError> {
     text.parse().map_err(|error| bad_request(format!("{what}: {error}")))
 }

@@ -1,4 +1,4 @@
-//! How long entries live: changed by their owner, under the partition's lock.
+//! TTL changes: touch, persist and sliding expiry. The owner executes each as a write under the partition's lock.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -21,9 +21,9 @@ use super::write::Write;
 use crate::service::ServiceError;
 use crate::types::{Time, Version};
 
-/// Of entries that reads renew. As a tag it needs no field in records, messages and files.
+/// Marks entries whose TTL is renewed by reads. As a tag, it needs no field in records, messages or files.
 pub(super) const SLIDING: &[u8] = b"ring:sliding";
-/// A renewal is a write: it is made once this part of the time is gone, not for each read.
+/// A renewal is a write, so it happens only after this fraction (1/n) of the TTL has passed, not on every read.
 const RENEWED_AFTER_PART: u32 = 10;
 
 impl Write<'_> {
@@ -31,7 +31,7 @@ impl Write<'_> {
         self.grant.log()?.sliding_ttl()
     }
 
-    /// The stored type of a value that comes with this time to live: without one it slides, where the ring's does.
+    /// Adds the sliding tag if the value has no TTL and the ring's default TTL slides; otherwise removes the tag.
     pub(super) fn stored_type<'t>(&self, given: &'t [u8], ttl_ms: Option<u64>) -> Result<Cow<'t, [u8]>, ServiceError> {
         Ok(match ttl_ms {
             None if self.sliding_ttl().is_some() => with_tag(given, SLIDING)?.into(),
@@ -41,7 +41,7 @@ impl Write<'_> {
 }
 
 impl Store {
-    /// Before a read: renews the entry, if it slides. A node without its lease writes nothing that it is not asked to.
+    /// Renews a sliding entry before a read. Skipped without a valid lease, when a node must make no writes of its own.
     pub(super) fn slide(&self, read: &Write<'_>) {
         let Some(ttl) = read.sliding_ttl().filter(|_| read.grant.is_current()) else { return };
         let (Some(partition), now) = (self.partition(read.grant.partition), self.clock().now()) else { return };
@@ -59,8 +59,8 @@ impl Store {
         }
     }
 
-    /// Gives an entry another time to live, from now on, or none, if the condition holds for it; its version from now on, or
-    /// `None` where there is no entry, and the version that this answer goes back to. Value and age stay.
+    /// Sets an entry's TTL from now, or removes it, if the condition holds. The value and age are unchanged. Returns
+    /// the entry's resulting version (`None` if there is no entry) and the version that the response depends on.
     pub(super) fn set_ttl(
         &self,
         write: &Write<'_>,
@@ -93,7 +93,7 @@ impl Store {
         Ok((version, version.unwrap_or(found)))
     }
 
-    /// Gives a live entry another end: a write, under the partition's lock. Its version.
+    /// Changes a live entry's expiry and returns the version of that write.
     pub(super) fn change_lifetime(
         &self,
         held: &mut Held,
@@ -101,12 +101,12 @@ impl Store {
         ttl: Option<Duration>,
         now: Time,
     ) -> Option<Version> {
-        // What is given an end of its own slides no longer.
+        // An explicit TTL stops the entry from sliding.
         let fixed = without_tag(held.map.look(write.key, now)?.content_type, SLIDING);
         self.write_lifetime(held, write, (ttl, fixed.as_deref()), now)
     }
 
-    /// With another stored type, if one is given.
+    /// Writes the new expiry, and replaces the stored content type if `retyped` is given.
     fn write_lifetime(
         &self,
         held: &mut Held,
@@ -116,7 +116,7 @@ impl Store {
     ) -> Option<Version> {
         let Item { key, value, content_type, written, .. } = held.map.look(write.key, now)?;
         let content_type = retyped.unwrap_or(content_type);
-        // To the copies it is the whole entry: what has ended at one of them lives on as here.
+        // Replicate the whole entry, so that it is restored on a replica where it has already expired.
         let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: nanos(written.age(now)) };
         let change = write.change(Outcome::Lifetime, &effect);
         let tags = if self.feed.is_watched() { content_type.to_vec() } else { Vec::new() };
@@ -135,7 +135,7 @@ impl Store {
         Some(version)
     }
 
-    /// Reads an entry, and gives it another time to live from now on. Done twice it comes to the same: it needs no name.
+    /// Reads an entry and restarts its TTL. Idempotent, so it needs no request ID.
     pub(super) fn get_and_touch(
         &self,
         write: &Write<'_>,

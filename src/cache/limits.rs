@@ -1,4 +1,4 @@
-//! What the cache accepts: sizes of keys and values, times to live. Refusals name field, given value and limit.
+//! Limits on keys, values and TTLs. Errors name the field, the given value and the limit.
 
 use std::time::Duration;
 
@@ -7,22 +7,22 @@ use crate::types::ErrorCode;
 
 /// Longest accepted key, in bytes.
 pub const MAX_KEY_BYTES: usize = 1024;
-/// Longest accepted value where the NATS server's `max_payload` allows it: JSON text, in bytes.
+/// Longest accepted value in bytes, if the NATS server's `max_payload` allows it.
 pub const MAX_VALUE_BYTES: usize = 768 * 1024;
 /// Longest accepted time to live, in seconds: ten years.
 pub const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
 
-/// The longest that a permit to load may last.
+/// Maximum duration of a load permit.
 pub(crate) const MAX_PERMIT: Duration = Duration::from_secs(300);
 
-/// What goes around a value in a message: key, envelope, headers, the fields of the answer.
+/// Space reserved in a message for the key, envelope, headers and response fields.
 const AROUND_VALUE_BYTES: usize = MAX_KEY_BYTES + 4096;
 
-/// Code of a request that is wrong in itself.
+/// Error code for an invalid request.
 pub(super) const BAD_REQUEST: &str = ErrorCode::BadRequest.as_str();
-/// Code of a request over a limit of size.
+/// Error code for a request over a size limit.
 pub(super) const TOO_LARGE: &str = ErrorCode::TooLarge.as_str();
-/// Code of a request that came where the partition is not held.
+/// Error code for a request that reached a node without the partition.
 pub(super) const UNAVAILABLE: &str = ErrorCode::Unavailable.as_str();
 /// Another caller is loading the entry.
 pub(super) const LOADING: &str = ErrorCode::Loading.as_str();
@@ -49,7 +49,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The limits behind a NATS server with this `max_payload`: a value must fit a message with all that goes around it.
+    /// The limits for a NATS server with this `max_payload`. A value must fit in one message together with its
+    /// overhead.
     pub fn within_payload(max_payload_bytes: usize) -> Self {
         Self { max_value_bytes: MAX_VALUE_BYTES.min(max_payload_bytes.saturating_sub(AROUND_VALUE_BYTES)) }
     }
@@ -66,7 +67,7 @@ impl Limits {
         Err(too_large(format!("field \"value\": {size} bytes is over the limit of {limit} bytes")))
     }
 
-    /// Checks the size of an answer in JSON, where a value that is not JSON may take more than it has bytes.
+    /// Checks the size of a JSON response, in which escaping or base64 can inflate a non-JSON value.
     pub(super) fn check_answer(&self, answer: &[u8]) -> Result<(), ServiceError> {
         let (size, limit) = (answer.len(), self.max_value_bytes + AROUND_VALUE_BYTES);
         if size <= limit {
@@ -79,10 +80,10 @@ impl Limits {
     }
 }
 
-/// Checks a key: 1 to [`MAX_KEY_BYTES`] bytes.
+/// Checks that a key has 1 to [`MAX_KEY_BYTES`] bytes.
 ///
 /// # Errors
-/// `bad_request` where it is empty, `too_large` where it is too long.
+/// `bad_request` if it is empty, `too_large` if it is too long.
 pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
     match key.len() {
         0 => Err(bad_request(format!("field \"key\" is empty; 1 to {MAX_KEY_BYTES} bytes are allowed"))),
@@ -91,24 +92,24 @@ pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
     }
 }
 
-/// A time to live given in seconds; `None` for 0, which means none.
+/// Converts a TTL in seconds. Zero means no TTL and returns `None`.
 ///
 /// # Errors
-/// `bad_request` where it is negative, not a number or longer than [`MAX_TTL_SECONDS`].
+/// `bad_request` if it is negative, NaN or longer than [`MAX_TTL_SECONDS`].
 pub fn ttl_from_seconds(seconds: f64) -> Result<Option<Duration>, ServiceError> {
     // Also false for NaN.
     if !(0.0..=MAX_TTL_SECONDS as f64).contains(&seconds) {
         return Err(ttl_refused(seconds));
     }
-    // Rounded up: a time that was asked for must not become none.
+    // Round up, so that a tiny TTL does not turn into no TTL.
     let ttl = Duration::from_millis((seconds * 1000.0).ceil() as u64);
     Ok((!ttl.is_zero()).then_some(ttl))
 }
 
-/// Checks a time to live that is a duration already.
+/// Validates a TTL.
 ///
 /// # Errors
-/// `bad_request` where it is zero or longer than [`MAX_TTL_SECONDS`].
+/// `bad_request` if it is zero or longer than [`MAX_TTL_SECONDS`].
 pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
     if ttl.is_zero() || ttl > Duration::from_secs(MAX_TTL_SECONDS) {
         let given = ttl.as_secs_f64();

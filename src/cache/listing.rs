@@ -1,7 +1,7 @@
-//! What is asked of a whole partition at its owner: its keys page by page, how many there are, and that some are gone.
+//! Partition-wide commands at the owner: paginated listing, counting and invalidation.
 //!
-//! Keys are listed in the order of a hash that is the same at every node, so that a page goes on at the next owner where the last one ended:
-//! a key that is there throughout comes at least once.
+//! Keys are listed in the order of a hash that is the same on every node, so a listing can resume at a new owner. A key
+//! that exists throughout a listing is returned at least once.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,16 +25,16 @@ use crate::replica::Change;
 use crate::service::{Grant, ServiceError};
 use crate::types::{ErrorCode, PartitionId, Time, Version};
 
-/// Entries looked at under one lock.
+/// Entries scanned per lock acquisition.
 const LOOKED_AT_ONCE: usize = 1024;
-/// Listings kept for the next page, and for how long.
+/// Maximum number of listings cached for their next page.
 const KEPT: usize = 8;
 const KEPT_FOR: Duration = Duration::from_secs(30);
-/// Of each partition, at every tick of the sweeper, while something is to be taken out.
+/// Maximum entries of a partition that one sweeper tick checks against invalidations.
 const BANNED_PER_TICK: usize = 1024;
 const BANNED_AT_ONCE: usize = 256;
 
-/// The selected entries of a partition as its first page was asked for, in the order of their hashes.
+/// The entries that matched when the first page was requested, in hash order.
 struct Listing {
     id: u64,
     partition: PartitionId,
@@ -62,18 +62,18 @@ impl Listings {
         }
     }
 
-    /// Those that nobody asks for any more.
+    /// Drops idle listings.
     pub(super) fn expire(&self, now: Time) {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.retain(|listing| now.since(listing.used) < KEPT_FOR);
     }
 }
 
-/// What was selected of a partition, by the hashes of the keys.
+/// A partition's matching entries, sorted by key hash.
 type Selected = Arc<Vec<(u64, KeyDigest)>>;
 
 impl Store {
-    /// A page of keys behind this position, of at most so many entries and about so many bytes.
+    /// Returns the page of keys after the cursor, limited to about `limit` keys and `max_bytes`.
     pub(super) fn list(
         &self,
         grant: &Grant,
@@ -91,7 +91,7 @@ impl Store {
             let live = |(hash, digest): &(u64, KeyDigest)| Some((*hash, held.map.peek(*digest, now)?.key.to_vec()));
             chunk.iter().filter_map(live).collect::<Vec<_>>()
         });
-        // Those of one hash go together: a page begins behind it.
+        // Keys with equal hashes must share a page, because the next page starts after that hash.
         for (hash, key) in left {
             let is_full = keys.len() >= limit || bytes >= max_bytes;
             if let Some(last) = last.filter(|last| is_full && hash != *last) {
@@ -135,7 +135,7 @@ impl Store {
         Ok((id, entries))
     }
 
-    /// How many live entries there are of these.
+    /// Counts the live entries that match `selector`.
     pub(super) fn count(
         &self,
         grant: &Grant,
@@ -149,7 +149,8 @@ impl Store {
         Ok((encode(&Answer::Counted(count))?, version))
     }
 
-    /// What this selects is gone from now on, here and at the copies. How much that is does not matter: it is taken out later.
+    /// Invalidates the matching entries here and on the replicas. The cost is independent of their number, because the
+    /// sweeper removes them later.
     pub(super) fn invalidate(
         &self,
         write: &Write<'_>,
@@ -170,7 +171,7 @@ impl Store {
                 let version = held.next_version(grant.epoch());
                 held.map.ban(selector, version);
                 write.done(&mut held, version, now, Outcome::Lifetime, &Effect::Ban(selector));
-                // What is being loaded may be of before.
+                // A load in flight may have read its value before the invalidation.
                 held.permits.invalidate(selector);
                 self.feed.tell_invalidated(selector, write, version);
                 version
@@ -179,7 +180,8 @@ impl Store {
         Ok((encode(&Answer::Stored { version, created: false })?, version))
     }
 
-    /// What was written up to there to keys with this prefix is in the database behind them: the copies need not know it any more.
+    /// Records that the backing database has this prefix's writes up to `upto`, so that the replicas can drop them from
+    /// their outboxes.
     pub(super) fn tell_arrived(
         &self,
         write: &Write<'_>,
@@ -200,12 +202,12 @@ impl Store {
         Ok((encode(&Answer::Stored { version, created: false })?, version))
     }
 
-    /// Takes out some of what was invalidated.
+    /// Removes a bounded number of invalidated entries.
     pub(super) fn sweep_banned(&self, partition: &Partition, now: Time) {
         for _ in 0..BANNED_PER_TICK / BANNED_AT_ONCE {
             let map = &mut partition.write().map;
             let before = map.len();
-            // A walk that frees nothing is in no hurry, and leaves the processor to requests.
+            // A pass that frees nothing is not urgent, so leave the CPU to requests.
             if map.sweep_banned(now, BANNED_AT_ONCE) == 0 || map.len() == before && !map.has_many_bans() {
                 return;
             }
@@ -213,7 +215,7 @@ impl Store {
     }
 }
 
-/// Looks at all live entries, a few under one lock.
+/// Visits all live entries, releasing the lock between batches.
 fn each(partition: &Partition, now: Time, mut look: impl FnMut(KeyDigest, &Item<'_>)) {
     let digests = partition.read().map.digests();
     for some in digests.chunks(LOOKED_AT_ONCE) {

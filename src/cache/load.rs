@@ -1,6 +1,7 @@
-//! Entries that are loaded where there are none: of all who ask for one, anywhere in the ring, a single one loads.
+//! Single-flight loading: of all callers in the ring that miss the same key, only one loads it.
 //!
-//! At the owner: who gets the permit, and who waits. At callers: [`CacheClient::get_or_load`].
+//! The owner grants that caller a load permit and makes the others wait. The caller stores its result conditionally on
+//! the permit. Start at [`CacheClient::get_or_load`].
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -24,23 +25,23 @@ use crate::rpc::{CallError, Reply, WRITE_TIMEOUT};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, Time, Version};
 
-/// How long a permit lasts, where nothing is said.
+/// Default duration of a load permit.
 pub(crate) const PERMIT_LASTS: Duration = Duration::from_secs(10);
-/// The longest that a request waits at the owner: a partition moves only once none is under way.
+/// Maximum wait at the owner. Kept short, because a handoff waits for requests in flight.
 const WAITS_AT_OWNER: Duration = Duration::from_millis(200);
 
-/// Requests that wait at one node; those beyond are told at once to ask again.
+/// Maximum number of waiting requests per node. Further ones are told at once to retry.
 const WAITING_MAX: usize = 4096;
-/// Between two questions of a caller that was not let wait.
+/// Delay between the retries of a caller that waits for another's load.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why there is nothing to be had by [`CacheClient::get_or_load`].
+/// An error from [`CacheClient::get_or_load`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError<E> {
-    /// The cache did not answer, or refused.
+    /// The cache did not respond, or rejected the request.
     #[error(transparent)]
     Call(CallError),
-    /// The loader failed. Whoever waits for the same key loads next.
+    /// The loader failed. The next caller waiting for the key gets to load it.
     #[error("the value could not be loaded: {0}")]
     Load(E),
 }
@@ -51,21 +52,24 @@ impl<E> From<CallError> for LoadError<E> {
     }
 }
 
-/// What a caller is to do.
+/// The owner's response to a caller that wants an entry.
 pub(super) enum LoadTurn {
     Found(CacheEntry),
-    /// It is known that there is none.
+    /// The key is known not to exist.
     Missing,
-    /// Load it, and store it under this permit; meanwhile there may be an entry that is about to end.
+    /// The caller must load the entry and store it under this permit. Includes the current entry if that is about to
+    /// expire.
     Load(Version, Option<CacheEntry>),
 }
 
 impl CacheClient {
-    /// Reads an entry; where there is none, has it loaded and stores that. Of all who ask for the key at a time, at whatever node, one loads, and
-    /// the others wait for what it brings, 15 s at most. Where it fails, panics or is dropped, the next one loads at once; where it hangs, after 10 s.
+    /// Reads an entry, or loads and stores it if it is missing.
     ///
-    /// What was loaded is not stored where somebody has written, deleted or invalidated the key meanwhile. Returned is the entry that there is
-    /// then, or what was loaded, with a version that no entry has.
+    /// Of all concurrent callers on any node, one loads and the others wait for its result, for up to 15 s. If the
+    /// loader fails, panics or is dropped, the next caller loads at once; if it hangs, after 10 s.
+    ///
+    /// The loaded value is not stored if the key was written, deleted or invalidated meanwhile. The call then returns
+    /// the current entry or, if there is none, the loaded value with a version that no entry has.
     ///
     /// ```no_run
     /// # async fn example(cache: nats_ring::cache::CacheClient) -> Result<(), Box<dyn std::error::Error>> {
@@ -81,7 +85,7 @@ impl CacheClient {
     /// ```
     ///
     /// # Errors
-    /// [`LoadError::Load`] with the loader's own error; [`LoadError::Call`] as [`CacheClient::put`] has them.
+    /// [`LoadError::Load`] with the loader's error, or [`LoadError::Call`] as for [`CacheClient::put`].
     pub async fn get_or_load<E, F>(&self, key: Bytes, load: impl FnOnce() -> F) -> Result<CacheEntry, LoadError<E>>
     where
         F: Future<Output = Result<NewEntry, E>>,
@@ -93,7 +97,8 @@ impl CacheClient {
         }
     }
 
-    /// The same for a loader that may find nothing: then nobody looks again for `missing_for`, unless the key is written or deleted.
+    /// Like `get_or_load`, for a loader that may find nothing. The absence is remembered for `missing_for`, or until
+    /// the key is written or deleted.
     ///
     /// # Errors
     /// As [`CacheClient::get_or_load`].
@@ -122,11 +127,12 @@ impl CacheClient {
         Ok(None)
     }
 
-    /// As [`CacheClient::get_or_load`]; an entry that ends within `before`, or a little later, is returned as it is, while one caller loads it anew in the background. So nobody waits for
-    /// what is read often enough.
+    /// Like [`CacheClient::get_or_load`], with refresh-ahead. An entry that expires within `before` (plus jitter) is
+    /// returned as it is, while one caller reloads it in the background. Readers of a frequently read key therefore
+    /// never wait.
     ///
     /// # Errors
-    /// As [`CacheClient::get_or_load`]; what goes wrong in the background is logged.
+    /// As [`CacheClient::get_or_load`]. Background failures are logged.
     pub async fn get_or_refresh<E, F>(
         &self,
         key: Bytes,
@@ -153,7 +159,8 @@ impl CacheClient {
         }
     }
 
-    /// While another caller loads. The owner lets nobody wait for long: else its partition could not move.
+    /// Retries while another caller is loading. The owner allows only short waits, which would otherwise block a
+    /// handoff.
     pub(super) async fn ask_again(
         &self,
         (key, command): (Bytes, &Command<'_>),
@@ -172,7 +179,8 @@ impl CacheClient {
         tokio::time::timeout(timeout, answered).await.unwrap_or(Err(loading.into()))
     }
 
-    /// The entry, or whose turn it is to load it; the permit lasts so long, and is given for an entry, too, that ends within `refresh`.
+    /// Returns the entry, or a permit that is valid for `lasts`. A permit is also granted for an entry that expires
+    /// within `refresh`.
     pub(super) async fn turn(
         &self,
         key: &Bytes,
@@ -180,7 +188,7 @@ impl CacheClient {
     ) -> Result<LoadTurn, CallError> {
         let refresh_ms = refresh.map(|before| u64::try_from(before.as_millis()).unwrap_or(u64::MAX));
         let command = Command::GetOrLoad { lasts_ms: lasts.as_millis() as u64, refresh_ms };
-        // Where a loader hangs, the next permit is worth waiting for.
+        // Wait long enough to get the next permit if the current loader hangs.
         let patience = WRITE_TIMEOUT + lasts;
         let reply = match self.call(key.clone(), &command, WRITE_TIMEOUT).await {
             Err(CallError::Service(error)) if error.code == LOADING => {
@@ -198,7 +206,7 @@ impl CacheClient {
         }
     }
 
-    /// A permit that this client was given.
+    /// Wraps a granted permit in a guard.
     pub(super) fn permitted<'a>(&'a self, permit: Version, key: &'a Bytes) -> PermitToLoad<'a> {
         PermitToLoad { client: self, permit, key, is_used: false }
     }
@@ -235,7 +243,7 @@ impl CacheClient {
     }
 }
 
-/// A permit to load: given up when it is dropped unused, so that the next caller need not wait until it runs out.
+/// A load permit. Dropping it unused releases it, so the next caller need not wait for it to expire.
 pub(super) struct PermitToLoad<'a> {
     client: &'a CacheClient,
     permit: Version,
@@ -244,7 +252,7 @@ pub(super) struct PermitToLoad<'a> {
 }
 
 impl PermitToLoad<'_> {
-    /// What is stored under it has to ask for this.
+    /// The condition for a write under this permit.
     pub(super) fn condition(&self) -> Condition {
         Condition::if_version(self.permit)
     }
@@ -253,10 +261,10 @@ impl PermitToLoad<'_> {
         self.is_used = true;
     }
 
-    /// There is nothing to be loaded, and nobody is to try again for so long.
+    /// Reports that the key does not exist, which suppresses loads for `ttl`.
     ///
     /// # Errors
-    /// As writes have them; [`PRECONDITION_FAILED`] where the permit had ended.
+    /// Any write error, or [`PRECONDITION_FAILED`] if the permit is no longer valid.
     pub(super) async fn missing(&self, ttl: Duration) -> Result<(), CallError> {
         let command = Command::Missing { condition: self.condition(), ttl_ms: ttl.as_millis().max(1) as u64 };
         let reply = self.client.run(self.key.clone(), &command).await?;
@@ -277,7 +285,7 @@ impl Drop for PermitToLoad<'_> {
 }
 
 impl Store {
-    /// The entry, or the permit to load it; [`LOADING`] where another has that.
+    /// Returns the entry or a permit to load it. Fails with [`LOADING`] if another caller holds the permit.
     pub(super) fn get_or_permit(
         &self,
         write: &Write<'_>,
@@ -314,7 +322,7 @@ impl Store {
             number: self.number(),
         };
         let permit = match is_due.then(|| held.permits.ask(&applicant)).transpose() {
-            // Nobody can load it anew for now; it is there all the same.
+            // No permit is available for a refresh, but the current entry can still be served.
             Err(_) if item.is_some() => None,
             asked => asked?.flatten(),
         };
@@ -328,7 +336,8 @@ impl Store {
         Ok((encode(&answer).map_err(Refused::by(version))?, version))
     }
 
-    /// Ends a permit that nothing was stored under; whether it held. With a time, there is nothing to be loaded for so long.
+    /// Releases an unused permit and reports whether it was still valid. With `missing`, remembers the key as absent
+    /// for that long.
     pub(super) fn give_up(
         &self,
         write: &Write<'_>,
@@ -350,7 +359,8 @@ impl Store {
         Ok((encode(&Answer::Deleted { existed, version })?, version))
     }
 
-    /// What was loaded under a permit was refused, for a tag of it was invalidated meanwhile: the next caller loads anew.
+    /// Releases a permit whose value was rejected because one of its tags was invalidated, so that the next caller
+    /// reloads.
     pub(super) fn end_refused(&self, write: &Write<'_>, condition: &Condition) {
         let (Some(partition), now) = (self.partition(write.grant.partition), self.clock().now()) else { return };
         let mut held = partition.write();
@@ -359,26 +369,27 @@ impl Store {
         }
     }
 
-    /// Waits a moment for the load that is under way, if there is one.
+    /// Waits briefly for the key's load in flight, if there is one.
     pub(super) async fn wait_for_load(&self, write: &Write<'_>) {
         let (Write { grant, key, .. }, now) = (*write, self.clock().now());
         let Some(partition) = self.partition(grant.partition) else { return };
         let under_way = || partition.read().permits.under_way(key, now);
         let Some((ended, until)) = under_way() else { return };
-        // Each of them takes the place of a request that could be executed.
+        // Waiters are limited, because each occupies a slot that another request could use.
         let waiting = Waiting::of(&self.waiting);
         if waiting.number > WAITING_MAX {
             return;
         }
         let ended = ended.notified();
-        // It may have ended before anybody waited for that.
+        // Check again, because the load may have finished before the waiter was registered.
         if under_way().is_some() {
             let _ = tokio::time::timeout(until.since(now).min(WAITS_AT_OWNER), ended).await;
         }
     }
 }
 
-/// Up to a tenth of its fresh time earlier than asked, by key and version: what was loaded together is not loaded anew together.
+/// Whether the entry is due for a refresh. Jitter of up to 10% of its fresh time, derived from key and version, keeps
+/// entries that were loaded together from being refreshed together.
 fn is_to_be_refreshed(item: &Item<'_>, before: Duration, now: Time) -> bool {
     let Some(left) = item.remaining(now) else { return false };
     let fresh = (item.written.age(now) + left).saturating_sub(before);
@@ -386,7 +397,7 @@ fn is_to_be_refreshed(item: &Item<'_>, before: Duration, now: Time) -> bool {
     left < before.saturating_add(jitter)
 }
 
-/// Counted while it is there.
+/// Counts a waiting request until it is dropped.
 struct Waiting<'a> {
     all: &'a AtomicUsize,
     number: usize,
@@ -413,7 +424,7 @@ fn loading() -> ServiceError {
     ServiceError::new(ErrorCode::Loading, "another caller is loading this key; retry")
 }
 
-/// Whether it is to be waited for.
+/// Whether the request must wait for another caller's load.
 pub(super) fn is_loading<T>(executed: &Result<T, Refused>) -> bool {
     matches!(executed, Err(refused) if refused.error.code == LOADING)
 }

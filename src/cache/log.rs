@@ -1,28 +1,29 @@
-//! The bytes of a partition's entries: an append-only log in segments, compacted as entries go.
+//! In-memory storage for a partition's entries: an append-only log of segments, compacted as entries are removed.
 //!
-//! The heap cannot serve a cache within a bound by itself: entries that stay, scattered over pages that are else empty,
-//! keep those pages, and after a change in the sizes of values twice the memory was resident (measured with three
-//! allocators). Here the records that stay are moved together, and whole segments go back to the heap.
+//! Allocating each entry on the heap cannot honour a memory limit, because surviving entries pin pages that are
+//! otherwise empty. After a change in value sizes, resident memory doubled (measured with three allocators). The log
+//! instead packs live records together and frees whole segments.
 
 use super::item::{Item, NEVER, rewrite_lifetime};
 use crate::types::{Time, Version};
 
-/// A log has about this many segments when it is full: few enough to be allocated in large blocks, enough for the one
-/// being filled and the one being emptied not to matter.
+/// Approximate number of segments in a full log: few enough for large allocations, and enough that the segments being
+/// filled and emptied waste little.
 const SEGMENTS: u64 = 64;
 const SEGMENT_BYTES_LEAST: u64 = 4 * 1024;
 const SEGMENT_BYTES_MOST: u64 = 256 * 1024;
-/// Records larger than this part of a segment have one to themselves, so that segments end well filled.
+/// A record larger than this fraction (1/n) of a segment gets its own segment, so that shared segments fill well.
 const OWN_SEGMENT_PART: usize = 8;
-/// Dead bytes are left where they are up to this part of the live ones: the more, the less is copied.
+/// Dead bytes are tolerated up to this fraction (1/n) of the live bytes. Tolerating more means less copying.
 const DEAD_PART: u64 = 12;
 
-/// Where a record is.
+/// The location of a record in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
     segment: u32,
     offset: u32,
-    /// The length, and below it a bit for whether the entry has a deadline: tables hold one of these for each entry.
+    /// The record length shifted left by one, with bit 0 set if the entry has a deadline. Packed because there is one
+    /// per entry.
     len_and_flag: u32,
 }
 
@@ -51,9 +52,9 @@ struct Segment {
 #[derive(Debug, Default)]
 pub(super) struct Log {
     segments: Vec<Segment>,
-    /// Indexes of segments that hold nothing.
+    /// Indexes of unused segments.
     vacant: Vec<u32>,
-    /// The one being filled.
+    /// The segment being filled.
     open: Option<u32>,
     live: u64,
     /// Bytes of dead records in segments that also have live ones.
@@ -62,13 +63,12 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// Fits the size of further segments to the memory the log may have.
+    /// Sizes future segments for this capacity.
     pub(super) fn size_for(&mut self, capacity: u64) {
         let size = (capacity / SEGMENTS).clamp(SEGMENT_BYTES_LEAST, SEGMENT_BYTES_MOST);
         self.segment_bytes = size.next_power_of_two() as usize;
     }
 
-    /// Adds a record.
     pub(super) fn append(&mut self, item: &Item<'_>) -> Place {
         let len = item.record_len();
         let index = self.segment_for(len);
@@ -80,13 +80,13 @@ impl Log {
         Place::of(item, index, offset)
     }
 
-    /// The record at a place that was not released.
+    /// Reads a record, which must not have been released.
     pub(super) fn read(&self, place: Place) -> Item<'_> {
         let from = place.offset as usize;
         Item::read(&self.segments[place.segment as usize].bytes[from..from + place.len() as usize])
     }
 
-    /// Gives the record there another version and end; says where it is from now on.
+    /// Changes a record's version and deadline, and returns its possibly new location.
     pub(super) fn rewrite_lifetime(&mut self, place: Place, version: Version, deadline: Time) -> Place {
         let from = place.offset as usize;
         let record = &mut self.segments[place.segment as usize].bytes[from..from + place.len() as usize];
@@ -98,7 +98,7 @@ impl Log {
         self.append(&Item { version, deadline, ..Item::read(&record) })
     }
 
-    /// The record there is dead. A segment without live records is given back.
+    /// Marks a record as dead, and frees its segment if no live records remain.
     pub(super) fn release(&mut self, place: Place) {
         let segment = &mut self.segments[place.segment as usize];
         segment.live -= place.len() as usize;
@@ -109,10 +109,10 @@ impl Log {
         }
     }
 
-    /// Gives out the emptiest segment while there are too many dead bytes, for its live records to be put back in with
-    /// [`Log::append`]; the places of all its records are void.
+    /// If there are too many dead bytes, removes the segment with the most and returns it. The locations of all its
+    /// records become invalid; the caller must re-add the live ones with [`Log::append`].
     pub(super) fn take_sparse(&mut self) -> Option<Taken> {
-        // Measured in dead records, not in free room, so that each segment given out brings the end nearer.
+        // Count dead records and not unused space, so that each step makes progress and compaction terminates.
         if self.dead <= self.live / DEAD_PART + self.segment_bytes as u64 {
             return None;
         }
@@ -167,7 +167,7 @@ impl Log {
     }
 }
 
-/// A segment taken out of the log.
+/// A segment removed from the log for compaction.
 #[derive(Debug)]
 pub(super) struct Taken {
     segment: u32,
@@ -175,7 +175,7 @@ pub(super) struct Taken {
 }
 
 impl Taken {
-    /// All its records, dead ones included, with the places they had.
+    /// All its records, including dead ones, with their former locations.
     pub(super) fn records(&self) -> impl Iterator<Item = (Place, Item<'_>)> {
         let mut offset = 0;
         std::iter::from_fn(move || {
@@ -219,7 +219,7 @@ mod tests {
     }
 
     proptest! {
-        /// Overwriting at random leaves dead bytes everywhere; they stay few, and what is live stays as it was.
+        /// Random overwrites scatter dead bytes over all segments.
         #[test]
         fn dead_bytes_stay_few_and_live_records_stay_whole(
             writes in prop::collection::vec((0u8..50, 0usize..3000), 1..600),

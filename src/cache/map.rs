@@ -1,7 +1,10 @@
-//! The entries of one partition: a map bounded by weight, with an index by deadline.
+//! A partition's entries: a weight-bounded map with an expiry index. Start at `BoundedMap`.
 //!
-//! Eviction is CLOCK-Pro, close to S3-FIFO (crate `quick_cache`): an entry read or written again stays, one seen once
-//! goes first. It reads no clock and draws no random numbers; expiry is done here, on the moments passed in.
+//! Eviction uses CLOCK-Pro, similar to S3-FIFO (crate `quick_cache`): entries accessed once are evicted before those
+//! accessed again. The map reads no clock and draws no random numbers; callers pass in the time.
+//!
+//! The tables hold only key digests and record locations; the bytes are in the log. Every entry that leaves the tables
+//! must also be released from the log and the expiry index.
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
@@ -19,19 +22,19 @@ use super::prehashed::Prehashed;
 use super::recent::key_hash;
 use crate::types::{Time, Version};
 
-/// The part of the capacity that entries seen again may fill; the rest is where new ones prove themselves.
+/// The share of the capacity for entries accessed more than once. New entries start in the remainder.
 const HOT_SHARE: f64 = 0.9;
-/// Weight of an entry while none is known, to guess how many evicted keys are worth remembering.
+/// Assumed entry weight for an empty map, used to size the history of evicted keys.
 const ASSUMED_WEIGHT: u64 = 1024;
-/// Tables larger than this for each entry they are sized for are rebuilt (they never shrink by themselves).
+/// Tables that use more than this per expected entry are rebuilt, because they never shrink by themselves.
 const TABLE_BYTES_PER_ENTRY: usize = 88;
 /// Below this, tables are not worth rebuilding.
 const TABLE_BYTES_IGNORED: usize = 32 * 1024;
-/// Each change of capacity rounds the number of remembered keys down; after this many it is set anew.
+/// Each resize rounds down the size of the evicted-key history, so the tables are rebuilt after this many.
 const RESIZES_UNTIL_REBUILD: u32 = 256;
 
-/// A key in the tables: 96 bits of its hash, seeded per map. The record has the key itself and is compared; should two
-/// keys ever agree, the one written later takes the place of the other.
+/// A table key: 96 bits of the key's hash, seeded per map. Lookups also compare the full key in the record. On a
+/// collision, the later write replaces the other entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct KeyDigest([u32; 3]);
 
@@ -43,8 +46,8 @@ impl Weighter<KeyDigest, Place> for ByWeight {
     }
 }
 
-/// Collects what the policy let go, so that counters, log and the index by deadline can follow. Shared, because changing
-/// the capacity reports to nobody else; never contended, because the map has one user at a time.
+/// Collects evicted entries, so that the counters, log and expiry index can be updated. It is shared because a capacity
+/// change reports evictions in no other way. The mutex is never contended, because the map has one writer at a time.
 #[derive(Clone, Default)]
 struct Collect(Arc<Mutex<Vec<(KeyDigest, Place)>>>);
 
@@ -70,16 +73,16 @@ impl Hash for KeyDigest {
 
 type Entries = Cache<KeyDigest, Place, ByWeight, BuildHasherDefault<Prehashed>, Collect>;
 
-/// How many entries went, and why.
+/// Counts of removed entries, by cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Gone {
-    /// Alive, for want of room.
+    /// Live entries removed to free memory.
     pub(super) evicted: u64,
-    /// At the end of their time.
+    /// Entries whose TTL had passed.
     pub(super) expired: u64,
 }
 
-/// What an entry was as it was taken out.
+/// An entry's state when it was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Liveness {
     Live,
@@ -104,23 +107,23 @@ pub(super) struct BoundedMap {
     built_for: u64,
     resizes: u32,
     bans: Bans,
-    /// Under way, to take out what is banned.
+    /// The invalidation sweep in progress.
     walk: Option<Walk>,
-    /// Older entries may come up to then, which are banned as well.
+    /// Older entries may still arrive from a snapshot until this time, so invalidations must stay active.
     whole_from: Time,
-    /// Live entries had to make room since it was made.
+    /// Whether a live entry has ever been evicted.
     has_evicted: bool,
 }
 
-/// A look at all entries, a few at a time.
+/// An incremental pass over all entries.
 struct Walk {
     left: Vec<KeyDigest>,
-    /// What had been selected as it began.
+    /// The newest invalidation when the pass began.
     upto: Version,
 }
 
 impl BoundedMap {
-    /// An empty map that holds nothing until it is resized. Its hashes are seeded.
+    /// Creates a map with zero capacity; resize it before use. `seed` seeds the key hashes.
     pub(super) fn new(seed: u64) -> Self {
         let out = Collect::default();
         Self {
@@ -171,28 +174,28 @@ impl BoundedMap {
         self.peek(self.digest(key), now).filter(|item| item.key == key)
     }
 
-    /// What all entries are found by with [`BoundedMap::peek`], in no particular order.
+    /// The digests of all entries, for [`BoundedMap::peek`], in no particular order.
     pub(super) fn digests(&self) -> Vec<KeyDigest> {
         self.entries.iter().map(|(digest, _)| *digest).collect()
     }
 
-    /// An entry if it still lives; does not count as a use of it.
+    /// The live entry with this digest; does not count as a use of it.
     pub(super) fn peek(&self, digest: KeyDigest, now: Time) -> Option<Item<'_>> {
         let place = *self.entries.peek(&digest)?;
         Some(self.log.read(place)).filter(|item| !self.is_over(item, now))
     }
 
-    /// Whether an entry counts as gone, though it is held.
+    /// Whether a stored entry is expired or invalidated.
     fn is_over(&self, item: &Item<'_>, now: Time) -> bool {
         item.is_expired(now) || self.bans.cover(item)
     }
 
-    /// What this selects, and was written before this version, is gone from now on.
+    /// Invalidates the matching entries written before `version`.
     pub(super) fn ban(&mut self, selector: Selector<'_>, version: Version) {
         self.bans.add(selector, version);
     }
 
-    /// Entries of an owner's snapshot arrive, and may for so long: what was banned since they were read stays so.
+    /// Keeps invalidations active until `moment`, so that they also cover snapshot entries that are still in flight.
     pub(super) fn expect_older_until(&mut self, moment: Time) {
         self.whole_from = moment;
     }
@@ -201,13 +204,13 @@ impl BoundedMap {
         self.bans.are_many()
     }
 
-    /// Whether no more can be selected until the sweeper has been here.
+    /// Whether the sweeper must run before another invalidation is accepted.
     pub(super) fn has_too_many_bans(&self) -> bool {
         self.bans.are_full()
     }
 
-    /// Takes out entries that were invalidated, looking at so many; says how many it looked at. One walk carries out all that had been
-    /// selected as it began.
+    /// Scans up to `max_looked_at` entries, removes the invalidated ones, and returns the number scanned. A complete
+    /// pass retires all invalidations that existed when it began.
     pub(super) fn sweep_banned(&mut self, now: Time, max_looked_at: usize) -> usize {
         if self.bans.is_empty() || now < self.whole_from {
             return 0;
@@ -231,15 +234,15 @@ impl BoundedMap {
         looked_at
     }
 
-    /// Puts an entry in, in place of the one with the same key; says what had to go for it, and whether it stayed.
+    /// Inserts or replaces an entry. Returns the counts of entries removed for it, and whether it was admitted.
     pub(super) fn insert(&mut self, item: &Item<'_>, now: Time) -> (Gone, bool) {
         let mut gone = Gone::default();
         let digest = self.digest(item.key);
-        // An entry that grows where it is can push itself out; put in anew, room is made for it first.
+        // An entry that grows in place can evict itself. A second, fresh insert frees the space first.
         let (mut admitted, replaced) = self.insert_once(digest, item, now, &mut gone);
         if !admitted {
             (admitted, _) = self.insert_once(digest, item, now, &mut gone);
-            // There is neither: the one it was to replace is gone for want of room.
+            // If the new entry was not admitted, the one it replaced counts as evicted.
             gone.evicted += u64::from(replaced && !admitted);
         }
         if admitted && item.deadline != NEVER {
@@ -250,12 +253,12 @@ impl BoundedMap {
         (gone, admitted)
     }
 
-    /// Whether live entries had to make room, so that what is not here may have been.
+    /// Whether a live entry was ever evicted, in which case a missing key may once have been stored.
     pub(super) fn has_evicted(&self) -> bool {
         self.has_evicted
     }
 
-    /// Whether it stayed, and whether a live one with its key went for it.
+    /// Returns whether the entry was admitted, and whether it replaced a live one.
     fn insert_once(&mut self, digest: KeyDigest, item: &Item<'_>, now: Time, gone: &mut Gone) -> (bool, bool) {
         let place = self.log.append(item);
         self.entries.insert(digest, place);
@@ -277,7 +280,7 @@ impl BoundedMap {
         (admitted, replaced)
     }
 
-    /// Takes an entry out, if one is held.
+    /// Removes an entry, if stored, and returns the state it was in.
     pub(super) fn remove(&mut self, key: &[u8], now: Time) -> Option<Liveness> {
         let digest = self.digest(key);
         let place = *self.entries.peek(&digest)?;
@@ -290,7 +293,7 @@ impl BoundedMap {
         Some(was)
     }
 
-    /// Takes out the entry whose key has this hash, where it has this version: for who knows the key no better. Looks at all entries.
+    /// Removes the entry with this key hash and version, for callers that lack the key itself. Scans all entries.
     pub(super) fn remove_hashed(&mut self, hash: u64, version: Version, now: Time) -> bool {
         let is_it = |item: &Item<'_>| item.version == version && key_hash(item.key) == hash;
         let found = self.digests().into_iter().find(|digest| self.peek(*digest, now).is_some_and(|item| is_it(&item)));
@@ -302,8 +305,8 @@ impl BoundedMap {
         true
     }
 
-    /// Gives the live entry with this key, if there is one, another version and end; counts as a use of it. Says what had to
-    /// go where it has become heavier than the room there is.
+    /// Sets a live entry's version and deadline; counts as a use of it. Returns the counts of entries removed if the
+    /// added weight exceeds the capacity.
     pub(super) fn change_lifetime(&mut self, key: &[u8], version: Version, deadline: Time, now: Time) -> Gone {
         if self.look(key, now).is_none() {
             return Gone::default();
@@ -325,7 +328,7 @@ impl BoundedMap {
         Gone::default()
     }
 
-    /// Takes out up to `max_entries` expired entries, the longest expired first, and says how many.
+    /// Removes up to `max_entries` expired entries, earliest deadline first, and returns their number.
     pub(super) fn sweep(&mut self, now: Time, max_entries: usize) -> usize {
         let mut swept = 0;
         while swept < max_entries {
@@ -358,7 +361,7 @@ impl BoundedMap {
         self.account_out(now)
     }
 
-    /// Gives back tables that have become far too large for what they hold.
+    /// Rebuilds the tables if they are far too large for their contents.
     pub(super) fn shrink_tables(&mut self, now: Time) -> Gone {
         if self.tables_too_large() {
             self.rebuild();
@@ -376,7 +379,7 @@ impl BoundedMap {
         gone
     }
 
-    /// Takes what is no longer in the tables out of index and log.
+    /// Releases an entry that has left the tables from the expiry index and the log.
     fn forget(&mut self, place: Place, now: Time) -> Liveness {
         let was = match self.log.read(place) {
             item if item.is_expired(now) => Liveness::Expired,
@@ -390,8 +393,7 @@ impl BoundedMap {
         was
     }
 
-    /// Clears away deadlines that count no longer, and moves live records out of sparse segments, so that these go back
-    /// to the heap.
+    /// Drops stale deadlines, and moves live records out of sparse segments so that those can be freed.
     fn tidy(&mut self) {
         if self.deadlines.is_mostly_stale() {
             let (entries, log) = (&self.entries, &self.log);
@@ -416,7 +418,7 @@ impl BoundedMap {
     }
 
     fn tables_too_large(&self) -> bool {
-        // With half as many evicted keys remembered as entries would fit.
+        // The tables also hold the evicted-key history.
         let sized_for = self.entries.len() + to_remember(self.capacity, self.average_weight());
         self.entries.memory_used().total() > TABLE_BYTES_IGNORED + TABLE_BYTES_PER_ENTRY * sized_for
     }
@@ -425,7 +427,7 @@ impl BoundedMap {
         self.weight().checked_div(self.len() as u64).unwrap_or(ASSUMED_WEIGHT)
     }
 
-    /// Moves all entries into tables made for the present capacity and the entries' average weight.
+    /// Moves all entries into tables sized for the current capacity and average weight.
     fn rebuild(&mut self) {
         let entries = build(self.capacity, self.average_weight(), self.out.clone());
         let mut old = std::mem::replace(&mut self.entries, entries);
@@ -436,7 +438,7 @@ impl BoundedMap {
     }
 }
 
-/// How many evicted keys are worth remembering: half as many as entries fit.
+/// The size of the evicted-key history: half the number of entries that fit.
 fn to_remember(capacity: u64, average_weight: u64) -> usize {
     (usize::try_from(capacity / average_weight.max(1)).unwrap_or(usize::MAX) / 2).max(32)
 }
@@ -451,7 +453,7 @@ fn build(capacity: u64, average_weight: u64, out: Collect) -> Entries {
         .build();
     match options {
         Ok(options) => Cache::with_options(options, ByWeight, BuildHasherDefault::default(), out),
-        // Only missing figures are refused; both are given above.
+        // Building fails only if a capacity is missing, and both are set above.
         Err(_) => Cache::with(remembered, capacity.max(1), ByWeight, BuildHasherDefault::default(), out),
     }
 }

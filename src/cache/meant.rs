@@ -1,5 +1,7 @@
-//! What a field, parameter or header that nobody here knows seems to be meant for. One that matters is refused, never dropped: the entry would
-//! stay for ever, be written over, escape its invalidation, or be lost by a crash.
+//! Detects unknown fields, parameters and headers that look like misnamed options.
+//!
+//! Such a name is rejected if the option would affect the command. Ignoring it could leave an entry without its TTL,
+//! overwrite it, let it escape invalidation, or lose it in a crash.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +10,7 @@ use serde::de::IgnoredAny;
 use super::table::{Spec, Takes, TakesTtl};
 use crate::service::ServiceError;
 
-/// What matters to what is stored.
+/// The option that an unknown name appears to mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Meant {
     Ttl,
@@ -17,7 +19,7 @@ pub(crate) enum Meant {
     Consistency,
 }
 
-/// What other systems call it, in small letters alone.
+/// Names that other systems use, in lower case without punctuation.
 const TTL: &[&str] = &[
     "ttl",
     "ttlms",
@@ -53,9 +55,9 @@ const CONSISTENCY: &[&str] =
 const TAGS: &[&str] = &["tag", "tags", "cachetag", "cachetags", "surrogatekey", "surrogatekeys"];
 
 impl Meant {
-    /// By its name, however that is written.
+    /// Classifies a name, ignoring case and punctuation.
     pub(crate) fn by(name: &str) -> Option<Self> {
-        // Asked of every header of every write: nothing is allocated. No known name is longer.
+        // Runs for every header of every write, so it does not allocate. No known name exceeds the buffer.
         let (mut letters, mut length) = ([0; 32], 0);
         for letter in name.bytes().filter(u8::is_ascii_alphanumeric) {
             *letters.get_mut(length)? = letter.to_ascii_lowercase();
@@ -68,7 +70,7 @@ impl Meant {
         names.into_iter().find(|(_, names)| names.contains(&letters)).map(|(meant, _)| meant)
     }
 
-    /// Whether it would matter to this command.
+    /// Whether the option would affect this command.
     pub(crate) fn matters_to(self, spec: &Spec) -> bool {
         match self {
             Self::Ttl => spec.ttl != TakesTtl::No,
@@ -79,8 +81,8 @@ impl Meant {
     }
 }
 
-/// Refuses a parameter, a header or the like that stands beside JSON, and says what only a field of a command can. One that repeats a
-/// field of `json` does no harm.
+/// Rejects a parameter or header that accompanies a JSON body and names an option that only a field can set. It is
+/// tolerated if `json` has that field too.
 pub(crate) fn refuse_beside<'n>(
     spec: &Spec,
     json: &[u8],

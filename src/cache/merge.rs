@@ -1,4 +1,5 @@
-//! JSON values put together as text, so that numbers keep their digits and fields their order: merge patches (RFC 7396), and appending.
+//! JSON merge patch (RFC 7396) and append. Both work on the JSON text, so numbers keep their digits and fields their
+//! order.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,10 +11,10 @@ use serde_json::value::RawValue;
 use super::limits::bad_request;
 use crate::service::ServiceError;
 
-/// Objects within objects, in a patch. Each level is read once more than the one around it.
+/// Maximum nesting of a patch. Each level is parsed once more than its parent.
 const DEPTH_MAX: usize = 64;
 
-/// Refuses a patch that is no object: by the standard it takes the entry's place, and is mostly a slip.
+/// Rejects a patch that is not an object. By the RFC it would replace the whole entry, which is usually a mistake.
 pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
     if patch.trim_ascii_start().starts_with(b"{") {
         return Ok(());
@@ -21,7 +22,7 @@ pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
     Err(bad_request("merge: the value must be a JSON object; use \"set\" to replace the entry"))
 }
 
-/// The target with the patch applied; both are JSON.
+/// Applies `patch` to `target`. Both must be JSON.
 pub(super) fn merged(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, ServiceError> {
     let raw = |text| serde_json::from_slice::<&RawValue>(text).map_err(|error| bad_request(format!("merge: {error}")));
     let mut out = String::new();
@@ -51,7 +52,7 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut St
         if out.len() > begin {
             out.push(',');
         }
-        // Text into memory: cannot fail.
+        // Serialising a string to memory cannot fail.
         out.push_str(&serde_json::to_string(name).unwrap_or_default());
         out.push(':');
         match change {
@@ -63,7 +64,7 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth: usize, out: &mut St
     Ok(())
 }
 
-/// Both strings, or both arrays, as one. `None` where they are not alike.
+/// Concatenates two JSON strings or two JSON arrays. Returns `None` for any other pair.
 pub(super) fn joined(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
     let within = |text: &'_ [u8], ends: [u8; 2]| {
         let text = text.trim_ascii();
@@ -80,7 +81,7 @@ pub(super) fn joined(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// The fields of an object, in their order; of one that is there twice, the last.
+/// An object's fields in order. For a duplicate name, the last value wins.
 #[derive(Default)]
 struct Fields<'a>(Vec<(String, &'a RawValue)>);
 
@@ -128,7 +129,7 @@ mod tests {
         String::from_utf8(merged(Some(target.as_bytes()), patch.as_bytes()).unwrap()).unwrap()
     }
 
-    /// The cases of RFC 7396, appendix A, and what is said of absent targets.
+    /// The cases of RFC 7396, appendix A, plus an absent target.
     #[test]
     fn a_patch_does_what_its_standard_says() {
         for (target, patch, result) in [

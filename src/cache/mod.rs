@@ -1,28 +1,29 @@
 //! The distributed cache: a [`CacheService`] on every node of the ring, and a [`CacheClient`] that reaches all of them.
 //!
-//! Each partition is one bounded map at its owner. The owner numbers its writes: a [`Version`] is epoch and number, a
-//! total order over all owners a partition has had. Entries end by their time to live, on the owner's monotonic clock,
-//! or make room when the node's memory bound is reached.
+//! Each partition is a bounded map at its owner. The owner gives each write a [`Version`], an epoch and a sequence
+//! number, which totally orders the partition's writes across owners. Entries expire by the owner's monotonic clock, or
+//! are evicted when the node reaches its memory limit.
+//!
+//! To follow a request, read `client`, `command`, `service`, `execute` and `store`, in that order.
 //!
 //! # Layout
-//! - `table`: every command, and what it takes; `command`: what is asked and answered; `execute`: done, in one place.
-//! - `json`: the JSON of people and plain clients; `keyed`: the same with the key in the subject; `native`: the encoding between nodes;
-//!   [`plain`]: what the first release had for that.
-//! - `batch`: several commands at once; `selection`, `listing`, `bans`, `tags`: what is asked of all keys, and what says which are meant.
-//! - `limits`, `content_type`, `condition`: what is accepted, what a value is, what must hold for a write.
-//! - `item`, `log`, `deadlines`, `map`: an entry, the memory entries are kept in, which end next, and a partition's bounded map of them.
-//! - `budget`, `partition`, `partitions`, `store`: the partitions held here, and the memory they share; `sharing`: with what is no entry.
-//! - `get_or_set`, `modify`, `merge`, `lifetime`: what reads and writes in one.
-//! - `once`: which writes were executed, by their names; `write`: what every write does once it is done.
-//! - `backing`: what is behind the cache, and loads what it does not have; `load`, `permits`: of all who miss an entry, one loads it.
-//!   `outbox`: what is on its way to a database.
-//! - `near`: what a client keeps of what it read; `recent`: which keys were written last, for that.
-//! - `hot`: which keys are asked for most; `vitals`: what alerts and the journal are told.
-//! - `repair`: keeps copies the same as what their owners hold; `compare`: what the two compare.
-//! - `sweeper`: takes out what has expired.
-//! - `snapshot`: a partition's entries on their way to its next owner or to a copy; `change`: a write on its way to the copies;
-//!   `copies`: taking both in. `levels`: how many copies must have a write.
-//! - `service`: all of it behind the ring's [`Service`](crate::service::Service); `client`, `replies`: its callers' side.
+//! - Entry points: `service` (the ring's [`Service`](crate::service::Service)), `client` and `replies` (the typed API).
+//! - Commands: `table` (names and arguments), `command` (requests and responses), `execute` (dispatch), `batch`.
+//! - Encodings: `json`, `keyed` (key in the subject), `native` (between nodes), [`plain`] (the first release's API).
+//! - Validation: `limits`, `content_type`, `condition` (preconditions), `meant` (misnamed options).
+//! - Commands on many keys: `selection`, `listing`, `bans` (invalidation), `tags`.
+//! - Storage: `item` (record format), `log` (memory segments), `deadlines` (expiry index), `map` (bounded map),
+//!   `sweeper` (background expiry).
+//! - Partitions and memory: `partition`, `partitions`, `store`, `budget`, `sharing` (memory reserved for other uses).
+//! - Read-modify-write: `get_or_set`, `modify`, `merge`, `lifetime` (TTL changes).
+//! - Write path: `once` (request deduplication), `write` (steps common to all writes).
+//! - Loading: `load` and `permits` (single-flight loads), `backing` (backing stores), `outbox` (writes pending for a
+//!   database).
+//! - Near cache: `near`, `recent` (the owner's list of recently written keys).
+//! - Replication: `snapshot` (full transfer), `change` (one write), `copies` (applying both), `levels` (consistency
+//!   levels).
+//! - Anti-entropy: `repair`, `compare`.
+//! - Observation: `hot` (hot keys), `vitals` (input for alerts and the journal), `feed` and `watch` (change feed).
 
 mod backing;
 pub(crate) mod bans;

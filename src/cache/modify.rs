@@ -1,7 +1,7 @@
-//! Read-modify-write under a partition's lock: sums, what is appended, merged, replaced or taken out.
+//! Read-modify-write commands under a partition's lock: increment, append, merge, replace and take.
 //!
-//! It looks before it makes room, so that what is refused costs nobody else's entries; what is found under the lock decides. To the
-//! copies all of it is ordinary writes.
+//! A first evaluation runs before any eviction, so a rejected request never evicts other entries. The second, under the
+//! write lock, is authoritative. Replicas receive the result as an ordinary write.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -29,24 +29,24 @@ use super::write::Write;
 use crate::service::ServiceError;
 use crate::types::{Decimal, ErrorCode, Time, Version};
 
-/// By how much a number may grow between the two looks.
+/// Headroom for a number that grows between the two evaluations.
 const DIGITS_BYTES: usize = 32;
 
-/// What is made of an entry.
+/// An operation that computes a new entry from the current one.
 pub(super) enum Modification<'a> {
-    /// Adds to what is an integer, or to 0.
+    /// Adds to an integer. A missing entry counts as 0.
     Increment { by: i64, ttl: Option<Duration> },
-    /// Adds to what is a number, or to 0.
+    /// Adds to a decimal number. A missing entry counts as 0.
     Add { by: Decimal, ttl: Option<Duration>, new_ttl: Option<Duration> },
-    /// Puts this behind a text, a list, or bytes of the same type.
+    /// Appends to text, an array, or bytes of the same content type.
     Append(NewValue<'a>),
     /// Applies this JSON merge patch.
     Merge(NewValue<'a>),
-    /// Puts this in its place, and answers what was there.
+    /// Replaces the entry and returns the previous one.
     Replace(NewValue<'a>),
 }
 
-/// What is there from then on.
+/// The entry that results from a modification.
 struct Next<'a> {
     value: Cow<'a, [u8]>,
     content_type: Cow<'a, [u8]>,
@@ -98,7 +98,7 @@ impl<'a> Modification<'a> {
         Ok(next)
     }
 
-    /// The end of its own that the entry is given.
+    /// The explicit TTL of the operation, if any.
     fn ttl(&self) -> Option<Duration> {
         match *self {
             Self::Increment { ttl, .. } | Self::Add { ttl, .. } => ttl,
@@ -118,7 +118,7 @@ impl<'a> Modification<'a> {
         }
     }
 
-    /// Of what it brings.
+    /// The stored content type of the operand.
     fn content_type(&self) -> &'a [u8] {
         match self {
             Self::Append(new) | Self::Merge(new) | Self::Replace(new) => new.content_type,
@@ -135,7 +135,8 @@ impl<'a> Modification<'a> {
         }
     }
 
-    /// What is answered to one that comes again. Values are not remembered: what it answered is told as long as it can be known.
+    /// Reconstructs the response for a retry. Dedup records hold no values, so this fails if the response can no longer
+    /// be derived.
     fn repeated(
         &self,
         held: &Held,
@@ -159,7 +160,7 @@ impl<'a> Modification<'a> {
     }
 }
 
-/// A write that comes again, and answered what is gone.
+/// The error for a retry whose original response is no longer available.
 fn not_kept() -> ServiceError {
     ServiceError::new(
         ErrorCode::AnswerGone,
@@ -168,7 +169,7 @@ fn not_kept() -> ServiceError {
 }
 
 impl Store {
-    /// Puts in the place of an entry what is made of it, if the condition holds.
+    /// Applies a modification to an entry if the condition holds.
     pub(super) fn modify(
         &self,
         write: &Write<'_>,
@@ -189,7 +190,7 @@ impl Store {
             let next = what.next(write, item.as_ref(), now).map_err(judged(held, item))?;
             limits.check_value(&next.value).map_err(judged(held, item))?;
             let version = held.next_version(grant.epoch());
-            // Before anything changes: what cannot be answered is not done.
+            // Encode before changing anything, so that an encoding failure leaves the entry untouched.
             let answer = encode(&what.answer(item.as_ref(), &next, version, now)).map_err(judged(held, item))?;
             let outcome = what.outcome(item.is_none(), &next);
             Ok(Ok((next, answer, outcome)))
@@ -211,7 +212,7 @@ impl Store {
         Ok((answer, version))
     }
 
-    /// Takes an entry out, if the condition holds for it, and answers it.
+    /// Removes and returns an entry if the condition holds.
     pub(super) fn take_out(
         &self,
         write: &Write<'_>,
@@ -248,7 +249,7 @@ impl Store {
     }
 }
 
-/// A refusal for what the entry is.
+/// Marks an error as based on the entry's version, or on the partition's last version if there is no entry.
 pub(super) fn judged(held: &Held, item: Option<Item<'_>>) -> impl FnOnce(ServiceError) -> Refused + use<> {
     Refused::by(item.map_or(held.last_version(), |item| item.version))
 }
@@ -261,10 +262,10 @@ fn number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
     std::str::from_utf8(value).ok()?.trim_ascii().parse().ok()
 }
 
-/// What the number is after adding.
+/// Adds `by` to the entry's number, checking the range.
 fn sum(item: Option<&Item<'_>>, by: Decimal, integers_only: bool) -> Result<Decimal, ServiceError> {
     let before = item.map_or(Ok(Decimal::from(0)), |item| number_of(item, integers_only))?;
-    // What is an integer stays one, of 64 bits.
+    // An integer result must fit in an `i64`.
     let sum = before.checked_add(by).filter(|sum| !sum.is_integer() || sum.to_i64().is_some());
     sum.ok_or_else(|| {
         bad_request(format!(
@@ -276,7 +277,7 @@ fn sum(item: Option<&Item<'_>>, by: Decimal, integers_only: bool) -> Result<Deci
     })
 }
 
-/// The number that an entry is, whatever it was stored as.
+/// Parses the entry as a number, regardless of its content type.
 fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceError> {
     let known = number::<Decimal>(item.value).filter(|number| match number.is_integer() {
         true => number.to_i64().is_some(),
@@ -297,7 +298,7 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
     })
 }
 
-/// Plain text, as `curl` stores it, and a JSON string, as the command line does: the entry stays what it is.
+/// Appends between plain text (as `curl` stores it) and a JSON string (as the CLI does). The entry keeps its format.
 fn texts_joined(item: &Item<'_>, new: &NewValue<'_>) -> Option<Vec<u8>> {
     let string = |content_type, value| {
         serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))
@@ -326,7 +327,7 @@ fn appended(item: &Item<'_>, new: &NewValue<'_>) -> Result<Vec<u8>, ServiceError
         .ok_or_else(|| bad_request("not executed: a JSON append needs two strings or two arrays"))
 }
 
-/// The JSON that an entry is.
+/// The entry's value, if it is JSON.
 fn json_of<'i>(item: &Item<'i>) -> Result<&'i [u8], ServiceError> {
     if content_type::is_json_text(item.content_type, item.value) {
         return Ok(item.value);

@@ -1,6 +1,6 @@
-//! The cache's own encoding of commands and answers: one format byte, then postcard of an enum.
+//! The native encoding of commands and responses: one format byte, then a postcard-encoded enum.
 //!
-//! The key is not repeated in it: it travels beside the payload, since requests are routed by it.
+//! The key is not included. It travels beside the payload, because requests are routed by it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,15 +10,15 @@ use super::limits::bad_request;
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode};
 
-/// The format of answers, and of requests that do not name a consistency. A reader refuses others.
+/// The format of responses, and of requests without a consistency level. Readers reject unknown formats.
 const FORMAT: u8 = 1;
-/// The format of requests that name a consistency: one byte of it, then as in [`FORMAT`].
+/// The format of requests with a consistency level: one byte for the level, then the same body as [`FORMAT`].
 const FORMAT_WITH_CONSISTENCY: u8 = 2;
 
-/// Part of what is said of a command that there is not; releases up to 7d474df say it, too.
+/// Clients match on this text to detect an unsupported command. It must not change, because older versions send it too.
 pub(super) const UNKNOWN_COMMAND: &str = "unknown operation";
 
-/// Encodes a [`Command`]; with the consistency it asks for, if it does.
+/// Encodes a [`Command`] and its optional consistency level.
 pub(super) fn encode_command(
     operation: &Command<'_>,
     consistency: Option<Consistency>,
@@ -30,7 +30,7 @@ pub(super) fn encode_command(
     }
 }
 
-/// Decodes a [`Command`] and the consistency it asks for; what it holds points into `payload`.
+/// Decodes a [`Command`] and its optional consistency level. The command borrows from `payload`.
 pub(super) fn decode_command(payload: &[u8]) -> Result<(Option<Consistency>, Command<'_>), ServiceError> {
     let [FORMAT_WITH_CONSISTENCY, level, body @ ..] = payload else { return Ok((None, decode(payload)?)) };
     let level = Consistency::ALL.get(usize::from(*level));
@@ -38,7 +38,7 @@ pub(super) fn decode_command(payload: &[u8]) -> Result<(Option<Consistency>, Com
     Ok((Some(*level), decode_body(body)?))
 }
 
-/// What a request asks, without the consistency.
+/// The encoded command, without the format and consistency bytes.
 pub(super) fn body(payload: &[u8]) -> &[u8] {
     match payload {
         [FORMAT_WITH_CONSISTENCY, _, body @ ..] | [_, body @ ..] => body,
@@ -46,7 +46,7 @@ pub(super) fn body(payload: &[u8]) -> &[u8] {
     }
 }
 
-/// Encodes a [`Command`] or an answer.
+/// Encodes a [`Command`] or a response.
 pub(super) fn encode<T: Serialize>(what: &T, size_hint: usize) -> Result<Bytes, ServiceError> {
     encode_after(&[FORMAT], what, size_hint)
 }
@@ -59,7 +59,7 @@ fn encode_after<T: Serialize>(format: &[u8], what: &T, size_hint: usize) -> Resu
     Ok(out.into())
 }
 
-/// Decodes a [`Command`] or an answer; what it holds points into `payload`.
+/// Decodes a [`Command`] or a response, borrowing from `payload`.
 pub(super) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<T, ServiceError> {
     let (format, rest) = payload.split_first().ok_or_else(|| bad_request("cache message is empty"))?;
     if *format != FORMAT {

@@ -1,7 +1,8 @@
-//! Reads through the cache: what a request needs and the cache does not have is loaded first, once for all who ask.
+//! Read-through: loads a missing entry before its request executes, with one load for all concurrent requests.
 //!
-//! The owner's node loads, as any caller does: under a permit, so that what is written, deleted or invalidated meanwhile is not undone by
-//! what was loaded before. While it loads, the request is not under way, and its partition may move.
+//! The owner loads like any other client, under a load permit, so a stale result cannot undo a concurrent write, delete
+//! or invalidation. A request that waits for its initial load is not yet in flight, so it does not block a handoff.
+//! Start at `to_be_loaded`.
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
@@ -35,16 +36,16 @@ use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, Request, ServiceError};
 use crate::types::{Chance, Consistency, ErrorCode, PartitionId, Time, Version, panics};
 
-/// Keys that are being loaded at a node; requests for others are refused until there are less.
+/// Maximum number of keys loading at once on a node. Requests that need further loads are rejected.
 const UNDER_WAY_MAX: usize = 8192;
-/// How long a request may take to be loaded again while it is under way.
+/// Time limit for reloading an entry while its request is in flight.
 const LOADS_AGAIN: Duration = Duration::from_millis(200);
-/// Partitions that go so long after others have a time of their own.
+/// A release that comes this long after the shared deadline starts a new deadline.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-/// How often a key is loaded anew because it was written or deleted meanwhile.
+/// Maximum attempts to load a key that keeps being written or deleted concurrently.
 const TRIES: usize = 20;
 
-/// Told once a key was loaded, or known to be missing.
+/// Resolves once a key is loaded or known to be missing.
 type Ended = Shared<BoxFuture<'static, Result<(), ServiceError>>>;
 
 struct Order {
@@ -53,35 +54,35 @@ struct Order {
     done: oneshot::Sender<Result<(), ServiceError>>,
 }
 
-/// What is loaded at this node.
+/// A node's backing stores, with their loads in flight and their counters.
 pub(in crate::cache) struct Loads {
-    /// The longest prefix first.
+    /// Sorted by descending prefix length.
     pub(super) sources: Vec<Arc<Source>>,
     under_way: Mutex<HashMap<Bytes, Ended>>,
     orders: mpsc::Sender<Order>,
     inbox: tokio::sync::Mutex<mpsc::Receiver<Order>>,
-    /// What waits to be written waits no longer: the node is about to end.
+    /// Cancelled on shutdown, to flush pending writes without the write-behind delay.
     pub(super) hurry: CancellationToken,
     pub(super) refused: AtomicU64,
-    /// Attempts to write that failed, and are made again.
+    /// Failed write attempts. The writes are retried.
     pub(super) write_failures: AtomicU64,
-    /// Requests that went on with an old value, for their database fails.
+    /// Requests served from a stale value because the database is failing.
     pub(super) stale_answers: AtomicU64,
-    /// Whether any other node stays that could go on with what this one has.
+    /// Reports whether another node remains to take over this node's pending writes.
     pub(super) others_stay: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-    /// Writes that the database did not have when their partition went, and nobody else has.
+    /// Pending writes abandoned when a partition with no other replica was released.
     pub(super) left_behind: AtomicU64,
-    /// Until when partitions that go may wait for a database.
+    /// Shared deadline until which partitions being released may wait for a database.
     released_by: Mutex<Time>,
 }
 
-/// What a key lacks.
+/// What a key needs before a request can execute.
 enum Lack {
     Nothing,
     Entry,
-    /// The database may still refuse what there is.
+    /// A write-through is pending, and the database may still reject the cached value.
     Settled(BoxFuture<'static, ()>),
-    /// There is one, which should have been loaded anew so long ago.
+    /// The entry has been stale for this long.
     Fresh(Duration),
 }
 
@@ -110,36 +111,37 @@ impl Loads {
         self.sources.iter().find(|source| key.starts_with(&source.store.prefix))
     }
 
-    /// Whether something is behind the cache for this key.
+    /// Whether the key has a backing store.
     pub(in crate::cache) fn backs(&self, key: &[u8]) -> bool {
         self.source_of(key).is_some()
     }
 
-    /// Who writes the keys with exactly this prefix.
+    /// The writer configured for exactly this prefix.
     pub(super) fn writer_of(&self, prefix: &[u8]) -> Option<(&Arc<Source>, Arc<dyn Writer>, WriteMode)> {
         let source = self.sources.iter().find(|source| source.store.prefix == prefix)?;
         let (writer, mode) = source.store.writer.as_ref()?;
         Some((source, Arc::clone(writer), *mode))
     }
 
-    /// How long the prefix of this key is, where a database is to have what is written to it.
+    /// The length of the key's store prefix, if that store has a writer.
     pub(in crate::cache) fn writes(&self, key: &[u8]) -> Option<u16> {
         let store = &self.source_of(key)?.store;
         store.writer.as_ref().and_then(|_| u16::try_from(store.prefix.len()).ok())
     }
 
-    /// The same, where writes are answered once it has them.
+    /// The length of the key's store prefix, if that store is write-through.
     pub(super) fn writes_through(&self, key: &[u8]) -> Option<usize> {
         let store = &self.source_of(key)?.store;
         store.is_written_through().then_some(store.prefix.len())
     }
 
-    /// How many of them are written to.
+    /// Number of stores with a writer, but at least 1.
     pub(super) fn written(&self) -> usize {
         self.sources.iter().filter(|source| source.store.writer.is_some()).count().max(1)
     }
 
-    /// The end of a time that all who go share: the first one's, unless that was long ago.
+    /// Returns the deadline shared by all releasing partitions. It is set to `end` unless a recent release already set
+    /// it.
     pub(super) fn until(&self, end: Time) -> Time {
         let mut until = self.released_by.lock().unwrap_or_else(PoisonError::into_inner);
         if *until + FORGOTTEN_AFTER < end {
@@ -148,7 +150,7 @@ impl Loads {
         *until
     }
 
-    /// Has a key loaded, unless it is being loaded.
+    /// Starts loading a key, or joins the load in flight.
     fn order(&self, source: &Arc<Source>, key: &Bytes) -> Ended {
         let mut under_way = self.under_way();
         if let Some(ended) = under_way.get(key).filter(|ended| ended.peek().is_none()) {
@@ -173,28 +175,28 @@ impl Loads {
 }
 
 impl CacheService {
-    /// The same cache, with these behind it: what a request needs and the cache does not have is loaded from there. See
-    /// [`CacheService::keep_loading`].
+    /// Sets the backing stores from which missing entries are loaded. See [`CacheService::keep_loading`].
     #[must_use]
     pub fn backed_by(mut self, stores: Vec<BackingStore>) -> Self {
         self.loads = Loads::new(stores);
         self
     }
 
-    /// What was loaded from behind the cache, by the prefix of the keys.
+    /// Load statistics for each backing store, by key prefix.
     pub fn loads(&self) -> Vec<(String, LoadStats)> {
         let named = |source: &Arc<Source>| (String::from_utf8_lossy(&source.store.prefix).into_owned(), source.stats());
         self.loads.sources.iter().map(named).collect()
     }
 
-    /// Loads and writes, through a client of the ring that this service is part of, until it is dropped. Requests that need it wait for it.
+    /// Runs the loads and writes of the backing stores until the future is dropped. `client` must be a client of this
+    /// service's ring. Requests that need a backing store wait until this runs.
     pub async fn keep_loading(self: Arc<Self>, client: CacheClient) {
         let loading = async { while panics("loader", self.load_for_ever(client.clone())).await {} };
         tokio::join!(loading, self.write_for_ever(&client));
     }
 
     async fn load_for_ever(&self, client: CacheClient) {
-        // What is loaded can be loaded again: it need not wait for copies.
+        // A loaded value can be reloaded, so it need not wait for replicas.
         let client = client.with_consistency(Consistency::Eventual);
         let mut orders = self.loads.inbox.lock().await;
         let mut under_way = FuturesUnordered::new();
@@ -209,13 +211,13 @@ impl CacheService {
     async fn carry_out(&self, client: &CacheClient, Order { source, key, done }: Order) {
         let result = self.load(client, &source, &key).await;
         self.loads.under_way().remove(&key);
-        // Who asked may have given up.
+        // The requester may have given up.
         let _ = done.send(result);
     }
 
     async fn load(&self, client: &CacheClient, source: &Source, key: &Bytes) -> Result<(), ServiceError> {
         for _ in 0..TRIES {
-            // Whoever owns it by now loads it.
+            // The new owner will load the key.
             if !client.owns(key) {
                 return Ok(());
             }
@@ -224,7 +226,7 @@ impl CacheService {
                 LoadTurn::Found(_) | LoadTurn::Missing => return Ok(()),
                 LoadTurn::Load(permit, old) => (client.permitted(permit, key), old),
             };
-            // Where there is an old value, nobody waits for a database that is known to be in trouble.
+            // If a stale value exists, do not wait for a database that is known to be failing.
             let found = tokio::select! {
                 found = self.find(client, source, key) => found,
                 () = source.troubled.notified(), if old.is_some() => return Ok(()),
@@ -235,7 +237,7 @@ impl CacheService {
                     client.put(key.clone(), entry, permit.condition()).await.map(|_| ())
                 }
                 Ok(None) => match &old {
-                    // It was deleted there.
+                    // The key was deleted from the database.
                     Some(old) => client.evict_if(key.clone(), Condition::if_version(old.version)).await.map(|_| ()),
                     None => permit.missing(source.store.missing_for).await,
                 },
@@ -249,7 +251,7 @@ impl CacheService {
                     permit.was_used();
                     return Ok(());
                 }
-                // Written, deleted or invalidated meanwhile: what was loaded may be older than that.
+                // The key was written, deleted or invalidated meanwhile, so the loaded value may be stale.
                 Err(error) if error.code() == PRECONDITION_FAILED => {}
                 Err(error) => return Err(service_error(error)),
             }
@@ -260,7 +262,7 @@ impl CacheService {
         ))
     }
 
-    /// What is to be written to the database is newer than what that has.
+    /// Fetches a key's value. A pending write takes precedence, because it is newer than the database's value.
     async fn find(&self, client: &CacheClient, source: &Source, key: &Bytes) -> Result<Option<NewEntry>, ServiceError> {
         let partition = client.caller.partition_of(key).and_then(|id| self.store().partition(id));
         let pending = partition.and_then(|partition| {
@@ -277,8 +279,8 @@ impl CacheService {
         }
     }
 
-    /// Executes a request, whose entry may have been evicted since it was loaded: then it is loaded again. That takes no longer than a partition
-    /// may wait that is to move.
+    /// Executes a request, reloading its entry if that was evicted after the load. Reloading is limited to
+    /// `LOADS_AGAIN`, because a request in flight delays a handoff.
     pub(in crate::cache) async fn execute_loaded(
         &self,
         grant: &Grant,
@@ -301,7 +303,7 @@ impl CacheService {
         }
     }
 
-    /// What a request has to wait for, as [`crate::service::Service::prepare`] has it.
+    /// Returns the future that a request must await before it executes, for [`crate::service::Service::prepare`].
     pub(in crate::cache) fn to_be_loaded(
         &self,
         grant: &Grant,
@@ -312,7 +314,7 @@ impl CacheService {
         if matches!(lack, Lack::Nothing) && source.store.writer.is_none() {
             return None;
         }
-        // What is malformed is refused as it is executed.
+        // A malformed request is rejected when it executes.
         let fields = self.fields(request).ok()?;
         let Read { command, once, body, .. } = self.read(request, &fields).ok()?;
         let was_executed = || {
@@ -351,12 +353,12 @@ impl Store {
         let pending = held.outbox.pending(key);
         if pending.is_some() && source.store.is_written_through() {
             let mut settled = Box::pin(Arc::clone(&held.outbox.settled).notified_owned());
-            // From here on nothing is missed.
+            // Register while the lock is held, so that no notification is missed.
             settled.as_mut().enable();
             return Lack::Settled(settled);
         }
         match (held.map.look(key, now), pending) {
-            // Deleted, and the database does not know it yet. Or it is older.
+            // A pending write or delete is newer than the database's value.
             (None, Some(None)) | (Some(_), Some(_)) => Lack::Nothing,
             (None, _) if held.permits.is_missing(key, now) => Lack::Nothing,
             (None, _) => Lack::Entry,
@@ -373,16 +375,16 @@ impl BackingStore {
         matches!(self.writer, Some((_, WriteMode::Through)))
     }
 
-    /// The entry, with its time to live.
+    /// Sets the entry's TTL: the time it stays fresh plus the grace period.
     fn lasting(&self, entry: NewEntry, chance: &Chance) -> NewEntry {
-        // Half of the jitter of a fifth: between nine tenths and all of it.
+        // `jittered` returns half to all of its argument, so this is 90% to 100% of the TTL.
         let fresh = entry.ttl.unwrap_or_else(|| self.ttl - self.ttl / 5 + chance.jittered(self.ttl / 5));
         NewEntry { ttl: Some(fresh + self.grace()), ..entry }
     }
 }
 
 impl Command<'_> {
-    /// Whether what it does depends on the entry that there is.
+    /// Whether the command's result depends on the current entry.
     pub(in crate::cache) fn needs_entry(&self) -> bool {
         match self {
             Self::Set { condition, .. } | Self::Delete { condition } => {

@@ -1,8 +1,9 @@
-//! What stands behind the cache: for keys with some prefix, who loads what is missing, and how long that is good.
+//! Backing stores: databases or services behind the cache, each responsible for a key prefix. Start at `BackingStore`.
 //!
-//! - `source`: asks the loader, for many keys at once and within bounds.
-//! - `loads`: at the owner of a key, what has to be loaded before a request can be executed.
-//! - `writes`: at the owner, what was written on its way to the database; `writer`: who takes it there.
+//! - `source`: calls the loader in batches, with a timeout and a concurrency limit.
+//! - `loads`: decides at the owner what to load before a request executes.
+//! - `writes`: flushes the owner's pending writes to the database.
+//! - `writer`: the trait that applications implement to receive those writes.
 
 mod loads;
 mod source;
@@ -31,21 +32,21 @@ pub use source::LoadStats;
 pub use writer::{Turn, WriteError, Writer, Written};
 use writes::WriteMode;
 
-/// Keys that a loader is asked for at once, at most.
+/// Maximum number of keys in one call to a loader.
 pub const MAX_LOADED_AT_ONCE: usize = 100;
 
 /// Loads entries that the cache does not have: from a database, a service, files.
 #[async_trait]
 pub trait Loader: Send + Sync + 'static {
-    /// What there is for these keys, up to [`MAX_LOADED_AT_ONCE`] of them, in their order; `None` where there is nothing. An entry without a
-    /// time to live gets the [`BackingStore`]'s.
+    /// Loads up to [`MAX_LOADED_AT_ONCE`] keys and returns one result per key, in order; `None` if the key does not
+    /// exist. An entry without a TTL gets the [`BackingStore`]'s.
     ///
     /// # Errors
-    /// Whatever went wrong: none of them was loaded, and whoever asked is told so.
+    /// An error fails every key in the call, and is reported to the waiting requests.
     async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError>;
 }
 
-/// A loader, the keys that it is for, and how long what it loads is good.
+/// A loader and optional writer, with their key prefix and freshness settings.
 #[derive(Clone)]
 pub struct BackingStore {
     loader: Arc<dyn Loader>,
@@ -66,7 +67,8 @@ impl fmt::Debug for BackingStore {
 }
 
 impl BackingStore {
-    /// Behind all keys. What is loaded is good for 10 minutes; what is not there is looked for again after a second.
+    /// Backs all keys. By default, loaded entries are fresh for 10 minutes and missing keys are remembered for a
+    /// second.
     pub fn new(loader: impl Loader) -> Self {
         Self {
             loader: Arc::new(loader),
@@ -81,7 +83,7 @@ impl BackingStore {
         }
     }
 
-    /// The same for a function that loads one value, which is stored as JSON.
+    /// Like `new`, for a function that loads one value. The value is stored as JSON.
     pub fn of<V, E, F>(load: impl Fn(String) -> F + Send + Sync + 'static) -> Self
     where
         V: Serialize,
@@ -91,70 +93,71 @@ impl BackingStore {
         Self::new(OneByOne(load))
     }
 
-    /// Only behind keys that begin with this. Of several that fit, the longest counts.
+    /// Restricts the store to keys with this prefix. If several stores match a key, the longest prefix wins.
     #[must_use]
     pub fn for_keys(self, prefix: impl Into<Bytes>) -> Self {
         Self { prefix: prefix.into(), ..self }
     }
 
-    /// How long what was loaded is good: up to a tenth less, so that not all that was loaded together ends together.
+    /// Sets how long a loaded entry is fresh. Up to 10% is subtracted at random, so that entries loaded together do not
+    /// expire together.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
     }
 
-    /// For so long after that, whoever reads it gets it as it is, while it is loaded anew.
+    /// Serves a stale entry for this long after its TTL, while it is reloaded in the background.
     #[must_use]
     pub fn stale_while_revalidate(self, while_revalidate: Duration) -> Self {
         Self { while_revalidate, ..self }
     }
 
-    /// For so long after that, it is still answered where it cannot be loaded anew.
+    /// Serves a stale entry for this long after its TTL if reloading fails.
     #[must_use]
     pub fn stale_if_error(self, if_error: Duration) -> Self {
         Self { if_error, ..self }
     }
 
-    /// How long nobody looks again for what was not there. Whatever writes or deletes the key in the cache ends it.
+    /// Sets how long a missing key is remembered. Writing or deleting the key in the cache clears the record.
     #[must_use]
     pub fn missing_for(self, missing_for: Duration) -> Self {
         Self { missing_for, ..self }
     }
 
-    /// How long the loader may take.
+    /// Sets the timeout of a loader call.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// What is written to these keys goes to the database, and is answered once that has it. Readers wait as long; what it refuses is not in the
-    /// cache.
+    /// Sends writes to the database and acknowledges them once it has committed them. Reads of the key wait too. A
+    /// write that the database rejects is removed from the cache.
     #[must_use]
     pub fn write_through(self, writer: impl Writer) -> Self {
         Self { writer: Some((Arc::new(writer), WriteMode::Through)), ..self }
     }
 
-    /// What is written to these keys goes to the database after `delay`, together with what else came meanwhile: of each key the last write.
-    /// Until it is there, the copies of its partition have it as well.
+    /// Sends writes to the database in batches after `delay`, keeping only the last write to each key. Pending writes
+    /// are replicated with their partition.
     #[must_use]
     pub fn write_behind(self, writer: impl Writer, delay: Duration) -> Self {
         Self { writer: Some((Arc::new(writer), WriteMode::Behind(delay))), ..self }
     }
 
-    /// How many calls of the loader are under way at a node, at most; others wait, and are asked for together.
+    /// Limits concurrent loader calls per node. Further keys wait and are loaded in batches.
     #[must_use]
     pub fn loads_at_once(self, at_once: usize) -> Self {
         Self { at_once: at_once.max(1), ..self }
     }
 
-    /// How long an entry is kept once it is not fresh any more.
+    /// How long a stale entry is retained.
     fn grace(&self) -> Duration {
         self.while_revalidate.max(self.if_error)
     }
 }
 
 impl CacheClient {
-    /// Takes an entry out of the cache, not out of the database behind it: whoever reads it next has it loaded anew.
+    /// Removes an entry from the cache but not from the backing store. The next read reloads it.
     ///
     /// # Errors
     /// As [`CacheClient::delete`].
@@ -168,7 +171,7 @@ impl CacheClient {
         Ok(DeleteReply { node: reply.node, existed, version })
     }
 
-    /// The partitions of the node that makes the calls.
+    /// The partitions owned by the calling node.
     pub(crate) fn owned(&self) -> Vec<PartitionId> {
         let all = self.caller_partitions().map_or(0, PartitionCount::get);
         (0..all).map(PartitionId::new).filter(|partition| self.caller.owns(*partition)).collect()

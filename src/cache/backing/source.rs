@@ -1,5 +1,5 @@
-//! Asks a loader for what is missing: several keys in one call while others are under way, within a time, and never more calls at once
-//! than it may have.
+//! Calls a backing store's loader with a timeout and a concurrency limit. Keys that queue up behind the limit are
+//! batched.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -19,19 +19,19 @@ use crate::service::{BoxError, ServiceError};
 use crate::types::{ErrorCode, Throttle, Time};
 
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// After an error, what is still there is answered for so long without another try.
+/// After an error, stale entries are served for this long without another attempt.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// What was loaded from behind the cache, since the process started.
+/// Load counters of a backing store since the process started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct LoadStats {
-    /// Entries that there were.
+    /// Keys that were found.
     pub loaded: u64,
-    /// Keys that there was nothing for.
+    /// Keys that did not exist.
     pub missing: u64,
     /// Keys that could not be loaded.
     pub failed: u64,
-    /// Calls of the loader that this took.
+    /// Calls to the loader.
     pub calls: u64,
 }
 
@@ -42,25 +42,25 @@ struct Wanted {
     told: oneshot::Sender<Loaded>,
 }
 
-/// One of the stores behind the cache, and what is wanted of it.
+/// A backing store with its load queue and health.
 pub(super) struct Source {
     pub(super) store: BackingStore,
     wanted: Mutex<VecDeque<Wanted>>,
     slots: Semaphore,
-    /// Writes have their own: a slow one is nothing to readers.
+    /// Writes have separate slots, so that a slow write does not delay loads.
     pub(super) writing: Semaphore,
-    /// Keys that are asked for together at most: fewer where that took too long.
+    /// Maximum keys per call. Halved after a timeout, and grows by one with each call that returns in time.
     batch_max: AtomicUsize,
     failing_until: AtomicU64,
-    /// The last attempt to write failed.
+    /// Whether the last write attempt failed.
     pub(super) fails_writes: AtomicBool,
-    /// So did the last one to load.
+    /// Whether the last load failed.
     pub(super) fails_loads: AtomicBool,
-    /// Of each kind of trouble one line in a while: clients decide how often it comes.
+    /// Throttles for the warnings about delayed and rejected writes, whose rate depends on clients.
     pub(super) told: [Throttle; 2],
-    /// Told as it begins to fail.
+    /// Notified on each failure.
     pub(super) troubled: Notify,
-    /// What it said last.
+    /// The last error message.
     trouble: Mutex<String>,
     counts: Counts,
 }
@@ -93,20 +93,20 @@ impl Source {
         }
     }
 
-    /// What there is for this key. Whoever gets a turn asks for all that waits by then, for others as well.
+    /// Loads one key. The task that acquires a slot loads a batch from the queue, which may include other tasks' keys.
     pub(super) async fn load(&self, key: Bytes) -> Loaded {
         let (told, answer) = oneshot::channel();
         self.wanted().push_back(Wanted { key, told });
         let turn = self.slots.acquire().await;
         let wanted: Vec<Wanted> = {
             let mut all = self.wanted();
-            // The others that wait get a turn as well.
+            // Leave a share of the queue to the other slots.
             let count = all.len().div_ceil(self.store.at_once).min(self.batch_max.load(Ordering::Relaxed));
             let mut taken = Vec::with_capacity(count);
             while taken.len() < count
                 && let Some(wanted) = all.pop_front()
             {
-                // Who gave up has no turn, and needs none.
+                // Skip keys whose requester has given up.
                 if !wanted.told.is_closed() {
                     taken.push(wanted);
                 }
@@ -120,12 +120,12 @@ impl Source {
         answer.await.unwrap_or_else(|_| Err(self.failure("the load was cancelled")))
     }
 
-    /// Whether it is better left alone for now.
+    /// Whether the store is in its back-off period after a failure.
     pub(super) fn is_failing(&self, now: Time) -> bool {
         now.as_nanos() < self.failing_until.load(Ordering::Relaxed)
     }
 
-    /// Why it is left alone.
+    /// The last error message.
     pub(super) fn trouble(&self) -> String {
         self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -136,7 +136,7 @@ impl Source {
         self.troubled.notify_waiters();
     }
 
-    /// It answered.
+    /// Ends the back-off period.
     pub(super) fn works(&self) {
         self.failing_until.store(0, Ordering::Relaxed);
     }
@@ -165,12 +165,12 @@ impl Source {
             };
             add(counted, 1);
             self.fails_loads.store(found.is_err(), Ordering::Relaxed);
-            // Who asked may have given up.
+            // The requester may have given up.
             let _ = told.send(found);
         }
     }
 
-    /// A loader is somebody's program: it may hang or panic.
+    /// Calls the loader, which is user code and may hang or panic.
     async fn call(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
         let (timeout, count) = (self.store.timeout, keys.len());
         let loading = AssertUnwindSafe(async { self.store.loader.load(keys).await }).catch_unwind();

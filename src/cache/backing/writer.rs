@@ -1,4 +1,4 @@
-//! What a program implements to have the cache's writes go to its database.
+//! The `Writer` trait, which an application implements to persist cache writes in its database.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -9,33 +9,33 @@ use crate::cache::content_type::ContentType;
 use crate::service::BoxError;
 use crate::types::{Epoch, PartitionId, Version};
 
-/// Whose turn it is to write for a partition: a later epoch is a later owner's.
+/// A fencing token for a partition's writes. A higher epoch belongs to a later owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Turn {
-    /// The ring's own number, by which it is known from any other that had or will have its name.
+    /// The ring's unique ID, which distinguishes it from other rings with the same name.
     pub ring: Uuid,
-    /// For which keys.
+    /// The partition being written.
     pub partition: PartitionId,
-    /// Of the owner.
+    /// The owner's epoch.
     pub epoch: Epoch,
 }
 
-/// A key as the database is to have it.
+/// A write or delete to apply to the database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     /// The key in the cache.
     pub key: Bytes,
-    /// Value and content type; `None`: it was deleted.
+    /// Value and content type; `None` for a delete.
     pub entry: Option<(Bytes, ContentType)>,
-    /// Of the write. They come in their order.
+    /// The write's version. Writes are delivered in version order.
     pub version: Version,
 }
 
 impl Written {
-    /// The value as a type of one's own; `None` where the key was deleted.
+    /// Deserialises the value from JSON. Returns `None` for a delete.
     ///
     /// # Errors
-    /// Where it is not that type's JSON: mostly a reason for [`WriteError::Refused`].
+    /// Fails if the value is not valid JSON for `V`, which usually warrants [`WriteError::Refused`].
     pub fn json<V: DeserializeOwned>(&self) -> Result<Option<V>, serde_json::Error> {
         self.entry.as_ref().map(|(value, _)| serde_json::from_slice(value)).transpose()
     }
@@ -45,29 +45,29 @@ impl Written {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// Another owner's turn has begun since.
+    /// A later owner has begun its turn, so this one is fenced.
     #[error("another node has taken over this partition")]
     Over,
-    /// What is there is another ring's.
+    /// The database holds another ring's data.
     #[error("{0}")]
     Foreign(String),
-    /// The database will not have one of them, now or later; none of them was written.
+    /// The database permanently rejects one write. Nothing in the batch was written.
     #[error("write {number} was rejected: {reason}")]
     Refused {
-        /// Which one, from 0.
+        /// Zero-based index of the write in the batch.
         number: usize,
-        /// What the database says.
+        /// The database's error message.
         reason: String,
     },
-    /// The database will not have one of them before it has something else, which may be on its way; none of them was written.
+    /// One write depends on data that the database lacks but may still receive. Nothing in the batch was written.
     #[error("write {number} must be retried later: {reason}")]
     NotYet {
-        /// Which one, from 0.
+        /// Zero-based index of the write in the batch.
         number: usize,
-        /// What the database says.
+        /// The database's error message.
         reason: String,
     },
-    /// Anything that may pass.
+    /// A possibly transient failure. The batch is retried.
     #[error("{0}")]
     Failed(BoxError),
 }
@@ -75,14 +75,15 @@ pub enum WriteError {
 /// Writes entries to where a [`Loader`](super::Loader) finds them. A call that panics counts as [`WriteError::Failed`].
 #[async_trait]
 pub trait Writer: Send + Sync + 'static {
-    /// An owner's turn begins. From now on no owner before it may write; answers up to which version everything was written for this partition,
-    /// by whomever.
+    /// Begins an owner's turn, fencing all earlier owners. Returns the version up to which this partition has been
+    /// written, by any owner.
     async fn begin(&self, turn: Turn) -> Result<Version, WriteError>;
 
-    /// Writes all of them or none, and with them that everything up to the last one's version is written; but only if no later turn has begun.
+    /// Atomically applies `writes` and records the last one's version as the partition's progress. Must fail if a later
+    /// turn has begun.
     async fn write(&self, turn: Turn, writes: &[Written]) -> Result<(), WriteError>;
 
-    /// One was refused, and is in the cache no more. Kept nowhere, by default.
+    /// Records a write that the database rejected and that the cache therefore drops. Does nothing by default.
     async fn keep_refused(&self, turn: Turn, refused: &Written, reason: &str) -> Result<(), WriteError> {
         let _ = (turn, refused, reason);
         Ok(())

@@ -1,8 +1,8 @@
-//! Writes what was stored and deleted to the databases behind the cache, partition after partition, in the order of the writes.
+//! Write-through and write-behind: flushes each partition's pending writes to the backing databases in version order.
 //!
-//! The owner's node writes. What it writes its copies have already, so that the next owner goes on with it; and each database keeps for each
-//! partition whose turn it is and how far it came, in the same transaction: who was the owner before is refused there, and nothing is
-//! written twice.
+//! Only the owner writes, and only writes that its replicas already have, so the next owner can continue. The database
+//! stores each partition's epoch and progress in the same transaction as the data. This fences former owners and
+//! prevents duplicate writes. Start at `write_for_ever`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -33,69 +33,69 @@ use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, ServiceError, UNKNOWN};
 use crate::types::{Consistency, Epoch, ErrorCode, PartitionId, Version};
 
-/// Writes in one transaction, at most, and about how many bytes.
+/// Maximum writes, and approximate maximum bytes, per transaction.
 const BATCH: (usize, u64) = (500, 4 << 20);
-/// A batch may take so many times as long as a read.
+/// The timeout of a batch, as a multiple of the load timeout.
 const WRITES_TAKE_LONGER: u32 = 10;
-/// How long it may take to tell the copies what the database has.
+/// Timeout for reporting the database's progress to the replicas.
 const TELL_COPIES: Duration = Duration::from_millis(500);
-/// Unless another one succeeds: misses may be rare.
+/// How long a failed load is reported as a problem, unless a later load succeeds. Long, because misses may be rare.
 const FAILED_LOAD_COUNTS_FOR: Duration = Duration::from_secs(300);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(5);
 
-/// The part of a node's memory that writes on their way to databases may take; beyond it, further ones wait.
+/// Pending writes may use this fraction (1/n) of a node's memory. Beyond that, new writes wait.
 const ON_ITS_WAY_PART: u64 = 8;
-/// How long a partition that nobody else has waits for the database before it goes.
+/// How long a partition without another replica waits for the database before it is released.
 const RELEASED_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// When a write is answered.
+/// When a write is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteMode {
-    /// Once the database has it.
+    /// After the database has committed it.
     Through,
-    /// As the ring's consistency says; the database has it so much later, or more.
+    /// According to the consistency level. The database receives it after at least this delay.
     Behind(Duration),
 }
 
 type Preparation = BoxFuture<'static, Result<(), ServiceError>>;
 type Destination = (PartitionId, Box<[u8]>);
 
-/// What came of a try to write.
+/// The outcome of an attempt to flush a batch.
 enum Tried {
-    /// All that there was.
+    /// Nothing is left to write.
     Done,
-    /// There may be more.
+    /// More writes may be pending.
     More,
-    /// Later: something else is to be there first.
+    /// Retry later: a prerequisite is not met yet.
     Waits(String),
-    /// Later: the database is in trouble.
+    /// Retry later: the database is failing.
     Failed(String),
 }
 
 impl CacheService {
-    /// Bytes of writes that the databases behind the cache do not have yet, in what is owned here and what is copied.
+    /// Bytes of writes that have not reached the backing databases, in both owned and replicated partitions.
     pub fn on_its_way(&self) -> u64 {
         self.store().on_its_way.bytes()
     }
 
-    /// Writes that a database refused, since the process started.
+    /// Writes rejected by a database since the process started.
     pub(crate) fn refused_writes(&self) -> u64 {
         read(&self.loads.refused)
     }
 
-    /// Attempts to write that failed, and requests that went on with an old value, since the process started.
+    /// Failed write attempts and stale responses since the process started.
     pub(crate) fn database_failures(&self) -> (u64, u64) {
         (read(&self.loads.write_failures), read(&self.loads.stale_answers))
     }
 
-    /// For each database.
+    /// The limit on pending bytes for each database.
     fn unwritten_max_bytes(&self) -> u64 {
         self.store().bound_bytes / ON_ITS_WAY_PART / self.loads.written() as u64
     }
 
-    /// What is wrong with the first database that fails, or does not keep up.
+    /// Describes the first database that is failing or falling behind.
     pub(in crate::cache) fn database_trouble(&self) -> Option<String> {
         self.loads.sources.iter().find_map(|source| {
             let unwritten = self.store().on_its_way.bytes_of(&source.store.prefix);
@@ -116,7 +116,8 @@ impl CacheService {
         })
     }
 
-    /// Never ends.
+    /// Runs at most one flush at a time per partition and prefix, with exponential back-off after failures. Never
+    /// returns.
     pub(super) async fn write_for_ever(&self, client: &CacheClient) {
         let (mut under_way, mut writing) = (BTreeSet::<Destination>::new(), FuturesUnordered::new());
         let (mut pauses, mut begun) = (BTreeMap::<Destination, Duration>::new(), BTreeMap::<Destination, Epoch>::new());
@@ -147,7 +148,7 @@ impl CacheService {
                         Some(epoch) => drop(begun.insert(place.clone(), epoch)),
                         None => drop(begun.remove(&place)),
                     }
-                    // What came meanwhile.
+                    // Pick up writes that arrived during the flush.
                     if !self.to_write(place.0).is_empty() {
                         self.store().on_its_way.look_at(place.0);
                     }
@@ -164,7 +165,7 @@ impl CacheService {
         }
     }
 
-    /// The prefixes that this node is to write for.
+    /// The prefixes with pending writes, if this node owns the partition.
     fn to_write(&self, partition: PartitionId) -> Vec<Box<[u8]>> {
         let Some(partition) = self.store().partition(partition) else { return Vec::new() };
         let held = partition.read();
@@ -178,7 +179,7 @@ impl CacheService {
         (pause, begun): (Option<Duration>, Option<Epoch>),
     ) -> (Destination, Tried, Option<Epoch>) {
         let Some((source, writer, mode)) = self.loads.writer_of(&place.1) else {
-            // Only until this node is started with the settings of the others.
+            // This lasts until the node is restarted with the same stores as the others.
             tokio::time::sleep(LAST_PAUSE).await;
             return (place, Tried::Failed("this node has no database configured for these keys".to_owned()), None);
         };
@@ -192,10 +193,12 @@ impl CacheService {
             () = self.loads.hurry.cancelled(), if pause.is_none() => {}
         }
         let slot = source.writing.acquire().await;
-        // Long enough for a whole batch; and a row that waits for another one has waited long enough by now.
+        // The timeout covers a whole batch. At the maximum back-off, a write that awaits a dependency counts as
+        // rejected.
         let (limit, is_last_try) = (source.store.timeout * WRITES_TAKE_LONGER, pause == Some(LAST_PAUSE));
         let writing = self.write_batch(client, &place, (&*writer, begun, is_last_try));
-        // A writer is somebody's program: it may hang or panic. Either way the next try asks the database how far it came.
+        // The writer is user code and may hang or panic. In both cases the next attempt reads the progress from the
+        // database.
         let (tried, epoch) = match tokio::time::timeout(limit, AssertUnwindSafe(writing).catch_unwind()).await {
             Ok(Ok(written)) => written,
             Ok(Err(_)) => (Tried::Failed("the writer panicked".to_owned()), None),
@@ -206,7 +209,7 @@ impl CacheService {
         source.fails_writes.store(has_failed, Ordering::Relaxed);
         add(&self.loads.write_failures, has_failed.into());
         match &tried {
-            // Until it is tried again.
+            // The store counts as failing until the next attempt.
             Tried::Failed(reason) => source.failed(self.now() + next_pause(pause), reason),
             Tried::Done | Tried::More | Tried::Waits(_) => source.works(),
         }
@@ -234,7 +237,7 @@ impl CacheService {
         }
         let due: Vec<Written> = partition.read().outbox.due(prefix, BATCH).into_iter().map(Written::from).collect();
         let Some(upto) = due.last().map(|last| last.version) else { return (Tried::Done, Some(turn.epoch)) };
-        // A database that has more than the next owner's copy would be newer than its entries.
+        // Wait for the replicas, so that the database is never ahead of the next owner's entries.
         let copied = partition.read().copied(upto);
         if let Some(copied) = copied
             && copied.await.is_err()
@@ -262,13 +265,13 @@ impl CacheService {
         if let Some((refused, reason)) = rejected {
             return (self.refuse(client, (&partition, turn, prefix), writer, refused, &reason).await, Some(turn.epoch));
         }
-        // Without that, the next owner asks the database.
+        // Best effort: if this is lost, the next owner reads the progress from the database.
         let client = client.clone().with_timeouts(TELL_COPIES, TELL_COPIES);
         let _ = ask(&client, *id, &Command::Arrived { prefix, upto }).await;
         (Tried::More, Some(turn.epoch))
     }
 
-    /// What the database will not have is in the cache no longer than it takes to find that out.
+    /// Records a write that the database rejected, and evicts it from the cache.
     async fn refuse(
         &self,
         client: &CacheClient,
@@ -294,7 +297,8 @@ impl CacheService {
         evict_rejected(client, partition, prefix).await.unwrap_or(Tried::More)
     }
 
-    /// What a write to these keys has to wait for: room among those that are on their way, or a database that is there.
+    /// Applies backpressure: rejects a write-through while the database is failing, and delays a write while too many
+    /// bytes are pending.
     pub(super) fn push_back(
         &self,
         source: &Source,
@@ -306,7 +310,7 @@ impl CacheService {
         if !changes || matches!(command, Command::Evict { .. } | Command::GetOrLoad { .. }) {
             return None;
         }
-        // One that comes again is answered as it was.
+        // A retry of an executed write still gets its original response.
         if *mode == WriteMode::Through && source.is_failing(self.now()) && !was_executed() {
             let trouble = source.trouble();
             let message = format!("not executed: the backing database is not accepting writes: {trouble}");
@@ -322,20 +326,20 @@ impl CacheService {
         }))
     }
 
-    /// Tells how it is known whether any other node stays as this one goes.
+    /// Registers a callback that reports whether any other node remains when this one stops.
     pub(crate) fn knows_who_stays(&self, others_stay: impl Fn() -> bool + Send + Sync + 'static) {
-        // The first one holds: a service has one node.
+        // A service belongs to one node, so the first callback wins.
         let _ = self.loads.others_stay.set(Box::new(others_stay));
     }
 
-    /// How many writes were given up with partitions that nobody else has a copy of, since the database did not take them.
+    /// Number of pending writes abandoned when partitions without another replica were released.
     pub(crate) fn writes_left_behind(&self) -> u64 {
         read(&self.loads.left_behind)
     }
 
-    /// Before a partition goes that nobody else has a copy of, the database gets what it does not have, as far as that can be done in time.
+    /// Flushes a partition's pending writes, within a deadline, if no other replica will survive its release.
     pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
-        // Where all nodes end at the same time, the copies end as well.
+        // If all nodes stop together, the replicas are lost too.
         let alone = levels::copies(grant).in_sync <= 1 || self.loads.others_stay.get().is_some_and(|stay| !stay());
         let Some(partition) = self.store().partition(grant.partition).filter(|_| alone) else { return };
         if partition.read().outbox.is_empty() {
@@ -359,7 +363,7 @@ impl CacheService {
                 settled.await;
             }
         };
-        // One after the other they go, and all together have no more time.
+        // Partitions are released one after another, so they share one deadline.
         let left = self.loads.until(self.now() + RELEASED_WITHIN).since(self.now());
         if tokio::time::timeout(left, written).await.is_err() {
             let writes = partition.read().outbox.len();
@@ -373,7 +377,7 @@ impl CacheService {
         }
     }
 
-    /// Waits until the database has a write of this key, or until it is known that it will not.
+    /// For a write-through key, returns a future that resolves once the database commits or rejects the write.
     pub(in crate::cache) fn written_through(
         &self,
         id: PartitionId,
@@ -394,7 +398,7 @@ impl CacheService {
                 let partition = store.partition(id).ok_or_else(lost)?;
                 let settled = Arc::clone(&partition.read().outbox.settled);
                 let mut settled = std::pin::pin!(settled.notified());
-                // From here on nothing is missed.
+                // Register before checking, so that no notification is missed.
                 settled.as_mut().enable();
                 let fate = partition.read().outbox.fate(&key[..prefix_len], &key, version);
                 match fate {
@@ -445,7 +449,7 @@ async fn evict_rejected(client: &CacheClient, partition: &Partition, prefix: &[u
     Some(rejection().map_or(Tried::More, |_| Tried::Waits("a rejected write could not be evicted yet".to_owned())))
 }
 
-/// A transaction is for many requests, which may have been answered long ago: it is a trace of its own.
+/// Writes a batch in its own trace, because a transaction serves many requests that may have completed long ago.
 async fn write_traced(writer: &dyn Writer, turn: Turn, writes: &[Written]) -> Result<(), WriteError> {
     let span = Span::below(Some(""), SpanRole::Asks, || "database transaction".to_owned());
     span.set_number("nats_ring.partition", turn.partition.get().into());

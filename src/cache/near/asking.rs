@@ -1,4 +1,5 @@
-//! Asks owners what was written to the partitions that a near cache is read for: one message to each, several times within the longest age.
+//! Polls owners for recent writes to the partitions that a near cache is serving. Each owner gets one message per
+//! round, with several rounds per staleness bound.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,19 +15,19 @@ use crate::cache::command::{Answer, Command};
 use crate::rpc::{OneCall, Reply};
 use crate::types::{Consistency, PartitionId, Time, Version};
 
-/// Questions within the longest age: one that is lost or late does no harm.
+/// Polls per staleness bound, so that one lost or late poll does no harm.
 const WITHIN_STALENESS: u32 = 4;
 const EVERY_MIN: Duration = Duration::from_millis(10);
-/// What was written is remembered by its owner for a while only.
+/// Capped because owners remember recent writes only briefly.
 const EVERY_MAX: Duration = Duration::from_secs(5);
-/// Reads that begin together have their partitions asked for together.
+/// Linger before polling new partitions, so that concurrent first reads share a poll.
 const TOGETHER: Duration = Duration::from_millis(2);
 
 impl NearEntries {
-    /// Never ends.
+    /// Polls forever. Idles while no partition is in use.
     pub(super) async fn keep_asking(self: Arc<Self>, client: CacheClient) {
         let every = (self.max_staleness / WITHIN_STALENESS).clamp(EVERY_MIN, EVERY_MAX);
-        // An owner that does not answer holds up nobody else's partitions, and its own no longer than this.
+        // Owners are polled concurrently, and this timeout bounds the delay that an unresponsive one causes.
         let client = client.with_consistency(Consistency::Eventual).with_timeouts(2 * every, 2 * every);
         let mut rounds = tokio::time::interval(every);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -63,7 +64,8 @@ impl NearEntries {
         for ((partition, _), reply) in partitions.iter().zip(client.call_many(calls).await) {
             match reply {
                 Ok(reply) => self.told(*partition, sent, &reply),
-                // What is kept holds no longer by itself. An owner of a release before knows no such question: nothing is kept then.
+                // Cached entries lapse by themselves. An owner too old to support this command simply gets nothing
+                // cached.
                 Err(error) => {
                     tracing::debug!(%partition, %error, "near cache: cannot fetch recent changes from the owner")
                 }

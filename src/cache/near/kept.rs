@@ -1,8 +1,8 @@
-//! What a near cache keeps, and whether it may still be answered.
+//! The near cache's entries, and the rules that bound their staleness.
 //!
-//! In: answers of owners, and what they say was written since. Out: answers that are at most so old. For each partition it is known until when
-//! what is kept holds: the longest age after the *sending* of the last question that the owner answered. Everything written before that
-//! answer is forgotten first.
+//! A partition's entries are valid until `max_staleness` after the last successful poll was *sent*. All keys that the
+//! poll reports as written are invalidated before that deadline is extended. Start at `NearEntries::get` and
+//! `NearEntries::heard`.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -23,40 +23,41 @@ use crate::cache::replies::{CacheEntry, GetReply};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Clock, Consistency, Epoch, NodeName, PartitionCount, PartitionId, Time, Version};
 
-/// What an answer costs beside its key and value.
+/// Memory overhead of an entry beyond its key and value.
 const AROUND_ANSWER_BYTES: usize = 320;
 const ASSUMED_ANSWER_BYTES: u64 = 1024;
-/// Each part of the table has room for the largest values that NATS takes by default.
+/// Each shard must fit the largest value that NATS accepts by default.
 const SHARD_MIN_BYTES: u64 = 8 * 1024 * 1024;
 const SHARDS_MAX: u64 = 64;
-/// After so long, and up to four seconds more so that not all are due at once, the owner is asked again: so it knows that the entry is in use.
+/// After this long, plus up to four seconds of jitter, one reader refetches the entry so that the owner sees it is in
+/// use.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(8);
-/// After so long everybody does.
+/// Maximum lifetime of an entry. After it, every reader misses.
 const KEPT_FOR: Duration = Duration::from_secs(20);
-/// A partition that nobody has read for so long is not asked about any more.
+/// A partition that has not been read for this long is no longer polled.
 const IN_USE_FOR: Duration = Duration::from_secs(10);
 
-/// An answer of an owner.
+/// A cached response from an owner.
 struct NearEntry {
     key: Bytes,
     partition: PartitionId,
     reply: GetReply,
-    /// When it was asked for.
+    /// When the read was sent.
     asked: Time,
     /// See [`PartitionNews::series`].
     series: u64,
-    /// Its key was written since.
+    /// Set once the key is known to have been written.
     is_over: AtomicBool,
-    /// Somebody has set out to ask the owner again.
+    /// Set while a reader is refetching the entry.
     is_asked_again: AtomicBool,
 }
 
-/// What is known of the answers of one partition.
+/// The validity state of one partition's entries.
 #[derive(Default)]
 struct PartitionNews {
-    /// They hold until then, in nanoseconds of the clock.
+    /// Entries are valid until this time, in clock nanoseconds.
     until: AtomicU64,
-    /// Answers of an earlier series are void: what was written in between is not known.
+    /// Incremented when unknown keys may have been written. Entries from an earlier value are invalid.
     series: AtomicU64,
     hits: AtomicU64,
     progress: Mutex<HeardSoFar>,
@@ -64,11 +65,11 @@ struct PartitionNews {
 
 #[derive(Default)]
 struct HeardSoFar {
-    /// The last write that was heard of, and in whose turn as the owner.
+    /// The owner's epoch and last write version from the latest poll.
     place: Option<(Epoch, Version)>,
-    /// Whether it was asked for, where there is none.
+    /// Whether a first poll has been sent, while `place` is still `None`.
     is_asked: bool,
-    /// How often something was forgotten, or may have been.
+    /// Incremented on every possible invalidation, to detect reads that raced with one.
     news: u64,
     owner: Option<NodeName>,
     used: Option<Time>,
@@ -81,23 +82,23 @@ impl PartitionNews {
     }
 }
 
-/// A read on its way.
+/// A read in flight to the owner.
 pub(super) struct ReadUnderWay {
     partition: PartitionId,
     news: u64,
     asked: Time,
-    /// Whom others wait for.
+    /// Set if other readers of the key wait for this one.
     _first: Option<First>,
 }
 
-/// The first read of a key, of several.
+/// Marks the first of several concurrent reads of a key. Dropping it wakes the others.
 struct First {
     kept: Arc<NearEntries>,
     hash: u64,
 }
 
 impl First {
-    /// `None` where another one is.
+    /// Returns `None` if another read of the key is already first.
     fn of(kept: &Arc<NearEntries>, hash: u64) -> Option<Self> {
         match kept.firsts().entry(hash) {
             Entry::Occupied(_) => None,
@@ -117,7 +118,7 @@ impl Drop for First {
     }
 }
 
-/// An answer, how old it may be, and whether its owner is to be asked again.
+/// A cache hit, with a bound on its staleness and whether the caller should refetch the entry.
 pub(super) struct Hit {
     pub(super) reply: GetReply,
     pub(super) age: Duration,
@@ -137,18 +138,18 @@ impl Weighter<u64, Arc<NearEntry>> for ByBytes {
 
 type Answers = Cache<u64, Arc<NearEntry>, ByBytes, BuildHasherDefault<Prehashed>>;
 
-/// See the file.
+/// A near cache's entries and per-partition validity state.
 pub(super) struct NearEntries {
     answers: Answers,
     partitions: Box<[PartitionNews]>,
     clock: Arc<dyn Clock>,
     pub(super) max_staleness: Duration,
-    /// At which consistency the ring reads where nothing is said, as [`Consistency`] has its numbers.
+    /// The ring's default level, as a [`Consistency`] discriminant.
     usual: AtomicU8,
     misses: AtomicU64,
-    /// By the hashes of their keys.
+    /// The first in-flight read of each key, by key hash.
     firsts: Mutex<HashMap<u64, Arc<Semaphore>>>,
-    /// A partition is read of which nothing is known.
+    /// Wakes the poller when a partition without poll state is read.
     pub(super) is_wanted: Notify,
 }
 
@@ -179,13 +180,13 @@ impl NearEntries {
         usual.copied().unwrap_or(Consistency::Strong)
     }
 
-    /// What may be answered.
+    /// Returns the cached response if it is still within the staleness bound.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<Hit> {
         let hash = key_hash(key);
         let answer = self.answers.get(&hash).filter(|answer| answer.key == key)?;
         let partition = self.partitions.get(answer.partition.index())?;
-        // Read first: whoever sets it has forgotten by then what was written.
+        // Load this first: it pairs with the release store made after the written keys were invalidated.
         let until = Time::from_nanos(partition.until.load(Ordering::Acquire));
         if answer.is_over.load(Ordering::Relaxed) || answer.series != partition.series.load(Ordering::Relaxed) {
             return None;
@@ -198,13 +199,13 @@ impl NearEntries {
         let is_due = kept >= ASKED_AGAIN_AFTER + Duration::from_millis(hash & 0xfff)
             && !answer.is_asked_again.swap(true, Ordering::Relaxed);
         let reply = aged(&answer.reply, kept)?;
-        // Not in one step, which takes as long as a look into the map: of hits in the very same moment one may be left out.
+        // Not an atomic increment, which would cost as much as the lookup. Concurrent hits may be undercounted.
         partition.hits.store(partition.hits.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
         let age = kept.min(self.max_staleness.saturating_sub(until.since(now)));
         Some(Hit { reply, age, is_due })
     }
 
-    /// The first of those who miss this key at the moment, where its answer will be kept. It is closed once that has ended.
+    /// The semaphore of the key's first in-flight read, if there is one. It is closed when that read ends.
     pub(super) fn under_way(&self, key: &[u8]) -> Option<Arc<Semaphore>> {
         self.firsts().get(&key_hash(key)).cloned()
     }
@@ -213,7 +214,7 @@ impl NearEntries {
         self.firsts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A read goes to the owner.
+    /// Registers a miss that is about to be sent to the owner.
     pub(super) fn begin(self: &Arc<Self>, partition: PartitionId, key: &[u8]) -> ReadUnderWay {
         self.misses.fetch_add(1, Ordering::Relaxed);
         let asked = self.clock.now();
@@ -230,8 +231,8 @@ impl NearEntries {
         ReadUnderWay { partition, news, asked, _first: if is_known { First::of(self, key_hash(key)) } else { None } }
     }
 
-    /// The owner's answer to it came. It is kept only where no write of the partition was heard of meanwhile: it may be from before that.
-    /// Says whether it was.
+    /// Caches the owner's response and returns whether it did. The response is dropped if a write to the partition was
+    /// reported during the read, because it may predate that write.
     pub(super) fn keep(&self, reading: &ReadUnderWay, key: &Bytes, reply: &GetReply) -> bool {
         let Some(partition) = self.partitions.get(reading.partition.index()) else { return false };
         let progress = partition.progress();
@@ -240,7 +241,7 @@ impl NearEntries {
             return false;
         }
         let answer = NearEntry {
-            // Copied: it came in a message, or in a buffer of many.
+            // Copy the key, so that it does not keep a larger buffer alive.
             key: Bytes::copy_from_slice(key),
             partition: reading.partition,
             reply: GetReply { node: reply.node.clone(), found: reply.found.as_ref().map(copied) },
@@ -254,14 +255,14 @@ impl NearEntries {
         true
     }
 
-    /// Who set out to ask the owner again has nothing to be kept: the next reader is to.
+    /// Clears the refetch mark after a refetch that cached nothing, so that the next reader tries again.
     pub(super) fn is_to_be_asked_again(&self, key: &[u8]) {
         if let Some(answer) = self.answers.peek(&key_hash(key)) {
             answer.is_asked_again.store(false, Ordering::Relaxed);
         }
     }
 
-    /// A key was written here.
+    /// Invalidates a key that was written through this client.
     pub(super) fn forget(&self, partition: PartitionId, key: &[u8]) {
         let Some(partition) = self.partitions.get(partition.index()) else { return };
         let mut progress = partition.progress();
@@ -269,7 +270,7 @@ impl NearEntries {
         self.end(key_hash(key));
     }
 
-    /// Any may have been.
+    /// Invalidates all entries.
     pub(super) fn forget_all(&self) {
         for partition in &self.partitions {
             let mut progress = partition.progress();
@@ -284,8 +285,10 @@ impl NearEntries {
         }
     }
 
-    /// The owner said what was written up to a place, asked at `sent`. Without keys, any may have been; and whatever another owner says, for
-    /// writes of the one before may be lost, though the new one knows the place.
+    /// Applies the response to a poll sent at `sent`, and extends the partition's validity.
+    ///
+    /// All entries are invalidated if `keys` is `None` or the response comes from a new epoch. The previous owner's
+    /// writes may be lost even if the new owner recognises the position.
     pub(super) fn heard(&self, id: PartitionId, sent: Time, heard: News<'_>) {
         let Some(partition) = self.partitions.get(id.index()) else { return };
         let sent = if holds(Guard::NearSent) { sent } else { self.clock.now() };
@@ -310,8 +313,8 @@ impl NearEntries {
         partition.until.store((sent + self.max_staleness).as_nanos(), Ordering::Release);
     }
 
-    /// The partitions that are read, by their owners as far as is known, with the places that were heard of; or those alone that nobody was
-    /// asked about yet.
+    /// Lists the partitions being read, each with its last known owner and position. With `only_new`, lists only those
+    /// not yet polled.
     pub(super) fn in_use(&self, only_new: bool) -> Vec<(Option<NodeName>, PartitionId, Option<Version>)> {
         let now = self.clock.now();
         let ids = (0..).map(PartitionId::new);
@@ -344,10 +347,10 @@ impl NearEntries {
     }
 }
 
-/// What an owner says of a partition.
+/// An owner's response to a poll for one partition.
 pub(super) struct News<'a> {
     pub(super) owner: &'a NodeName,
-    /// Of its turn.
+    /// The owner's epoch.
     pub(super) epoch: Epoch,
     pub(super) upto: Version,
     pub(super) keys: Option<Vec<u64>>,
@@ -358,21 +361,21 @@ fn table(max_bytes: u64) -> Answers {
     let shards = (max_bytes / SHARD_MIN_BYTES).clamp(1, SHARDS_MAX);
     let estimated = usize::try_from(max_bytes / ASSUMED_ANSWER_BYTES).unwrap_or(usize::MAX).max(1);
     let mut builder = OptionsBuilder::new();
-    // Rounded down to a power of two: it would be rounded up.
+    // Round down to a power of two, because the builder would round up.
     let shards = 1 << shards.ilog2();
     builder.shards(shards).estimated_items_capacity(estimated).weight_capacity(max_bytes.max(1));
     let Ok(options) = builder.build() else { unreachable!("both capacities are set") };
     Cache::with_options(options, ByBytes, BuildHasherDefault::default(), DefaultLifecycle::default())
 }
 
-/// An answer as of now; `None` where the entry has ended since.
+/// Advances a response's age and TTL by `by`. Returns `None` if the entry has expired.
 #[inline]
 fn aged(reply: &GetReply, by: Duration) -> Option<GetReply> {
     let found = match &reply.found {
         None => None,
         Some(entry) => {
             let remaining_ttl = match entry.remaining_ttl {
-                // Its owner rounded up to milliseconds.
+                // The owner rounded the TTL up to milliseconds.
                 Some(left) => Some(left.checked_sub(by).filter(|left| *left > Duration::from_millis(1))?),
                 None => None,
             };
@@ -394,7 +397,7 @@ mod tests {
     use crate::types::ManualClock;
     use crate::types::guard::without;
 
-    /// Whether what was read from one owner is still answered once the next one says that nothing was written since.
+    /// Whether an entry read from one owner is still served after the next owner reports no writes.
     fn outlives_its_owner() -> bool {
         let (count, second) = (PartitionCount::new(1).unwrap(), Duration::from_secs(1));
         let kept = Arc::new(NearEntries::new((1 << 20, second), count, Arc::new(ManualClock::default())));

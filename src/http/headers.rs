@@ -230,8 +230,8 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
     }
 }
 
-/// Returns the body's value and content type without copying. `curl -d` labels everything as a form, so such a body
-/// counts as JSON if it parses as JSON.
+/// Returns the body's value and content type without copying. `curl -d` labels everything as a form, so a form body
+/// that is a JSON object, array or string counts as JSON.
 pub(super) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
     let given = content_type(headers)?;
     let value = body.slice_ref(without_mark(body));

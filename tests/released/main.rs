@@ -1,8 +1,7 @@
-//! What a release offered goes on working: programs written for it compile against today's library, and what it stored and
-//! sent is read.
+//! Compatibility with earlier releases: their programs still compile, and their stored data and messages still parse.
 //!
-//! A folder for each release that is still upgraded from, named by its commit. What is in it was written for that release,
-//! and nobody edits it: where it does not compile, or a line is not read, today's code broke somebody's program or ring.
+//! Each supported release has a folder, named by its commit. Never edit those files: a failure here means that the
+//! current code breaks a user's program or ring.
 
 /// The examples as they were, and a program that uses the rest of the public API.
 #[path = "7d474df"]
@@ -41,5 +40,10 @@ mod r7d474df {
     #[path = "program.rs"]
     mod program;
 }
+
+#[rustfmt::skip]
+#[allow(warnings)]
+#[path = "bffc309/paths.rs"]
+mod paths_of_bffc309;
 
 mod formats;

@@ -17,12 +17,19 @@ BENCHES_CHECKED := instructions routed_get simulation
 BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%,$(wildcard benches/*.rs)))
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
+.PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: openapi monitoring explore install clients previous faults busy sim sim-guards deny-version
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+# `##` describes a common target, and `###` any other.
+list_targets = awk -F ':.* $(1) ' '/^[a-z-]+:.* $(1) / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+COMMON := \#\#
+
+help:
+	@$(call list_targets,$(COMMON))
+
+help-all: ## list all targets
+	@$(call list_targets,$(COMMON)+)
 
 run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nodes 5'
 	@$(INSTALL) --no-cli
@@ -41,7 +48,7 @@ test-tools: clients ## install every tool the tests use, so that none is skipped
 	@scripts/databases.sh
 	@scripts/promtool.sh
 
-test-install: install ## install the crate from its package and from a git URL, and use the program
+test-install: install ### install the crate from its package and from a git URL, and use the program
 	$(CARGO) test --locked --test installation -- --nocapture
 
 verify: test checks ## everything a change must pass
@@ -54,30 +61,30 @@ fix: ## format the code and apply clippy's fixes
 	$(CARGO) clippy --fix --allow-dirty --allow-staged --all-targets
 	$(CARGO) fmt
 
-memory: install ## resident memory of release nodes under write load; MEMORY_MIB=1024 FILL_SECONDS=20
+memory: install ### resident memory of release nodes under write load; MEMORY_MIB=1024 FILL_SECONDS=20
 	$(CARGO) build --release --locked --bin nats-ring
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' MEMORY_MIB='$(or $(MEMORY_MIB),1024)' FILL_SECONDS='$(or $(FILL_SECONDS),20)' \
 		$(TEST_CARGO) test --locked --test node_memory -- --nocapture
 
-rules: ## all seeds of the ring and replication model tests, optimised; `make test` runs a tenth
+rules: ### all seeds of the ring and replication model tests, optimised; `make test` runs a tenth
 	$(CARGO) test --release --locked --lib -- ring::machine:: replica::
 
-openapi: install clients ## check responses against /openapi.json with generated requests, for several minutes
+openapi: install clients ### check responses against /openapi.json with generated requests, for several minutes
 	OPENAPI_EXAMPLES='$(or $(OPENAPI_EXAMPLES),100)' $(TEST_CARGO) test --locked --test processes openapi
 
-monitoring: ## generate the Prometheus rules and Grafana dashboard in deploy/ from docs/reference/metrics.md
+monitoring: ### generate the Prometheus rules and Grafana dashboard in deploy/ from docs/reference/metrics.md
 	NATS_RING_WRITE_MONITORING=1 $(TEST_CARGO) test --locked --test processes rules_and_board
 
-guards-table: ## generate the table in docs/internals/guards.md from src/types/guard.rs
+guards-table: ### generate the table in docs/internals/guards.md from src/types/guard.rs
 	NATS_RING_WRITE_GUARDS=1 $(TEST_CARGO) test --locked --test architecture table_of_guards
 
-explore: ## model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default
+explore: ### model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default
 	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib as_far_as_is_asked -- --nocapture
 
 bench: table ## `make table`, then all other benchmarks
 	$(CARGO) bench --benches
 
-bench-check: install ## fail if requests need more allocations, messages or instructions than recorded
+bench-check: install ### fail if requests need more allocations, messages or instructions than recorded
 	$(TEST_CARGO) test --locked --test allocations
 	$(TEST_CARGO) test --locked --test memory costs::
 	NATS_RING_BENCH_SHORT=1 $(TEST_CARGO) bench --profile test --locked $(BENCHES_CHECKED:%=--bench %)
@@ -87,7 +94,7 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 	@scripts/olric.sh
 	python3 -B benches/table/table.py $(ONLY)
 
-large: install ## start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 PROCESSES=1 IDLE=30
+large: install ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 PROCESSES=1 IDLE=30
 	NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' BUSY='$(BUSY)' PROCESSES='$(PROCESSES)' IDLE='$(IDLE)' \
 		$(CARGO) bench --locked --bench large_rings
 
@@ -95,7 +102,7 @@ faults: install ## inject faults into real processes, servers and links, and che
 	$(CARGO) build $(RELEASE) --example fenced_writer
 	MINUTES='$(MINUTES)' SEED='$(SEED)' PLANT='$(PLANT)' $(CARGO) test $(RELEASE) --test campaign -- faults
 
-busy: install ## check that no node is evicted while other processes saturate the CPUs; MINUTES=5
+busy: install ### check that no node is evicted while other processes saturate the CPUs; MINUTES=5
 	MINUTES='$(MINUTES)' $(CARGO) test $(RELEASE) --test campaign -- busy
 
 sim: ## simulate rings: SEEDS=a..b starts a campaign, no argument resumes it, SEED=n prints one timeline
@@ -105,16 +112,16 @@ else
 	SIM_SEEDS='$(SEEDS)' $(CARGO) test --release --locked --test sim campaign -- --exact --nocapture
 endif
 
-sim-guards: ## find a seed that fails without each protocol guard; GUARDS=a,b+c selects guards
+sim-guards: ### find a seed that fails without each protocol guard; GUARDS=a,b+c selects guards
 	SIM_GUARDS='$(or $(GUARDS),all)' $(CARGO) test --release --locked --test sim guards::search_asked -- --exact --nocapture
 
-install: ## install nats-server and, if possible, the nats CLI into nats/.bin
+install: ### install nats-server and, if possible, the nats CLI into nats/.bin
 	@$(INSTALL)
 
-clients: ## install the Python, Go and JavaScript clients that the tests use into target/clients
+clients: ### install the Python, Go and JavaScript clients that the tests use into target/clients
 	@scripts/client_deps.sh
 
-previous: ## build the release named in tests/previous-version, for the rolling-upgrade tests
+previous: ### build the release named in tests/previous-version, for the rolling-upgrade tests
 	@scripts/previous.sh
 
 # The steps of `make checks`. scripts/verify.sh has their order and runs some side by side.

@@ -1,8 +1,8 @@
 //! A partitioned ring on NATS: exactly one owner per partition, hooks as ownership moves, requests routed to the owner.
 //!
-//! Implement [`Service`], start it as a node with [`NodeBuilder`], and use the [`Ring`] that it answers; from a process that
-//! is no node, [`RingClient`] calls the same owners. What that takes is re-exported here; everything else is where it
-//! belongs, below.
+//! Implement [`Service`], start it as a node with [`NodeBuilder`], and send requests through the returned [`Ring`]. A
+//! process that is not a node reaches the same owners with [`RingClient`]. [`CacheNode`] starts the built-in cache. The
+//! crate root re-exports everything that these tasks need.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -15,13 +15,13 @@
 //! #[async_trait]
 //! impl Service for Echo {
 //!     async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
-//!         Ok(()) // owned from now on: load what is needed
+//!         Ok(()) // load the state of these partitions
 //!     }
 //!     async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
-//!         Ok(()) // flush, or forget
+//!         Ok(()) // flush or drop their state
 //!     }
 //!     async fn handle(&self, _: &Grant, request: Request) -> Result<Bytes, ServiceError> {
-//!         Ok(request.payload) // at the key's one owner
+//!         Ok(request.payload) // runs on the key's owner
 //!     }
 //! }
 //!
@@ -34,45 +34,46 @@
 //! # Ok(()) }
 //! ```
 //!
-//! `examples/` has one program per idea: state that moves along (`counter`), a fencing token that a database compares
-//! (`external_store`), work that runs where its partition is owned (`sharded_worker`), and more.
+//! `examples/` has one program per idea, such as state that follows its partition (`counter`), a fencing token that a
+//! database checks (`external_store`), and background work on a partition's owner (`sharded_worker`).
 //!
 //! # Layout
-//! Each layer uses only those above it; `tests/architecture.rs` keeps it so.
-//! - [`types`]: identifiers, time, key hash.
-//! - [`metrics`]: what is counted, as text for Prometheus.
-//! - [`config`]: every setting of the program, checked.
-//! - [`connect`]: where connections to NATS are made. [`Connections`] is the pair that a process shares.
-//! - [`coord`]: the coordination store (JetStream KV) behind a trait, the records kept there, and following them.
-//! - [`service`]: what a service implements, and the grant that says for how long.
-//! - [`replica`]: the copies of a partition, pure: the owner's log, its followers, and a follower's place.
-//! - [`ring`]: the rules, pure: leases, planning, the phases of each partition. [`ring::Machine`] is the whole of it.
-//! - [`rpc`]: the bus (core NATS) behind a trait; subjects, envelope, router and server.
-//! - [`client`]: [`RingClient`], which routes without joining.
-//! - [`node`]: the loop that drives the machine, and [`Ring`], the handle. [`NodeBuilder`] starts one.
-//! - [`cache`]: the ready-made service, and its client.
-//! - [`CacheNode`]: that service as a node, in one call.
-//! - [`health`]: load and alerts; [`journal`]: what happened, and why.
-//! - [`admin`]: look at a ring and steer it, without joining it.
-//! - [`http`]: the front door for `curl`.
-//! - [`cli`]: the program.
-//! - `testing` (with the feature of that name): rings in memory, on a clock that tests move.
+//! Each layer uses only earlier ones. `tests/architecture.rs` enforces this.
+//! - [`types`]: identifiers, time and the key hash.
+//! - [`health`]: load measurement and alerts.
+//! - [`metrics`]: counters and their Prometheus text format.
+//! - [`config`]: the program's settings and their validation.
+//! - [`replica`]: replication of one partition, as pure state machines for the leader and its followers.
+//! - [`connect`]: NATS connections. [`Connections`] is the pair that a process shares.
+//! - [`coord`]: the coordination store (JetStream KV) behind a trait, its records and its watches.
+//! - [`service`]: the trait that a service implements, and the grant that permits it to act.
+//! - [`journal`]: the ring's event history.
+//! - [`ring`]: leases, planning and partition ownership, as the pure state machine [`ring::Machine`].
+//! - [`rpc`]: the message bus (core NATS) behind a trait, subjects, the router and the server.
+//! - [`client`]: [`RingClient`], which routes requests without joining the ring.
+//! - [`node`]: the loop that drives the state machine, [`NodeBuilder`], and the [`Ring`] handle.
+//! - [`cache`]: the cache service and its client. [`CacheNode`] runs that service as a node.
+//! - [`sql`]: SQLite and PostgreSQL as databases behind the cache.
+//! - [`admin`]: inspects and controls a ring without joining it.
+//! - [`http`]: the HTTP API.
+//! - [`cli`]: the `nats-ring` program.
+//! - `testing` (with the feature of that name): in-memory rings on a simulated clock.
 //!
-//! # A request's way
-//! 1. It comes in by [`http`], as a plain NATS message that [`node`] reads, or from [`Ring::call`] or [`RingClient::call`].
-//! 2. The key's hash names the partition; the [`rpc::RouteTable`] its owner and epoch, as the claims in [`coord`] say.
-//! 3. [`rpc::Router`] hands it to the owner's [`rpc::server::Server`]: directly where that is this process, else over the
-//!    owner's node subject, in the envelope of [`rpc::envelope`].
-//! 4. The gate ([`service::Gate`]) says whether the owner may act; [`Service::handle`] executes; the gate is asked again.
-//! 5. The answer goes straight to whoever asked.
+//! # The path of a request
+//! 1. The request arrives over [`http`], as a plain NATS message, or from [`Ring::call`] or [`RingClient::call`].
+//! 2. The key's hash selects the partition. The [`rpc::RouteTable`], built from the claims, gives its owner and epoch.
+//! 3. [`rpc::Router`] passes the request to the owner's [`rpc::server::Server`]: directly if that is in this process,
+//!    otherwise in an [`rpc::envelope`] on the owner's subject.
+//! 4. The server checks the [`service::Gate`], calls [`Service::handle`], and checks the gate again.
+//! 5. The response goes directly to the caller.
 //!
-//! # A partition's way
-//! 1. [`ring::plan`] says who should own it, and the coordinator writes that down as the plan.
-//! 2. [`ring::Machine`], at each node, brings its claims towards the plan; [`node`] carries out what it answers: it parks
-//!    requests, calls the hooks, streams the state, and writes the claim by compare-and-set.
-//! 3. Every node and client sees the claim in its watch ([`coord::Follower`]), and routes there from then on.
+//! # The path of a partition
+//! 1. [`ring::plan`] computes which node should own the partition, and the coordinator writes that plan to the store.
+//! 2. On each node, [`ring::Machine`] moves the claims towards the plan, and [`node`] executes its actions: it parks
+//!    requests, calls the hooks, transfers the state and writes the claim by compare-and-set.
+//! 3. Every node and client sees the new claim in its watch ([`coord::Follower`]) and updates its routes.
 
-// What all fronts share is there for those that are left out, too.
+// Code that the front ends share is compiled even if a feature leaves a front end out.
 #![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
 
 pub mod admin;

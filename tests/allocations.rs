@@ -1,7 +1,7 @@
-//! What a request allocates at its owner: exact, and the same on every machine.
+//! Counts the allocations of a request at its owner. The counts are exact and the same on every machine.
 //!
-//! A program of its own, for the counting allocator is the program's. Where a number changes, the change that did it should
-//! have meant to; then the new one is written down here.
+//! This is a separate test binary because the counting allocator is global. Update an expected count only if the change
+//! in allocations was intended.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use nats_ring::types::NodeName;
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 
-/// How many allocations the future makes. It must not have to wait: then others' would be counted.
+/// Counts the allocations made by `call`. The future must be ready at once, or other tasks' allocations would be
+/// counted.
 fn allocations<T>(call: impl Future<Output = T>) -> (u64, T) {
     let mut outcome = None;
     let counted = measure(|| outcome = call.now_or_never());
@@ -33,7 +34,7 @@ async fn what_a_local_get_and_set_allocate() {
     ring.settled().await;
     let cache = CacheClient::new(Arc::new(node), LIMITS);
     let (key, value) = (Bytes::from_static(b"user:1"), Bytes::from_static(b"\"Alice\""));
-    // The first of each makes room that stays.
+    // Warm up: the first calls allocate capacity that later calls reuse.
     for _ in 0..3 {
         cache.set(key.clone(), value.clone(), None).await.unwrap();
         cache.get(key.clone()).await.unwrap();

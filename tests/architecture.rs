@@ -1,7 +1,7 @@
-//! The layers of the crate, kept by a test: which room may use which, what the pure core may not name, where NATS may
-//! be named, and the house rules every file follows.
+//! Enforces the crate's layering: which modules may depend on which, what the pure core may not use, where NATS may be
+//! used, and the conventions that every file follows.
 //!
-//! A room is a directory or file directly below `src`. The table below is the whole truth about who may use whom.
+//! A "room" is a top-level module: a directory or file directly below `src`. `MAY_USE` lists every allowed dependency.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 #[path = "common/source.rs"]
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use nats_ring::types::guard::Guard;
 use source::{Source, blank_comments_and_literals};
 
-/// Per room, what it may use of the crate besides itself: a room, or a path within one.
+/// The allowed dependencies of each top-level module: other top-level modules, or paths within them.
 const MAY_USE: &[(&str, &[&str])] = &[
     ("types", &[]),
     ("pem", &[]),
@@ -65,13 +65,13 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),
 ];
 
-/// What of an allowed room stays out of reach: the pure core sees records and revisions, never a store.
+/// Forbidden paths within an allowed module. The pure core may use records and revisions, but never a store.
 const EXCEPT: &[(&str, &[&str])] = &[("ring", &["coord::nats", "coord::mem", "coord::Store", "coord::*"])];
 
-/// The pure core: what the simulations run as it is.
+/// The pure core, which the simulations run unmodified.
 const PURE: &[&str] = &["ring", "replica"];
 
-/// Words that the pure core does not contain: no runtime, clock, randomness or network.
+/// Identifiers forbidden in the pure core: it has no runtime, clock, randomness or I/O.
 const NOT_IN_PURE: &[&str] = &[
     "tokio",
     "async",
@@ -87,7 +87,7 @@ const NOT_IN_PURE: &[&str] = &[
     "fs",
 ];
 
-/// Where `async_nats` may be named: the two adapters, and where the connection is made.
+/// The only paths that may use `async_nats`: the two adapters and the connection setup.
 const NAMES_NATS: &[&str] = &["src/coord/nats", "src/rpc/nats", "src/connect"];
 
 const MAX_LINES: usize = 500;
@@ -133,7 +133,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// All Rust files below `folder`, as paths from the project's root.
+/// All Rust files below `folder`, relative to the project root.
 fn rust_files(folder: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut open = vec![root().join(folder)];
@@ -172,7 +172,7 @@ fn covers(entries: &[&str], segments: &[String]) -> bool {
     })
 }
 
-/// What is wrong with one file's use of the crate, one line each.
+/// Returns one message for each forbidden dependency in the file.
 fn layer_violations(file: &Path, text: &str) -> Vec<String> {
     let modules = module_path(file);
     let Some(room) = modules.first() else { return Vec::new() };
@@ -210,7 +210,7 @@ fn word_violations(file: &Path, text: &str) -> Vec<String> {
     wrong
 }
 
-/// Files of the library and the program, those of `#[cfg(test)]` modules left out: tests may reach across.
+/// The source files of the library and binary. `#[cfg(test)]` modules are excluded because tests may cross layers.
 fn product_files() -> Vec<(PathBuf, String)> {
     let files: Vec<_> =
         rust_files("src").into_iter().map(|f| (f.clone(), fs::read_to_string(root().join(f)).unwrap())).collect();
@@ -270,7 +270,8 @@ fn every_file_says_what_it_is_for_and_stays_short() {
     assert_none(&wrong);
 }
 
-/// What takes too long for every change is a program (`make faults`), or goes as far as it is asked to (`make explore`).
+/// A test too slow to run on every change must be a separate program (`make faults`) or have a configurable depth
+/// (`make explore`).
 #[test]
 fn no_test_is_ignored() {
     let files = ["src", "tests", "benches", "examples"].into_iter().flat_map(rust_files);
@@ -376,8 +377,8 @@ fn what_is_only_said_in_comments_literals_and_tests_is_not_taken_for_code() {
     assert_eq!(blank_comments_and_literals("a \"b\n\" c").lines().count(), 2);
 }
 
-/// Rules of the protocol are switched off by the crate's own tests alone: no other feature turns the switches on, and no
-/// normal dependency does.
+/// Only the crate's own tests may disable protocol guards: no other feature and no normal dependency enables
+/// `guard-switches`.
 #[test]
 fn no_build_that_people_run_can_switch_a_guard_off() {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();

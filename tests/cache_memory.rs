@@ -1,6 +1,7 @@
-//! The process stays within 1.2 times the cache's memory bound, whatever the values' sizes and however long it runs.
+//! Checks that resident memory stays within 1.2 times the cache's memory limit, for any value size and under sustained
+//! turnover.
 //!
-//! A test binary of its own, with one test, so that nobody else's memory is measured.
+//! This is a separate binary with a single test, so that no other test's memory is measured.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)]
 
@@ -16,15 +17,16 @@ use nats_ring::types::{BootClock, Clock, Epoch, FencingToken, Generation, Incarn
 use tikv_jemallocator::Jemalloc;
 use uuid::Uuid;
 
-// As in the program. Measured (peak of all phases, times the bound): 1.16; with
-// jemalloc's own settings 1.86, glibc 1.75, mimalloc 2.1. Without the compacted log, 1.6 to 2.1 with any of them.
+// The same allocator as the binary. Measured peak over all phases, as a multiple of the limit: 1.16 as configured, 1.86
+// with jemalloc's defaults, 1.75 with glibc and 2.1 with mimalloc. Without the compacted log, all of them reach 1.6 to
+// 2.1.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 const BOUND_BYTES: u64 = 128 * 1024 * 1024;
 const PARTITIONS: u16 = 22;
 const THREADS: u64 = 4;
-/// Each phase writes this many times the bound.
+/// Each phase writes this multiple of the memory limit.
 const TURNOVERS: u64 = 2;
 
 fn resident_bytes() -> u64 {
@@ -54,8 +56,8 @@ fn request(operation: &str, key: &str, payload: String) -> Request {
     }
 }
 
-/// Stores an entry and reads it, so that the eviction policy keeps it in place of older ones: without reads it would keep
-/// the first entries for ever, and nothing would turn over.
+/// Stores an entry and reads it, so that the eviction policy prefers it to older entries. Without reads, the policy
+/// would retain the first entries indefinitely and there would be no turnover.
 fn set_and_get(cache: &CacheService, grants: &[Grant], number: u64, value_len: usize, ttl: bool) {
     let key = format!("key:{number}");
     let ttl = if ttl { ",\"ttl\":3600" } else { "" };
@@ -66,8 +68,8 @@ fn set_and_get(cache: &CacheService, grants: &[Grant], number: u64, value_len: u
     block_on(cache.handle(grant, request("get", &key, String::new()))).unwrap();
 }
 
-/// Writes several times the bound, from several threads, in values whose length is chosen by the entry's number; returns
-/// the most memory that was resident meanwhile.
+/// Writes several times the memory limit from several threads, and returns the peak resident memory. `length` maps an
+/// entry's number to its value size.
 fn fill(cache: &CacheService, grants: &[Grant], from: u64, length: fn(u64) -> usize, ttl: bool) -> u64 {
     let peak = AtomicU64::new(0);
     std::thread::scope(|scope| {
@@ -79,11 +81,11 @@ fn fill(cache: &CacheService, grants: &[Grant], from: u64, length: fn(u64) -> us
                 while written < BOUND_BYTES * TURNOVERS / THREADS {
                     let length = length(number);
                     set_and_get(cache, grants, number, length, ttl);
-                    // At least this much of the bound is taken by it.
+                    // A lower bound on the entry's accounted size.
                     written += length as u64 + 192;
                     number += THREADS;
                     if number % 256 == thread {
-                        // As the timer of a node does.
+                        // Stands in for the node's periodic sweep.
                         cache.sweep(BootClock.now(), 1000);
                         peak.fetch_max(resident_bytes(), Ordering::Relaxed);
                     }

@@ -1,4 +1,5 @@
-//! Nobody is evicted for being busy: a ring under light traffic while other processes take all of the machine.
+//! Checks that CPU starvation causes no evictions: runs a ring under light traffic while other processes saturate every
+//! core.
 
 use std::collections::HashMap;
 use std::process::{Child, Command, Stdio};
@@ -19,15 +20,15 @@ use crate::plant::Recorded;
 use crate::round::PARTITIONS;
 
 const NODES: usize = 3;
-/// Processes that do nothing but turn, for each core.
+/// Number of busy-loop processes per core.
 const BURNERS_EACH: usize = 2;
-/// A burner ends by itself after so long, whatever becomes of whoever started it.
+/// A burner exits after this long, even if its parent dies without killing it.
 const BURN_LIMIT: Duration = Duration::from_secs(1200);
-/// The argument that makes this program a burner.
+/// The argument that runs this program as a burner.
 pub const BURN: &str = "burn";
 const READY_LIMIT: Duration = Duration::from_secs(60);
 
-/// A process that turns until it is killed.
+/// A child process that spins on the CPU. Killed on drop.
 struct Burner(Child);
 
 impl Burner {
@@ -44,7 +45,7 @@ impl Drop for Burner {
     }
 }
 
-/// What a burner does.
+/// Entry point of a burner process.
 pub fn burn() -> Vec<String> {
     let (began, mut turns) = (Instant::now(), 0_u64);
     while began.elapsed() < BURN_LIMIT {
@@ -67,7 +68,7 @@ async fn ready(nodes: &[NodeProcess]) {
     }
 }
 
-/// The longest time between two renewals of a lease, as the server stamped them.
+/// The longest interval between two renewals of a lease, by server timestamps.
 fn longest_silence(changes: &[Change]) -> Duration {
     let mut last: HashMap<&str, Moment> = HashMap::new();
     let renewals = changes.iter().filter_map(|Change { at, what }| match what {
@@ -78,7 +79,7 @@ fn longest_silence(changes: &[Change]) -> Duration {
     Duration::from_nanos(silences.max().unwrap_or(0))
 }
 
-/// For as long as `MINUTES` says; what must not be.
+/// Runs the test for `MINUTES` minutes and returns the violations.
 pub fn busy() -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(under_load())
@@ -120,7 +121,7 @@ async fn under_load() -> Vec<String> {
     );
     let recorded = Recorded { operations: history.operations(), cache: changes, ..Recorded::default() };
     let mut wrong = recorded.judged(PARTITIONS);
-    // Renewed every half second: a watch that saw nothing would have seen no eviction either.
+    // Leases are renewed every half second. Too few renewals mean that the watch could also have missed an eviction.
     if (renewals as u64) <= NODES as u64 * length.as_secs() {
         wrong.push(format!("only {renewals} renewals were seen in {length:?}"));
     }

@@ -1,7 +1,7 @@
-//! Clients that set and get registers over HTTP and plain NATS, and append to the external sink, each at its own pace, and
-//! write down what they asked and were told.
+//! Clients that set and get registers over HTTP and plain NATS, and append to the external sink. Each runs at its own
+//! pace and records its requests and responses.
 //!
-//! Whoever was not served over HTTP goes on to the next node, as behind a balancer.
+//! After a failed request, an HTTP client moves to the next node, as it would behind a load balancer.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
@@ -20,8 +20,9 @@ use crate::common::http::Http;
 use crate::history::{Action, Clock, History, Operation, Outcome, Version};
 use crate::observer::connect;
 
-/// What a register is written and read at, by its number: what is acknowledged survives as long as one member of the set does.
-/// A quarter is at *strong*, which refuses while a copy is missing: after each crash, for about a lease and a half.
+/// The consistency level for a key. At both levels, an acknowledged write survives while one in-sync replica does. A
+/// quarter of the keys use `strong`, which rejects requests while a replica is missing: for about 1.5 leases after each
+/// crash.
 fn level_of(key: usize) -> &'static str {
     if key % 4 == 3 { "strong" } else { "quorum" }
 }
@@ -30,9 +31,9 @@ pub const CACHE_RING: &str = "cache-platform";
 pub const WRITERS_RING: &str = "fenced-writer";
 /// Keys per partition.
 const KEYS_EACH: usize = 2;
-/// Half of all operations are on so many keys, so that clients meet.
+/// Half of all operations go to this many keys, to create contention.
 const HOT_KEYS: usize = 16;
-/// How many clients of which kind.
+/// The number of clients of each kind.
 #[derive(Debug, Clone, Copy)]
 struct Crew {
     over_http: usize,
@@ -42,25 +43,25 @@ struct Crew {
 
 const CREW: Crew = Crew { over_http: 10, over_nats: 6, appending: 4 };
 const LIGHT_CREW: Crew = Crew { over_http: 2, over_nats: 1, appending: 0 };
-/// 20 clients that each begin an operation every 60 ms at most: 333 a second.
+/// Minimum interval between a client's operations. With 20 clients, this allows 333 operations per second.
 const PACE: Duration = Duration::from_millis(60);
-/// What a client waits that was not served.
+/// Back-off after a failed request.
 const PAUSE: Duration = Duration::from_millis(500);
 const HTTP_LIMIT: Duration = Duration::from_secs(4);
 const NATS_LIMIT: Duration = Duration::from_secs(3);
-/// What a plain client says that it waits.
+/// The timeout that a plain NATS client declares in its request header.
 const NATS_LIMIT_SAID_MS: &str = "2500";
 
-/// Where the nodes' HTTP is, by name.
+/// The name and HTTP base URL of each node.
 pub type Doors = Arc<RwLock<Vec<(String, String)>>>;
 
-/// The clients, at work.
+/// Handle to the running clients.
 pub struct Clients {
     stop: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
-/// What a client needs.
+/// The state of one client task.
 #[derive(Clone)]
 struct Client {
     number: u64,
@@ -70,7 +71,7 @@ struct Client {
     stop: Arc<AtomicBool>,
 }
 
-/// Names of all keys; a key's partition is its number modulo the count.
+/// All key names, ordered so that a key's partition is its index modulo the partition count.
 pub fn keys() -> Vec<String> {
     let count = PartitionCount::DEFAULT;
     let partitions = usize::from(count.get());
@@ -87,12 +88,12 @@ pub fn keys() -> Vec<String> {
 }
 
 impl Clients {
-    /// Starts them; `nats` are the addresses for each of the plain clients' connections.
+    /// Starts the full set of clients. `nats` holds the server URLs for each plain NATS connection.
     pub async fn start(seed: u64, nats: &[String], doors: &Doors, clock: Clock, history: &History) -> Self {
         Self::of(CREW, seed, nats, doors, (clock, history)).await
     }
 
-    /// A few of them, none of which appends.
+    /// Starts a few clients, none of which appends.
     pub async fn start_light(nats: &[String], doors: &Doors, clock: Clock, history: &History) -> Self {
         Self::of(LIGHT_CREW, 0, nats, doors, (clock, history)).await
     }
@@ -122,7 +123,7 @@ impl Clients {
         Self { stop, tasks }
     }
 
-    /// Lets what is under way come to its end.
+    /// Stops the clients and waits for their in-flight requests.
     pub async fn stop(mut self) {
         self.stop.store(true, Ordering::SeqCst);
         while let Some(ended) = self.tasks.join_next().await {
@@ -131,7 +132,7 @@ impl Clients {
     }
 }
 
-/// What came back: outcome, who answered, version.
+/// A parsed response: outcome, responding node and version.
 type Told = (Outcome, Option<String>, Option<Version>);
 
 impl Client {
@@ -193,7 +194,7 @@ impl Client {
     }
 }
 
-/// Reads every key once through this node, as part of the history; how many reads had no answer.
+/// Reads every key once through this node and records the reads in the history. Returns the number that failed.
 pub async fn read_all(name: &str, base: &str, clock: Clock, history: &History) -> usize {
     let http = Http::with_limit(HTTP_LIMIT);
     let mut unanswered = 0;
@@ -219,7 +220,7 @@ async fn over_http(http: &Http, base: &str, (key, level): (&str, &str), action: 
             Ok(body) => told(action, &body),
             Err(_) => (Outcome::Absurd(format!("{} {}", answer.status, answer.text())), None, None),
         },
-        // There was no connection to send it on.
+        // The connection failed, so the request was never sent.
         Err(error) if error.contains("Error(Connect") => (Outcome::Fail("no connection".to_owned()), None, None),
         Err(error) => (Outcome::Unknown(error), None, None),
     }
@@ -247,12 +248,13 @@ async fn over_nats(client: &async_nats::Client, (key, level): (&str, &str), acti
     }
 }
 
-/// What an answer's JSON says; the same over HTTP and NATS.
+/// Parses a JSON response, which has the same format over HTTP and NATS.
 fn told(action: Action, body: &Json) -> Told {
     if let Some(code) = body["error"]["code"].as_str() {
         let said = format!("{code}: {}", body["error"]["message"].as_str().unwrap_or(""));
         let outcome = match code {
-            // Of the example: the sink refused, or the grant was over before it asked the sink.
+            // `fenced` and `not_owner` come from the example writer: the sink rejected the write, or the grant ended
+            // before the write was sent.
             "unavailable" | "overloaded" | "not_enough_replicas" | "fenced" | "not_owner" => Outcome::Fail(said),
             "unknown" | "sink_failed" => Outcome::Unknown(said),
             _ => Outcome::Absurd(said),

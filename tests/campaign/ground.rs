@@ -1,7 +1,7 @@
-//! Everything that runs in a round, and what is done to it: servers, nodes of both rings, the proxies on each link.
+//! The environment of a round: the NATS servers, the nodes of both rings, and a proxy on each link.
 //!
-//! In: faults and planned changes. Out: what runs, what ended by itself and should not have, and when which node had
-//! a reason to lose its lease.
+//! Applies faults and planned changes. Tracks the running processes, unexpected exits, and the intervals in which a
+//! fault could explain a node's eviction.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,14 +18,14 @@ use crate::history::{Clock, Moment, nanos};
 use crate::schedule::{CLIENT_LINKS, Direction, Fault, Kind, LEASE, Planned, Topology, first_nodes};
 use crate::servers::Servers;
 
-/// What the ring of the cache may take until it is whole, once everything is healed: two elections of JetStream and some more.
+/// Time allowed for the cache ring to recover after all faults are healed: two JetStream elections plus a margin.
 const WHOLE_LIMIT: Duration = Duration::from_secs(40);
-/// What a node may take to leave: the program's own limit is 60 s.
+/// Time allowed for a node to drain. The node's own limit is 60 s.
 const LEAVE_LIMIT: Duration = Duration::from_secs(75);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A slow link is so much slower in each direction.
+/// Latency added in each direction on a slow link.
 const SLOWER: Duration = Duration::from_millis(60);
-/// Exit codes of a node that was asked to leave: it has, or it met its limit.
+/// Expected exit codes of a draining node: the drain completed, or it timed out.
 const LEFT: [i32; 2] = [0, 8];
 
 /// A node with a proxy to each server.
@@ -34,21 +34,22 @@ struct Member {
     links: Vec<Proxy>,
 }
 
-/// A time in which a node might lose its lease, and which.
+/// An interval in which a fault may cause the given nodes to lose their leases.
 struct Reason {
     nodes: Vec<String>,
-    /// Of a fault between servers: any node may be cut off from the stream's leader, with no connection lost.
+    /// Set for faults between servers, which can isolate any node from the stream leader without breaking its
+    /// connection.
     any: bool,
     from: Moment,
     to: Moment,
 }
 
-/// Servers, nodes, links.
+/// The servers, nodes and links of a round.
 pub struct Ground {
     pub servers: Servers,
     members: BTreeMap<String, Member>,
     leaving: Vec<NodeProcess>,
-    /// Who was ever asked to leave: such names do not come back.
+    /// Every node that was ever drained. These names are not reused.
     asked_to_leave: Vec<String>,
     clients: Vec<Vec<Proxy>>,
     pub doors: Doors,
@@ -64,7 +65,7 @@ fn is_writer(name: &str) -> bool {
 }
 
 impl Ground {
-    /// Starts servers and the first nodes of both rings, and waits until both are whole.
+    /// Starts the servers and the initial nodes of both rings, and waits until the cache ring is healthy.
     pub async fn start(topology: Topology, sink: &str, logs: &Path, clock: Clock) -> Self {
         std::fs::create_dir_all(logs).unwrap();
         let mut servers = Servers::start(topology, logs).await;
@@ -95,17 +96,17 @@ impl Ground {
         ground
     }
 
-    /// Addresses for each of the plain clients' connections.
+    /// The server URLs for each plain NATS client connection.
     pub fn client_urls(&self) -> Vec<String> {
         self.clients.iter().map(|links| urls(links)).collect()
     }
 
-    /// Names of all nodes that shall run.
+    /// The names of all nodes that should be running.
     pub fn names(&self) -> String {
         self.members.keys().cloned().collect::<Vec<_>>().join(" ")
     }
 
-    /// A node under this name, on links of its own.
+    /// Starts a node with this name, behind its own proxies.
     async fn join(&mut self, name: &str) {
         let links = self.servers.proxies().await;
         let lease = format!("{}ms", LEASE.as_millis());
@@ -123,7 +124,8 @@ impl Ground {
         self.members.insert(name.to_owned(), Member { process, links });
     }
 
-    /// Tells clients where HTTP is by now. A node that does not listen yet is found the next time.
+    /// Publishes the nodes' current HTTP addresses to the clients. A node that is not listening yet is added by a later
+    /// call.
     pub fn open_doors(&self) {
         let nodes = self.members.iter().filter(|(name, _)| !is_writer(name));
         let doors: Vec<_> = nodes
@@ -134,12 +136,13 @@ impl Ground {
         }
     }
 
-    /// Does it.
+    /// Injects the fault, and records the interval in which it may cause evictions.
     pub async fn inject(&mut self, fault: &Fault, lasts: Duration) {
         let now = self.clock.now();
         let any = matches!(fault.kind, Kind::RoutesCut | Kind::RoutesStalled);
         let kills = matches!(fault.kind, Kind::KillNode | Kind::KillNodeForGood | Kind::KillTwoNodes);
-        // Who was killed is evicted as soon as JetStream answers; who was not may renew its lease by then.
+        // A killed node is evicted only once JetStream responds, which can take a while. A surviving node can renew its
+        // lease by then.
         let later = if kills { WHOLE_LIMIT } else { LEASE * 2 };
         let to = now + nanos(lasts + later);
         self.reasons.push(Reason { nodes: fault.nodes.clone(), any, from: now, to });
@@ -178,7 +181,7 @@ impl Ground {
         self.clients[0].iter().for_each(|proxy| proxy.set_each(to_server, to_client));
     }
 
-    /// Ends the fault: what was killed comes back, what was broken is whole.
+    /// Ends the fault: restarts or resumes processes and restores links.
     pub async fn heal(&mut self, fault: &Fault) {
         match fault.kind {
             Kind::KillNode | Kind::KillTwoNodes => {
@@ -200,7 +203,7 @@ impl Ground {
         }
     }
 
-    /// Begins a join or a drain; waits for neither.
+    /// Starts a join or a drain without waiting for it to finish.
     pub async fn begin(&mut self, planned: &Planned) {
         match planned {
             Planned::Join(name) => self.join(name).await,
@@ -209,13 +212,13 @@ impl Ground {
                 member.process.sigterm();
                 self.asked_to_leave.push(name.clone());
                 self.leaving.push(member.process);
-                // Its links stay until the round ends.
+                // Keep the node's proxies alive until the round ends.
                 self.clients.push(member.links);
             }
         }
     }
 
-    /// Notes processes that ended by themselves, and starts them again.
+    /// Records each unexpected process exit as a violation, and restarts the process.
     pub async fn look_after(&mut self) {
         let exit = |member: &Member| member.process.exit_status();
         let ended: Vec<_> = self.members.iter().filter_map(|(name, m)| Some((name.clone(), exit(m)?))).collect();
@@ -225,8 +228,8 @@ impl Ground {
         }
     }
 
-    /// Waits until every node is ready and serves with the others all partitions; how long that took. It is wrong if it takes
-    /// too long.
+    /// Waits until every cache node is ready and all partitions are served, and returns the time taken. A timeout is
+    /// recorded as a violation.
     pub async fn whole(&mut self) -> Duration {
         let began = Instant::now();
         let mut last = String::new();
@@ -242,7 +245,7 @@ impl Ground {
         began.elapsed()
     }
 
-    /// Who is not ready, and why; or which partitions are not served, as some node sees it.
+    /// Describes the first problem found: a node that is not ready, or that reports unserved partitions.
     async fn missing(&self) -> Option<String> {
         let http = Http::with_limit(Duration::from_secs(2));
         let doors = self.doors.read().unwrap().clone();
@@ -262,7 +265,7 @@ impl Ground {
         None
     }
 
-    /// Waits until all that were asked to leave have left.
+    /// Waits for all draining nodes to exit, and checks their exit codes.
     pub async fn left(&mut self) {
         let began = Instant::now();
         for process in std::mem::take(&mut self.leaving) {
@@ -276,7 +279,7 @@ impl Ground {
         }
     }
 
-    /// Evictions of nodes to which nothing was done.
+    /// The evictions that no injected fault explains.
     pub fn unexplained<'a>(&self, evictions: &'a [Eviction]) -> Vec<&'a Eviction> {
         let explains = |reason: &Reason, eviction: &Eviction| {
             (reason.any || reason.nodes.contains(&eviction.node)) && (reason.from..=reason.to).contains(&eviction.at)
@@ -285,7 +288,8 @@ impl Ground {
         evictions.iter().filter(|eviction| !explained(eviction) && !self.had_left(eviction)).collect()
     }
 
-    /// Whether its process had ended as asked by then: its last word can be lost, as with a leader that is killed in that moment.
+    /// Whether the node had already drained and exited before the eviction. Its final lease update can be lost, for
+    /// example if the stream leader is killed at that moment.
     fn had_left(&self, eviction: &Eviction) -> bool {
         let last_line =
             std::fs::metadata(self.logs.join(format!("{}.log", eviction.node))).and_then(|log| log.modified());

@@ -1,20 +1,20 @@
-//! What clients did and were told: one record for each operation, with when it was asked and when it was answered.
+//! The client history: one record per operation, with its request and response times.
 //!
-//! Moments are nanoseconds of this machine's wall clock, read once at the start and counted on from there by the monotonic
-//! one: NATS stamps the ring's records by the same wall clock, and both must be comparable.
+//! Timestamps are wall-clock nanoseconds, read once at the start and then advanced by the monotonic clock. They must be
+//! comparable with the timestamps that NATS, on the same machine, puts on the ring's records.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
-/// Values are unique: whoever reads one knows which write it was.
+/// A written value. Values are unique, so a read identifies the write that it observed.
 pub type Value = u64;
 
 /// Nanoseconds since 1970.
 pub type Moment = u64;
 
-/// A version of the cache: epoch, number.
+/// An entry version: epoch and sequence number.
 pub type Version = (u64, u64);
 
 /// The campaign's clock.
@@ -39,46 +39,46 @@ pub fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap()
 }
 
-/// What was asked.
+/// The operation requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Action {
     Set(Value),
     Get,
-    /// To the external sink.
+    /// A write to the external sink.
     Append(Value),
 }
 
-/// What came of it.
+/// The result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub enum Outcome {
-    /// Done, or for a read: what there was, if anything.
+    /// Succeeded. For a read, `found` is the value, if any.
     Ok { found: Option<Value> },
-    /// Surely not executed.
+    /// Definitely not executed.
     Fail(String),
-    /// Perhaps executed, perhaps later, perhaps never.
+    /// Indeterminate: may have been executed, may be executed later, or never.
     Unknown(String),
-    /// An answer that nobody should get.
+    /// A response that a client should never receive.
     Absurd(String),
 }
 
 /// One operation.
 #[derive(Debug, Clone, Serialize)]
 pub struct Operation {
-    /// Number of the key; its partition is this modulo the count of partitions.
+    /// Index of the key. Its partition is this index modulo the partition count.
     pub key: usize,
     pub action: Action,
     pub asked: Moment,
     pub answered: Moment,
     pub outcome: Outcome,
-    /// Whom the client asked.
+    /// The node that the client contacted, or "nats" for a plain NATS request.
     pub through: String,
-    /// Who answered, as it says.
+    /// The responding node, as named in the response.
     pub by: Option<String>,
-    /// Of the write, or of the entry that was read.
+    /// Version of the write, or of the entry that was read.
     pub version: Option<Version>,
 }
 
-/// How many of each.
+/// Operation counts by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     pub ok: usize,
@@ -119,7 +119,7 @@ impl History {
         self.0.lock().unwrap().1
     }
 
-    /// Everything so far, in the order in which it was asked.
+    /// All operations so far, sorted by request time.
     pub fn operations(&self) -> Vec<Operation> {
         let mut operations = self.0.lock().unwrap().0.clone();
         operations.sort_by_key(|operation| operation.asked);

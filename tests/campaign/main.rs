@@ -1,13 +1,14 @@
-//! The campaign of real faults: processes, servers and links broken by a schedule from a seed, while clients keep a
-//! history that is judged afterwards.
+//! The fault campaign: breaks real processes, servers and links on a seeded schedule while clients record a history,
+//! then checks that history.
 //!
-//! A program: `make faults MINUTES=10 SEED=7` runs [`faults`], `make busy MINUTES=5` runs [`busy`]. `tests/memory` tests the
-//! judge and the schedule.
+//! This is a program: `make faults MINUTES=10 SEED=7` runs [`faults`], and `make busy MINUTES=5` runs [`busy`].
+//! `tests/memory` tests the checker and the schedule.
 //!
-//! - `schedule`: what is done, and when, from a seed. `ground`, `servers`: where it is done.
-//! - `clients`, `history`: what clients ask and are told. `observer`: the rings' records, past all nodes.
-//! - `checker`: the judge, which knows none of them. `plant`: what it must find. `report`: figures, and what is kept of a
-//!   failed run.
+//! - `schedule` generates the faults from a seed. `ground` and `servers` apply them.
+//! - `clients` and `history` send requests and record responses. `observer` reads the rings' records, bypassing the
+//!   nodes.
+//! - `checker` finds violations, and `plant` injects violations that it must detect.
+//! - `report` prints statistics and saves the evidence of a failed run.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, clippy::print_stderr)]
 
 #[path = "../common/mod.rs"]
@@ -33,18 +34,18 @@ use plant::Plant;
 use report::{Kept, Summary};
 use schedule::Topology;
 
-/// A round is so long at most; then everything starts anew, on the other topology.
+/// Maximum length of a round. The next round starts from scratch on the other topology.
 const ROUND_MAX: Duration = Duration::from_secs(150);
-/// What has to be answered.
+/// Minimum fraction of operations that must succeed.
 const SHARE_OK: f64 = 0.9;
 
-/// What the environment says, if it says anything.
+/// Parses an environment variable. Returns `None` if it is unset or empty.
 fn given<T: FromStr>(variable: &str) -> Option<T> {
     let text = std::env::var(variable).ok().filter(|text| !text.is_empty())?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} cannot be {text:?}")))
 }
 
-/// `MINUTES` of the environment.
+/// The run length, from the `MINUTES` environment variable.
 fn minutes(default: f64) -> Duration {
     Duration::from_secs_f64(60.0 * given("MINUTES").unwrap_or(default))
 }
@@ -60,7 +61,7 @@ fn main() -> ExitCode {
     if wrong.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Rounds by turns on one server and on three; what must not be.
+/// Runs rounds alternately on one server and on three, and returns the violations.
 fn faults() -> Vec<String> {
     let (length, plant) = (minutes(3.0), given::<Plant>("PLANT"));
     let seed = given("SEED").unwrap_or_else(rand::random::<u32>);
@@ -71,7 +72,7 @@ fn faults() -> Vec<String> {
     for number in 0..rounds as u64 {
         let topology = if number.is_multiple_of(2) { Topology::Single } else { Topology::Cluster };
         let seed = u64::from(seed) << 16 | number;
-        // A runtime of its own, so that nothing of a round outlives it.
+        // Each round has its own runtime, so that no task outlives the round.
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let (length, kept) = (length.div_f64(rounds), kept.round(number, topology));
         summary.add(runtime.block_on(round::Round { seed, topology, length, kept, plant }.run()));

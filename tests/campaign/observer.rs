@@ -1,4 +1,5 @@
-//! Follows the records of a ring past all its nodes and past all proxies, and keeps every change with the server's time.
+//! Watches a ring's bucket directly, bypassing nodes and proxies, and records every claim and lease change with its
+//! server timestamp.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -14,13 +15,13 @@ use crate::common::eventually::eventually;
 use crate::history::Moment;
 use crate::round::PARTITIONS;
 
-/// Leases are renewed more often: a watch that is silent for so long is opened again.
+/// A watch that is silent for this long is reopened. Leases are renewed more often than this.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(200);
-/// How long a ring may take until it has claimed everything.
+/// Time allowed for a ring to claim all its partitions.
 const CLAIMED_LIMIT: Duration = Duration::from_secs(40);
 
-/// A follower of one ring's bucket.
+/// A watcher of one ring's bucket.
 pub struct Observer {
     seen: Arc<Mutex<Seen>>,
     following: JoinHandle<()>,
@@ -33,11 +34,11 @@ struct Seen {
 }
 
 impl Observer {
-    /// Follows this ring's bucket, which must be there; returns once it has seen a claim of each partition, and its
+    /// Starts watching the ring's bucket, which must exist. Returns once it has seen each partition's claim and its
     /// owner's lease.
     ///
-    /// Nothing may be broken before: an owner that was evicted before it was seen would have lost what it held, and the records
-    /// would not say so.
+    /// Inject no fault before this returns. An owner evicted before it was observed would lose its entries without the
+    /// records showing it.
     pub async fn start(urls: &str, ring: &str) -> Self {
         let jetstream = async_nats::jetstream::new(connect(urls).await);
         let (seen, bucket) = (Arc::<Mutex<Seen>>::default(), format!("ring-{ring}"));
@@ -53,7 +54,7 @@ impl Observer {
         observer
     }
 
-    /// How many partitions were seen to be claimed, with their owners' leases.
+    /// The number of partitions for which both a claim and its owner's lease have been seen.
     fn claimed(&self) -> usize {
         let (changes, mut live, mut claimed) = (self.changes(), HashSet::new(), HashSet::new());
         for change in &changes {
@@ -71,7 +72,7 @@ impl Observer {
         claimed.len()
     }
 
-    /// All changes so far, in the order of their revisions.
+    /// All changes so far, in revision order.
     pub fn changes(&self) -> Vec<Change> {
         self.seen.lock().unwrap().changes.clone()
     }
@@ -83,7 +84,7 @@ impl Drop for Observer {
     }
 }
 
-/// A client of the tests' own that notices a dead connection soon and never gives up.
+/// Connects a test client that detects a dead connection quickly and reconnects indefinitely.
 pub async fn connect(urls: &str) -> async_nats::Client {
     let servers: Vec<_> = urls.split(',').map(|url| url.parse::<async_nats::ServerAddr>().unwrap()).collect();
     async_nats::ConnectOptions::new()
@@ -107,10 +108,10 @@ async fn follow(jetstream: async_nats::jetstream::Context, bucket: String, seen:
     }
 }
 
-/// Reads one watch, the state first, for as long as it says something.
+/// Reads one watch, starting with the current state, until it goes silent.
 async fn read(store: &Store, seen: &Mutex<Seen>) {
     let Ok(Ok(mut watch)) = tokio::time::timeout(SILENCE_MAX, store.watch_with_history(">")).await else { return };
-    // After an error a watch may go on: its silence tells.
+    // A watch can continue after an error, so only silence counts as failure.
     while let Ok(Some(item)) = tokio::time::timeout(SILENCE_MAX, watch.next()).await {
         if let Ok(entry) = item {
             seen.lock().unwrap().add(&entry);

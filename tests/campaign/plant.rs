@@ -1,6 +1,6 @@
-//! What the judge must find, put into what a real run recorded: so it is known of each run that its judge was not blind.
+//! Injects known violations into the recording of a real run, so that each run proves that the checker can detect them.
 //!
-//! In: what was recorded. Out: the same with one thing made wrong, and what the judge has to say of it.
+//! Each `Plant` alters a copy of the recording in one way, and names the message that the checker must report.
 
 use std::str::FromStr;
 
@@ -12,11 +12,11 @@ use crate::checker::{Evidence, judge};
 use crate::common::sink::Write;
 use crate::history::{Action, Operation, Outcome, Value};
 
-/// Everything that was recorded of a round, to be judged.
+/// Everything recorded during a round.
 #[derive(Debug, Clone, Default)]
 pub struct Recorded {
     pub operations: Vec<Operation>,
-    /// Records of the ring that keeps the registers.
+    /// Records of the ring that stores the registers.
     pub cache: Vec<Change>,
     /// Records of the ring that writes to the sink.
     pub writers: Vec<Change>,
@@ -24,7 +24,7 @@ pub struct Recorded {
 }
 
 impl Recorded {
-    /// What the judge says of it.
+    /// Runs the checker and returns the violations.
     pub fn judged(&self, partitions: usize) -> Vec<String> {
         let (cache, writers) = (Ownership::of(&self.cache), Ownership::of(&self.writers));
         let (operations, writes) = (&self.operations, &self.writes);
@@ -32,11 +32,12 @@ impl Recorded {
     }
 }
 
-/// Plants everything, each by itself, into what the judge accepts: what it found, and what must not be: that it is blind.
+/// Injects each violation separately into a recording that passes the checker. Returns the violations that were
+/// detected, and an error for each one missed.
 pub fn planted(recorded: &Recorded, partitions: usize) -> (Vec<Plant>, Vec<String>) {
     let (mut found, mut wrong) = (Vec::new(), Vec::new());
     for plant in Plant::ALL {
-        // A short round may have no place for it, for instance no writer that lost its partitions.
+        // A short round may offer nowhere to inject it, for example if no writer lost its partitions.
         let Some(with) = plant.put_into(recorded, partitions) else { continue };
         let said = with.judged(partitions);
         if said.iter().any(|why| why.contains(plant.found_as())) {
@@ -48,22 +49,22 @@ pub fn planted(recorded: &Recorded, partitions: usize) -> (Vec<Plant>, Vec<Strin
     (found, wrong)
 }
 
-/// Something that must not be.
+/// A kind of violation to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plant {
-    /// A read that answers what was overwritten before it was asked.
+    /// A read returns a value that was overwritten before the read began.
     StaleRead,
-    /// A read that finds nothing of an acknowledged write, where no owner was gone.
+    /// A read misses an acknowledged write, although no owner was lost.
     LostWrite,
-    /// An acknowledged append that the sink does not have.
+    /// An acknowledged append is missing from the sink.
     LostAppend,
-    /// A claim of another at an epoch that has an owner.
+    /// A second node claims a partition at an epoch that already has an owner.
     SecondOwner,
-    /// A write acknowledged by another than the owner.
+    /// A node other than the owner acknowledges a write.
     SecondExecutor,
-    /// An attempt at the sink by another at an epoch that has an owner.
+    /// A second writer contacts the sink at an epoch that already has an owner.
     SecondWriter,
-    /// A write that the sink took although it had seen a later token.
+    /// The sink accepts a write after seeing a later token.
     TokenBack,
 }
 
@@ -78,7 +79,7 @@ impl Plant {
         Self::TokenBack,
     ];
 
-    /// What the judge says of it.
+    /// Text that the checker's report of this violation contains.
     pub fn found_as(self) -> &'static str {
         match self {
             Self::StaleRead | Self::LostWrite => "not linearizable",
@@ -90,7 +91,8 @@ impl Plant {
         }
     }
 
-    /// Puts it into what was recorded; `None` where there is no place for it.
+    /// Returns a copy of the recording with this violation injected, or `None` if it has no suitable operation or
+    /// record.
     pub fn put_into(self, recorded: &Recorded, partitions: usize) -> Option<Recorded> {
         let mut planted = recorded.clone();
         match self {
@@ -161,8 +163,8 @@ fn stranger() -> Incarnation {
     Incarnation { start: u64::MAX, id: Uuid::from_u128(0xbad) }
 }
 
-/// The number of a read that can be made stale, and the value that then nobody can explain: one that was overwritten, by a
-/// write that was answered before the read was asked.
+/// Finds a read that can be made stale. Returns its index, and a value that was overwritten by a write acknowledged
+/// before the read began.
 pub fn stale_read(operations: &[Operation]) -> Option<(usize, Value)> {
     let sets_of = |key| operations.iter().filter(move |o| is_set(o) && o.key == key);
     operations.iter().enumerate().filter(|(_, read)| is_ok(read) && read.action == Action::Get).find_map(
@@ -176,7 +178,7 @@ pub fn stale_read(operations: &[Operation]) -> Option<(usize, Value)> {
     )
 }
 
-/// The number of a read that must find something: a write was acknowledged before it, and nothing was lost since.
+/// The index of a read that must find a value: a write was acknowledged before it, with no possible loss in between.
 fn lost_write(recorded: &Recorded, partitions: usize) -> Option<usize> {
     let owners = Ownership::of(&recorded.cache);
     recorded.operations.iter().position(|read| {
@@ -190,7 +192,7 @@ fn lost_write(recorded: &Recorded, partitions: usize) -> Option<usize> {
     })
 }
 
-/// Has a write whose owner is known acknowledged by somebody else.
+/// Attributes a write whose owner is known to a different node.
 fn second_executor(planted: &mut Recorded, partitions: usize) -> Option<()> {
     let owners = Ownership::of(&planted.cache);
     let owned = |o: &&mut Operation| {

@@ -1,4 +1,4 @@
-//! Figures of a campaign, and the folder that holds its history and logs if it fails.
+//! Campaign statistics, and the folder that retains the history and logs of a failed run.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,18 +12,18 @@ use crate::history::{Action, Counts, Moment, Outcome as Told};
 use crate::plant::{Plant, Recorded};
 use crate::schedule::{Kind, Planned, Step, Topology};
 
-/// So many reasons are printed.
+/// Maximum number of failure reasons printed.
 const REASONS: usize = 12;
 
-/// What a round came to.
+/// The result of a round.
 pub struct Outcome {
     pub figures: Figures,
     pub counts: Counts,
-    /// What must not be.
+    /// Violations found.
     pub wrong: Vec<String>,
 }
 
-/// Figures of a round.
+/// Statistics of a round.
 #[derive(Debug)]
 pub struct Figures {
     topology: Topology,
@@ -31,21 +31,21 @@ pub struct Figures {
     /// When the clients stopped.
     pub ended: Moment,
     faults: BTreeMap<Kind, usize>,
-    /// The longest time from the end of such a fault until all was whole.
+    /// Longest recovery time for each kind of fault, measured from the end of the fault.
     whole_after: BTreeMap<Kind, Duration>,
-    /// Why operations were not answered well, how often.
+    /// Number of unsuccessful operations for each reason.
     reasons: BTreeMap<String, usize>,
     joins: usize,
     drains: usize,
-    /// The longest time without an answered operation, by partition.
+    /// Longest interval without a successful operation, per partition.
     gaps: Vec<Duration>,
-    /// Time that clients spent on operations which were not answered well, of all.
+    /// Time that clients spent on unsuccessful operations, and on all operations.
     lost: (Duration, Duration),
     owners_changed: usize,
     losses: usize,
     evictions: usize,
     appends: (usize, usize),
-    /// What was planted into its record, and found.
+    /// The injected violations that the checker detected.
     pub planted: Vec<Plant>,
 }
 
@@ -83,7 +83,7 @@ impl Figures {
         }
     }
 
-    /// From everything that was seen.
+    /// Computes the statistics that derive from the recorded evidence.
     pub fn measure(&mut self, evidence: &Evidence<'_>) {
         let mut answered: Vec<Vec<Moment>> = vec![vec![self.began]; evidence.partitions];
         for operation in evidence.operations.iter().filter(|operation| operation.asked <= self.ended) {
@@ -132,7 +132,7 @@ impl Figures {
     }
 }
 
-/// Why it was not answered well, without names and numbers.
+/// The failure reason, with numbers masked so that similar failures are grouped.
 fn reason(outcome: &Told) -> Option<String> {
     let (how, why) = match outcome {
         Told::Ok { .. } => return None,
@@ -154,7 +154,7 @@ fn longest_gap(mut answered: Vec<Moment>, ended: Moment) -> Duration {
     Duration::from_nanos(longest.unwrap_or(0))
 }
 
-/// All rounds.
+/// The results of all rounds.
 #[derive(Default)]
 pub struct Summary(Vec<Outcome>);
 
@@ -183,7 +183,7 @@ impl Summary {
         );
     }
 
-    /// What must not be, this share of operations included.
+    /// The violations of all rounds, plus one if the success rate is below `share_ok`.
     pub fn wrong(&self, share_ok: f64) -> Vec<String> {
         let mut wrong: Vec<String> = self.0.iter().flat_map(|outcome| outcome.wrong.clone()).collect();
         if self.counts().share_ok() < share_ok {
@@ -197,11 +197,11 @@ impl Summary {
     }
 }
 
-/// The folder of a campaign.
+/// The output folder of a campaign.
 pub struct Kept(PathBuf);
 
 impl Kept {
-    /// `target/faults/<seed>`, empty.
+    /// Creates an empty `target/faults/<seed>`.
     pub fn under(seed: u64) -> Self {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("faults").join(seed.to_string());
         let _ = fs::remove_dir_all(&path);
@@ -224,7 +224,7 @@ impl Kept {
     }
 }
 
-/// The folder of a round.
+/// The output folder of a round.
 pub struct KeptRound(PathBuf);
 
 impl KeptRound {
@@ -232,14 +232,14 @@ impl KeptRound {
         &self.0
     }
 
-    /// A line of what was done, with its time.
+    /// Appends a timestamped line to `faults.log`.
     pub fn note(&self, what: &str) {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos();
         let mut file = OpenOptions::new().create(true).append(true).open(self.0.join("faults.log")).unwrap();
         writeln!(file, "{at} {what}").unwrap();
     }
 
-    /// Everything that was judged.
+    /// Saves the checker's input and the violations.
     pub fn keep(&self, recorded: &Recorded, wrong: &[String]) {
         let json =
             recorded.operations.iter().map(|operation| serde_json::to_string(operation).unwrap()).collect::<Vec<_>>();

@@ -1,4 +1,5 @@
-//! One round: everything started anew, a schedule of faults under clients, everything healed, judged.
+//! One round: starts a fresh environment, runs a fault schedule under client load, heals everything and checks the
+//! history.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -19,26 +20,26 @@ use crate::plant::{Plant, Recorded, planted};
 use crate::report::{Figures, KeptRound, Outcome};
 use crate::schedule::{LEASE, Step, Topology, steps};
 
-/// How often it is said how it goes.
+/// Interval between progress lines.
 const SAID_EVERY: Duration = Duration::from_secs(10);
-/// One write to the sink in so many is held up, so that some are under way when their writer is stopped or killed.
+/// One in this many sink writes is delayed, so that some are in flight when their writer is stopped or killed.
 const HELD_UP_ONE_IN: u32 = 10;
-/// More than fit in a round.
+/// More steps than fit in a round.
 const STEPS_MAX: usize = 100;
-/// Of both rings.
+/// Partition count of both rings.
 pub const PARTITIONS: usize = 64;
 
-/// What to run.
+/// The parameters of a round.
 pub struct Round {
     pub seed: u64,
     pub topology: Topology,
     pub length: Duration,
     pub kept: KeptRound,
-    /// What is put into its record, to see that the campaign fails then.
+    /// A violation to inject into the recording, to confirm that the campaign then fails.
     pub plant: Option<Plant>,
 }
 
-/// What goes on, for the line that is printed.
+/// The current fault and node names, for the progress line.
 type Now = Arc<Mutex<(String, String)>>;
 
 impl Round {
@@ -63,7 +64,7 @@ impl Round {
         *now.lock().unwrap() = ("none, waiting until all is whole".to_owned(), ground.names());
         ground.whole().await;
         ground.left().await;
-        // Nothing is wrong any more: whoever would evict now has the time to.
+        // All faults are healed. Leave time for any spurious eviction to occur.
         tokio::time::sleep(LEASE * 2).await;
         clients.stop().await;
         figures.ended = clock.now();
@@ -78,8 +79,8 @@ impl Round {
         self.judged(ground, figures, history, &sink, (&observers.0, &observers.1))
     }
 
-    /// A fault, what is planned beside it, and the time after it; how long it took until all was whole, if that was waited
-    /// for.
+    /// Runs one fault, its planned change and the pause after it. Returns the recovery time if the step waits for
+    /// recovery.
     async fn step(&self, ground: &mut Ground, step: &Step, now: &Now) -> Option<Duration> {
         let planned = step.planned.as_ref().map_or(String::new(), |planned| format!(", {planned:?}"));
         let (kind, nodes) = (step.fault.kind, step.fault.nodes.join(" "));
@@ -144,7 +145,7 @@ impl Round {
     }
 }
 
-/// Some writes to the sink wait, for so long as the seed says.
+/// Delays some sink writes by a duration derived from the seed.
 fn hold_up(seed: u64) -> Box<HoldUp> {
     let rng = Mutex::new(StdRng::seed_from_u64(seed));
     Box::new(move |_| {
@@ -154,7 +155,7 @@ fn hold_up(seed: u64) -> Box<HoldUp> {
     })
 }
 
-/// Says every ten seconds how it goes.
+/// Prints a progress line every ten seconds.
 fn tell(began: Instant, history: History, now: Now) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {

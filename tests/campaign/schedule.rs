@@ -1,11 +1,18 @@
-//! What is done to a ring, and when: made from a seed, before anything runs.
+//! Generates the fault schedule from a seed, before anything runs.
 //!
-//! Kinds of faults are dealt from a shuffled deck, so that a short round has met most of them. A fault lasts 0.5 to 6 s; then all is
-//! healed, and two times in three the next one waits until the rings are whole, then 3 to 5 s. So each fault is followed by as much
-//! time without it as it cost, or more. What it costs, with a lease of 2 s: a crash some 2.5 s of one node's partitions, a third at the most, where writes
-//! are retried for 5 s and reads for 2 s; JetStream's three servers without a leader 6 to 9 s of everything, in 5 of 12 faults on the cluster. A client that
-//! was not served waits half a second, so it does one operation or less a second then, and ten to sixteen otherwise: in
-//! a round of nothing but elections 1 of 10 would fail. Every eleventh or twelfth fault is an outage of all of NATS.
+//! Fault kinds are dealt from a shuffled deck, so that even a short round covers most of them. A fault lasts 0.5 to 6 s
+//! and is then healed. Two steps in three wait for recovery, and every step then pauses for 3 to 5 s. Each fault is
+//! thus followed by at least as much healthy time as the downtime it caused. Every eleventh or twelfth fault is a total
+//! NATS outage.
+//!
+//! Expected downtime, with a 2 s lease:
+//!
+//! - A crash makes one node's partitions (at most a third) unavailable for about 2.5 s. Writes are retried for 5 s and
+//!   reads for 2 s.
+//! - On the cluster, 5 faults in 12 leave JetStream without a leader, which makes everything unavailable for 6 to 9 s.
+//!
+//! A client waits half a second after a failure, so it completes at most one operation per second during downtime,
+//! against 10 to 16 otherwise. In a round consisting only of elections, 1 operation in 10 would fail.
 
 use std::time::Duration;
 
@@ -13,21 +20,21 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-/// Length of the lease of all nodes.
+/// Lease duration of all nodes.
 pub const LEASE: Duration = Duration::from_secs(2);
-/// Nodes of the cache at the start, and at the least; at the most.
+/// Minimum and maximum number of cache nodes. A round starts with one more than the minimum.
 pub const NODES: std::ops::RangeInclusive<usize> = 3..=5;
-/// Nodes that write to the sink.
+/// Number of nodes that write to the sink.
 pub const WRITERS: usize = 3;
-/// Connections of plain clients.
+/// Number of connections shared by the plain NATS clients.
 pub const CLIENT_LINKS: usize = 2;
 
-/// Where NATS runs.
+/// The NATS deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topology {
     /// One server.
     Single,
-    /// Three servers, the buckets in three copies.
+    /// Three servers, with three replicas of each bucket.
     Cluster,
 }
 
@@ -40,7 +47,7 @@ impl Topology {
     }
 }
 
-/// Kind of a fault, for counting.
+/// The kind of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     KillNode,
@@ -89,7 +96,7 @@ const CLUSTER: &[Kind] = &[
     Kind::RoutesStalled,
 ];
 
-/// Which way nothing gets through.
+/// The direction in which a link is disrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     Both,
@@ -97,44 +104,44 @@ pub enum Direction {
     FromServer,
 }
 
-/// A fault, with all that was left to chance.
+/// A fault, with all random choices resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub kind: Kind,
-    /// The nodes it is done to; none where it is done to servers or clients.
+    /// The target nodes. Empty if the fault targets servers or clients.
     pub nodes: Vec<String>,
-    /// The server it is done to, or for a link the one it leads to; `None` for all.
+    /// The target server or, for a link fault, the server that stays reachable. `None` if no single server is selected.
     pub server: Option<usize>,
     pub direction: Direction,
-    /// Who comes instead of a node that was killed for good.
+    /// The replacement for a permanently killed node.
     pub instead: Option<String>,
 }
 
-/// A planned change beside the fault.
+/// A planned membership change that runs during the fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Planned {
     Join(String),
     Drain(String),
 }
 
-/// One fault and the time after it.
+/// One fault and the pause after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     pub fault: Fault,
     pub lasts: Duration,
     pub planned: Option<Planned>,
-    /// Whether the rings are to be whole before the rest begins.
+    /// Whether to wait for recovery before the pause begins.
     pub patient: bool,
     pub rest: Duration,
 }
 
-/// Names of the nodes at the start.
+/// Names of the initial cache nodes and writers.
 pub fn first_nodes() -> (Vec<String>, Vec<String>) {
     let named = |prefix: &str, count| (1..=count).map(|n| format!("{prefix}-{n}")).collect();
     (named("node", *NODES.start() + 1), named("writer", WRITERS))
 }
 
-/// So many steps.
+/// Generates `count` steps.
 pub fn steps(seed: u64, topology: Topology, count: usize) -> Vec<Step> {
     let rng = StdRng::seed_from_u64(seed);
     let (nodes, writers) = first_nodes();
@@ -147,7 +154,7 @@ struct Maker {
     topology: Topology,
     nodes: Vec<String>,
     writers: Vec<String>,
-    /// How many names were given to nodes.
+    /// Number of node names allocated so far.
     named: usize,
     deck: Vec<Kind>,
 }
@@ -166,7 +173,8 @@ impl Maker {
         Step { fault, lasts: Duration::from_millis(lasts), planned, patient, rest: Duration::from_millis(rest) }
     }
 
-    /// Beyond the lease for what costs one node its lease, shorter for what stops everybody.
+    /// Duration range in milliseconds: longer than the lease for faults that should expire one node's lease, and
+    /// shorter for faults that stop all nodes.
     fn lasts_ms(kind: Kind) -> std::ops::Range<u64> {
         match kind {
             Kind::KillNode | Kind::KillNodeForGood => 500..4000,
@@ -195,7 +203,7 @@ impl Maker {
             }
             Kind::CutOffFromTwo => {
                 fault.nodes.push(self.someone());
-                // The one it still has.
+                // The one server that the node can still reach.
                 fault.server = Some(self.rng.random_range(0..self.topology.servers()));
             }
             _ => fault.nodes.push(self.someone()),
@@ -203,7 +211,7 @@ impl Maker {
         fault
     }
 
-    /// A node of the cache, or one time in four a writer.
+    /// Picks a cache node or, one time in four, a writer.
     fn someone(&mut self) -> String {
         let from = if self.rng.random_bool(0.25) { &self.writers } else { &self.nodes };
         from.choose(&mut self.rng).unwrap().clone()
@@ -214,7 +222,7 @@ impl Maker {
         format!("node-{}", self.named)
     }
 
-    /// In every other step a node of the cache joins or leaves, one that the fault is not done to.
+    /// In about half of the steps, a cache node that the fault does not target joins or drains.
     fn planned(&mut self, fault: &Fault) -> Option<Planned> {
         if self.rng.random_bool(0.5) {
             return None;

@@ -9,10 +9,10 @@ use crate::common::routes::Routes;
 use crate::observer::connect;
 use crate::schedule::Topology;
 
-/// How long the servers are asked for the leader of a stream.
+/// Timeout for looking up a stream's leader.
 const ASKED: Duration = Duration::from_secs(2);
 
-/// The servers.
+/// The NATS servers of a round.
 pub struct Servers {
     running: Running,
     killed: Vec<usize>,
@@ -24,7 +24,7 @@ enum Running {
 }
 
 impl Servers {
-    /// Starts them; their logs go into this folder.
+    /// Starts the servers, with their logs in the `logs` folder.
     pub async fn start(topology: Topology, logs: &Path) -> Self {
         if topology == Topology::Single {
             let options = ServerOptions { log: Some(logs.join("server-0.log")), ..ServerOptions::default() };
@@ -48,7 +48,7 @@ impl Servers {
         }
     }
 
-    /// The addresses past all proxies, comma-separated.
+    /// The direct server URLs, bypassing the proxies, comma-separated.
     pub fn urls(&self) -> String {
         match &self.running {
             Running::One(server) => server.url(),
@@ -56,7 +56,7 @@ impl Servers {
         }
     }
 
-    /// A proxy to each server, in their order.
+    /// Creates a proxy to each server, in server order.
     pub async fn proxies(&mut self) -> Vec<Proxy> {
         let mut proxies = Vec::new();
         for number in 0..self.count() {
@@ -70,21 +70,21 @@ impl Servers {
         self.killed.push(number);
     }
 
-    /// Starts those again that were killed, with their files; returns when they are ready.
+    /// Restarts the killed servers with their existing data, and waits until they are ready.
     pub fn start_killed(&mut self) {
-        // One after the other: each is ready by itself, whether the others are there or not.
+        // Starting them sequentially is safe, because each becomes ready without the others.
         let killed = std::mem::take(&mut self.killed);
         tokio::task::block_in_place(|| killed.iter().for_each(|number| self.server(*number).start_again()));
     }
 
-    /// State of all routes of one server.
+    /// Sets the state of all routes of one server.
     pub fn set_routes(&self, server: usize, link: Link) {
         if let Running::Three(_, routes) = &self.running {
             routes.set(server, link);
         }
     }
 
-    /// How many connections between servers the proxies ever carried.
+    /// Total number of server-to-server connections that the proxies have carried.
     pub fn routed(&self) -> usize {
         match &self.running {
             Running::One(_) => 0,
@@ -92,7 +92,7 @@ impl Servers {
         }
     }
 
-    /// The number of the server that leads this stream, if the servers say.
+    /// The index of the stream's leader, or `None` if the servers do not report one in time.
     pub async fn leader(&self, stream: &str) -> Option<usize> {
         let asking = async {
             let jetstream = async_nats::jetstream::new(connect(&self.urls()).await);

@@ -1,6 +1,6 @@
-//! A cache filled with many entries, and whoever reads and writes in it while partitions move.
+//! Fills a cache with many entries and reads them back, for tests that move partitions.
 //!
-//! Values are slices of one block of noise, so that hundreds of megabytes are compared without being kept.
+//! Values are slices of one block of noise, so hundreds of megabytes can be verified without being stored.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // shared by tests: none uses all of it
 
 use std::sync::Arc;
@@ -14,24 +14,24 @@ use super::http::Http;
 
 const VALUE_BYTES_MIN: usize = 10_000;
 const VALUE_BYTES_MAX: usize = 60_000;
-/// Requests under way at once.
+/// Number of concurrent requests.
 const CONCURRENCY: usize = 32;
 
-/// What was written, by the number of its key.
+/// A generated data set, indexed by key number.
 pub struct Bulk {
     count: usize,
     noise: Vec<u8>,
-    /// As the answer to each write named it.
+    /// The version returned by each write.
     versions: Mutex<Vec<String>>,
 }
 
-/// A number that looks random and is the same in every run.
+/// A deterministic pseudo-random hash of `number`.
 fn scrambled(number: usize) -> usize {
     let mixed = (number as u64).wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     ((mixed ^ (mixed >> 29)).wrapping_mul(0xBF58_476D_1CE4_E5B9) >> 16) as usize
 }
 
-/// Where the owner of a key is asked directly.
+/// The subject that reaches the key's owner directly.
 fn subject(key: &str, operation: &str) -> String {
     let partition = KeyHash::Xxh3.partition(key.as_bytes(), PartitionCount::DEFAULT);
     format!("cache-platform.p.{partition}.{operation}")
@@ -56,12 +56,12 @@ impl Bulk {
         [format!("\"{number} ").as_bytes(), &self.noise[from..from + size], b"\""].concat()
     }
 
-    /// Sum of all keys and values.
+    /// Total size of all keys and values.
     pub fn bytes(&self) -> usize {
         (0..self.count).map(|number| Self::key(number).len() + self.value(number).len()).sum()
     }
 
-    /// Writes everything over NATS, each entry to its partition's own subject.
+    /// Writes every entry over NATS, directly to its partition's subject.
     pub async fn write_all(self: &Arc<Self>, client: &async_nats::Client) {
         let next = Arc::new(AtomicUsize::new(0));
         let mut workers = JoinSet::new();
@@ -87,8 +87,8 @@ impl Bulk {
         version.clone_into(&mut self.versions.lock().await[number]);
     }
 
-    /// Reads every entry over NATS from its owner, and each sixteenth over HTTP from one of these nodes in turn: all pairs of
-    /// node and partition. Fails where an entry is not as written.
+    /// Reads every entry from its owner over NATS. Also reads every sixteenth over HTTP, rotating through `addresses`
+    /// to cover all pairs of node and partition. Panics if an entry differs from what was written.
     pub async fn read_all(self: &Arc<Self>, client: &async_nats::Client, addresses: &[String]) {
         let next = Arc::new(AtomicUsize::new(0));
         let http = Http::new();
@@ -125,7 +125,7 @@ impl Bulk {
         self.check(number, &answer.body).await.map_err(|why| format!("{} from {address}: {why}", answer.status))
     }
 
-    /// Value and version to the letter.
+    /// Checks that the value and version match byte for byte.
     async fn check(&self, number: usize, answer: &[u8]) -> Result<(), String> {
         let begin = [br#"{"found":true,"value":"#, &self.value(number)[..], br#","node":""#].concat();
         let version = format!(r#""version":"{}"}}"#, self.versions.lock().await[number]);

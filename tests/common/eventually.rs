@@ -1,14 +1,14 @@
-//! Waiting in tests: for a state, with a deadline, never for luck.
+//! Polls for a condition with a deadline, so that tests need not rely on fixed sleeps.
 #![allow(dead_code, unreachable_pub, clippy::disallowed_methods)] // shared by tests; a deadline needs a clock
 
 use std::fmt::Debug;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-/// How often a state is looked at.
+/// Polling interval.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Waits until `look` gives `Ok`, at most `limit`; fails with what it gave last.
+/// Polls `look` until it returns `Ok`. Panics with the last error once `limit` has passed.
 pub async fn eventually<T, E, F, Fut>(limit: Duration, what: &str, mut look: F) -> T
 where
     F: FnMut() -> Fut,

@@ -1,6 +1,4 @@
-//! A small HTTP client for tests: many requests at once over kept connections, each with a deadline.
-//!
-//! In: method, URL, JSON. Out: status and body, or why there was no answer. Cheap to clone.
+//! A small HTTP client for tests: concurrent requests over pooled connections, each with a timeout. Cheap to clone.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // shared by tests: none uses all of it
 
 use std::time::Duration;
@@ -11,10 +9,10 @@ use hyper::{HeaderMap, Method, Request};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 
-/// How long a request may take where nothing else is said.
+/// Default request timeout.
 pub const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 
-/// Status and body.
+/// An HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
     pub status: u16,
@@ -35,7 +33,7 @@ impl Answer {
     }
 }
 
-/// The client.
+/// A pooled HTTP client.
 #[derive(Debug, Clone)]
 pub struct Http {
     client: Client<HttpConnector, Full<Bytes>>,
@@ -47,7 +45,7 @@ impl Http {
         Self::with_limit(REQUEST_LIMIT)
     }
 
-    /// Each request, its connection included, takes at most `limit`.
+    /// Creates a client whose requests time out after `limit`, including the time to connect.
     pub fn with_limit(limit: Duration) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
@@ -67,13 +65,13 @@ impl Http {
         self.request(Method::POST, url, Some(json.to_string().into())).await
     }
 
-    /// Any request; a body goes as `application/json`.
+    /// Sends a request. A body is sent as `application/json`.
     pub async fn request(&self, method: Method, url: &str, body: Option<Bytes>) -> Result<Answer, String> {
         let json = body.as_ref().map(|_| ("content-type", "application/json"));
         self.request_with(method, url, json.as_slice(), body).await
     }
 
-    /// Any request, with these headers.
+    /// Sends a request with the given headers.
     pub async fn request_with(
         &self,
         method: Method,
@@ -99,7 +97,7 @@ impl Http {
     }
 }
 
-/// The text as part of a URL's query.
+/// Percent-encodes `text` for use in a URL query.
 pub fn query(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {

@@ -1,7 +1,7 @@
-//! Who is who, made for one test: an authority and its certificates, and the tokens of NATS's operator mode.
+//! Per-test credentials: a certificate authority with its certificates, and JWTs for NATS operator mode.
 //!
-//! The tokens are written out here because the crates that make them know no operators and no JetStream limits; three
-//! parts in base64, signed with the nkey of whoever issues them.
+//! The JWTs are built by hand because the available crates support neither operators nor JetStream limits. Each has
+//! three base64 parts and is signed with its issuer's nkey.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // shared by tests: none uses all of it
 
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsageP
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// A private certificate authority. Its files are gone when it is dropped.
+/// A private certificate authority. Its files are deleted on drop.
 pub struct Authority {
     folder: TempDir,
-    /// The file with its certificate.
+    /// Path of the CA certificate.
     pub file: PathBuf,
     issuer: Issuer<'static, rcgen::KeyPair>,
 }
@@ -40,7 +40,7 @@ impl Authority {
         Self { folder, file, issuer: Issuer::new(params, key) }
     }
 
-    /// A certificate for this host name or address.
+    /// Issues a certificate for this host name or address.
     pub fn issue(&self, host: &str) -> Identity {
         let mut params = CertificateParams::new(vec![host.to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, host);
@@ -54,7 +54,7 @@ impl Authority {
         identity
     }
 
-    /// The `tls` block of a server that shows a certificate of this authority, with further lines in it.
+    /// A server's `tls` configuration block, with a certificate from this authority and the extra lines in `more`.
     pub fn server_tls(&self, more: &str) -> String {
         let Identity { certificate, key } = self.issue("127.0.0.1");
         format!("tls {{ cert_file: {certificate:?}, key_file: {key:?}, ca_file: {:?}\n{more} }}", self.file)

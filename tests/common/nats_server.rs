@@ -1,5 +1,5 @@
-//! Real NATS servers for tests: started on free ports with a store of their own, stopped, killed, frozen, restarted
-//! with their files, and gone when dropped.
+//! Real NATS servers for tests. Each has a free port and its own store, and can be stopped, killed, frozen or restarted
+//! with its data. Dropping a server kills it and deletes its files.
 
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
@@ -16,9 +16,9 @@ use super::cli::{nats_server, root};
 use super::ports::free_ports;
 use super::skip::skip;
 
-/// How long a server may take to say that it is ready.
+/// Time allowed for a server to report that it is ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Where in its directory a server keeps its streams.
+/// The subdirectory in which a server stores its streams.
 const STORE: &str = "jetstream";
 /// Detects a frozen client or server within six seconds.
 const PINGS: &str = "ping_interval: \"2s\"\nping_max: 2\n";
@@ -26,13 +26,13 @@ const PINGS: &str = "ping_interval: \"2s\"\nping_max: 2\n";
 /// How to start a server.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
-    /// With JetStream.
+    /// Whether to enable JetStream.
     pub jetstream: bool,
-    /// Further lines of its configuration.
+    /// Extra configuration lines.
     pub extra: String,
-    /// Another server than the one that tests run.
+    /// A server binary to use instead of the default.
     pub program: Option<PathBuf>,
-    /// Where all it logs is kept.
+    /// A file that receives the server's full log.
     pub log: Option<PathBuf>,
 }
 
@@ -70,12 +70,12 @@ impl NatsServer {
         Self { dir, options, name: name.to_owned(), port: None, child: None }
     }
 
-    /// Where clients connect.
+    /// The client URL.
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port())
     }
 
-    /// The port clients connect to; stays the same over restarts.
+    /// The client port, which stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port.expect("server was never ready")
     }
@@ -90,17 +90,17 @@ impl NatsServer {
         Connection::open(&self.connect_options()).await.unwrap()
     }
 
-    /// Ends it the way an operator would; its files stay.
+    /// Stops the server with SIGTERM, keeping its files.
     pub fn stop(&mut self) {
         self.end(Signal::TERM);
     }
 
-    /// Ends it at once; its files stay.
+    /// Kills the server with SIGKILL, keeping its files.
     pub fn kill9(&mut self) {
         self.end(Signal::KILL);
     }
 
-    /// Starts it again, on the same port and with its files, ending it first if it runs.
+    /// Restarts the server with the same port and files, stopping it first if it is running.
     pub fn restart(&mut self) {
         self.stop();
         self.start_again();
@@ -111,33 +111,33 @@ impl NatsServer {
         self.launch().wait_ready(&mut self.port);
     }
 
-    /// A copy of its files, to be taken while it is stopped.
+    /// Copies the server's store. The server must be stopped.
     pub fn copy_files(&self) -> TempDir {
         let copy = tempfile::tempdir().unwrap();
         copy_dir(&self.dir.path().join(STORE), copy.path());
         copy
     }
 
-    /// Puts such a copy in the place of its files while it is stopped: all writes since are lost.
+    /// Replaces the store with an earlier copy, discarding all later writes. The server must be stopped.
     pub fn restore_files(&self, copy: TempDir) {
         let store = self.dir.path().join(STORE);
         std::fs::remove_dir_all(&store).unwrap();
         copy_dir(copy.path(), &store);
     }
 
-    /// Freezes it: connections stay open, nothing is answered.
+    /// Freezes the server: connections stay open but get no responses.
     pub fn pause(&self) {
         kill_process(self.pid(), Signal::STOP).unwrap();
-        // The signal only asks for it.
+        // Signal delivery is asynchronous, so wait until the process has stopped.
         waitpid(Some(self.pid()), WaitOptions::UNTRACED).unwrap();
     }
 
-    /// Lets it go on.
+    /// Resumes a frozen server.
     pub fn resume(&self) {
         kill_process(self.pid(), Signal::CONT).unwrap();
     }
 
-    /// Its process, while it runs.
+    /// The process ID. Panics if the server is not running.
     pub fn process_id(&self) -> u32 {
         self.child.as_ref().expect("server is not running").id()
     }
@@ -150,7 +150,7 @@ impl NatsServer {
         let Some(mut child) = self.child.take() else { return };
         let pid = Pid::from_child(&child);
         let _ = kill_process(pid, signal);
-        // A frozen process takes no other signal until it goes on.
+        // A frozen process does not handle SIGTERM until it is resumed.
         let _ = kill_process(pid, Signal::CONT);
         let _ = child.wait();
     }
@@ -178,11 +178,11 @@ impl NatsServer {
         let stderr = BufReader::new(child.stderr.take().unwrap());
         let mut file =
             self.options.log.as_ref().map(|file| OpenOptions::new().create(true).append(true).open(file).unwrap());
-        // Read to the end, so that the server never waits for a full pipe.
+        // Drain stderr, so that the server never blocks on a full pipe.
         std::thread::spawn(move || {
             for line in stderr.lines().map_while(Result::ok) {
                 if let Some(file) = &mut file {
-                    // A full disk costs the log, not the test.
+                    // A full disk should not fail the test.
                     let _ = file.write_all(format!("{line}\n").as_bytes());
                 }
                 let _ = tx.send(line);
@@ -199,7 +199,7 @@ impl Drop for NatsServer {
     }
 }
 
-/// A server on its way up.
+/// A server that has been launched but may not be ready yet.
 struct Starting {
     lines: mpsc::Receiver<String>,
 }
@@ -228,12 +228,12 @@ pub struct NatsCluster {
 }
 
 impl NatsCluster {
-    /// Starts three servers and returns when each is ready; a leader may still have to be found.
+    /// Starts three servers and waits until each is ready. A leader may not have been elected yet.
     pub fn start() -> Self {
         Self::start_with("")
     }
 
-    /// The same, with further lines of configuration for each server.
+    /// Like `start`, with extra configuration lines for each server.
     pub fn start_with(extra: &str) -> Self {
         let ports = free_ports(3);
         let routes = ports.iter().map(|port| format!("\"nats://127.0.0.1:{port}\"")).collect::<Vec<_>>().join(", ");
@@ -244,12 +244,12 @@ impl NatsCluster {
         }))
     }
 
-    /// Three servers that reach each other by these routes alone, `routes[n]` being those of server `n`, and that tell neither
-    /// clients nor each other of further addresses: whatever is between them stays between them.
+    /// Starts three servers that reach each other only through the given routes; `routes[n]` are those of server `n`.
+    /// They advertise no other usable address to clients or peers, so proxies on the links cannot be bypassed.
     pub fn start_routed(ports: &[u16], routes: &[Vec<String>], logs: &Path) -> Self {
         Self::launch((0..3).map(|n| {
             let routes = routes[n].iter().map(|url| format!("\"{url}\"")).collect::<Vec<_>>().join(", ");
-            // Nobody listens there: servers hear of one another's addresses by gossip as well.
+            // Servers also learn each other's addresses by gossip, so advertise one on which nothing listens.
             let told = "no_advertise: true, advertise: \"127.0.0.1:1\"";
             let listen = format!("listen: \"127.0.0.1:{}\"", ports[n]);
             let extra = format!("cluster {{ name: test, {listen}, {told}, routes: [{routes}] }}\n");

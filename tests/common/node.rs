@@ -1,7 +1,7 @@
-//! A node as a process of its own: the built program, started with a free HTTP port, watched, signalled and ended.
+//! Runs the built binary as a child process on a free HTTP port, so that tests can monitor, signal and stop a node.
 //!
-//! In: a name, the NATS servers, further arguments. Out: where its HTTP listens (read from its log line
-//! `http listening address=…`), its readiness, its exit code; on a failed test the last lines of its log.
+//! The HTTP address is parsed from the log line `http listening address=…`. If a test fails, the last lines of the
+//! node's log are printed.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::print_stderr)] // shared by tests: none uses all of it
 
 use std::collections::VecDeque;
@@ -20,14 +20,14 @@ use tokio::sync::watch;
 use super::eventually::eventually;
 use super::http::Http;
 
-/// How many log lines are kept for a failing test.
+/// Number of log lines retained for a failing test.
 const LOG_LINES: usize = 400;
-/// How long a process may take to open its HTTP port once it was started.
+/// Time allowed for a started process to open its HTTP port.
 const LISTEN_LIMIT: Duration = Duration::from_secs(20);
-/// How long it may take to read what an ended process said, and its own processes with it.
+/// Time allowed for reading the remaining output of an exited process and its children.
 const READ_LIMIT: Duration = Duration::from_secs(20);
 
-/// What a process said.
+/// The captured output of a process.
 struct Log {
     last: Mutex<VecDeque<String>>,
     file: Option<File>,
@@ -36,7 +36,7 @@ struct Log {
 impl Log {
     fn add(&self, line: String) {
         if let Some(mut file) = self.file.as_ref() {
-            // A full disk costs the log, not the test.
+            // A full disk should not fail the test.
             let _ = file.write_all(format!("{line}\n").as_bytes());
         }
         let mut last = self.last.lock().unwrap();
@@ -58,21 +58,21 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Starts the program; waits for nothing. `nats` is what `--nats` takes: servers, comma-separated.
+    /// Starts a node without waiting for it. `nats` is the value of `--nats`: comma-separated server URLs.
     pub fn spawn(name: &str, nats: &str, more: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
         command.args(["--node", name, "--nats", nats, "--http", ":0"]).args(more);
         Self::spawn_command(name, command)
     }
 
-    /// Starts any command line of the program under this harness.
+    /// Starts an arbitrary command under this harness.
     pub fn spawn_command(name: &str, command: Command) -> Self {
         Self::spawn_logging(name, command, None)
     }
 
-    /// The same; all it logs is kept in this file as well.
+    /// Like `spawn_command`, but also appends the full log to `file`.
     pub fn spawn_logging(name: &str, mut command: Command, file: Option<&Path>) -> Self {
-        // What is done to a node is done to this process, unless a test is about both.
+        // Run without the supervising process unless the test chooses otherwise, so that signals reach the node itself.
         if !command.get_envs().any(|(name, _)| name == "NATS_RING_WATCHED") {
             command.env("NATS_RING_WATCHED", "false");
         }
@@ -90,7 +90,7 @@ impl NodeProcess {
         Self { name: name.to_owned(), child: Mutex::new(child), pid, log, readers, listening }
     }
 
-    /// Where its HTTP listens, as soon as it says so.
+    /// Waits until the node logs its HTTP address, and returns it.
     pub async fn address(&self) -> SocketAddr {
         let mut listening = self.listening.clone();
         let said = tokio::time::timeout(LISTEN_LIMIT, listening.wait_for(Option::is_some)).await;
@@ -100,7 +100,7 @@ impl NodeProcess {
         }
     }
 
-    /// Where its HTTP listens, if it has said so by now.
+    /// The HTTP address, if the node has logged it yet.
     pub fn known_address(&self) -> Option<SocketAddr> {
         *self.listening.borrow()
     }
@@ -110,7 +110,7 @@ impl NodeProcess {
         format!("http://{}{path}", self.address().await)
     }
 
-    /// Waits until `/ready` answers 200; says the reason given last where it does not.
+    /// Waits until `/ready` returns 200. Panics with the last response on timeout.
     pub async fn wait_ready(&self, limit: Duration) {
         let url = self.url("/ready").await;
         let http = Http::with_limit(Duration::from_secs(2));
@@ -122,40 +122,41 @@ impl NodeProcess {
         .await;
     }
 
-    /// Waits until the process has ended and its last words are in the log; its exit code, or `None` where a signal
-    /// ended it.
+    /// Waits until the process has exited and all its output is in the log. Returns the exit code, or `None` if a
+    /// signal killed it.
     pub async fn wait_exit(&self, limit: Duration) -> Option<i32> {
         let what = format!("{} has ended", self.name);
         let status = eventually(limit, &what, || async { self.exit_status().ok_or("still running") }).await;
-        // What it wrote is in the pipes still, until they are read to their ends.
+        // Output may still be buffered in the pipes, so wait for the readers to reach EOF.
         let read = || async { self.readers.iter().all(JoinHandle::is_finished).then_some(()).ok_or("not read yet") };
         eventually(READ_LIMIT, &format!("all that {} said is read", self.name), read).await;
         status.code()
     }
 
-    /// Whether the process has not ended yet.
+    /// Whether the process is still running.
     pub fn is_running(&self) -> bool {
         self.exit_status().is_none()
     }
 
-    /// Asks it to drain and end.
+    /// Sends SIGTERM, which makes the node drain and exit.
     pub fn sigterm(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// As Ctrl-C does: examples end by that.
+    /// Sends SIGINT (Ctrl-C), which is how the examples are stopped.
     pub fn sigint(&self) {
         self.signal(Signal::INT);
     }
 
-    /// Ends it without a word.
+    /// Kills the process with SIGKILL and waits for it to exit.
     pub fn kill9(&self) {
         self.signal(Signal::KILL);
         let _ = self.child.lock().unwrap().wait();
     }
 
-    /// Freezes it. Its threads stop one after the other: on return all of them stand, and none executes a last request.
-    #[allow(clippy::disallowed_methods)] // A limit in true time, for a process of the system.
+    /// Freezes the process. Threads stop one at a time, so this waits for all of them: no request is executed after it
+    /// returns.
+    #[allow(clippy::disallowed_methods)] // Waiting for an OS process needs a real-time deadline.
     pub fn sigstop(&self) {
         self.signal(Signal::STOP);
         let limit = Instant::now() + Duration::from_secs(10);
@@ -165,31 +166,31 @@ impl NodeProcess {
         }
     }
 
-    /// As far as the system tells: of others than Linux it is not known.
+    /// Whether any thread has not stopped yet. Always false on systems without Linux's `/proc`.
     fn has_running_thread(&self) -> bool {
         let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", self.pid())) else { return false };
         let stat = |thread: std::fs::DirEntry| std::fs::read_to_string(thread.path().join("stat")).ok();
-        // The state stands behind the name, which is in brackets and may have any character.
+        // The state follows the thread name, which is in parentheses and may contain any character.
         let runs = |stat: String| stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('T'));
         threads.flatten().filter_map(stat).any(runs)
     }
 
-    /// Lets it go on.
+    /// Resumes a frozen process.
     pub fn sigcont(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// Its process id.
+    /// The process ID.
     pub fn pid(&self) -> u32 {
         self.pid.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// The last lines it logged.
+    /// The most recent log lines.
     pub fn log(&self) -> String {
         self.log.last.lock().unwrap().iter().cloned().collect::<Vec<_>>().join("\n")
     }
 
-    /// Waits until it has logged a line that contains `text`; gives the line.
+    /// Waits for a log line that contains `text`, and returns it.
     pub async fn wait_log(&self, text: &str, limit: Duration) -> String {
         let what = format!("{} logs '{text}'", self.name);
         eventually(limit, &what, || async {
@@ -199,12 +200,12 @@ impl NodeProcess {
         .await
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     pub fn exit_status(&self) -> Option<ExitStatus> {
         self.child.lock().unwrap().try_wait().unwrap()
     }
 
-    /// Sends it any signal.
+    /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
         kill_process(self.pid, signal).unwrap_or_else(|e| panic!("{}: {signal:?}: {e}", self.name));
     }
@@ -222,7 +223,7 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Keeps the last lines of one of the process's outputs, and finds the address in them.
+/// Spawns a thread that logs one of the process's output streams and scans it for the HTTP address.
 fn follow(
     output: impl Read + Send + 'static,
     log: Arc<Log>,

@@ -1,5 +1,5 @@
-//! A node in one place, without NATS: the real cache behind a caller that fails, hangs or panics as it is told, and a
-//! status to be set.
+//! A fake in-process node without NATS: the real cache behind a caller that can be made to fail, hang or panic, with a
+//! configurable status.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // shared by tests as a module
 
 use std::sync::{Arc, Mutex};
@@ -28,18 +28,18 @@ pub fn name(text: &str) -> NodeName {
     NodeName::new(text).unwrap()
 }
 
-/// What the node does with the next calls.
+/// How the node handles subsequent calls.
 #[derive(Clone)]
 pub enum Mood {
     Serves,
     Fails(CallError),
     Hangs,
     Panics,
-    /// Serves once a permit is there, one for each call.
+    /// Each call waits for a permit before it is served.
     Waits(Arc<Semaphore>),
 }
 
-/// A ring of one node, in one place: the real cache, and a status to be set.
+/// An in-process, single-node ring with the real cache and a configurable status.
 pub struct Fake {
     pub cache: CacheService,
     gate: Arc<Gate>,
@@ -100,7 +100,7 @@ impl Fake {
         *self.mood.lock().unwrap() = mood;
     }
 
-    /// Waits until so many calls have come.
+    /// Waits until at least `calls` calls have arrived.
     pub async fn wait_until_asked(&self, calls: usize) {
         self.asked.subscribe().wait_for(|asked| *asked >= calls).await.unwrap();
     }

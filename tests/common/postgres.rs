@@ -1,4 +1,5 @@
-//! A PostgreSQL server of one's own, from the machine's packages: on a free port of loopback, in a folder that goes with it.
+//! A private PostgreSQL server, run from the system's installation on a free loopback port. Its data folder is deleted
+//! on drop.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::print_stderr)] // shared by tests: none uses all of it
 
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -14,7 +15,7 @@ use super::ports::free_ports;
 use super::skip::skip;
 
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// As whom it runs where the tests run as root, which it refuses: "nobody".
+/// The ID of the user "nobody". PostgreSQL refuses to run as root, so it runs as this user when the tests are root.
 const NOBODY: u32 = 65_534;
 
 pub struct PostgresServer {
@@ -86,10 +87,10 @@ impl PostgresServer {
         }
     }
 
-    /// At once, as by a fault: it recovers as it is started again.
+    /// Stops the server immediately, as in a crash. It runs recovery on the next start.
     pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // Its children end with it.
+            // SIGQUIT also terminates the server's child processes.
             let pid = Pid::from_raw(i32::try_from(process.id()).unwrap()).unwrap();
             let _ = kill_process(pid, Signal::QUIT);
             process.wait().unwrap();
@@ -108,13 +109,13 @@ impl PostgresServer {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// Rows as `psql` prints them: columns with a bar between.
+    /// Runs `sql` and returns the rows as `psql` prints them, with columns separated by `|`.
     #[track_caller]
     pub fn query(&self, sql: &str) -> String {
         self.try_query(sql).unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 
-    /// A file of settings for nodes, with these stores; `URL` in them is this server.
+    /// Writes `stores` to a node settings file, replacing `URL` with this server's URL, and returns the file's path.
     pub fn settings(&self, folder: &Path, stores: &str) -> String {
         let file = folder.join("ring.toml");
         std::fs::write(&file, stores.replace("URL", &self.url())).unwrap();

@@ -1,7 +1,8 @@
-//! Whether the external sink, and those who wrote to it, saw one owner at a time.
+//! Checks that the external sink and its clients saw one owner at a time.
 //!
-//! In: attempts in the order in which the sink judged them, and what the writers' clients were told. Out: tokens that went
-//! backwards, two incarnations with one epoch, writes acknowledged and not there, refused and there, or there twice.
+//! Takes the write attempts in the order that the sink processed them, and the responses that clients received. Reports
+//! decreasing tokens, two incarnations in one epoch, and writes that were acknowledged but missing, rejected but
+//! present, or duplicated.
 
 use std::collections::HashMap;
 
@@ -10,7 +11,7 @@ use nats_ring::types::{Epoch, Generation, Incarnation};
 use crate::common::sink::Write;
 use crate::history::{Action, Operation, Outcome, Value};
 
-/// What must not be.
+/// Returns the violations.
 pub fn check(writes: &[Write], operations: &[Operation]) -> Vec<String> {
     let mut wrong = tokens(writes);
     let mut accepted: HashMap<Value, usize> = HashMap::new();
@@ -32,7 +33,8 @@ pub fn check(writes: &[Write], operations: &[Operation]) -> Vec<String> {
     wrong
 }
 
-/// Tokens never go backwards among the accepted, and one epoch has one incarnation among all attempts.
+/// Checks that the tokens of accepted writes never decrease, and that all attempts in an epoch come from one
+/// incarnation.
 fn tokens(writes: &[Write]) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut owners: HashMap<(u64, Generation, Epoch), Incarnation> = HashMap::new();

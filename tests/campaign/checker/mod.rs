@@ -1,11 +1,10 @@
-//! The judge: histories and records in, what must not be out. Knows nothing of how they came about.
+//! Checks client histories and ring records for violations, independently of how they were produced.
 //!
-//! - [`register`]: the operations of each key are those of one register. Where the ring's records show that a partition's
-//!   owner was gone, the register may have become empty at that moment, once; nowhere else.
-//! - [`versions`]: nobody is told of one version twice, versions grow with time, an epoch's writes have one executor, the owner
-//!   by the ring's records.
-//! - [`ownership`]: one owner per epoch, epochs that only grow.
-//! - [`appends`]: tokens at the external sink, and what clients were told of their writes there.
+//! - [`register`]: each key behaves as a linearizable register. It may become empty only where the ring's records show
+//!   that its partition could have been lost, and only once per loss.
+//! - [`versions`]: versions are unique and increase over time, and only the recorded owner executes an epoch's writes.
+//! - [`ownership`]: each epoch has one owner, and epochs never decrease.
+//! - [`appends`]: the external sink's tokens and contents agree with the responses that clients received.
 
 pub mod appends;
 pub mod ownership;
@@ -18,18 +17,18 @@ use crate::common::sink::Write;
 use crate::history::{Action, Operation, Outcome};
 use ownership::Ownership;
 
-/// Everything that is judged.
+/// The checker's input.
 pub struct Evidence<'a> {
     pub operations: &'a [Operation],
     pub partitions: usize,
-    /// Of the ring that keeps the registers.
+    /// Ownership history of the ring that stores the registers.
     pub cache: &'a Ownership,
-    /// Of the ring that writes to the sink.
+    /// Ownership history of the ring that writes to the sink.
     pub writers: &'a Ownership,
     pub writes: &'a [Write],
 }
 
-/// What must not be, in words; nothing where all is well.
+/// Runs all checks and returns a description of each violation.
 pub fn judge(evidence: &Evidence<'_>) -> Vec<String> {
     let mut wrong: Vec<String> = evidence.operations.iter().filter_map(absurd).collect();
     wrong.extend(evidence.cache.wrong.iter().map(|why| format!("cache ring: {why}")));

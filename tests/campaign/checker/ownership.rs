@@ -1,7 +1,7 @@
-//! Who owned what, from the ring's own records as the servers stamped them: judged from outside all nodes.
+//! Reconstructs partition ownership from the ring's records and their server timestamps, without relying on any node.
 //!
-//! In: every change of a claim or a lease that was seen. Out: two owners at one epoch, epochs that went back, evictions; and
-//! for each partition when its entries may have been lost, because nobody was left to hand them over.
+//! Takes every observed change to a claim or lease. Reports two owners in one epoch, decreasing epochs, evictions, and
+//! the intervals in which a partition may have lost its entries because no in-sync replica survived.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use nats_ring::types::{Incarnation, NodeId};
 use super::register::Loss;
 use crate::history::{Moment, nanos};
 
-/// The stamp of a record is made by another process than the clients' clock is read in.
+/// Tolerance for clock differences: record timestamps and client timestamps come from different processes.
 const SLACK: Duration = Duration::from_millis(50);
 
-/// A change in the ring's bucket, with the server's time.
+/// A change in the ring's bucket, with its server timestamp.
 #[derive(Debug, Clone)]
 pub struct Change {
     pub at: Moment,
@@ -28,27 +28,27 @@ pub enum What {
     Lease(String, Lease),
 }
 
-/// A node that lost its lease to an observer.
+/// A node whose lease was revoked by another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Eviction {
     pub node: String,
     pub at: Moment,
 }
 
-/// What became of a ring's records.
+/// The ownership history of a ring.
 #[derive(Debug, Default)]
 pub struct Ownership {
     /// Changes of each partition's claim, in order.
     claims: BTreeMap<usize, Vec<(Moment, Claim)>>,
-    /// When an incarnation had ceased to be live.
+    /// When each incarnation stopped being live.
     ended: HashMap<Incarnation, Moment>,
     pub evictions: Vec<Eviction>,
-    /// What must not be.
+    /// Violations found while building the history.
     pub wrong: Vec<String>,
 }
 
 impl Ownership {
-    /// From changes in the order of their revisions.
+    /// Builds the history from `changes`, which must be in revision order.
     pub fn of(changes: &[Change]) -> Self {
         let mut ownership = Self::default();
         let mut leases: HashMap<&str, (Moment, &Lease)> = HashMap::new();
@@ -65,7 +65,8 @@ impl Ownership {
 
     fn lease(&mut self, at: Moment, node: &str, lease: &Lease, before: Option<(Moment, &Lease)>) {
         if let Some((seen, before)) = before.filter(|(_, before)| before.incarnation != lease.incarnation) {
-            // Its end was not seen, for the bucket keeps one record a key: some time after it was last seen to live.
+            // The end of the previous incarnation was missed, because the bucket retains one record per key. Use the
+            // last time it was seen live as a lower bound.
             self.ended.entry(before.incarnation).or_insert(seen);
         }
         if lease.state != LeaseState::Live {
@@ -92,7 +93,7 @@ impl Ownership {
         claims.push((at, claim.clone()));
     }
 
-    /// Who claimed the partition at this epoch, if that was seen.
+    /// The node that claimed the partition at this epoch, if the claim was observed.
     pub fn owner(&self, partition: usize, epoch: u64) -> Option<&NodeId> {
         let claims = self.claims.get(&partition)?;
         claims.iter().find(|(_, claim)| claim.epoch.get() == epoch).map(|(_, claim)| &claim.owner)
@@ -104,7 +105,7 @@ impl Ownership {
         claims.any(|(_, claim)| claim.epoch.get() > epoch && claim.owner.node.as_str() == node)
     }
 
-    /// Changes of owner that were seen, and those of them that lost what there was.
+    /// The number of observed ownership changes.
     pub fn changes(&self) -> usize {
         self.claims
             .values()
@@ -112,11 +113,11 @@ impl Ownership {
             .sum()
     }
 
-    /// When what the partition held may have been lost.
+    /// The intervals in which the partition's entries may have been lost.
     ///
-    /// Between two claims nothing may be lost where the former owner was live until the second: it handed over; nor where it
-    /// was taken over by a member of the in-sync set that its claim records, for what is acknowledged is with each of those. It
-    /// may where none of them was left, or the claim was given back, or claims in between were not seen.
+    /// No loss is allowed between two claims if the former owner was still live at the second (a handoff), or if the
+    /// new owner was in the recorded in-sync set, whose members have every acknowledged write. Loss is allowed if no
+    /// such member survived, if the claim was released, or if intermediate claims were not observed.
     pub fn losses(&self, partition: usize) -> Vec<Loss> {
         let Some(claims) = self.claims.get(&partition) else { return Vec::new() };
         let slack = nanos(SLACK);

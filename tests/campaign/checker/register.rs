@@ -1,22 +1,23 @@
-//! Whether what clients saw of one register is linearizable.
+//! Checks that the client history of one register is linearizable.
 //!
-//! Each operation must seem to happen at one moment between its question and its answer. The search is that of Wing and Gong
-//! ("Testing and verifying concurrent objects", 1993) with the memory of Lowe ("Testing for linearizability", 2017): an
-//! operation may be next if it was asked before every other that is still open was answered; a set of done operations
-//! and a value that were met before are not tried again.
+//! Each operation must appear to take effect at one instant between its request and its response. The search is that of
+//! Wing and Gong ("Testing and verifying concurrent objects", 1993), with Lowe's memoisation ("Testing for
+//! linearizability", 2017). An operation may come next if it started before any other pending operation completed. A
+//! state (completed operations and current value) is never visited twice.
 //!
-//! Values are unique, which keeps it quick: a read that fits may be taken at once, an unknown write counts only where
-//! somebody read it, and has then happened by the end of the first such read. A **loss** may empty the register once within its time, or
-//! not at all: that is what a crash of all who had copies does.
+//! Unique values keep the search fast. A matching read can be taken at once. A write with an unknown outcome counts
+//! only if its value was read, and must then precede the end of the first such read.
+//!
+//! A **loss** models the crash of all replicas: it may empty the register at most once within its interval.
 
 use std::collections::{HashMap, HashSet};
 
 use crate::history::{Action, Moment, Operation, Outcome, Value};
 
-/// States that may be looked at for one register, before the checker gives up.
+/// Maximum number of states explored for one register before the checker gives up.
 const STATES_MAX: usize = 2_000_000;
 
-/// What was lost within this time, if it was.
+/// An interval in which the register may have been emptied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Loss {
     pub from: Moment,
@@ -28,7 +29,7 @@ pub struct Loss {
 enum Effect {
     Write(Value),
     Read(Option<Value>),
-    /// Empties it, or does nothing.
+    /// Either empties the register or has no effect.
     Lose,
 }
 
@@ -39,7 +40,7 @@ struct Step {
     effect: Effect,
 }
 
-/// How far a search came: everything before `done_below` is done, and of the others those in `beyond`.
+/// A search state. The completed steps are all those below `done_below`, plus those in `beyond`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
     done_below: usize,
@@ -52,7 +53,7 @@ impl State {
         step < self.done_below || self.beyond.binary_search(&step).is_ok()
     }
 
-    /// With this step done and this value.
+    /// The state after completing `step`, with `value` in the register.
     fn with(&self, step: usize, value: Option<Value>) -> Self {
         let mut next = Self { value, ..self.clone() };
         let Err(at) = next.beyond.binary_search(&step) else { return next };
@@ -64,7 +65,7 @@ impl State {
     }
 }
 
-/// Why the operations of one key are not those of a register that starts empty, or `Ok`.
+/// Checks that the operations on one key are those of an initially empty register. The error describes the violation.
 pub fn check(operations: &[&Operation], losses: &[Loss]) -> Result<(), String> {
     let mut steps = steps(operations)?;
     steps.extend(losses.iter().map(|loss| Step { asked: loss.from, answered: loss.to, effect: Effect::Lose }));
@@ -72,7 +73,7 @@ pub fn check(operations: &[&Operation], losses: &[Loss]) -> Result<(), String> {
     search(&steps)
 }
 
-/// What surely happened, or must have by what was read.
+/// The operations known to have taken effect: those acknowledged, and indeterminate writes whose value was read.
 fn steps(operations: &[&Operation]) -> Result<Vec<Step>, String> {
     let mut read_first: HashMap<Value, Moment> = HashMap::new();
     for operation in operations {
@@ -127,7 +128,7 @@ fn search(steps: &[Step]) -> Result<(), String> {
     Err(furthest.map_or_else(String::new, |state| stuck(steps, &state)))
 }
 
-/// Where one can get to by one more step.
+/// The states reachable in one step.
 fn followers(steps: &[Step], state: &State) -> Vec<State> {
     let pending = || (state.done_below..steps.len()).filter(|step| !state.is_done(*step));
     let mut first_answer = Moment::MAX;
@@ -138,7 +139,7 @@ fn followers(steps: &[Step], state: &State) -> Vec<State> {
         first_answer = first_answer.min(steps[step].answered);
     }
     let candidates: Vec<usize> = pending().take_while(|step| steps[*step].asked <= first_answer).collect();
-    // A read changes nothing: one that fits never stands in another's way.
+    // A read changes nothing, so taking a matching read first never rules out another step.
     if let Some(step) = candidates.iter().find(|step| steps[**step].effect == Effect::Read(state.value)) {
         return vec![state.with(*step, state.value)];
     }
@@ -158,7 +159,7 @@ fn followers(steps: &[Step], state: &State) -> Vec<State> {
     next
 }
 
-/// What stood in the way at the furthest point.
+/// Describes the steps around the furthest state that the search reached.
 fn stuck(steps: &[Step], state: &State) -> String {
     let around: Vec<String> = (state.done_below.saturating_sub(4)..steps.len())
         .take(10)

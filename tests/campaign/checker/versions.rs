@@ -1,8 +1,8 @@
-//! Whether the versions that clients were told can be those of one owner after the other.
+//! Checks that the versions returned to clients are consistent with one owner at a time.
 //!
-//! An owner numbers the writes of a partition, epoch by epoch. So no two writes have one version, a write that was asked
-//! after another was acknowledged has a higher one, and the writes of an epoch have one executor: the claim's owner. A write
-//! that was sent again under its name is answered as the first time: by then perhaps by a later owner, who remembers it.
+//! An owner numbers a partition's writes within each epoch. Versions are therefore unique, a write that starts after
+//! another was acknowledged has a higher version, and only the claim's owner executes an epoch's writes. A retry with
+//! the same request ID gets the original response, possibly from a later owner that holds the deduplication record.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,7 +17,7 @@ struct Acknowledged<'a> {
     by: &'a str,
 }
 
-/// What must not be.
+/// Returns the violations.
 pub fn check(operations: &[Operation], partitions: usize, owners: &Ownership) -> Vec<String> {
     let mut written: BTreeMap<usize, Vec<Acknowledged<'_>>> = BTreeMap::new();
     for operation in operations {
@@ -56,7 +56,7 @@ fn executors(written: &[Acknowledged<'_>], partition: usize, owners: &Ownership)
     wrong
 }
 
-/// Walks through questions and answers in the order of time.
+/// Checks that versions are unique and respect the real-time order of requests and responses.
 fn in_order(written: &mut [Acknowledged<'_>]) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut seen = HashMap::new();

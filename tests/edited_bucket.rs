@@ -1,4 +1,4 @@
-//! NATS is restarted, an operator edits the ring's bucket, NATS is restarted again: the ring goes on, with all its entries.
+//! The ring keeps running, with all its entries, when an operator edits its bucket between two NATS restarts.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -21,7 +21,7 @@ async fn jetstream(server: &NatsServer) -> async_nats::jetstream::Context {
     async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap())
 }
 
-/// Answers when the stream was created.
+/// Changes the stream's description. Returns the creation time that the server reports.
 async fn edit(server: &NatsServer, description: &str) -> String {
     let jetstream = jetstream(server).await;
     let config = jetstream.get_stream(STREAM).await.unwrap().cached_info().config.clone();
@@ -61,7 +61,7 @@ async fn entries_outlive_an_edit_of_the_bucket_between_two_restarts_of_nats() {
         let cordoned = format!(r#"{{"format":1,"cordoned":["{restart}-restart"]}}"#);
         let bucket = jetstream(&server).await.get_key_value("ring-cache-platform").await.unwrap();
         bucket.put("config", cordoned.into()).await.unwrap();
-        // Who sees it has compared the bucket with the one before.
+        // A node that logs this change has already checked that the bucket is the same one as before.
         for node in &nodes {
             node.wait_log(&format!("{restart}-restart"), LIMIT).await;
         }

@@ -1,8 +1,7 @@
-//! A TCP proxy on one link (node to NATS, client to NATS, server to server), to do to it what networks do: cut it, stall
-//! it, swallow what is sent, slow it down, each direction by itself.
+//! A fault-injecting TCP proxy for one link (node to NATS, client to NATS, or server to server).
 //!
-//! In: where to forward to, and the state of the link, changed at any time. Bounded: so many connections, so many
-//! chunks on their way in each.
+//! The link can be cut, stalled, black-holed or delayed at any time, in each direction independently. The number of
+//! connections and the chunks in flight on each are bounded.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods)] // shared by tests
 
 use std::net::SocketAddr;
@@ -24,38 +23,38 @@ const CHUNKS_MAX: usize = 64;
 /// State of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Link {
-    /// As if there were no proxy.
+    /// Forwards traffic unchanged.
     Open,
-    /// Each byte arrives so much later, in each direction.
+    /// Delays every byte by this duration, in each direction.
     Slow(Duration),
-    /// Half-open: connections stay, new ones are accepted, nothing gets through until it is open again.
+    /// Half-open: connections stay up and new ones are accepted, but nothing is forwarded until the link reopens.
     Stalled,
-    /// Half-open, and nobody notices by a full socket: what is sent is taken and lost. A connection that lost something is
-    /// closed once the link is open again: no TCP stream goes on with a hole.
+    /// Half-open without backpressure: data is read and discarded. A connection that lost data is closed when the link
+    /// reopens, because a TCP stream cannot continue after a gap.
     Swallowing,
-    /// Connections are closed, and new ones as soon as they come.
+    /// Closes existing connections, and new ones as soon as they are accepted.
     Cut,
 }
 
-/// State of both directions, as their reader sees them.
+/// Receivers for the state of each direction.
 #[derive(Clone)]
 struct Links {
     to_server: watch::Receiver<Link>,
     to_client: watch::Receiver<Link>,
 }
 
-/// A proxy, gone when dropped.
+/// A running proxy. Dropping it closes the listener and all connections.
 pub struct Proxy {
     address: SocketAddr,
     to_server: watch::Sender<Link>,
     to_client: watch::Sender<Link>,
     accepting: JoinHandle<()>,
-    /// Connections that were accepted, ever.
+    /// Total number of connections accepted.
     accepted: Arc<AtomicUsize>,
 }
 
 impl Proxy {
-    /// To a port of this machine.
+    /// Starts a proxy to `port` on localhost.
     pub async fn to(port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -66,28 +65,28 @@ impl Proxy {
         Self { address, to_server, to_client, accepting, accepted }
     }
 
-    /// Where it listens.
+    /// The port that the proxy listens on.
     pub fn port(&self) -> u16 {
         self.address.port()
     }
 
-    /// What a node is told to connect to.
+    /// The NATS URL for connecting through the proxy.
     pub fn url(&self) -> String {
         format!("nats://{}", self.address)
     }
 
-    /// From now on the link is like this, in both directions.
+    /// Sets the state of both directions.
     pub fn set(&self, link: Link) {
         self.set_each(link, link);
     }
 
-    /// From now on the link is like this, each direction by itself; cut is cut for both.
+    /// Sets the state of each direction. `Link::Cut` in either direction closes the whole connection.
     pub fn set_each(&self, to_server: Link, to_client: Link) {
         self.to_server.send_replace(to_server);
         self.to_client.send_replace(to_client);
     }
 
-    /// How many connections were ever accepted.
+    /// Total number of connections accepted.
     pub fn accepted(&self) -> usize {
         self.accepted.load(Ordering::Relaxed)
     }
@@ -122,7 +121,7 @@ async fn connection(client: TcpStream, port: u16, links: Links) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
-    // The end of one direction ends both.
+    // When either direction ends, close both.
     tokio::select! {
         () = direction(from_client, to_server, links.to_server) => {}
         () = direction(from_server, to_client, links.to_client) => {}
@@ -153,7 +152,7 @@ async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<(Instant, Bytes)>,
     }
 }
 
-/// Takes everything and passes on nothing, until the link is another: what comes then would come behind a hole.
+/// Discards input until the link state changes. The connection must then close, because later data would follow a gap.
 async fn swallow(mut from: OwnedReadHalf, buffer: &mut [u8], mut link: watch::Receiver<Link>) {
     let taken = async { while let Ok(1..) = from.read(buffer).await {} };
     tokio::select! {

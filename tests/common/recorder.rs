@@ -1,4 +1,4 @@
-//! A service that records what is asked of it, and misbehaves on demand; and nodes inside the test's own process.
+//! A service that records calls to its hooks and misbehaves on demand, and helpers for running in-process nodes.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // shared by tests: none uses all of it
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use nats_ring::ring::Timing;
 use nats_ring::service::{BoxError, Grant, Release, Request, Service, ServiceError};
 use nats_ring::types::{BootClock, Clock, Epoch, NodeName, PartitionCount, PartitionId, RingName};
 
-/// What was called.
+/// A recorded hook call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     Own(PartitionId, Epoch),
@@ -28,7 +28,7 @@ pub struct Faults {
     pub release_hangs: bool,
 }
 
-/// The service.
+/// A service that records its `on_own` and `on_release` calls.
 #[derive(Debug, Default)]
 pub struct Recorder {
     pub name: String,
@@ -45,7 +45,7 @@ impl Recorder {
         self.calls.lock().unwrap().clone()
     }
 
-    /// Calls for one partition alternate, in epoch order.
+    /// Asserts that own and release calls alternate for each partition, with increasing epochs.
     pub fn assert_in_order(&self) {
         let calls = self.calls();
         for number in 0..PartitionCount::MAX {
@@ -102,7 +102,7 @@ impl Service for Recorder {
     }
 }
 
-/// Settings of a node inside the test.
+/// Settings for an in-process node.
 pub struct Embedded {
     pub connect: ConnectOptions,
     pub timing: Timing,
@@ -111,7 +111,7 @@ pub struct Embedded {
 }
 
 impl Embedded {
-    /// A lease of one second, so that tests need not wait for long.
+    /// Uses a one-second lease to keep tests short.
     pub fn fast(connect: ConnectOptions) -> Self {
         let timing = Timing { join_debounce: Duration::from_millis(200), ..Timing::for_lease(Duration::from_secs(1)) };
         Self { connect, timing, clock: Arc::new(BootClock), partitions: 16 }
@@ -127,7 +127,7 @@ impl Embedded {
     }
 }
 
-/// Waits until the node sees every partition served, by so many owners.
+/// Waits until the node sees every partition served, and spread evenly over `owners` nodes.
 pub async fn settled(ring: &Ring, owners: usize, limit: Duration) {
     super::eventually::eventually(limit, &format!("all partitions are served by {owners}"), || async {
         let status = ring.status();

@@ -1,7 +1,7 @@
-//! What REST must answer, said as simply as possible: a map, a clock, and the standard's order of preconditions.
+//! A reference model of the REST API: a map, a clock, and the HTTP standard's order of precondition evaluation.
 //!
-//! In: steps drawn at random. Out: the request of each, and the judgement over its answer. Tags are learned from answers;
-//! each write must give one never seen before.
+//! The model builds the request for each randomly generated step and checks the response. ETags are learned from
+//! responses, and each write must return one not seen before for its key.
 #![allow(unreachable_pub, clippy::unwrap_used)] // shared by tests as a module
 
 use std::collections::{BTreeSet, HashMap};
@@ -12,7 +12,7 @@ use super::Answer;
 
 const TYPES: [&str; 3] = ["text/plain", "image/png", "application/json"];
 
-/// What a precondition names.
+/// The value of an `If-Match` or `If-None-Match` header.
 #[derive(Debug, Clone)]
 pub enum Tags {
     Any,
@@ -21,11 +21,11 @@ pub enum Tags {
 
 #[derive(Debug, Clone, Copy)]
 pub enum Tag {
-    /// The entry's own, strong or weak; one that never was where there is no entry.
+    /// The entry's current ETag, strong or weak. If there is no entry, an ETag that was never issued.
     Current { weak: bool },
-    /// The key's first.
+    /// The first ETag issued for the key.
     Old,
-    /// One that is no version.
+    /// An ETag that is not a valid version.
     Foreign,
 }
 
@@ -164,7 +164,7 @@ impl Model {
         }
     }
 
-    /// The status that the preconditions alone lead to, if they end it.
+    /// The status code if the preconditions stop the request, or `None` if they pass.
     fn ended_by(&self, key: u8, conditions: &Conditions, reads: bool) -> Option<u16> {
         let Conditions { if_match, if_none_match } = conditions;
         if if_match.as_ref().is_some_and(|tags| !self.matches(key, tags, false)) {
@@ -192,7 +192,7 @@ impl Model {
                 let done = if there(key) { 204 } else { 201 };
                 self.ended_by(*key, conditions, false).unwrap_or(done)
             }
-            // Preconditions count only where it would succeed without them.
+            // Preconditions apply only if the request would succeed without them.
             Step::Get { key, conditions, .. } if there(key) => self.ended_by(*key, conditions, true).unwrap_or(200),
             Step::Delete { key, conditions }
             | Step::Touch { key, conditions, .. }
@@ -244,7 +244,7 @@ impl Model {
                 let entry = self.entries.get_mut(key).unwrap();
                 (entry.tag, entry.deadline_ms) = (tag, None);
             }
-            // Nothing to take away: it is still the same.
+            // There is no TTL to remove, so the ETag is unchanged.
             Step::Persist { key, .. } => assert_eq!(answer.header("etag"), Some(&*self.entries[key].tag)),
             Step::Get { .. } | Step::Advance { .. } => panic!("{step:?} changes nothing"),
         }
@@ -253,7 +253,7 @@ impl Model {
     fn new_tag(&mut self, key: u8, answer: &Answer) -> String {
         let tag = answer.header("etag").unwrap().to_owned();
         self.first_tags.entry(key).or_insert_with(|| tag.clone());
-        // Versions are unique within a partition; that of a key never changes.
+        // Versions are unique within a partition, and a key never changes partition.
         assert!(self.seen.insert(format!("{key} {tag}")), "{tag} was given before");
         tag
     }

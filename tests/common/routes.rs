@@ -6,11 +6,11 @@ use super::nats_server::NatsCluster;
 use super::ports::free_ports;
 use super::proxy::{Link, Proxy};
 
-/// The routes: each on the way from one server to another, by their numbers.
+/// The proxied routes, as `(from, to, proxy)` with servers identified by index.
 pub struct Routes(Vec<(usize, usize, Proxy)>);
 
 impl Routes {
-    /// Starts the servers, which reach each other by these routes alone; their logs go into this folder.
+    /// Starts three servers that can reach each other only through the proxies. Server logs go to `logs`.
     pub async fn start(logs: &Path) -> (NatsCluster, Self) {
         let ports = free_ports(3);
         let mut routes = Vec::new();
@@ -24,20 +24,20 @@ impl Routes {
         (cluster, Self(routes))
     }
 
-    /// State of all routes of one server.
+    /// Sets the state of all routes to and from `server`.
     pub fn set(&self, server: usize, link: Link) {
         let of = self.0.iter().filter(|(from, to, _)| *from == server || *to == server);
         of.for_each(|(.., proxy)| proxy.set(link));
     }
 
-    /// State of the routes between two servers.
+    /// Sets the state of the routes between two servers.
     pub fn set_between(&self, one: usize, other: usize, link: Link) {
         let between =
             self.0.iter().filter(|(from, to, _)| [*from, *to] == [one, other] || [*from, *to] == [other, one]);
         between.for_each(|(.., proxy)| proxy.set(link));
     }
 
-    /// How many connections they ever carried.
+    /// Total number of connections accepted on all routes.
     pub fn carried(&self) -> usize {
         self.0.iter().map(|(.., proxy)| proxy.accepted()).sum()
     }

@@ -1,6 +1,6 @@
-//! The project's NATS configurations, run as they are but for their ports and folder, so that tests can run at once.
+//! Runs NATS servers with the configurations in `nats/`.
 //!
-//! In: the files of `nats/`. Out: copies whose ports are free ones, and servers running with them.
+//! Only the ports and the working directory are changed, so that tests can run concurrently.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // shared by tests: none uses all of it
 
 use std::collections::BTreeMap;
@@ -13,13 +13,13 @@ use super::cli::{nats_server, root};
 use super::common::ports::free_ports;
 use super::eventually::eventually;
 
-/// The ports that the documentation and the configurations name.
+/// The ports used in the documentation and the configurations.
 const DOCUMENTED_PORTS: [u16; 21] = [
     4222, 4223, 4224, 4322, 6222, 6223, 6224, 8080, 8081, 8082, 8083, 8084, 8085, 8086, 8087, 8088, 8089, 8222, 8223,
     8224, 8322,
 ];
 
-/// Free ports in place of the documented ones, the same for the same.
+/// A fixed mapping from documented ports to free ports.
 #[derive(Debug, Clone)]
 pub struct PortMap(BTreeMap<u16, u16>);
 
@@ -28,7 +28,7 @@ impl PortMap {
         Self(DOCUMENTED_PORTS.into_iter().zip(free_ports(DOCUMENTED_PORTS.len())).collect())
     }
 
-    /// What stands in for the documented port.
+    /// The free port that replaces `documented`.
     pub fn get(&self, documented: u16) -> u16 {
         self.0[&documented]
     }
@@ -52,7 +52,7 @@ impl PortMap {
     }
 }
 
-/// A folder that stands in for the project's root: `nats/*.conf` in it, with free ports.
+/// A temporary stand-in for the project root, containing `nats/*.conf` rewritten to use free ports.
 pub struct ConfFolder {
     folder: tempfile::TempDir,
     pub ports: PortMap,
@@ -87,7 +87,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts it with one of the configurations, as the documentation says: from the project's root.
+    /// Starts a server with the configuration `name`. It runs from the (stand-in) project root, as the documentation
+    /// instructs.
     pub fn start(folder: &ConfFolder, name: &str) -> Self {
         let text = fs::read_to_string(folder.path().join("nats").join(name)).unwrap();
         let listen = text.lines().find_map(|line| line.strip_prefix("listen: ")).unwrap().trim_matches('"').to_owned();
@@ -107,7 +108,7 @@ impl Server {
         &self.url
     }
 
-    /// A connection, as soon as it takes one.
+    /// Connects to the server, retrying for up to `limit`.
     pub async fn connect(&self, limit: Duration) -> async_nats::Client {
         eventually(limit, &format!("a connection to {}", self.url), || async {
             async_nats::connect(&self.url).await.map_err(|e| format!("{e}; its log:\n{}", self.log()))

@@ -1,7 +1,7 @@
-//! The external store that `examples/fenced_writer.rs` writes to: keeps the highest token per partition, refuses what that
-//! does not admit, and remembers every attempt.
+//! The external store that `examples/fenced_writer.rs` writes to, over a line-based TCP protocol.
 //!
-//! In: lines of the example over TCP. Out: verdicts; the attempts in the order in which they were judged.
+//! It tracks the highest fencing token per partition, rejects writes that this token does not admit, and records every
+//! attempt in the order checked.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)] // shared by tests: none uses all of it
 
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A write that arrived, and what was said to it.
+/// A write attempt, and whether it was accepted.
 #[derive(Debug, Clone)]
 pub struct Write {
     pub partition: u64,
@@ -23,13 +23,13 @@ pub struct Write {
     pub accepted: bool,
 }
 
-/// What a writer of this value waits for before it may go.
+/// Returns the future that must complete before the writer of the given value may proceed.
 pub type HoldUp = dyn Fn(&Value) -> BoxFuture<'static, ()> + Send + Sync;
 
 /// The external store.
 pub struct Sink {
     judged: Mutex<Judged>,
-    /// Values whose writers asked whether they may go.
+    /// Values whose writers have requested permission to proceed.
     asked: Mutex<Vec<Value>>,
     hold_up: Box<HoldUp>,
 }
@@ -41,7 +41,7 @@ struct Judged {
 }
 
 impl Sink {
-    /// Listens until the runtime ends; gives the address.
+    /// Listens until the runtime shuts down. Returns the sink and its address.
     pub async fn listen(hold_up: Box<HoldUp>) -> (Arc<Self>, String) {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -58,7 +58,7 @@ impl Sink {
     async fn serve(self: Arc<Self>, connection: TcpStream) {
         let mut lines = BufReader::new(connection).lines();
         while let Ok(Some(line)) = lines.next_line().await {
-            // A writer that was killed in the middle of a line has not written.
+            // A partial line from a killed writer does not count as a write.
             let Ok(said) = serde_json::from_str::<Value>(&line) else { return };
             let answer = match said.get("ask") {
                 Some(value) => self.may_go(value.clone()).await,
@@ -89,12 +89,12 @@ impl Sink {
         accepted
     }
 
-    /// Whether the writer of this value asked whether it may go.
+    /// Whether the writer of `value` has requested permission to proceed.
     pub fn was_asked(&self, value: &str) -> bool {
         self.asked.lock().unwrap().iter().any(|asked| asked == value)
     }
 
-    /// All attempts so far, in the order in which they were judged.
+    /// All attempts so far, in the order checked.
     pub fn writes(&self) -> Vec<Write> {
         self.judged.lock().unwrap().writes.clone()
     }
@@ -106,7 +106,7 @@ impl Sink {
     }
 }
 
-/// The example's program: beside the folder of the tests' own.
+/// Path to the example's binary, in `examples/` next to the test binary's directory.
 pub fn program() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     let program = own.parent().and_then(|deps| deps.parent()).unwrap().join("examples/fenced_writer");

@@ -1,10 +1,10 @@
-//! Reads Rust source as text for the tests that keep the project's layers apart: no compiler, a few rules.
+//! A minimal Rust source scanner for the tests that enforce the project's layering.
 //!
-//! In: one file's text. Out: its words without comments, literals and test modules, and the paths it names from the
-//! crate's root (`crate::a::{b, c::D}` gives `a::b` and `a::c::D`; so do chains of `super` that reach the root).
+//! It tokenises one file, skipping comments, literals and test modules, and extracts the paths relative to the crate
+//! root: `crate::a::{b, c::D}` yields `a::b` and `a::c::D`. Chains of `super` that reach the root count as `crate`.
 #![allow(unreachable_pub)] // shared by tests as a module
 
-/// A word or a punctuation mark, and the line it stands on.
+/// A word or punctuation mark, with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
     pub text: String,
@@ -18,7 +18,7 @@ pub struct CratePath {
     pub line: usize,
 }
 
-/// What a file says outside comments, literals and test modules.
+/// The tokens of a file, excluding comments, literals and test modules.
 pub struct Source {
     pub tokens: Vec<Token>,
     /// Modules declared `#[cfg(test)] mod name;`: their files are tests.
@@ -32,12 +32,12 @@ impl Source {
         Self { tokens, test_modules }
     }
 
-    /// Whether the word stands anywhere, and where first.
+    /// The line of the first occurrence of `word`, if any.
     pub fn line_of(&self, word: &str) -> Option<usize> {
         self.tokens.iter().find(|t| t.text == word).map(|t| t.line)
     }
 
-    /// All paths from the crate's root; `module_depth` is how deep in the crate the file's module is (`a/b.rs`: 2).
+    /// All paths from the crate root. `module_depth` is the depth of the file's module (2 for `a/b.rs`).
     pub fn crate_paths(&self, module_depth: usize) -> Vec<CratePath> {
         let mut found = Vec::new();
         for at in 0..self.tokens.len() {
@@ -52,7 +52,7 @@ impl Source {
         self.tokens.get(at).map_or("", |t| t.text.as_str())
     }
 
-    /// Where the path after `crate::`, or after enough `super::`, begins.
+    /// If `crate::` or a `super::` chain that reaches the root starts at `at`, returns the index of the next token.
     fn path_start(&self, at: usize, module_depth: usize) -> Option<usize> {
         let begins = at == 0 || self.word(at - 1) != "::";
         match self.word(at) {
@@ -120,7 +120,7 @@ fn tokens(text: &str) -> Vec<Token> {
     found
 }
 
-/// Takes out `#[cfg(test)] mod x { … }`; returns the names of those declared `#[cfg(test)] mod x;`.
+/// Removes `#[cfg(test)] mod x { … }` blocks. Returns the names of modules declared as `#[cfg(test)] mod x;`.
 fn cut_test_modules(tokens: &mut Vec<Token>) -> Vec<String> {
     const CFG_TEST: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
     let mut elsewhere = Vec::new();
@@ -163,7 +163,7 @@ fn after_closing(tokens: &[Token], open_at: usize, open: &str, close: &str) -> u
     tokens.len()
 }
 
-/// The text with everything in comments, strings and characters replaced by spaces; lines stay where they are.
+/// Replaces comments, strings and character literals with spaces, preserving line numbers.
 pub fn blank_comments_and_literals(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
@@ -181,7 +181,7 @@ pub fn blank_comments_and_literals(text: &str) -> String {
     out
 }
 
-/// Where the comment or literal that begins at `at` ends; `at` where none does.
+/// Returns the end of the comment or literal that starts at `at`, or `at` if none starts there.
 fn literal_or_comment_end(chars: &[char], at: usize) -> usize {
     let peek = |i: usize| chars.get(i).copied().unwrap_or('\0');
     let in_word = at > 0 && (chars[at - 1].is_alphanumeric() || chars[at - 1] == '_');

@@ -1,4 +1,5 @@
-//! Plain NATS clients that write, read back and watch times to live for as long as they are let, and keep account.
+//! Background load from plain NATS clients, which write, read back and check TTLs until stopped, and record the
+//! results.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods)] // shared by tests
 
 use std::sync::Arc;
@@ -9,39 +10,39 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-/// What a client waits for an answer.
+/// How long a client waits for a response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 const WRITERS: usize = 8;
-/// Keys of each writer.
+/// Number of keys per writer.
 const WRITER_KEYS: u64 = 16;
-/// 8 writers that each begin a request every 20 ms: 400 a second.
+/// Eight writers, each starting a request every 20 ms, make 400 requests per second.
 const WRITER_PACE: Duration = Duration::from_millis(20);
-/// A new entry with a time to live every so often.
+/// Interval between new entries with a TTL.
 const MORTAL_PACE: Duration = Duration::from_millis(40);
-/// They live for 1 to 6 seconds.
+/// Range of TTLs.
 const LIVES_MS: std::ops::Range<u64> = 1000..6000;
-/// How long before its end an entry is looked at for the first time.
+/// How long before its expiry an entry is first read.
 const BEFORE_THE_END: Duration = Duration::from_millis(300);
-/// How long after its end it is looked at once more.
+/// How long after its expiry an entry is read again.
 const AFTER_THE_END: Duration = Duration::from_secs(2);
 
-/// What the clients saw.
+/// The results observed by the clients.
 #[derive(Default)]
 pub struct Account {
     stop: AtomicBool,
     pub answered: AtomicU64,
-    /// Entries that were seen to end and to stay away, and those seen shortly before their end.
+    /// Entries re-read after expiry. `alive` counts those read shortly before expiry.
     pub ended: AtomicU64,
     pub alive: AtomicU64,
     pub problems: Mutex<Vec<String>>,
     pub slowest: Mutex<Duration>,
-    /// The longest that an entry was found after its time.
+    /// The longest time that an entry stayed readable past its expiry.
     pub longest_overtime: Mutex<Duration>,
-    /// Every writer's key and the number it holds.
+    /// Every writer's keys, with their last acknowledged values.
     pub last_written: Mutex<Vec<(String, u64)>>,
 }
 
-/// The clients, at work.
+/// The running clients.
 pub struct Traffic {
     pub client: async_nats::Client,
     pub account: Arc<Account>,
@@ -58,7 +59,7 @@ impl Traffic {
         Self { client: client.clone(), account, tasks }
     }
 
-    /// Lets what is under way come to its end.
+    /// Stops the clients and waits for in-flight work to finish.
     pub async fn stop(mut self) -> Arc<Account> {
         self.account.stop.store(true, Ordering::SeqCst);
         while let Some(ended) = self.tasks.join_next().await {
@@ -77,7 +78,7 @@ impl Account {
         self.problems.lock().await.push(what);
     }
 
-    /// The answer; a failure is noted.
+    /// Sends a request and returns the response. On failure, records a problem and returns `None`.
     async fn ask(&self, client: &async_nats::Client, operation: &str, body: Value) -> Option<Value> {
         let began = Instant::now();
         let request = client.request(format!("cache-platform.{operation}"), body.to_string().into());
@@ -100,7 +101,7 @@ impl Account {
     }
 }
 
-/// Writes growing numbers to keys of its own and reads each back.
+/// Writes increasing numbers to this writer's keys and reads each back.
 async fn write(writer: usize, client: async_nats::Client, account: Arc<Account>) {
     let mut tick = tokio::time::interval(WRITER_PACE);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -123,7 +124,7 @@ async fn write(writer: usize, client: async_nats::Client, account: Arc<Account>)
     }
 }
 
-/// Keeps making entries with a time to live, each watched by itself.
+/// Creates entries with a TTL until stopped, and watches each in a separate task.
 async fn watch_mortals(client: async_nats::Client, account: Arc<Account>) {
     let mut tick = tokio::time::interval(MORTAL_PACE);
     let mut watched = JoinSet::new();
@@ -139,7 +140,7 @@ async fn watch_mortals(client: async_nats::Client, account: Arc<Account>) {
     }
 }
 
-/// An entry is there until its time is over, and not a moment longer.
+/// Checks that an entry exists until it expires and then stays absent. Records how long it outlives its TTL.
 async fn watch_mortal(number: u64, client: async_nats::Client, account: Arc<Account>) {
     let ttl = Duration::from_millis(LIVES_MS.start + number * 37 % (LIVES_MS.end - LIVES_MS.start));
     let key = format!("mortal-{number}");
@@ -151,7 +152,7 @@ async fn watch_mortal(number: u64, client: async_nats::Client, account: Arc<Acco
     let acknowledged = Instant::now();
     tokio::time::sleep_until((sent + ttl - BEFORE_THE_END).into()).await;
     let found = account.ask(&client, "get", json!({"key": key})).await;
-    // An answer that came late says nothing.
+    // A response received after the TTL may have passed proves nothing.
     if let Some(found) = found.filter(|_| Instant::now() < sent + ttl) {
         account.alive.fetch_add(1, Ordering::Relaxed);
         if found["value"] != json!(number) {
@@ -169,7 +170,7 @@ async fn watch_mortal(number: u64, client: async_nats::Client, account: Arc<Acco
         let mut longest = account.longest_overtime.lock().await;
         *longest = asked.saturating_duration_since(end).max(*longest);
     }
-    // Partitions move on meanwhile: it stays gone.
+    // The entry must not reappear as partitions move.
     tokio::time::sleep(AFTER_THE_END).await;
     if let Some(found) = account.ask(&client, "get", json!({"key": key})).await {
         account.ended.fetch_add(1, Ordering::Relaxed);

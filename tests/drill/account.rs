@@ -1,29 +1,29 @@
-//! What the clients of a drill were told: the last acknowledged value of every key, what failed, how long answers took.
+//! Records what a drill's clients observed: each key's last acknowledged value, failures and latencies.
 //!
-//! A key is written by one client, one write at a time. Where it is not known what became of a write, the key is not written again: the
-//! value read in the end is that of the last acknowledged write or that one.
+//! Each key is written by one client, one write at a time. After a write with an unknown outcome the key is not written
+//! again, so its final value must come from either that write or the last acknowledged one.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
 use nats_ring::types::Consistency;
 
-/// Why a request has no answer.
+/// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// Surely not executed.
+    /// Definitely not executed.
     Refused(String),
     /// It may have been executed.
     Unknown(String),
 }
 
-/// What one key has been through.
+/// The write state of one key.
 #[derive(Debug, Clone)]
 pub struct KeyAccount {
     pub key: String,
     pub level: Consistency,
     pub acknowledged: Option<u64>,
-    /// Nobody knows whether it was written; the key is left alone since.
+    /// The value of a write with an unknown outcome. Once this is set, the key is not written again.
     pub open: Option<u64>,
 }
 
@@ -32,13 +32,13 @@ impl KeyAccount {
         Self { key, level, acknowledged: None, open: None }
     }
 
-    /// Whether it may be read there now: else an acknowledged write is lost.
+    /// Whether `read` is a valid current value for the key. If not, an acknowledged write was lost.
     pub fn explains(&self, read: Option<u64>) -> bool {
         read == self.acknowledged || (read.is_some() && read == self.open)
     }
 }
 
-/// How long requests took, and which failed.
+/// Collects request latencies and failures.
 #[derive(Debug, Default)]
 pub struct Tally {
     took: Mutex<Vec<Duration>>,
@@ -59,7 +59,7 @@ impl Tally {
         self.lost.lock().unwrap().push(what);
     }
 
-    /// What has come since this was asked last.
+    /// Takes the results recorded since the previous call.
     pub fn take(&self) -> Figures {
         let mut took = std::mem::take(&mut *self.took.lock().unwrap());
         took.sort_unstable();
@@ -68,10 +68,10 @@ impl Tally {
     }
 }
 
-/// A part of a [`Tally`].
+/// The results of one interval of a [`Tally`].
 #[derive(Debug)]
 pub struct Figures {
-    /// Of answered requests, sorted.
+    /// Latencies of successful requests, sorted.
     took: Vec<Duration>,
     pub failed: Vec<String>,
     /// Reads that missed an acknowledged write.
@@ -88,7 +88,7 @@ impl Figures {
         self.took.get((last as f64 * share) as usize).copied().unwrap_or_default()
     }
 
-    /// One line for people.
+    /// Formats a one-line, human-readable summary.
     pub fn line(&self, what: &str, lasted: Duration) -> String {
         let rate = self.answered() as f64 / lasted.as_secs_f64();
         let (p50, p99, max) = (self.at(0.5), self.at(0.99), self.at(1.0));

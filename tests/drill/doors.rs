@@ -1,4 +1,4 @@
-//! The three ways into the ring: the library's client, HTTP, a plain NATS client.
+//! The three client interfaces to the ring: the library client, HTTP and plain NATS.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,19 +21,19 @@ use serde_json::{Value, json};
 use crate::account::Failure;
 use crate::common::http::query;
 
-/// How long a client goes on with one request.
+/// Deadline for one request, including retries.
 pub const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause after a refusal.
+/// Delay before retrying a rejected request.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 
-/// A way to write and read numbers.
+/// A client interface that writes and reads numbers.
 #[async_trait]
 pub trait Door: Send + Sync {
     async fn set(&self, key: &str, value: u64, level: Consistency) -> Result<(), Failure>;
     async fn get(&self, key: &str, level: Consistency) -> Result<Option<u64>, Failure>;
 }
 
-/// The library's client, without joining.
+/// The library client, which does not join the ring.
 pub struct Library(pub CacheClient);
 
 impl Library {
@@ -92,15 +92,15 @@ impl Door for Plain {
     }
 }
 
-/// HTTP to any of the nodes, those that are restarting included. What is refused, and what is closed before any byte of the answer has
-/// come, is sent again, to the next one; nothing else is.
+/// An HTTP client that rotates over the nodes, including those that are restarting. A request is retried on the next
+/// node only if it was rejected, or if the connection closed before any byte of the response arrived.
 pub struct Front {
     http: Client<HttpConnector, Full<Bytes>>,
     bases: Arc<Mutex<Vec<String>>>,
     turn: AtomicUsize,
 }
 
-/// What one try came to.
+/// The outcome of one attempt.
 enum Tried {
     Answer(u16, Value),
     Again(String),
@@ -108,7 +108,7 @@ enum Tried {
 }
 
 impl Front {
-    /// `bases`: such as `http://127.0.0.1:8080`; may change.
+    /// `bases` holds base URLs such as `http://127.0.0.1:8080`, and may change while the client runs.
     pub fn new(bases: Arc<Mutex<Vec<String>>>) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
@@ -171,7 +171,8 @@ fn closed_before_an_answer(error: &(dyn Error + 'static)) -> bool {
     false
 }
 
-/// A connection that the other side is done with. (Nothing of an answer was read: that would have been an answer.)
+/// Whether the peer closed the connection. No part of a response has been read at this point, or the request would have
+/// returned one.
 fn reset(error: &hyper::Error) -> bool {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
     let cause = error.source().and_then(|cause| cause.downcast_ref::<std::io::Error>());

@@ -1,4 +1,5 @@
-//! A ring of node processes in zones on one NATS server: started, drained, killed, and looked at until it is whole.
+//! Drill harness: a ring of node processes in zones on one NATS server. Tests start, drain and kill nodes, then wait
+//! for the ring to converge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -17,30 +18,30 @@ use crate::common::node::NodeProcess;
 use crate::doors::{Door, Front, Library, Plain};
 
 const BUCKET: &str = "ring-cache-platform";
-/// The program's own default.
+/// The binary's default replication factor.
 const FACTOR: usize = 3;
 const READY: Duration = Duration::from_secs(30);
-/// How long a ring may take to get over what was done to it.
+/// Time limit for the ring to converge after a disruption.
 pub const WHOLE: Duration = Duration::from_secs(60);
-/// Between two looks at the bucket.
+/// Interval between polls of the bucket.
 const LOOK: Duration = Duration::from_millis(80);
 
-/// A ring whose nodes come and go.
+/// A ring whose nodes can be started and stopped.
 pub struct Ground {
     pub server: NatsServer,
     pub nats: async_nats::Client,
     store: async_nats::jetstream::kv::Store,
-    /// Name and zone, whether they run or not.
+    /// The zone of each node, running or not, by name.
     zones: BTreeMap<String, String>,
     pub nodes: Vec<NodeProcess>,
     lease: String,
-    /// Where the HTTP of each node is, or was.
+    /// The last known HTTP base URL of each node.
     bases: Arc<Mutex<BTreeMap<String, String>>>,
     fronts: Arc<Mutex<Vec<String>>>,
 }
 
 impl Ground {
-    /// Nodes `(name, zone)`, the first the oldest; returns once the ring is whole.
+    /// Starts the `(name, zone)` nodes and waits for the ring to converge. The first node is the oldest.
     pub async fn start(nodes: &[(&str, &str)], lease: &str) -> Self {
         let server = NatsServer::start();
         let nats = async_nats::connect(server.url()).await.unwrap();
@@ -57,24 +58,24 @@ impl Ground {
         ground
     }
 
-    /// Starts the node of that name; waits for nothing.
+    /// Starts the named node without waiting for it to be ready.
     pub fn spawn(&mut self, name: &str) {
         self.nodes.push(spawn(&self.server, name, &self.zones[name], &self.lease));
     }
 
-    /// Takes the process of that name out.
+    /// Removes the named node's process from the harness and returns it.
     pub fn take(&mut self, name: &str) -> NodeProcess {
         let at = self.nodes.iter().position(|node| node.name == name).unwrap();
         self.nodes.remove(at)
     }
 
-    /// The three ways in.
+    /// Creates a client for each of the three interfaces.
     pub async fn doors(&self) -> [(&'static str, Arc<dyn Door>); 3] {
         let ring = RingName::new("cache-platform").unwrap();
         let client = RingClient::connect(self.server.connect_options(), ring).await.unwrap();
         let limits = Limits::within_payload(self.nats.server_info().max_payload);
         let library = Library(CacheClient::new(Arc::new(client), limits));
-        // Plain clients are others than this test's.
+        // The plain client does not share the test's own connection.
         let plain = Plain(async_nats::connect(self.server.url()).await.unwrap());
         [
             ("library", Arc::new(library)),
@@ -83,13 +84,13 @@ impl Ground {
         ]
     }
 
-    /// A way in through this node alone.
+    /// An HTTP client that uses only `node`.
     pub async fn front_of(&self, node: &NodeProcess) -> Front {
         Front::new(Arc::new(Mutex::new(vec![node.url("").await])))
     }
 
-    /// Waits until the nodes that run are the ring's members, and all that is planned is so: every partition owned and copied where
-    /// the plan says, by as many as can be. All nodes are ready then.
+    /// Waits for the ring to converge: the running nodes are ready and are exactly the ring's members, and every
+    /// partition is owned and replicated as planned, with as many replicas as possible.
     pub async fn whole(&self) {
         for node in &self.nodes {
             node.wait_ready(READY).await;
@@ -151,7 +152,7 @@ impl Ground {
     }
 }
 
-/// The lines of a node's log with this in them.
+/// The lines of the node's log that contain `what`.
 pub fn lines(node: &NodeProcess, what: &str) -> Vec<String> {
     node.log().lines().filter(|line| line.contains(what)).map(str::to_owned).collect()
 }

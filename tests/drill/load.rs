@@ -1,4 +1,4 @@
-//! Clients that write and read at a steady pace, each its own keys, over every partition and at every level.
+//! Clients that write and read their own keys at a steady rate, covering every partition and consistency level.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use tokio::time::MissedTickBehavior;
 use crate::account::{Failure, KeyAccount, Tally};
 use crate::doors::Door;
 
-/// Of each way in.
+/// Number of clients per interface.
 const CLIENTS: usize = 12;
-/// Three ways, twelve clients, a request each every 55 ms: 650 a second.
+/// Three interfaces with twelve clients, each sending a request every 55 ms, make about 650 requests per second.
 const PACE: Duration = Duration::from_millis(55);
 const LEVELS: [Consistency; 3] = [Consistency::Eventual, Consistency::Quorum, Consistency::Strong];
 
-/// Clients at work.
+/// The running clients.
 pub struct Load {
     pub tally: Arc<Tally>,
     stop: Arc<AtomicBool>,
@@ -26,7 +26,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// `loses`: writes of the lowest level may be lost, for nodes are killed.
+    /// Starts the clients. Set `loses` if nodes will be killed, in which case `eventual` writes may be lost.
     pub fn start(doors: &[(&str, Arc<dyn Door>)], loses: bool) -> Self {
         let (tally, stop) = (Arc::<Tally>::default(), Arc::new(AtomicBool::new(false)));
         let mut clients = JoinSet::new();
@@ -48,7 +48,7 @@ impl Load {
         Self { tally, stop, clients }
     }
 
-    /// Ends all clients after their requests; what their keys have been through.
+    /// Stops the clients after their current requests, and returns the state of every key.
     pub async fn stop(mut self) -> Vec<KeyAccount> {
         self.stop.store(true, Ordering::SeqCst);
         let mut keys = Vec::new();
@@ -59,7 +59,7 @@ impl Load {
     }
 }
 
-/// A key of each partition.
+/// Returns one key for each partition, with the prefix `of`.
 pub fn keys(of: &str) -> BTreeMap<u32, String> {
     let mut found = BTreeMap::new();
     for key in (0..).map(|number| format!("{of}-{number}")) {
@@ -76,14 +76,14 @@ struct Client {
     door: Arc<dyn Door>,
     tally: Arc<Tally>,
     stop: Arc<AtomicBool>,
-    /// Whatever was acknowledged is there.
+    /// Whether reads must see every acknowledged write.
     strict: bool,
 }
 
 impl Client {
     async fn work(self, mut keys: Vec<KeyAccount>) -> Vec<KeyAccount> {
         let mut tick = tokio::time::interval(PACE);
-        // What a slow answer costs is made up for: the pace is that of all together.
+        // Catch up after a slow response, to maintain the overall rate.
         tick.set_missed_tick_behavior(MissedTickBehavior::Burst);
         for round in 1_u64.. {
             if self.stop.load(Ordering::SeqCst) {

@@ -1,7 +1,9 @@
-//! Drills on real processes: every node restarted in turn under load, a zone killed, owners killed right on an acknowledgement.
+//! Drills on real processes: a rolling restart under load, the loss of a zone, and nodes killed immediately after an
+//! acknowledgement.
 //!
-//! Five nodes in three zones on one NATS server; the library's client, HTTP and plain NATS clients write and read over all partitions at
-//! all levels. A planned change fails no request and loses nothing; a crash loses no acknowledged quorum or strong write.
+//! The load drills run five nodes in three zones on one NATS server. Library, HTTP and plain NATS clients write and
+//! read on all partitions at all consistency levels. A planned change must not fail a request or lose a write. A crash
+//! must not lose an acknowledged `quorum` or `strong` write.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 mod account;
@@ -26,18 +28,19 @@ use nats_ring::types::Consistency;
 use serde_json::json;
 use tokio::sync::Mutex;
 
-/// One at a time: each is about how long things take.
+/// Serialises the drills, which are timing-sensitive.
 static TURN: Mutex<()> = Mutex::const_new(());
 
 const FIVE: [(&str, &str); 5] = [("node-1", "a"), ("node-2", "a"), ("node-3", "b"), ("node-4", "b"), ("node-5", "c")];
-/// What the drill is compared with.
+/// Duration of the undisturbed baseline measurement.
 const AT_REST: Duration = Duration::from_secs(4);
 /// How long a drain may take.
 const LEFT: Duration = Duration::from_secs(60);
-/// All clients together, at the least.
+/// Minimum combined request rate of all clients.
 const REQUESTS_A_SECOND: f64 = 500.0;
 
-/// Each key through each node: what was acknowledged last, or what nobody knows of.
+/// Reads every key through every node. Reports each read that returned neither the last acknowledged value nor that of
+/// a write with an unknown outcome.
 async fn check_all(ground: &Ground, keys: &[KeyAccount]) -> Vec<String> {
     let mut lost = Vec::new();
     for node in &ground.nodes {
@@ -53,7 +56,7 @@ async fn check_all(ground: &Ground, keys: &[KeyAccount]) -> Vec<String> {
     lost
 }
 
-/// Also of a test that passes, whose output is kept back otherwise.
+/// Prints a line, bypassing the test harness's output capture so that it also appears when the test passes.
 fn tell_always(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -62,7 +65,7 @@ fn few(of: &[String]) -> &[String] {
     &of[..of.len().min(8)]
 }
 
-/// What was notable in a node's life.
+/// Prints the abandoned moves and warnings from a node's log.
 fn tell(node: &NodeProcess) {
     for line in lines(node, "move abandoned").iter().chain(&lines(node, "WARN")) {
         eprintln!("    {}: {line}", node.name);
@@ -88,7 +91,7 @@ async fn every_node_restarted_in_turn_under_load_fails_no_request_and_loses_no_w
     let _turn = TURN.lock().await;
     let mut ground = Ground::start(&FIVE, "3s").await;
     let load = Load::start(&ground.doors().await, false);
-    // The first requests open connections.
+    // Exclude the first requests, which include connection setup.
     tokio::time::sleep(Duration::from_millis(500)).await;
     load.tally.take();
     tokio::time::sleep(AT_REST).await;
@@ -121,7 +124,7 @@ async fn a_zone_killed_at_once_under_load_loses_no_acknowledged_quorum_or_strong
     let burst = burst_and_kill(&Plain(ground.nats.clone()), &killed).await;
     ground.whole().await;
     let whole_after = began.elapsed();
-    // And at work again.
+    // Let the load run on the recovered ring.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (lasted, after) = (began.elapsed(), load.tally.take());
     let mut keys = load.stop().await;
@@ -142,10 +145,10 @@ async fn a_zone_killed_at_once_under_load_loses_no_acknowledged_quorum_or_strong
     assert!(lost.is_empty(), "{} lost in the end: {:#?}", lost.len(), few(&lost));
 }
 
-/// So many acknowledgements of the burst come before the kill.
+/// Number of writes in the burst that complete before the kill.
 const ACKNOWLEDGED: usize = 16;
 
-/// A quorum write to each partition, all at once, and the kill amid their acknowledgements.
+/// Sends one `quorum` write to each partition concurrently, and kills `victims` while the acknowledgements arrive.
 async fn burst_and_kill(plain: &Plain, victims: &[NodeProcess]) -> Vec<KeyAccount> {
     let mut writes: FuturesUnordered<_> = load::keys("burst")
         .into_values()
@@ -169,9 +172,9 @@ async fn burst_and_kill(plain: &Plain, victims: &[NodeProcess]) -> Vec<KeyAccoun
     accounts
 }
 
-/// How long a key may be without an owner: its lease of a second, and the takeover.
+/// How long a key may be without an owner: the one-second lease plus the takeover.
 const READ_AGAIN: Duration = Duration::from_secs(20);
-/// One of two rings, each with so many rounds: most of a round is waiting for a lease to end.
+/// Rounds per ring. Two rings run concurrently, because a round mostly waits for a lease to expire.
 const ROUNDS: usize = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -191,7 +194,7 @@ async fn kill_on_acknowledgement(first_partition: usize) {
         written.push(KeyAccount { acknowledged: Some(round as u64), ..KeyAccount::new(key.clone(), level) });
         let front = ground.front_of(&ground.nodes[round % ground.nodes.len()]).await;
         let what = format!("{key} is read: {killed} was killed");
-        // A question that went to the killed one is never answered.
+        // Retry, because a request routed to the killed node gets no response.
         let read = eventually(READ_AGAIN, &what, || front.get(key, Consistency::Eventual)).await;
         assert_eq!(read, Some(round as u64), "{what}");
         took.push(began.elapsed());
@@ -208,8 +211,10 @@ async fn kill_on_acknowledgement(first_partition: usize) {
     );
 }
 
-/// Writes until that is acknowledged, and kills a node at that moment: mostly the owner, who did it, and each other in its turn,
-/// whether it holds a copy, has passed the request on, or writes the plan.
+/// Retries a write until it is acknowledged, then immediately kills a node and returns its name.
+///
+/// The victim is usually the owner. In other rounds it rotates over the nodes, and so may be a replica, the forwarding
+/// node or the coordinator.
 async fn write_and_kill(ground: &mut Ground, key: &str, round: usize, level: Consistency) -> String {
     let plain = Plain(ground.nats.clone());
     let end = Instant::now() + PATIENCE;

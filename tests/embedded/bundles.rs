@@ -1,4 +1,4 @@
-//! Requests that share messages keep every promise of those that go by themselves, on a real server.
+//! Bundled requests keep all the guarantees of individual requests. Runs against a real server.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ async fn echo(bus: &NatsBus, requests: Vec<Message>) {
     }
 }
 
-/// A caller and a node that have agreed on bundles.
+/// A caller and a node that have negotiated bundling.
 struct Pair {
     server: NatsServer,
     caller: NatsBus,
@@ -108,7 +108,7 @@ async fn what_goes_by_itself_keeps_its_place_among_bundles() {
     let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
     let mut payloads = numbered(21);
     payloads[10] = vec![0; 5000].into();
-    // Polled once, and never again: none of them can see to its own place.
+    // Poll only once, so that the ordering cannot depend on the request futures running again.
     let mut asking = std::pin::pin!(ask(&caller, &payloads[..20]));
     assert!(futures::poll!(&mut asking).is_pending());
     caller.publish(Message { subject: CALL.into(), payload: "20".into(), ..Message::default() }).await.unwrap();
@@ -120,7 +120,7 @@ async fn what_goes_by_itself_keeps_its_place_among_bundles() {
 async fn all_of_a_bundle_hear_at_once_that_nobody_listens() {
     let Pair { server: _server, caller, node, requests } = Pair::agreed().await;
     drop(requests);
-    // The client unsubscribes in a task of its own.
+    // The client unsubscribes in a separate task.
     node.flush().await.unwrap();
     node.flush().await.unwrap();
     assert_eq!(ask(&caller, &numbered(100)).await, vec![Err(RequestError::NoResponders(CALL.into())); 100]);

@@ -1,4 +1,4 @@
-//! Connections to real servers: what is waited for, what is refused, and how loss and return are told.
+//! Connecting to real servers: waiting, rejection, and notification of disconnects and reconnects.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use crate::common;

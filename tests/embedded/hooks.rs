@@ -1,4 +1,4 @@
-//! Hooks as ownership moves, with nodes in the test's own process and a real NATS server.
+//! Service hooks during ownership changes, with in-process nodes and a real NATS server.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(15);
 async fn join_and_drain_call_the_hooks_once_each_in_epoch_order() {
     let server = NatsServer::start();
     let fast = Embedded::fast(server.connect_options());
-    // A lease that a busy machine keeps up with: a move that is given up calls the hooks again.
+    // Use a lease long enough for a busy machine, because an abandoned move would call the hooks again.
     let timing = Timing { join_debounce: fast.timing.join_debounce, ..Timing::for_lease(Duration::from_secs(6)) };
     let embedded = Embedded { timing, ..fast };
     let (first, second) = (Recorder::new("first"), Recorder::new("second"));
@@ -35,7 +35,7 @@ async fn join_and_drain_call_the_hooks_once_each_in_epoch_order() {
     settled(&two, 1, LIMIT).await;
     let released = first.calls().iter().filter(|call| matches!(call, Call::Release(..))).count();
     assert_eq!(released, 16, "a drain releases everything");
-    // The last one releases to nobody, and the epochs go on from there.
+    // The last node has no successor to hand off to. Epochs must still continue when a new node starts.
     two.shutdown().await.unwrap();
     let third = Recorder::new("third");
     let again = embedded.start("three", third.clone()).await;
@@ -67,7 +67,7 @@ async fn a_failing_on_own_gives_that_partition_to_another_node() {
         if owner.as_deref() == Some("two") { Ok(()) } else { Err(owner) }
     })
     .await;
-    // Its claim is seen before its hook is called.
+    // The claim becomes visible before the hook is called.
     eventually(LIMIT, "the other node's hook was called", || async {
         let calls = good.calls();
         if calls.iter().any(|call| matches!(call, Call::Own(p, _) if *p == broken)) { Ok(()) } else { Err(calls) }
@@ -167,7 +167,7 @@ async fn nats_away_for_longer_than_the_lease_suspends_and_resumes_without_any_ho
         if reasons == (None, None) { Ok(()) } else { Err(reasons) }
     })
     .await;
-    // Two leases more: whoever would evict has had the time to.
+    // Wait two more leases, long enough for any eviction to happen.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(epochs(&one), epochs_before);
     assert_eq!((first.calls(), second.calls()), before);
@@ -181,7 +181,7 @@ async fn nats_away_for_longer_than_the_lease_suspends_and_resumes_without_any_ho
     two.shutdown().await.unwrap();
 }
 
-/// A clock that, once told to, holds up whoever reads it in a thread of the given name: the node's loop.
+/// A clock that blocks its callers while `wedged` is set, which stalls the node's event loop.
 struct WedgingClock {
     wedged: AtomicBool,
 }
@@ -203,11 +203,12 @@ fn a_node_whose_loop_does_not_turn_loses_its_lease_though_its_connections_live()
     let clock = Arc::new(WedgingClock { wedged: AtomicBool::new(false) });
     let healthy = Embedded::fast(server.connect_options());
     let wedging = Embedded { clock: clock.clone(), ..Embedded::fast(server.connect_options()) };
-    // Threads enough that those held up leave some for connections and their time-outs.
+    // Use enough threads that some remain for connections and their timeouts while others are blocked.
     let (wedged_runtime, test) = (runtime(8), runtime(2));
     let (first, second) = (Recorder::new("first"), Recorder::new("second"));
     let one = wedged_runtime.block_on(wedging.start("one", first.clone()));
-    // By its own word: others see its claims before its service is told of them, and what it never had it cannot lose.
+    // Wait on the node's own status. Other nodes see its claims before its `on_own` runs, and a partition that the
+    // service never received would not be reported as lost.
     wedged_runtime.block_on(settled(&one, 1, LIMIT));
     test.block_on(async {
         let two = healthy.start("two", second.clone()).await;
@@ -215,7 +216,7 @@ fn a_node_whose_loop_does_not_turn_loses_its_lease_though_its_connections_live()
         clock.wedged.store(true, Ordering::SeqCst);
         settled(&two, 1, LIMIT).await;
         clock.wedged.store(false, Ordering::SeqCst);
-        // It finds itself evicted, says so to its service, and comes back as a new incarnation.
+        // The node detects its eviction, notifies its service, and rejoins as a new incarnation.
         settled(&two, 2, LIMIT).await;
         two.shutdown().await.unwrap();
     });

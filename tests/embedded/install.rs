@@ -1,5 +1,5 @@
-//! `nats/`: the installer brings a server that runs, the configurations are valid, and the three cluster
-//! configurations form one JetStream.
+//! Tests for `nats/`: the installer provides a working server, the configurations are valid, and the three cluster
+//! configurations form one JetStream cluster.
 #![allow(clippy::unwrap_used)]
 
 use crate::cli;
@@ -62,7 +62,7 @@ fn the_installer_says_in_one_message_that_nothing_works_and_fails() {
     let folder = tempfile::tempdir().unwrap();
     let tools = folder.path().join("tools");
     std::fs::create_dir(&tools).unwrap();
-    // The ordinary programs it uses, and none that could bring a server.
+    // Provide the basic utilities that the script needs, but no tool that could fetch a server.
     for tool in "bash env dirname mktemp mkdir rm chmod sed tail head find cp mv ln cat".split(' ') {
         let found = ["/usr/bin", "/bin"].map(|d| std::path::Path::new(d).join(tool)).into_iter().find(|p| p.exists());
         std::os::unix::fs::symlink(found.unwrap(), tools.join(tool)).unwrap();
@@ -117,7 +117,7 @@ async fn the_three_servers_form_a_cluster_that_keeps_three_copies_and_outlives_o
     let mut servers: Vec<Server> = CONFS[1..].iter().map(|name| Server::start(&folder, name)).collect();
     let client = servers[0].connect(Duration::from_secs(10)).await;
     let bucket = kv(&client, 3, Duration::from_secs(40)).await;
-    // Its leader may not be there yet.
+    // The bucket may not have a leader yet.
     let first = eventually(Duration::from_secs(30), "a write to the new bucket", || async {
         bucket.put("key", "value".into()).await.map_err(|e| e.to_string())
     });
@@ -135,7 +135,7 @@ async fn the_three_servers_form_a_cluster_that_keeps_three_copies_and_outlives_o
     assert!(again.await > first);
 }
 
-/// A bucket with so many copies; waits until JetStream grants it.
+/// Creates a bucket with `copies` replicas, retrying for up to `limit`.
 async fn kv(client: &async_nats::Client, copies: usize, limit: Duration) -> jetstream::kv::Store {
     let context = jetstream::new(client.clone());
     eventually(limit, "JetStream grants the bucket", || async {

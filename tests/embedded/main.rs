@@ -1,6 +1,6 @@
-//! Nodes, clients and adapters in the test's own process, on real NATS servers.
+//! Tests of in-process nodes, clients and adapters against real NATS servers.
 //!
-//! One program, so that the crate is linked once. `cargo test --test embedded hooks::` runs one module.
+//! They share one binary so that the crate is linked only once. `cargo test --test embedded hooks::` runs one module.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

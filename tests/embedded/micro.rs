@@ -1,4 +1,4 @@
-//! Discovery as the `nats` CLI and every other client sees it, on a real server.
+//! Service discovery on a real server, as seen by the `nats` CLI and other clients.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use crate::cli;
@@ -40,7 +40,7 @@ async fn the_nats_cli_lists_two_instances_and_shows_their_figures() {
         let bus: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
         running.push((Arc::clone(&bus), tokio::spawn(Arc::clone(&service).run(bus, shutdown.clone()))));
     }
-    // Answered by both: both have subscribed.
+    // Once both instances are listed below, both have subscribed.
     let run = |arguments: &[&str]| {
         let output = Command::new(&cli).args(["--server", &server.url()]).args(arguments).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);

@@ -1,4 +1,4 @@
-//! A client that routes without joining: right owners in one hop, through moves, lost servers and a ring started anew.
+//! `RingClient` routes requests to their owners in one hop without joining the ring, and follows partition moves.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -18,7 +18,7 @@ use nats_ring::connect::Connections;
 use nats_ring::rpc::CallError;
 use nats_ring::types::{BootClock, NodeName, RingName};
 
-/// The stream of the bucket of the ring that [`Embedded`] starts.
+/// The stream behind the bucket of the ring that [`Embedded`] starts.
 const BUCKET: &str = "KV_ring-embedded";
 const SOON: Duration = Duration::from_secs(30);
 
@@ -26,7 +26,8 @@ fn ring_name() -> RingName {
     RingName::new("embedded").unwrap()
 }
 
-/// Asks for many keys; who answered. Each answer is the key's owner's, as the client knew it.
+/// Sends requests for many keys, checks each response's partition, node and epoch, and returns the nodes that
+/// responded.
 async fn answerers(client: &RingClient) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for number in 0..100 {

@@ -1,5 +1,5 @@
-//! A client that routes without joining, while what it follows fails: gaps, repeats, lost connections, servers that
-//! restart, a bucket that is deleted, a ring that comes back with another shape.
+//! `RingClient` under metadata faults: watch gaps and duplicates, lost connections, server restarts, a deleted bucket,
+//! and a ring recreated with a different shape.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -23,10 +23,10 @@ use uuid::Uuid;
 const SOON: Duration = Duration::from_secs(30);
 const BUCKET: &str = "KV_ring-embedded";
 
-/// The ring's writers, played by the test.
+/// A simulated ring, whose metadata the test writes directly.
 struct Played {
     store: MemStore,
-    /// The client's own connection to it.
+    /// The client's connection to the store.
     seen: MemStore,
 }
 
@@ -149,7 +149,7 @@ async fn claims_that_went_back_are_believed_again() {
     client.close().await;
 }
 
-/// Asks until it is answered; fails where the owner is not `owner`.
+/// Retries a call until `owner` responds. Panics after `SOON`.
 async fn until_answered(client: &RingClient, owner: &str) {
     eventually(SOON, "the owner answers", || async {
         match client.call("key", "who", "").timeout(Duration::from_secs(1)).await {
@@ -181,7 +181,7 @@ async fn calls_go_on_after_the_server_was_restarted_and_after_the_bucket_was_del
     jetstream.delete_stream(BUCKET).await.unwrap();
     eventually(SOON, "the ring goes on under the next generation", || async {
         let epochs: Vec<_> = two.status().partitions.iter().map(|partition| partition.epoch.get()).collect();
-        // Its epochs begin above all that the one before could have had.
+        // The new generation's epochs start above any that the previous generation could have used.
         if epochs.iter().all(|epoch| *epoch > 1 << 32) { Ok(()) } else { Err(epochs) }
     })
     .await;

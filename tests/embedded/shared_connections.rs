@@ -1,5 +1,5 @@
-//! Several rings, each with its own service, and clients in one process over one pair of connections; and what a handle
-//! keeps alive.
+//! Several rings, each with its own service, and their clients sharing connections in one process. Also tests what a
+//! ring handle keeps alive.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -25,7 +25,7 @@ use nats_ring::types::{NodeName, PartitionCount, RingName};
 const SOON: Duration = Duration::from_secs(30);
 const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-/// Answers with its own name, or with the trace that a request came with.
+/// Responds with its own name, or with the request's trace context.
 struct Named(&'static str);
 
 #[async_trait]
@@ -39,7 +39,7 @@ impl Service for Named {
     }
 
     async fn handle(&self, _: &Grant, request: Request) -> Result<Bytes, ServiceError> {
-        // Waited for, so that the answer comes from a task of its own.
+        // Yield, so that the response is produced in a separate task.
         tokio::task::yield_now().await;
         Ok(match request.operation.as_str() {
             "trace" => current_trace().unwrap_or_default().into(),
@@ -131,7 +131,7 @@ async fn a_traceparent_goes_with_a_call_to_its_owner_wherever_that_is() {
     two.shutdown().await.unwrap();
 }
 
-/// Counts how many partitions the node that is asked owns.
+/// Responds with the number of partitions that the queried node owns.
 struct Owned;
 
 impl Queries for Owned {

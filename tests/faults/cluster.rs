@@ -1,4 +1,4 @@
-//! A JetStream cluster of three servers that loses the leader of the ring's bucket.
+//! Faults in a three-server JetStream cluster: loss of the bucket's leader, isolated servers and slow routes.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,10 +14,10 @@ use crate::common::proxy::{Link, Proxy};
 use crate::common::routes::Routes;
 use crate::world::{BUCKET, Bucket, DEFAULT_LEASE, SETTLE_LIMIT, STREAM, all, all_read, set, settled, start};
 
-/// An election was measured to take 6 to 8 s; after it the bucket has two of three copies.
+/// Elections were measured at 6 to 8 s. Afterwards the bucket has two of its three replicas.
 const ELECTION_LIMIT: Duration = Duration::from_secs(25);
 
-/// The number of the server that leads the bucket's stream, once it is another one than `not`.
+/// Waits for a server other than `not` to lead the bucket's stream, and returns its index.
 async fn leader(url: &str, not: Option<usize>) -> usize {
     let servers: Vec<_> = url.split(',').map(|url| url.parse::<async_nats::ServerAddr>().unwrap()).collect();
     let jetstream = async_nats::jetstream::new(async_nats::connect(servers).await.unwrap());
@@ -53,7 +53,7 @@ async fn the_leader_of_three_servers_killed_evicts_nobody_and_all_resume_with_th
     let suspended = nodes.iter().filter(|node| node.log().contains("suspended: no heartbeat")).count();
     let served = killed.elapsed();
     eprintln!("leader killed: another after {elected:?}, {suspended} of 3 were suspended, all served after {served:?}");
-    // A lease and a bit: whoever would evict has had the time to.
+    // Wait a little over one lease, long enough for any eviction to happen.
     tokio::time::sleep(DEFAULT_LEASE + DEFAULT_LEASE / 3).await;
     assert_eq!(settled(&everybody, ELECTION_LIMIT).await, table, "same owners, same epochs");
     let after = Bucket::open(&up.join(",")).await.leases().await;
@@ -64,10 +64,10 @@ async fn the_leader_of_three_servers_killed_evicts_nobody_and_all_resume_with_th
     all_read(&everybody, &all(), "after", ELECTION_LIMIT).await;
 }
 
-/// Its clients stay connected to it, and are told nothing.
+/// An isolated server keeps its clients connected and gives them no notification.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_cut_off_from_the_others_is_left_and_costs_no_node_its_lease() {
-    // Nodes pick their servers by chance: in one of eleven rounds nobody is on the one that is cut off.
+    // Nodes pick servers at random, so in about one round in eleven no node is on the isolated server.
     for _ in 0..5 {
         if was_left().await {
             return;
@@ -76,7 +76,8 @@ async fn a_server_cut_off_from_the_others_is_left_and_costs_no_node_its_lease() 
     panic!("no node was ever on a server that was cut off");
 }
 
-/// Cuts a follower of the stream off for two leases, which no node may notice; answers whether any was on it.
+/// Isolates a follower of the stream for two leases, and asserts that no node loses its lease. Returns whether any node
+/// had to change servers.
 async fn was_left() -> bool {
     let logs = tempfile::tempdir().unwrap();
     let (cluster, routes) = Routes::start(logs.path()).await;
@@ -96,7 +97,7 @@ async fn was_left() -> bool {
     log_of_any("trying another server")
 }
 
-/// Three servers that tell nobody of each other's addresses: who is given one of them knows one of them.
+/// Starts three servers that do not advertise each other's addresses, so a client knows only the servers it is given.
 fn unadvertised(logs: &Path) -> NatsCluster {
     let ports = free_ports(3);
     let others = |n: usize| (0..3).filter(move |other| *other != n);
@@ -104,7 +105,7 @@ fn unadvertised(logs: &Path) -> NatsCluster {
     NatsCluster::start_routed(&ports, &routes.collect::<Vec<_>>(), logs)
 }
 
-/// Makes this server lead the stream.
+/// Forces elections until server `number` leads the stream.
 async fn lead(cluster: &mut NatsCluster, number: usize) {
     let url = cluster.server(number).url();
     let client = async_nats::connect(&url).await.unwrap();
@@ -113,8 +114,8 @@ async fn lead(cluster: &mut NatsCluster, number: usize) {
     }
 }
 
-/// It cannot leave that server, and nobody would know why it lost its lease. The leader is the one that goes on answering:
-/// of every heartbeat after the first it says that another write is being agreed on.
+/// The node cannot move to another server, and without the hint its lease loss would be unexplained. An isolated leader
+/// keeps responding: it rejects every heartbeat after the first because another write is awaiting consensus.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_knows_only_the_leader_and_that_is_cut_off_says_that_all_servers_should_be_named() {
     let logs = tempfile::tempdir().unwrap();
@@ -125,18 +126,18 @@ async fn a_node_that_knows_only_the_leader_and_that_is_cut_off_says_that_all_ser
     nodes[0].wait_log("list all servers of the cluster", DEFAULT_LEASE * 2).await;
 }
 
-/// The number of the server that creates streams and consumers, by what the servers last said of it.
+/// The index of the metadata leader, which creates streams and consumers, according to the latest server log entry.
 fn metadata_leader(logs: &Path) -> Option<usize> {
     const SAID: &str = "new metadata leader: server-";
     let text = |n| std::fs::read_to_string(logs.join(format!("server-{n}.log"))).unwrap_or_default();
     let mut said: Vec<String> = (0..3).flat_map(|n| text(n).lines().map(str::to_owned).collect::<Vec<_>>()).collect();
     said.retain(|line| line.contains(SAID));
-    // What differs before the time of day is the process and the date.
+    // Order by time of day, skipping the process ID and the date that precede it.
     let last = said.iter().max_by_key(|line| line.split(' ').nth(2).map(str::to_owned))?;
     last.split(SAID).nth(1)?.split('/').next()?.parse().ok()
 }
 
-/// A node's lease as the stream's leader has it.
+/// Reads a node's lease from the stream's leader.
 async fn lease_of(jetstream: &async_nats::jetstream::Context, node: &str) -> Result<Lease, String> {
     let stream = jetstream.get_stream_no_info(STREAM).await.map_err(|error| error.to_string())?;
     let subject = format!("$KV.{BUCKET}.lease.{node}");
@@ -147,7 +148,7 @@ async fn lease_of(jetstream: &async_nats::jetstream::Context, node: &str) -> Res
     }
 }
 
-/// As after an outage of all servers, where writes are answered seconds before consumers can be created.
+/// Reproduces the state after an outage of all servers, when writes succeed seconds before consumers can be created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_last_beat_landed_unheard_keeps_its_lease_while_no_watch_can_be_opened() {
     const LEASE: Duration = Duration::from_secs(2);
@@ -165,7 +166,8 @@ async fn a_node_whose_last_beat_landed_unheard_keeps_its_lease_while_no_watch_ca
     nodes.push(NodeProcess::spawn("node-2", &proxy.url(), &with_lease));
     settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;
 
-    // The stream is led by another server than the one that creates consumers, and goes on without that one.
+    // Move the stream's leadership off the metadata leader, so that the stream keeps working while that server is
+    // paused.
     let client = async_nats::connect(cluster.server(up[1]).url()).await.unwrap();
     let jetstream = async_nats::jetstream::new(client.clone());
     while leader(&urls, None).await == meta {
@@ -175,7 +177,7 @@ async fn a_node_whose_last_beat_landed_unheard_keeps_its_lease_while_no_watch_ca
     cluster.server(meta).pause();
 
     proxy.set_each(Link::Open, Link::Swallowing);
-    // Two beats: one landed and was not heard of, the next was refused for it.
+    // Wait for two heartbeats: the first is applied but its acknowledgement is lost, and the second conflicts with it.
     tokio::time::sleep(LEASE / 3).await;
     let landed = lease_of(&jetstream, "node-2").await.unwrap();
     proxy.set(Link::Open);
@@ -195,7 +197,8 @@ async fn a_node_whose_last_beat_landed_unheard_keeps_its_lease_while_no_watch_ca
     assert_eq!((after["node-2"].incarnation, after["node-2"].state), (landed.incarnation, LeaseState::Live));
 }
 
-/// Its request reaches the owner by a third server, faster than the owner's server hears of its subscription.
+/// The request reaches the owner through a third server before the owner's server learns of the client's reply
+/// subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_connects_to_ask_once_is_answered_however_far_the_owners_server_is() {
     let logs = tempfile::tempdir().unwrap();
@@ -219,7 +222,8 @@ async fn a_client_that_connects_to_ask_once_is_answered_however_far_the_owners_s
     assert_eq!(unanswered, Vec::<i32>::new());
 }
 
-/// One address that leads to each server in turn, the first few times to the first: as a service of Kubernetes does.
+/// Starts a round-robin load balancer for the servers, like a Kubernetes service, and returns its URL. The first
+/// `first_at_first` connections go to server 0.
 async fn one_address(ports: [u16; 3], first_at_first: usize) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("nats://{}", listener.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! What every bus promises, asked of the real one and of its twin in memory.
+//! Conformance tests for `Bus`, run against both the NATS bus and the in-memory fake.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -18,7 +18,7 @@ use nats_ring::rpc::{Bus, BusError, Message, RequestError, Subscription};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const SHORT: Duration = Duration::from_millis(200);
 
-/// A bus to be tested, and what its trait does not offer.
+/// A bus under test, with controls that the `Bus` trait lacks.
 #[async_trait]
 trait Fixture: Sized {
     async fn open() -> Self;
@@ -26,9 +26,9 @@ trait Fixture: Sized {
     fn bus(&self) -> Arc<dyn Bus>;
     /// Another connection to the same network.
     async fn another(&self) -> Arc<dyn Bus>;
-    /// Requests of the first connection that wait for an answer.
+    /// Number of requests on the first connection that are awaiting a response.
     fn pending(&self) -> usize;
-    /// Cuts the first connection off.
+    /// Disconnects the first connection.
     async fn cut(&mut self);
 }
 
@@ -104,14 +104,14 @@ async fn next(subscription: &mut Subscription) -> Message {
     tokio::time::timeout(TIMEOUT, subscription.next()).await.expect("nothing came").expect("ended")
 }
 
-/// Subscribes, and returns once the server knows.
+/// Subscribes, and waits until the server has registered the subscription.
 async fn subscribe(bus: &Arc<dyn Bus>, subject: &str, queue: Option<&str>) -> Subscription {
     let subscription = bus.subscribe(subject, queue, 1024).await.unwrap();
     bus.flush().await.unwrap();
     subscription
 }
 
-/// Answers every request with its own payload, from a task.
+/// Spawns a task that responds to every request with the request's headers and payload.
 fn echo(bus: Arc<dyn Bus>, mut requests: Subscription) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         while let Some(request) = requests.next().await {
@@ -122,7 +122,7 @@ fn echo(bus: Arc<dyn Bus>, mut requests: Subscription) -> tokio::task::JoinHandl
     })
 }
 
-/// All that has arrived once a round trip is over.
+/// Flushes `bus`, then drains each subscription and returns its message count.
 async fn arrived(bus: &Arc<dyn Bus>, subscriptions: &mut [Subscription]) -> Vec<usize> {
     bus.flush().await.unwrap();
     let mut counts = Vec::new();
@@ -195,7 +195,7 @@ async fn what_the_clients_own_bound_drops_is_counted_too() {
     assert_eq!(receiver.dropped(), 8);
 }
 
-/// After a reconnect the server counts a subscription's messages from zero, the client does not.
+/// After a reconnect, the server restarts a subscription's message count from zero, but the client does not.
 #[tokio::test]
 async fn a_subscription_let_go_of_after_a_reconnect_loses_nothing_either() {
     let mut server = NatsServer::start();
@@ -212,12 +212,12 @@ async fn a_subscription_let_go_of_after_a_reconnect_loses_nothing_either() {
         if leaving.flush().await.is_ok() && sender.flush().await.is_ok() { Ok(()) } else { Err("not yet") }
     })
     .await;
-    // Its reader is always there: it notices the reconnect by itself, without a message.
+    // In production a reader always polls the subscription, and so detects the reconnect without receiving a message.
     assert!(tokio::time::timeout(SHORT, old.next()).await.is_err());
     leaving.flush().await.unwrap();
     let mut new = subscribe(&leaving, "moving", Some("group")).await;
     old.let_go(16);
-    // Nothing is in flight: the server knows of it before the first message comes.
+    // Ensure that the server has processed the release before the first message arrives.
     leaving.flush().await.unwrap();
     for number in 0..500 {
         sender.publish(message("moving", &number.to_string())).await.unwrap();
@@ -231,7 +231,7 @@ async fn a_subscription_let_go_of_after_a_reconnect_loses_nothing_either() {
     assert_eq!(count, 500);
 }
 
-/// What the client is told while it is away goes to the server behind a count that began anew.
+/// A release requested while disconnected reaches the server after the server's message count has restarted from zero.
 #[tokio::test]
 async fn a_subscription_let_go_of_while_the_connection_is_away_loses_nothing_either() {
     let mut server = NatsServer::start();
@@ -262,7 +262,7 @@ async fn a_subscription_let_go_of_while_the_connection_is_away_loses_nothing_eit
     assert_eq!(tokio::time::timeout(TIMEOUT, old.next()).await.unwrap(), None);
 }
 
-/// A task may take in only so much at a time: the rest is there for its next turn.
+/// A task can receive only a limited number of messages per poll. The rest must remain available for the next poll.
 #[tokio::test]
 async fn what_had_arrived_before_a_reconnect_and_was_not_read_yet_is_read_after_it() {
     let mut server = NatsServer::start();
@@ -279,7 +279,7 @@ async fn what_had_arrived_before_a_reconnect_and_was_not_read_yet_is_read_after_
     assert_eq!(count(&mut subscription).await, 1000);
 }
 
-/// What plain clients ask arrives by a connection of its own: the same holds there.
+/// Requests from plain clients arrive on a separate connection, which must give the same guarantee.
 #[tokio::test]
 async fn what_is_listened_to_is_let_go_of_without_a_loss_also_after_a_reconnect_and_while_the_connection_is_away() {
     let mut server = NatsServer::start();
@@ -334,7 +334,7 @@ async fn connected_again(buses: &[&Arc<dyn Bus>]) {
     }
 }
 
-/// How many messages come until none does.
+/// Counts messages until the stream ends or goes idle.
 async fn count(mut messages: impl futures::Stream<Item = Message> + Unpin) -> usize {
     let mut count = 0;
     while let Ok(Some(_)) = tokio::time::timeout(SHORT * 5, messages.next()).await {

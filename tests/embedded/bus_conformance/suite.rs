@@ -1,4 +1,4 @@
-//! The promises themselves, each for any bus.
+//! The conformance test cases, generic over the bus.
 
 use super::*;
 
@@ -27,7 +27,8 @@ pub(super) async fn a_request_nobody_listens_to_fails_at_once(fixture: impl Fixt
     assert_eq!(fixture.pending(), 0);
 }
 
-/// The server tells only the connection that published, and only where that one listens on the reply subject.
+/// The server reports "no responders" only to the publishing connection, and only if that connection subscribes to the
+/// reply subject.
 pub(super) async fn of_a_request_forwarded_to_nobody_nobody_is_told(fixture: impl Fixture) {
     let (caller, router) = (fixture.bus(), fixture.another().await);
     let mut requests = subscribe(&router, "front", None).await;
@@ -51,7 +52,7 @@ pub(super) async fn a_request_that_times_out_or_is_dropped_leaves_nothing_behind
     asking.abort();
     assert!(asking.await.unwrap_err().is_cancelled());
     assert_eq!(fixture.pending(), 0);
-    // An answer that nobody waits for any more does no harm.
+    // A late response is harmless.
     deaf.publish(message(&request.reply.unwrap(), "late")).await.unwrap();
     deaf.flush().await.unwrap();
 }
@@ -101,7 +102,7 @@ pub(super) async fn a_subscription_let_go_of_ends_after_so_many_more_at_the_most
     subscription.let_go(3);
     receiver.flush().await.unwrap();
     let mut staying = subscribe(&receiver, "leaving", Some("group")).await;
-    // Whatever member of the group each one goes to: none is lost.
+    // No message is lost, whichever group member receives it.
     for number in 1..=100 {
         sender.publish(message("leaving", &number.to_string())).await.unwrap();
     }
@@ -123,7 +124,7 @@ pub(super) async fn messages_beyond_the_capacity_are_dropped_and_counted(fixture
         sender.publish(message("slow", &n.to_string())).await.unwrap();
     }
     sender.flush().await.unwrap();
-    // On its way back to the reader's own connection by then.
+    // After this round trip, all the messages have reached the receiver's connection.
     receiver.flush().await.unwrap();
     for n in 0..10 {
         assert_eq!(next(&mut slow).await.payload, n.to_string());

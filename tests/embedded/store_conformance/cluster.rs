@@ -1,4 +1,4 @@
-//! What only a cluster of real servers can do: lose one of three, and have one that lags behind the others.
+//! Store tests that need a real cluster: losing one of three servers, and a server that lags behind the others.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn a_cluster_keeps_three_copies_and_survives_the_loss_and_return_of_a_serv
     assert_eq!(stream.cached_info().config.num_replicas, 3);
     let first = create(&store, "own.1").await;
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
-    // A snapshot may be taken from a server that lags behind: what it lacks follows.
+    // The snapshot may come from a lagging server, in which case the missing writes follow as changes.
     until_seen(&mut watch, "own.1", first).await;
     cluster.server(0).kill9();
     let second = put_in_the_end(&store, "own.1", first).await;
@@ -32,7 +32,8 @@ async fn a_cluster_keeps_three_copies_and_survives_the_loss_and_return_of_a_serv
     until_seen(&mut watch, "own.1", third).await;
 }
 
-/// Writes one key once, moves on to the revision that it has by then; answers whether that was acknowledged.
+/// Attempts one write to `key` and advances `at` to the key's latest known revision. Returns whether the write was
+/// acknowledged.
 async fn write(store: &dyn Store, key: &str, at: &mut Revision) -> bool {
     let written = store.cas(key, *at, Bytes::from_static(b"again"), Duration::from_millis(500)).await;
     let acknowledged = written.is_ok();
@@ -51,7 +52,8 @@ async fn write_for(store: &dyn Store, key: &str, at: &mut Revision, length: Dura
     }
 }
 
-/// Opens a watch of a reader that has seen all up to `at`, as soon as that can be done, and takes its first state.
+/// Opens a watch for a reader that has seen everything up to `at`, retrying as needed, and asserts that it starts with
+/// a snapshot.
 async fn go_on(store: &NatsStore, at: Revision) {
     let opened = async {
         loop {
@@ -67,7 +69,7 @@ async fn go_on(store: &NatsStore, at: Revision) {
     assert!(matches!(first, WatchItem::Snapshot(_)), "taken for another store: {first:?}");
 }
 
-/// Until there is a leader again, which takes ten seconds and more, each server says of the bucket what it has itself.
+/// Until a leader is re-elected, which takes ten seconds or more, each server reports its local state of the bucket.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_was_cut_off_is_not_taken_for_a_store_that_lost_writes() {
     let logs = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! A bucket that an operator edited and whose server was restarted: the same one, whatever the server says of its age.
+//! A bucket keeps its identity across an operator's edit and a server restart, whatever creation time the server
+//! reports.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,8 @@ use super::common::nats_server::{NatsServer, ServerOptions, other_creation_serve
 use super::fixture::*;
 use super::server::{put_in_the_end, until_seen};
 
-/// Changes a setting of the ring's stream, as `nats stream edit` does; answers when the stream was created.
+/// Changes a setting of the ring's stream, as `nats stream edit` does. Returns the creation time that the server
+/// reports.
 async fn edit(server: &NatsServer, description: &str) -> String {
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let stream = jetstream.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();

@@ -1,4 +1,4 @@
-//! The stores under test, and how they are read.
+//! Fixtures for the stores under test, and helpers for reading and writing them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use nats_ring::types::{NodeName, RingName};
 use super::common::nats_server::NatsServer;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
-/// Bound on everything that has to happen by itself.
+/// Time limit for anything that should happen without intervention.
 pub(crate) const SOON: Duration = Duration::from_secs(15);
 
-/// A store to be tested, and what its trait does not offer.
+/// A store under test, with controls that the `Store` trait lacks.
 #[async_trait]
 pub(crate) trait Fixture: Sized {
     async fn open() -> Self;
@@ -26,9 +26,9 @@ pub(crate) trait Fixture: Sized {
     /// Another connection to the same store.
     async fn second(&self) -> Arc<dyn Store>;
     async fn delete(&self, key: &str);
-    /// Deletes the store and creates it anew.
+    /// Deletes and recreates the store.
     async fn reset(&self);
-    /// Cuts the first connection off.
+    /// Disconnects the first connection.
     async fn cut(&mut self);
 }
 

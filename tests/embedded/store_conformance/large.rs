@@ -1,4 +1,5 @@
-//! What keeps a large ring going on a real server: consumers that never search, and listings that are whole while keys change.
+//! Properties that large rings need on a real server: consumers avoid subject scans, and listings are complete while
+//! keys change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +11,7 @@ use nats_ring::coord::{Revision, Store, WatchScope};
 
 use super::fixture::*;
 
-/// One that is behind and has several filters has the server look through all subjects for each message.
+/// A lagging consumer with several filters makes the server scan all subjects for each message.
 #[tokio::test]
 async fn each_consumer_of_a_watch_has_a_single_filter() {
     let real = Real::open().await;
@@ -33,7 +34,7 @@ async fn each_consumer_of_a_watch_has_a_single_filter() {
     assert!((5..=9).contains(&filters.len()), "of nine leases all are followed at once: {filters:?}");
 }
 
-/// As `nats-ring status` lists them while partitions move.
+/// `nats-ring status` relies on this while partitions move.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_listing_has_every_key_while_they_are_rewritten() {
     const KEYS: usize = 600;

@@ -1,4 +1,5 @@
-//! What every store promises, asked of the real one and of its twin in memory; and what only a real server can do.
+//! Conformance tests for `Store`, run against both the NATS store and the in-memory fake, plus tests that need real
+//! servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use crate::common;

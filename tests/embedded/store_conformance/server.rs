@@ -1,4 +1,4 @@
-//! What only a real server can do: freeze, restart with its files, lose its last writes.
+//! Store tests that need a real server: freezes, restarts with existing files, and loss of the latest writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use nats_ring::coord::{CasError, Entry, Revision, Store, WatchItem, WatchScope, 
 use super::common::nats_server::{NatsServer, ServerOptions};
 use super::fixture::*;
 
-/// Reads until a change or snapshot carries the key at the revision; gaps may come before.
+/// Reads the watch until a change or snapshot contains `key` at `revision`. Skips gaps and panics on a reset.
 pub(crate) async fn until_seen(watch: &mut WatchStream, key: &str, revision: Revision) {
     loop {
         let entries = match next(watch).await {
@@ -30,7 +30,7 @@ pub(crate) async fn until_seen(watch: &mut WatchStream, key: &str, revision: Rev
     }
 }
 
-/// Repeats a CAS whose outcome cannot be known until it is acknowledged or found done.
+/// Retries a CAS until it is acknowledged, or until a conflict shows that an earlier attempt was applied.
 pub(crate) async fn put_in_the_end(store: &dyn Store, key: &str, expected: Revision) -> Revision {
     tokio::time::timeout(SOON, async {
         loop {
@@ -78,7 +78,7 @@ async fn a_server_that_lost_its_last_writes_ends_the_watch_with_a_reset() {
     real.server.kill9();
     real.server.restore_files(backup);
     real.server.start_again();
-    // Written anew up to the revision that was seen, so that only the write itself tells the difference.
+    // Write up to the same revision again, so that the revision number alone cannot reveal the rollback.
     assert_eq!(put_in_the_end(&*store, "own.1", before.revision).await, seen);
     let reset = async {
         loop {
@@ -126,7 +126,7 @@ async fn a_cas_not_acknowledged_in_time_is_unknown_and_may_have_landed() {
     real.server.resume();
     assert!(matches!(outcome, Err(CasError::Unknown(_))), "{outcome:?}");
     assert!(took < timeout * 3, "took {took:?}");
-    // It lies in the server's socket: sent before, it is applied before what is sent now.
+    // The timed-out CAS is still in the server's socket buffer, so it is applied before this one.
     assert_eq!(put(&*store, "own.1", first, "second").await, Err(CasError::Conflict));
     assert_eq!(store.get("own.1").await.unwrap().unwrap().value.unwrap(), "late");
 }
@@ -155,7 +155,7 @@ async fn a_relist_yields_the_state_again_and_leaves_no_consumer_behind() {
     for _ in 0..10 {
         assert_eq!(keys(&snapshot(&mut watch).await), ["own.1"]);
     }
-    // Of claims, of members, and of the rest.
+    // One consumer each for claims, members and the remaining keys.
     assert_consumers_come_down_to(&real, 3).await;
     drop(watch);
     assert_consumers_come_down_to(&real, 0).await;
@@ -168,7 +168,7 @@ async fn assert_consumers_come_down_to(real: &Real, most: usize) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    // Well below the time after which the server would do it.
+    // The timeout is well below the time after which the server would remove them itself.
     tokio::time::timeout(Duration::from_secs(5), down).await.expect("consumers were left behind");
 }
 
@@ -239,7 +239,7 @@ async fn a_bucket_that_forgets_by_itself_is_refused_with_what_to_do() {
     let error = open().await.err().unwrap().to_string();
     assert!(error.contains("--max-bytes=-1"), "{error}");
 
-    // Full, it refuses what is new: nothing is lost by that.
+    // With `DiscardPolicy::New`, a full bucket rejects new writes, so no record is lost.
     jetstream.update_stream(Config { discard: DiscardPolicy::New, ..discarding }).await.unwrap();
     open().await.unwrap();
 }
@@ -253,8 +253,8 @@ async fn three_copies_on_a_single_server_are_refused_with_what_to_do() {
     assert!(error.contains("--kv-replicas"), "{error}");
 }
 
-/// Passes JetStream's questions on from a server that has none to one that has, but denies once, the second time it is asked,
-/// that there is such a stream: as a server of a cluster does that lags behind.
+/// Relays JetStream API requests from a server without JetStream (`asked`) to one with it (`real`). Responds to the
+/// second stream info request with "stream not found", as a lagging server in a cluster can.
 async fn deny_the_stream_once(asked: &async_nats::Client, real: &async_nats::Client) {
     const NOT_FOUND: &str = r#"{"type":"io.nats.jetstream.api.v1.stream_info_response","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
     let mut questions = asked.subscribe("$JS.API.>").await.unwrap();
@@ -275,7 +275,7 @@ async fn deny_the_stream_once(asked: &async_nats::Client, real: &async_nats::Cli
     });
 }
 
-/// Seed 3 of the campaign of real faults: nodes that started together with a cluster ended over this.
+/// Without the retry, nodes that start together with their cluster can exit (seed 3 of the real-fault campaign).
 #[tokio::test]
 async fn a_bucket_that_a_lagging_server_denies_right_after_it_was_found_is_asked_for_again() {
     let real = NatsServer::start();

@@ -1,4 +1,4 @@
-//! What every store promises.
+//! The conformance test cases, generic over the store.
 
 use std::sync::Arc;
 
@@ -163,7 +163,8 @@ pub(crate) async fn a_store_created_anew_ends_the_watch_with_a_gap_and_has_anoth
             assert!(matches!(item, WatchItem::Gap(_) | WatchItem::Reset(_)), "went on with {item:?}");
             last = item;
         }
-        // Who sees no 'meta' may leave it to the identity to tell what it was.
+        // A watch that does not cover `meta` may end with a gap, leaving the caller to detect the reset from the
+        // identity.
         assert!(matches!(&last, WatchItem::Reset(_)) || scope == WatchScope::AllLeases, "{last:?}");
         assert_ne!(store.identity().await.unwrap(), before);
         let mut again = store.watch(WatchScope::Ring).await.unwrap();
@@ -192,7 +193,7 @@ pub(crate) async fn a_watch_of_a_reader_that_saw_more_than_there_is_begins_with_
     let seen = create(&*store, "own.1").await;
     assert_eq!(change(&mut ring).await.revision, seen);
     assert_eq!(position.get(), seen, "the position moves with what is seen");
-    // What was seen elsewhere, of this very store: nothing is wrong.
+    // A position reached through another watch of the same store is valid.
     let mut leases = store.watch_from(WatchScope::AllLeases, position.clone()).await.unwrap();
     assert_eq!(snapshot(&mut leases).await, Vec::new());
     position.saw(Revision(seen.0 + 1));

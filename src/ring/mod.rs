@@ -1,6 +1,7 @@
-//! The ring's rules, pure: leases, planning, the phases of each partition. No I/O, no clock, no randomness.
+//! The ring protocol as a pure state machine: leases, planning and the phases of each partition.
 //!
-//! In: [`Input`]s with the time they came. Out: [`Action`]s. [`Machine`] is the whole of it.
+//! [`Machine`] consumes timestamped [`Input`]s and returns [`Action`]s. It does no I/O and uses no clock or randomness,
+//! so that it can be simulated and model-checked. Start at [`Machine`].
 
 mod event;
 mod io;

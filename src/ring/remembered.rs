@@ -1,7 +1,8 @@
-//! What a node remembers of its ring, should the coordination store forget it: the newest claim of each partition, the newest plan,
-//! and what operators wanted.
+//! The metadata that a node retains in case the store loses it: each partition's newest claim, the newest plan and the
+//! operators' config.
 //!
-//! In: the view of one life. Out: what the next one puts back where the store has nothing, or something older.
+//! Built from one incarnation's view. The next incarnation restores each record that is missing from the store or older
+//! there.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use super::view::View;
 use crate::coord::{Claim, ClaimState, PlanRecord, RingConfig, Update};
 use crate::types::{Epoch, Generation, Incarnation, NodeName, PartitionId};
 
-/// The newest that was seen, over all lives of a process, and of those whose files it has. Its fields are a stored format.
+/// The newest records seen by any incarnation of this process, or loaded from an earlier process's files. The fields
+/// are a persisted format.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Remembered {
     pub(super) claims: BTreeMap<PartitionId, KnownClaim>,
@@ -19,28 +21,29 @@ pub(crate) struct Remembered {
     pub(crate) config: Option<RingConfig>,
 }
 
-/// A claim as it was seen last.
+/// The last seen version of a claim.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct KnownClaim {
     pub(super) claim: Claim,
-    /// Its owner was a member that lived: it will put back by itself what it knows better than anybody. Not kept in files:
-    /// the owner's own may be a moment older, or be lost.
+    /// The owner was a live member, so it is expected to restore the claim itself from better knowledge. Not persisted,
+    /// because the owner's own files may be slightly older or lost.
     #[serde(skip)]
     pub(super) owner_lived: bool,
 }
 
-/// Which of two claims of a partition is the later one. An owner's last word on its own epoch is later than what others saw of it.
+/// Sort key by which later claims of a partition compare greater. Within an epoch, the owner's release supersedes what
+/// other nodes saw.
 pub(super) fn age(claim: &Claim) -> (Generation, Epoch, bool) {
     (claim.generation, claim.epoch, claim.state == ClaimState::Released)
 }
 
-/// Which of two plans is the later one.
+/// Sort key by which later plans compare greater.
 pub(super) fn made(plan: &PlanRecord) -> (Generation, u64) {
     (plan.generation, plan.version)
 }
 
 impl Remembered {
-    /// With what this life saw since.
+    /// Merges in the records of `view`, keeping the newer of each.
     pub(super) fn and_seen(mut self, view: &View) -> Self {
         for (partition, seen) in &view.claims {
             let claim = &seen.record;
@@ -61,7 +64,7 @@ impl Remembered {
         self
     }
 
-    /// Whether a store with these records has forgotten an owner of this generation.
+    /// Whether a store with these records has lost a claim of this generation.
     pub(crate) fn is_beyond(&self, records: Vec<Update>, generation: Generation) -> bool {
         let mut view = View::default();
         records.into_iter().for_each(|Update { key, revision, record }| _ = view.apply(key, revision, record));
@@ -72,7 +75,8 @@ impl Remembered {
         })
     }
 
-    /// As the next life of `node` puts it back: what it owned itself is given back, with the set that has all of it.
+    /// Prepares the records for the next incarnation of `node` to restore: its own claims become released and keep
+    /// their in-sync sets.
     pub(super) fn of_next_life(mut self, node: &NodeName, next: &Incarnation) -> Self {
         for known in self.claims.values_mut() {
             let owner = &known.claim.owner;

@@ -1,4 +1,4 @@
-//! What a machine is told when it is made: who it is, and how long things may take.
+//! A machine's construction parameters: the node's identity and its timeouts.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use uuid::Uuid;
 
 use crate::types::{Generation, Incarnation, NodeId, NodeName, PartitionCount};
 
-/// Who this node is in the ring.
+/// This node's identity in the ring.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// Its name.
+    /// The node's name.
     pub node: NodeName,
-    /// Fresh and random: becomes part of the incarnation.
+    /// A fresh random ID that becomes part of the incarnation.
     pub incarnation_id: Uuid,
     /// The store generation to act under.
     pub generation: Generation,
@@ -21,58 +21,60 @@ pub struct Identity {
     pub zone: Option<String>,
     /// Share relative to other nodes.
     pub weight: u32,
-    /// Where its HTTP listens, if it does.
+    /// The node's HTTP address, if it has one.
     pub http: Option<String>,
     /// The program's version.
     pub version: String,
-    /// Whether its service keeps copies of partitions it does not own.
+    /// Whether the node's service keeps replicas of partitions that it does not own.
     pub replicates: bool,
-    /// What this process knew before, if it was in the ring.
+    /// What this process last knew of the ring, if it was a member before.
     pub former: Option<Former>,
 }
 
-/// What a life remembers of those before it: who was in the ring.
+/// The ring's membership as the node's previous incarnation last knew it.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Former {
-    /// Of the newest plan it knew.
+    /// The generation of the newest known plan.
     pub generation: Generation,
-    /// That plan's.
+    /// The version of that plan.
     pub version: u64,
-    /// That plan's members, and who was gone by it while claims named them: evicted, they may still serve, cut off with their set.
+    /// That plan's members, plus the nodes it lists as gone that claims still named. Those may still be serving,
+    /// isolated with their in-sync sets.
     pub members: Vec<NodeId>,
-    /// What it was itself then.
+    /// This node's incarnation at the time.
     pub was: Incarnation,
 }
 
-/// How long things may take.
+/// Timeouts, delays and limits.
 #[derive(Debug, Clone)]
 pub struct Timing {
-    /// The node's lease: heartbeats every sixth of it, act until three quarters, evicted after the whole.
+    /// The lease duration. The node sends a heartbeat every sixth of it, acts for three quarters of it, and can be
+    /// evicted after all of it.
     pub lease: Duration,
-    /// How long the coordinator waits for more nodes after it saw a new one.
+    /// How long the coordinator waits for more joining nodes before it plans.
     pub join_debounce: Duration,
-    /// How long a partition may stay parked in a move before the move is abandoned.
+    /// How long a partition may stay parked in a handoff before the handoff is abandoned.
     pub move_timeout: Duration,
-    /// When a running hook is reported.
+    /// How long a hook may run before it is reported as slow.
     pub hook_slow: Duration,
-    /// When a running hook costs the node its lease.
+    /// How long a hook may run before the node gives up its lease.
     pub hook_limit: Duration,
-    /// How long a node that owns nothing any more goes on forwarding at the least.
+    /// Minimum time for which a leaving node keeps forwarding after it has handed off everything.
     pub linger: Duration,
-    /// How long it may take to let go of all subscriptions and to have all peers know.
+    /// Time limit for ending all subscriptions and notifying all peers.
     pub let_go_limit: Duration,
-    /// How long a drain may take altogether.
+    /// Time limit for a whole drain.
     pub drain_timeout: Duration,
-    /// How many partitions a node gives away at once.
+    /// Maximum number of concurrent handoffs from one node.
     pub parallel_moves: usize,
-    /// First pause after a failed `on_own` or an abandoned move; doubles up to [`Timing::backoff_max`].
+    /// Initial delay after a failed `on_own` or an abandoned handoff; doubles up to [`Timing::backoff_max`].
     pub backoff: Duration,
-    /// Longest such pause.
+    /// Maximum backoff delay.
     pub backoff_max: Duration,
-    /// For how long the others keep this node's places among the copies once it has left, for it comes back with them. Zero: its
-    /// copies are made anew, elsewhere, before it leaves.
+    /// How long this node's replica assignments stay reserved after it leaves, so that it can return with its data. If
+    /// zero, its replicas are recreated elsewhere before it leaves.
     pub returns_after_leaving: Duration,
-    /// The same once it was evicted. Zero: they are made anew at once.
+    /// How long the assignments stay reserved after an eviction. If zero, the replicas are recreated immediately.
     pub returns_after_eviction: Duration,
 }
 
@@ -82,7 +84,7 @@ impl Timing {
         Self {
             lease,
             join_debounce: Duration::from_millis(500),
-            // Below what plain clients wait: what was parked at its start is still answered.
+            // Shorter than plain clients' timeout, so requests parked at the start still get a response.
             move_timeout: Duration::from_secs(3),
             hook_slow: Duration::from_secs(2),
             hook_limit: Duration::from_secs(30),
@@ -107,19 +109,19 @@ impl Timing {
         self.lease * 3 / 4
     }
 
-    /// How long after sending an acknowledged heartbeat the node may go on with what its copies confirm: ten leases, a ratio
-    /// that all nodes know.
+    /// How long after sending an acknowledged heartbeat a suspended node may serve requests that its followers confirm:
+    /// ten leases. All nodes rely on this ratio.
     pub fn suspend_limit(&self) -> Duration {
         self.lease * 10
     }
 
-    /// How long whoever begins anew, with nobody's copy, waits for a set that may still go on by itself: longer than
-    /// [`Timing::suspend_limit`] of a clock that goes 5 % slower.
+    /// How long a node waits before starting a partition empty while its old in-sync set may still be serving. Longer
+    /// than [`Timing::suspend_limit`] on a clock that runs 5% slow.
     pub fn set_ends_after(&self) -> Duration {
         self.lease * 11
     }
 
-    /// The pause before the next try after this many failures in a row.
+    /// The delay before the next attempt after this many consecutive failures.
     pub fn backoff_after(&self, failures: u32) -> Duration {
         self.backoff.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(self.backoff_max)
     }

@@ -1,7 +1,7 @@
-//! What the store last said, per key.
+//! The node's local view of the store: the newest record seen for each key.
 //!
-//! In: watch snapshots and changes. Out: the newest record of each key. A view orders the changes of one key, never of
-//! two, and that a key is not in it proves nothing: whoever acts on it decides by compare-and-set.
+//! Built from watch snapshots and changes. Updates are ordered within a key but not across keys, and a key's absence
+//! from the view proves nothing. Decisions based on the view must therefore be committed by compare-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,9 @@ use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 /// A record and the revision it was seen at.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub(crate) struct Seen<T> {
-    /// When it was written.
+    /// The store revision of the write.
     pub(crate) revision: Revision,
-    /// What it says.
+    /// The record's contents.
     pub(crate) record: T,
 }
 
@@ -23,13 +23,13 @@ pub(crate) struct Seen<T> {
 pub(crate) struct View {
     /// The plan, if seen.
     pub(crate) plan: Option<Seen<PlanRecord>>,
-    /// Its members by name: asked for at each partition.
+    /// The plan's members indexed by name, because they are looked up for every partition.
     planned: BTreeMap<NodeName, NodeId>,
-    /// Whether all of them keep copies.
+    /// Whether all of the plan's members replicate.
     pub(crate) all_replicate: bool,
-    /// The newest `config` that could be read.
+    /// The newest well-formed `config`.
     pub(crate) config: Option<Seen<RingConfig>>,
-    /// When the newest one was written, and why it could not be read, if so.
+    /// The revision of the newest `config`, with its parse error if it is malformed.
     config_seen: Option<Seen<Option<String>>>,
     /// By name.
     pub(crate) members: BTreeMap<NodeName, Seen<Member>>,
@@ -37,18 +37,18 @@ pub(crate) struct View {
     pub(crate) leases: BTreeMap<NodeName, Seen<Lease>>,
     /// By partition.
     pub(crate) claims: BTreeMap<PartitionId, Seen<Claim>>,
-    /// Counts the changes of claims.
+    /// Incremented whenever a claim changes.
     pub(crate) claims_version: u64,
-    /// Whom claims name.
+    /// The incarnations that claims refer to.
     named: BTreeMap<NodeId, Named>,
 }
 
-/// How many claims name an incarnation.
+/// How many claims refer to an incarnation, by role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Named {
     as_holder: usize,
     as_replica: usize,
-    /// In the set of what was given back.
+    /// In the in-sync set of a released claim.
     as_former: usize,
 }
 
@@ -61,8 +61,8 @@ fn newer<K: Ord, T>(map: &mut BTreeMap<K, Seen<T>>, key: K, seen: Seen<T>) -> bo
 }
 
 impl View {
-    /// Takes in one record; `false` if a newer one of that key was known. Revisions of one key never go back here: a
-    /// store that goes back is another generation, and the node starts anew.
+    /// Applies one record. Returns `false` if this or a newer revision of the key is already known. Revisions never go
+    /// backwards here: a rollback starts a new generation, with a new view.
     pub(crate) fn apply(&mut self, key: Key, revision: Revision, record: Record) -> bool {
         match (key, record) {
             (Key::Plan, Record::Plan(record)) => {
@@ -116,7 +116,7 @@ impl View {
         }
     }
 
-    /// Whom claims name, as holder or in a set.
+    /// The incarnations that any claim names, as owner or in its in-sync set.
     pub(crate) fn named(&self) -> impl Iterator<Item = &NodeId> {
         self.named.keys()
     }
@@ -126,18 +126,18 @@ impl View {
         self.named.iter().map(|(id, named)| (id, named.as_holder))
     }
 
-    /// Whether a claim that is held names it as the owner.
+    /// Whether `id` owns a held claim.
     pub(crate) fn is_holder(&self, id: &NodeId) -> bool {
         self.named.get(id).is_some_and(|named| named.as_holder > 0)
     }
 
-    /// Whether the set of any claim that is held has it.
+    /// Whether `id` is in the in-sync set of a held claim.
     pub(crate) fn is_listed(&self, id: &NodeId) -> bool {
         self.named.get(id).is_some_and(|named| named.as_replica > 0)
     }
 
-    /// Of the watched leases these are all there are. One that was seen live and is not among them was removed, by hand or
-    /// by an expiry: nothing is known of its holder any more. (What was seen to have ended stays so.)
+    /// Drops watched live leases that are missing from a complete snapshot. They were deleted manually or expired, so
+    /// nothing is known of their holders any more. Leases seen to have ended are retained.
     pub(crate) fn forget_leases_beyond(&mut self, told: &[Update], watched: impl Fn(&NodeName) -> bool) {
         let there: BTreeSet<&NodeName> = told
             .iter()
@@ -147,25 +147,25 @@ impl View {
             .retain(|node, seen| there.contains(node) || !watched(node) || seen.record.state != LeaseState::Live);
     }
 
-    /// Why the newest `config` could not be read, if it could not.
+    /// The parse error of the newest `config`, if it is malformed.
     pub(crate) fn config_refused(&self) -> Option<&str> {
         self.config_seen.as_ref()?.record.as_deref()
     }
 
-    /// What operators want: by the newest `config` that could be read; where none was seen, by the one that the plan was
-    /// made with, for a key that is not in the view proves nothing.
+    /// The newest well-formed `config`. If none has been seen, falls back to the plan's, because a key's absence from
+    /// the view proves nothing.
     pub(crate) fn config_in_force(&self) -> RingConfig {
         let read = self.config.as_ref().map(|seen| seen.record.known());
         read.or_else(|| self.plan.as_ref().map(|plan| plan.record.config.clone())).unwrap_or_default()
     }
 
-    /// Whether the leases seen prove that this incarnation will never act again: evicted, left, or its name taken by a
-    /// later start. (A name is only taken over from an incarnation that was seen to run out.)
+    /// Whether the leases seen prove that this incarnation will never act again: it was evicted, it left, or a later
+    /// incarnation took its name. A name is only taken after its lease was seen to run out.
     pub(crate) fn is_gone(&self, id: &NodeId) -> bool {
         self.has_ended(&id.node, id.incarnation)
     }
 
-    /// The same, of an incarnation that is known by its parts.
+    /// Like `is_gone`, for a separate name and incarnation.
     pub(crate) fn has_ended(&self, node: &NodeName, incarnation: Incarnation) -> bool {
         let Some(seen) = self.leases.get(node) else { return !guard::holds(Guard::AbsentLease) };
         let lease = &seen.record;
@@ -181,7 +181,7 @@ impl View {
         self.claims.get(&partition).and_then(|seen| seen.record.holder())
     }
 
-    /// The plan's owner-to-be of a partition.
+    /// The planned owner of a partition.
     pub(crate) fn planned_owner(&self, partition: PartitionId) -> Option<&NodeName> {
         self.plan.as_ref()?.record.rows.get(partition.index())?.first()
     }
@@ -191,7 +191,8 @@ impl View {
         self.planned.get(node)
     }
 
-    /// The plan's member that goes on with the copies of this incarnation: itself, or a later life of the same memory.
+    /// The plan member that has this incarnation's replicas: the incarnation itself, or a later one that retained its
+    /// data.
     pub(crate) fn successor(&self, id: &NodeId) -> Option<&NodeId> {
         self.plan_member(&id.node).filter(|member| member.incarnation.continues(&id.incarnation))
     }

@@ -1,4 +1,4 @@
-//! Sorts what came of one try of a call: done, surely not executed, or perhaps executed.
+//! Classifies the outcome of one call attempt: done, definitely not executed, or possibly executed.
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -12,10 +12,10 @@ use crate::service::{NOT_ENOUGH_REPLICAS, ServiceError};
 use crate::types::PartitionId;
 use crate::types::guard::{self, Guard};
 
-/// A request that was sent, until its answer.
+/// A request that is awaiting its response.
 pub(super) type Asking = BoxFuture<'static, Result<Message, RequestError>>;
 
-/// Sendings that may still be answered. Most calls have none, and allocate nothing for them.
+/// Earlier attempts that may still get a response. Allocated lazily, because most calls have none.
 #[derive(Default)]
 pub(super) struct EarlierSendings(Option<FuturesUnordered<Asking>>);
 
@@ -24,26 +24,26 @@ impl EarlierSendings {
         self.0.get_or_insert_default().push(asking);
     }
 
-    /// `None` at once where there is none.
+    /// The next outcome of an earlier attempt. Returns `None` immediately if there are none.
     pub(super) async fn next(&mut self) -> Option<Result<Message, RequestError>> {
         self.0.as_mut()?.next().await
     }
 }
 
-/// What came of one try.
+/// The outcome of one attempt.
 pub(super) enum Try {
     Done(Result<Reply, CallError>),
-    /// Surely not executed.
+    /// Not executed; may be retried.
     Again(String),
-    /// Surely not executed: for want of copies.
+    /// Not executed: too few replicas are in sync.
     TooFewCopies(ServiceError),
-    /// Refused by the service.
+    /// Rejected by the service.
     Refused(ServiceError),
-    /// Surely not executed: a bound was reached.
+    /// Not executed: a limit was reached.
     Overloaded(String),
-    /// May have been executed, as who was asked says.
+    /// The receiver reported that the request may have been executed.
     Unsure(String),
-    /// May have been executed: nobody says anything.
+    /// No response: the request may have been executed.
     Silent(String),
 }
 

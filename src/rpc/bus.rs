@@ -1,4 +1,4 @@
-//! What the ring needs of core NATS: publish, request-reply, queue groups.
+//! The `Bus` trait: the parts of core NATS that the ring uses (publish, request-reply and queue groups).
 
 use std::time::Duration;
 
@@ -9,35 +9,35 @@ use futures::Stream;
 /// Header names and values, in order.
 pub type Headers = Vec<(String, String)>;
 
-/// Says what cannot be read of a message that [`Bus::listen`] brought: it is to be refused.
+/// Header that marks a message from [`Bus::listen`] as malformed and says why. Such a message must be rejected.
 pub const UNREADABLE_HEADER: &str = "Nats-Ring-Unreadable";
 
 /// A message, received or to be sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Message {
-    /// Where to.
+    /// The destination subject.
     pub subject: String,
-    /// Where an answer is expected.
+    /// The subject for the response, if one is expected.
     pub reply: Option<String>,
     /// Headers; empty costs nothing on the wire.
     pub headers: Headers,
-    /// The bytes.
+    /// The message body.
     pub payload: Bytes,
 }
 
-/// Messages of one subscription. Dropping it unsubscribes, and what is in flight then is lost. Ends when the connection is
-/// closed for good, or as told by [`Source::let_go`].
+/// The messages of one subscription. Dropping it unsubscribes and loses messages in flight. The stream ends when the
+/// connection is permanently closed, or after [`Source::let_go`].
 pub type Subscription = Box<dyn Source>;
 
-/// What a [`Subscription`] can do beside yielding messages.
+/// A message stream that can be ended without loss. See [`Subscription`].
 pub trait Source: Stream<Item = Message> + Send + Unpin {
-    /// Ends the subscription without losing a message: the stream yields all that is sent there yet, then ends. A server
-    /// is told to end it after `more` messages beyond those read so far: `more` must be above what can be in flight, and
-    /// the end may take as many.
+    /// Ends the subscription without losing a message: the stream yields everything still sent to it, then ends. The
+    /// server is asked to unsubscribe after `more` messages beyond those read so far. `more` must exceed the number
+    /// that can be in flight, and the stream may yield that many before it ends.
     fn let_go(&mut self, more: u64);
 }
 
-/// A message that could not be handed over.
+/// Why a bus operation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BusError {
     /// Not connected: nothing was sent. (Publishing while disconnected would queue the message for an unknown time.)
@@ -51,21 +51,21 @@ pub enum BusError {
         /// The server's limit.
         limit: usize,
     },
-    /// The client refused (invalid subject, connection closed for good).
+    /// The client rejected the operation (invalid subject, or connection permanently closed).
     #[error("NATS client: {0}")]
     Client(String),
 }
 
-/// Why a request has no answer.
+/// Why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// Nothing was sent.
     #[error(transparent)]
     NotSent(#[from] BusError),
-    /// Nobody subscribes to the subject: surely not executed.
+    /// The subject has no subscriber, so the request was not executed.
     #[error("no responders on '{0}'")]
     NoResponders(String),
-    /// Sent, and no answer in time: it may have been executed.
+    /// Sent, but no response arrived in time. The request may have been executed.
     #[error("no response on '{0}' within {1:?}")]
     Timeout(String, Duration),
 }
@@ -73,10 +73,10 @@ pub enum RequestError {
 /// Core NATS, as the ring uses it.
 #[async_trait]
 pub trait Bus: Send + Sync + 'static {
-    /// Hands a message to the network. Refuses while disconnected.
+    /// Publishes a message. Fails while disconnected.
     async fn publish(&self, message: Message) -> Result<(), BusError>;
 
-    /// Sends a request and waits for its first answer. A time-out leaves nothing behind.
+    /// Sends a request and waits for the first response. A timeout leaks no state.
     async fn request(
         &self,
         subject: &str,
@@ -85,38 +85,41 @@ pub trait Bus: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<Message, RequestError>;
 
-    /// Subscribes, in a queue group if one is named. At most `capacity` messages wait unread; what arrives beyond is
-    /// dropped and counted. Only a later round trip on the same connection proves that the server knows of it.
+    /// Subscribes, optionally in a queue group. At most `capacity` unread messages are buffered; the excess is dropped
+    /// and counted. Only a later round trip on the same connection proves that the server has registered the
+    /// subscription.
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError>;
 
-    /// The same for what any client may send: a message that cannot be read costs nobody else one. In force on
-    /// return, or soon after where the way to the server is long. What is wrong with a message says the header [`UNREADABLE_HEADER`].
+    /// Like `subscribe`, for subjects that any client may publish to: a malformed message causes no loss of other
+    /// messages, and is delivered with [`UNREADABLE_HEADER`]. The subscription is active on return, or shortly
+    /// afterwards on a high-latency link.
     async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
         self.subscribe(subject, queue, capacity).await
     }
 
-    /// Publishes the answer to a request that was [listened](Bus::listen) to; in no order with what else is published.
+    /// Publishes the response to a request received through [`listen`](Bus::listen). Not ordered with other published
+    /// messages.
     async fn answer(&self, message: Message) -> Result<(), BusError> {
         self.publish(message).await
     }
 
-    /// A round trip to the server: what was subscribed before it is in force after it.
+    /// Makes a round trip to the server, after which all earlier subscriptions are active.
     async fn flush(&self) -> Result<(), BusError>;
 
     /// Whether messages can be sent right now.
     fn is_connected(&self) -> bool;
 
-    /// How often the connection has been made: what was under way on one before is lost.
+    /// Number of times the connection has been established. Messages in flight on an earlier connection are lost.
     fn connects(&self) -> u64 {
         0
     }
 
-    /// Whether there is more than one server, so that what two nodes do may reach a third place in either order.
+    /// Whether there are several servers, in which case messages from two nodes may reach a third in either order.
     fn is_clustered(&self) -> bool {
         false
     }
 
-    /// The JetStream domain of the server, where it has one: each has buckets of its own, and subjects cross between them.
+    /// The server's JetStream domain, if any. Domains have separate buckets but share subjects.
     fn domain(&self) -> Option<String> {
         None
     }

@@ -1,4 +1,5 @@
-//! What a routed call answers: a reply with who gave it, or an error that says whether it was executed.
+//! The `Caller` trait and the results of a routed call: a reply that identifies its sender, or an error that says
+//! whether the call was executed.
 
 use std::time::Duration;
 
@@ -10,31 +11,31 @@ use serde::de::DeserializeOwned;
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, Executed, NodeName, PartitionCount, PartitionId, ReadFrom, RequestId};
 
-/// What a plain client calls its request: sent again under the same name, it is executed once.
+/// Header with a plain client's request ID. Retries with the same ID are executed only once.
 pub(crate) const REQUEST_ID_HEADER: &str = "Nats-Ring-Request-Id";
-/// How long a read waits for an answer where nothing else is said.
+/// Default timeout for a read.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a write waits for an answer where nothing else is said.
+/// Default timeout for a write.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An answer from the owner.
+/// A response from the owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The key's partition.
     pub partition: PartitionId,
-    /// Who answered.
+    /// The node that responded.
     pub node: NodeName,
-    /// At which epoch.
+    /// The epoch at which the node responded.
     pub epoch: Epoch,
-    /// The service's answer.
+    /// The service's response.
     pub payload: Bytes,
 }
 
 impl Reply {
-    /// The answer, where it is JSON.
+    /// Decodes the payload as JSON.
     ///
     /// # Errors
-    /// [`CallError::Unknown`] where it is not what is expected: the call was executed.
+    /// [`CallError::Unknown`] if decoding fails. The call was executed nonetheless.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, CallError> {
         serde_json::from_slice(&self.payload).map_err(|error| CallError::Unknown {
             partition: self.partition,
@@ -43,36 +44,37 @@ impl Reply {
     }
 }
 
-/// Why a call has no answer. Everything but [`CallError::Unknown`] was surely not executed or was answered by the service.
+/// Why a call failed. Except for [`CallError::Unknown`], the call was either not executed or failed by the service
+/// itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Not executed: no owner could be reached within the caller's time.
     #[error("not executed: partition {partition} could not be served within {waited:?}: {reason}; safe to retry")]
     Unavailable {
-        /// Of the key.
+        /// The key's partition.
         partition: PartitionId,
-        /// How long it was tried.
+        /// How long the call was retried.
         waited: Duration,
-        /// What stood in the way last.
+        /// Why the last attempt failed.
         reason: String,
     },
-    /// Not executed: a bound was reached.
+    /// Not executed: a limit was reached.
     #[error("not executed: partition {partition} is overloaded: {reason}; retry later")]
     Overloaded {
-        /// Of the key.
+        /// The key's partition.
         partition: PartitionId,
-        /// Which bound.
+        /// The limit that was reached.
         reason: String,
     },
-    /// Sent to the owner and not answered: it may have been executed.
+    /// The call was sent, but its outcome is unknown: it may have been executed.
     #[error(
         "outcome unknown: {reason} (partition {partition}); the request may have been executed, so check its effect \
          before retrying"
     )]
     Unknown {
-        /// Of the key.
+        /// The key's partition.
         partition: PartitionId,
-        /// What happened.
+        /// Why the outcome is unknown.
         reason: String,
     },
     /// Not executed: the request does not fit a message.
@@ -81,18 +83,18 @@ pub enum CallError {
          server's max_payload"
     )]
     TooLarge {
-        /// Its size with all that goes around it.
+        /// The request's size, including its envelope.
         size: usize,
         /// The limit.
         limit: usize,
     },
-    /// The service's own refusal or failure.
+    /// The service rejected the request or failed.
     #[error(transparent)]
     Service(#[from] ServiceError),
 }
 
 impl CallError {
-    /// Short and stable, for programs.
+    /// A short, stable, machine-readable error code.
     pub fn code(&self) -> &str {
         match self {
             Self::Unavailable { .. } => ErrorCode::Unavailable.as_str(),
@@ -103,13 +105,13 @@ impl CallError {
         }
     }
 
-    /// Whether it was surely not executed, and may be if it is asked for again soon.
+    /// Whether the call was definitely not executed and may succeed if retried soon.
     pub fn is_retryable(&self) -> bool {
         ErrorCode::named(self.code()).is_some_and(|code| code.executed() == Executed::NotNow)
     }
 }
 
-/// For a service that calls others while it answers.
+/// Lets a service propagate errors from calls that it makes while handling a request.
 impl From<CallError> for ServiceError {
     fn from(error: CallError) -> Self {
         match error {
@@ -119,60 +121,61 @@ impl From<CallError> for ServiceError {
     }
 }
 
-/// Whether a call that was sent and not answered may be sent again, with its outcome unknown until then.
+/// Whether a call with an unknown outcome may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Resend {
-    /// It may not: executed twice, it would do harm.
+    /// Never retry: executing the call twice would be harmful.
     #[default]
     Never,
-    /// It only reads.
+    /// The call only reads, so retrying is safe.
     Read,
-    /// The service knows what it has executed by [`Request::once`](crate::service::Request::once) and answers that again.
-    /// `None` has a name drawn.
+    /// The service deduplicates by [`Request::once`](crate::service::Request::once) and replays its response. With
+    /// `None`, a request ID is generated.
     Once(Option<RequestId>),
 }
 
-/// How a call is made.
+/// Options for a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct How {
-    /// How long it may take altogether.
+    /// Time limit for the whole call, including retries.
     pub timeout: Duration,
-    /// What is done where no answer comes.
+    /// Whether to retry if no response arrives.
     pub resend: Resend,
 }
 
-/// One of several calls that are made together.
+/// One call in a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OneCall {
-    /// The key, raw; empty where a whole partition is asked.
+    /// The raw key; empty if the call addresses a whole partition.
     pub key: Bytes,
-    /// Which one is asked; `None`: that of the key.
+    /// The target partition, or `None` for the key's partition.
     pub partition: Option<PartitionId>,
-    /// What to do.
+    /// The operation's name.
     pub operation: String,
-    /// The rest, in the service's native form.
+    /// The request body, in the service's native form.
     pub payload: Bytes,
-    /// What is done where no answer comes.
+    /// Whether to retry if no response arrives.
     pub resend: Resend,
 }
 
-/// Calls that are made at a time where they cannot be made together.
+/// Concurrency limit for calls that cannot be batched.
 const AT_ONCE: usize = 32;
 
-/// Whoever can route a call to a key's owner.
+/// Routes calls to the owners of keys.
 #[async_trait]
 pub trait Caller: Send + Sync + 'static {
-    /// Routes a request in the service's native form to the owner of `key`; retries what surely was not executed
-    /// until `timeout` is over.
+    /// Routes a request in the service's native form to the owner of `key`. Attempts that were definitely not executed
+    /// are retried until `timeout`.
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError>;
 
-    /// The same; what is not answered is sent again where `how` allows it. By default it is not.
+    /// Like `call`, but also retries after a missing response if `how` allows it. The default implementation never
+    /// does.
     async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
         self.call(key, operation, payload, how.timeout).await
     }
 
-    /// A read that others than the owner may answer; then with how much older than the owner's answer theirs may be. By default the owner
-    /// alone is asked.
+    /// A read that a replica may serve. If one does, also returns an upper bound on its staleness. The default
+    /// implementation reads only from the owner.
     async fn read_from(
         &self,
         key: Bytes,
@@ -185,25 +188,25 @@ pub trait Caller: Send + Sync + 'static {
         Ok((reply, None))
     }
 
-    /// How many partitions there are to be asked, where it is known. Who says so takes [`OneCall::partition`] into account.
+    /// The number of partitions, if known. An implementation that returns `Some` must honour [`OneCall::partition`].
     fn partitions(&self) -> Option<PartitionCount> {
         None
     }
 
-    /// The partition of a key, where it is known.
+    /// The partition of a key, if known.
     fn partition_of(&self, key: &[u8]) -> Option<PartitionId> {
         let _ = key;
         None
     }
 
-    /// Whether this process owns the partition: what it asks of it costs no message.
+    /// Whether this process owns the partition, so that calls to it need no message.
     fn owns(&self, partition: PartitionId) -> bool {
         let _ = partition;
         false
     }
 
-    /// Several calls, with their outcomes in the same order. Those of one owner go to it in one message, where that can be; in which order
-    /// they are executed is not said. By default each is made by itself.
+    /// Makes several calls and returns their results in the same order. Calls to one owner share a message where
+    /// possible. The order of execution is unspecified. The default implementation makes each call separately.
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         let each = calls.into_iter().map(|OneCall { key, operation, payload, resend, .. }| async move {
             self.call_with(key, &operation, payload, How { timeout, resend }).await

@@ -1,4 +1,4 @@
-//! A router as whoever calls the owners of keys.
+//! Implements `Caller` for `Router`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::router::Router;
 use crate::types::{PartitionCount, PartitionId, ReadFrom};
 
 impl Router {
-    /// [`Caller::call_with`] without its box, for callers that have one themselves.
+    /// [`Caller::call_with`] without the boxed future, for callers that are already boxed.
     pub(crate) async fn call_owner(&self, asked: (Bytes, &str, Bytes), how: How) -> Result<Reply, CallError> {
         self.finish(&mut self.begin_with(asked, how), None).await
     }

@@ -1,7 +1,7 @@
-//! Reads that a copy answers: where the owner does not, or in its place.
+//! Reads served by a replica, either by preference or because the owner does not respond.
 //!
-//! In: a call that only reads, and who may answer it. Out: the answer, and how much older than the owner's it may be. Which level of
-//! consistency allows it the service says that holds the copy.
+//! A replica's response carries an upper bound on its staleness. The service that holds the replica decides whether the
+//! consistency level permits the read. Start at `Router::read`.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -19,21 +19,22 @@ use crate::health::LOAD_STEPS;
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{Epoch, NodeId, PartitionId, ReadFrom, Time};
 
-/// Stands before the operation where a copy is asked.
+/// Prefix that marks an operation as a replica read.
 pub(crate) const OF_COPY: &str = "of-copy.";
-/// How long one copy has to answer before another is asked.
+/// How long to wait for one replica before trying another.
 const COPY_TIMEOUT: Duration = Duration::from_millis(100);
-/// Copies elsewhere that one try asks.
+/// Maximum number of remote replicas queried per attempt.
 const COPIES_ASKED: usize = 2;
-/// Loads are seconds old: were only the very least chosen, all readers would run to one node, and then to the next.
+/// Load difference within which replicas count as equal. Load reports are seconds old, so always choosing the minimum
+/// would herd all readers from one node to the next.
 const LOAD_STEPS_ALIKE: u8 = 1;
 
-/// As clients are told how old an answer may be: to a tenth of a second, and never less.
+/// Staleness as reported to clients: seconds, rounded up to a tenth.
 pub(crate) fn stale_seconds(age: Duration) -> f64 {
     (age.as_secs_f64() * 10.0).ceil() / 10.0
 }
 
-/// The same within an answer that is a JSON object, as its last field.
+/// Appends a `stale` field to a response that is a non-empty JSON object.
 pub(crate) fn with_stale(answer: Bytes, age: Duration) -> Bytes {
     match answer.strip_suffix(b"}") {
         Some(fields) if fields.starts_with(b"{\"") => {
@@ -43,16 +44,16 @@ pub(crate) fn with_stale(answer: Bytes, age: Duration) -> Bytes {
     }
 }
 
-/// What a copy has to say.
+/// A replica's response to a read.
 #[derive(Debug, Clone)]
 pub(crate) struct CopyAnswer {
     pub(crate) payload: Bytes,
-    /// Nothing older than that is missing.
+    /// Staleness bound: the replica has every write older than this.
     pub(crate) age: Duration,
 }
 
 impl CopyAnswer {
-    /// As the payload of an answer: the age in milliseconds, then what the service said.
+    /// Encodes the response: the age in milliseconds, then the service's payload.
     pub(crate) fn sealed(&self) -> Bytes {
         let mut message = BytesMut::with_capacity(4 + self.payload.len());
         message.put_u32_le(u32::try_from(self.age.as_millis()).unwrap_or(u32::MAX));
@@ -66,19 +67,19 @@ impl CopyAnswer {
     }
 }
 
-/// The copies that this process holds.
+/// Read access to this process's replicas.
 pub(crate) trait ReadCopies: Send + Sync {
-    /// Whose they are.
+    /// The node that holds the replicas.
     fn me(&self) -> &NodeId;
 
-    /// What the copy of the partition has.
+    /// Executes a read against the local replica of the partition.
     fn read(&self, partition: PartitionId, request: &Request) -> Result<CopyAnswer, ServiceError>;
 }
 
-/// Says who has a copy of a partition in sync, the owner included, as far as is known here.
+/// Returns a partition's in-sync set, including the owner, as known locally.
 pub(crate) type Holders = Arc<dyn Fn(PartitionId) -> Vec<NodeId> + Send + Sync>;
 
-/// Where a router finds copies.
+/// The router's means of finding and choosing replicas.
 #[derive(Default)]
 pub(super) struct CopySources {
     holders: RwLock<Option<Holders>>,
@@ -90,7 +91,7 @@ fn get<T: Clone>(cell: &RwLock<Option<T>>) -> Option<T> {
     cell.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// What a copy is asked.
+/// A read addressed to a replica.
 pub(super) struct CopyQuestion<'a> {
     partition: PartitionId,
     key: Bytes,
@@ -101,7 +102,7 @@ pub(super) struct CopyQuestion<'a> {
 }
 
 impl<'a> CopyQuestion<'a> {
-    /// A plain client's request.
+    /// Builds the query for a plain client's request.
     fn of(partition: PartitionId, request: &'a Request, deadline: Time) -> Self {
         let Request { operation, key, payload, form, .. } = request;
         Self { partition, key: key.clone(), operation, payload: payload.clone(), form: *form, deadline }
@@ -122,21 +123,21 @@ impl<'a> Call<'a> {
     }
 }
 
-/// An answer, and how much older than the owner's it may be where it is not the owner's.
+/// A reply, with its staleness bound if it came from a replica.
 type Answered = (Reply, Option<Duration>);
 
 impl Router {
-    /// Copies are looked for with this.
+    /// Sets the lookup used to find replicas.
     pub(crate) fn set_holders(&self, holders: Holders) {
         *self.copies.holders.write().unwrap_or_else(PoisonError::into_inner) = Some(holders);
     }
 
-    /// Those of this process, if it is a node.
+    /// Sets this process's own replicas, if it is a node.
     pub(crate) fn set_copies_here(&self, copies: Option<Arc<dyn ReadCopies>>) {
         *self.copies.here.write().unwrap_or_else(PoisonError::into_inner) = copies;
     }
 
-    /// A call that only reads, answered by whoever may.
+    /// Executes a read on whichever node the read preference `from` allows.
     pub(crate) async fn read(
         &self,
         (key, operation, payload): (Bytes, &str, Bytes),
@@ -163,7 +164,7 @@ impl Router {
         Ok((reply, call.age))
     }
 
-    /// A plain client's read, answered by a copy, if there is one.
+    /// Serves a plain client's read from a replica, if one responds.
     pub(crate) async fn read_copies(
         &self,
         partition: PartitionId,
@@ -173,7 +174,7 @@ impl Router {
         self.ask_copies(&CopyQuestion::of(partition, request, deadline)).await
     }
 
-    /// The owner does not answer: this process's own copy, or else others.
+    /// Fallback for an unresponsive owner: tries the local replica, then remote ones.
     pub(super) async fn ask_copies(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
         let holders = self.holders(asked);
         if let Some(answered) = self.copy_here(&holders, asked) {
@@ -188,7 +189,7 @@ impl Router {
         None
     }
 
-    /// A plain client's read, answered by this process's own copy, if it has one and is not the owner.
+    /// Serves a plain client's read from the local replica, if there is one and this node is not the owner.
     pub(crate) fn read_here(
         &self,
         partition: PartitionId,
@@ -199,7 +200,7 @@ impl Router {
         if self.serves(partition) { None } else { self.copy_here(&self.holders(&asked), &asked) }
     }
 
-    /// `None` where that is the owner.
+    /// Reads from the nearest replica. `None` if that is the owner or the read fails.
     async fn ask_nearest(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
         if self.serves(asked.partition) {
             return None;
@@ -214,7 +215,7 @@ impl Router {
         if owner.as_ref() == Some(nearest) { None } else { self.ask_copy(nearest, asked).await }
     }
 
-    /// `None` where chance has it that the owner is asked, too.
+    /// Reads from a random lightly loaded replica. `None` if the owner is chosen or the read fails.
     async fn ask_any(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
         let holders = self.least_loaded(self.holders(asked), LOAD_STEPS_ALIKE);
         let number = usize::try_from(self.chance().number() >> 1).unwrap_or_default();
@@ -229,7 +230,7 @@ impl Router {
         }
     }
 
-    /// The least loaded first.
+    /// The partition's in-sync set, least loaded first.
     fn holders(&self, asked: &CopyQuestion<'_>) -> Vec<NodeId> {
         let mut holders = get(&self.copies.holders).map(|holders| holders(asked.partition)).unwrap_or_default();
         let now = self.now();
@@ -237,7 +238,8 @@ impl Router {
         holders
     }
 
-    /// Those that are within so many steps of the least loaded; degraded ones only where all are.
+    /// Keeps the nodes within `steps` of the least loaded, which must come first. Degraded nodes remain only if all are
+    /// degraded.
     fn least_loaded(&self, mut holders: Vec<NodeId>, steps: u8) -> Vec<NodeId> {
         let now = self.now();
         let step = |holder: &NodeId| self.health().load_step(&holder.node, now);
@@ -246,7 +248,8 @@ impl Router {
         holders
     }
 
-    /// Only where this process is among them: a copy that has left the set may lack anything.
+    /// Reads from the local replica only if this node is in `among`: a replica that has left the in-sync set may be
+    /// arbitrarily stale.
     fn copy_here(&self, among: &[NodeId], asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
         let here = get(&self.copies.here).filter(|here| among.contains(here.me()))?;
         let request = Request {

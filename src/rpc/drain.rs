@@ -1,50 +1,51 @@
-//! An operator's wish that a node drains, and its answer: JSON, so that `nats req` shows it as it stands. An empty request is one
-//! without wishes.
+//! The drain request and its response. Both are JSON, so that they are readable with `nats req`. An empty request uses
+//! the defaults.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::types::NodeName;
 
-/// How the node is to leave.
+/// Options for a drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainRequest {
-    /// It does not come back: nobody waits for it, and it leaves no files.
+    /// The node will not return: its replica assignments are not reserved, and it leaves no files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub for_good: bool,
 }
 
 impl DrainRequest {
-    /// As a request's payload.
+    /// Encodes the request. The default request has an empty payload.
     pub fn encode(&self) -> Bytes {
         if *self == Self::default() { Bytes::new() } else { json(self) }
     }
 
-    /// From a request's payload; what cannot be read wishes nothing, as with releases that did not look.
+    /// Decodes a request. A malformed payload yields the defaults, for compatibility with versions that ignored the
+    /// payload.
     pub fn decode(payload: &[u8]) -> Self {
         serde_json::from_slice(payload).unwrap_or_default()
     }
 }
 
-/// The node has begun to drain; its lease and its claims tell how far it is.
+/// Confirms that the node has started to drain. Its lease and claims show the progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainAnswer {
-    /// Who drains.
+    /// The draining node.
     pub node: NodeName,
-    /// Its start.
+    /// The start number of its incarnation.
     pub start: u64,
 }
 
 impl DrainAnswer {
-    /// As an answer's payload.
+    /// Encodes the response as JSON.
     pub fn encode(&self) -> Bytes {
         json(self)
     }
 
-    /// From an answer's payload.
+    /// Decodes a response.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the problem if the payload is malformed.
     pub fn decode(payload: &[u8]) -> Result<Self, String> {
         serde_json::from_slice(payload).map_err(|error| format!("cannot decode the node's response: {error}"))
     }

@@ -1,10 +1,10 @@
-//! What goes around a request between nodes: a compact binary head, then the payload as it is.
+//! The wire format between nodes: a compact binary head followed by the unmodified payload.
 //!
-//! Layout: one byte format, two bytes length of the head (little endian), the head in postcard, the payload. Two small
-//! NATS headers would cost 10 to 25 % of the throughput.
+//! Layout: format (one byte), head length (two bytes, little endian), head (postcard), payload. NATS headers are
+//! avoided because two small ones would cost 10 to 25% of the throughput.
 //!
-//! postcard does not describe itself: within a format, fields of a head are only ever added at its end, and only such
-//! that a reader may ignore them, as this one ignores what is left of a head. Every other change is a new format.
+//! postcard is not self-describing. Within one format, fields may only be appended to a head, and must be safe to
+//! ignore, because readers skip trailing bytes. Any other change needs a new format.
 
 use std::time::Duration;
 
@@ -17,68 +17,68 @@ use crate::types::{Epoch, NodeName, Once, PartitionId, RequestId, Time};
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u8 = 1;
 
-/// Room for a head: most take less.
+/// Capacity reserved for a head; most are smaller.
 const USUAL_HEAD_BYTES: usize = 93;
 
-/// How often a request may be passed on. Each time it goes to a later owner, so this is how often a partition may change
-/// hands while a request is on its way to it.
+/// Maximum number of times a request may be forwarded. Each hop goes to a later owner, so this also bounds the
+/// ownership changes that a request in flight can follow.
 pub const MAX_HOPS: u8 = 8;
 
 /// Head of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallHead {
-    /// Of the key.
+    /// The key's partition.
     pub partition: PartitionId,
-    /// The epoch the sender knows: who has not seen it yet holds the request back.
+    /// The epoch known to the sender. A receiver that has not seen it yet parks the request.
     pub epoch: Epoch,
-    /// How often it was passed on.
+    /// Number of times the request has been forwarded.
     pub hops: u8,
-    /// Whether the answer goes to a plain client.
+    /// Whether the response goes to a plain client.
     pub plain: bool,
-    /// How much time its caller still gives it. A courtesy: time spent in buffers is not seen.
+    /// The caller's remaining time. Advisory, because time spent in buffers is not counted.
     pub remaining_ms: u32,
-    /// What to do.
+    /// The operation's name.
     pub operation: String,
-    /// The key, raw.
+    /// The raw key.
     #[serde(with = "in_one_piece")]
     pub key: Vec<u8>,
     /// W3C `traceparent`, if the caller gave one.
     pub trace: Option<String>,
-    /// Its name, where it may be sent more than once. Releases before do not know it, so a head without one ends here;
-    /// whoever adds a field behind it writes it always.
+    /// The request ID, if the request may be retried. Omitted when `None`, as in heads from older versions. If a field
+    /// is added after this one, this one must always be written.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "or_missing")]
     pub once: Option<OnceHead>,
 }
 
-/// Name and age of a request that may be sent more than once.
+/// ID and age of a request that may be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnceHead {
-    /// The same for each sending.
+    /// The same for every attempt.
     pub id: RequestId,
-    /// How long ago it was first sent.
+    /// Time since the first attempt.
     pub age_ms: u32,
 }
 
 impl OnceHead {
-    /// As it goes on its way at this moment.
+    /// The wire form of `once` for a request sent at `now`.
     pub fn leaving(once: Once, now: Time) -> Self {
         let age_ms = u32::try_from(now.since(once.first_sent).as_millis()).unwrap_or(u32::MAX);
         Self { id: once.id, age_ms }
     }
 
-    /// As it arrived at this moment; `again`: it may have been executed before.
+    /// The local form for a request received at `now`. `again` means that it may already have been executed.
     pub fn arrived(self, now: Time, again: bool) -> Once {
         Once { id: self.id, first_sent: now - Duration::from_millis(u64::from(self.age_ms)), again }
     }
 }
 
-/// A field at the end of a head: missing in those of older releases.
+/// Deserialises a trailing field that heads from older versions lack.
 fn or_missing<'de, D: Deserializer<'de>>(from: D) -> Result<Option<OnceHead>, D::Error> {
-    // postcard tells the end of a head by an error that serde cannot tell from others.
+    // postcard reports the end of input as an error that serde cannot distinguish from others.
     Ok(Option::deserialize(from).unwrap_or_default())
 }
 
-/// postcard writes the same as for a sequence, which serde would pass byte by byte.
+/// Serialises bytes in one call rather than byte by byte. The postcard encoding is the same.
 mod in_one_piece {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -92,34 +92,34 @@ mod in_one_piece {
 }
 
 impl CallHead {
-    /// The form of payload and answer.
+    /// The form of the request and response payloads.
     pub fn form(&self) -> Form {
         if self.plain { Form::Plain } else { Form::Native }
     }
 }
 
-/// What a sealed request asks for, by the first fields of its [`CallHead`]; nothing is allocated.
+/// Reads the operation of a sealed request from the first fields of its [`CallHead`], without allocating.
 pub(crate) fn operation_of(message: &[u8]) -> Option<&str> {
     let [FORMAT, _, _, head @ ..] = message else { return None };
     let ((.., operation), _) = postcard::take_from_bytes::<(PartitionId, Epoch, u8, bool, u32, &str)>(head).ok()?;
     Some(operation)
 }
 
-/// Head of an answer to a native request.
+/// Head of a response to a native request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplyHead {
-    /// Executed; the payload is the service's answer.
+    /// Executed; the payload is the service's response.
     Ok {
-        /// Who answered.
+        /// The node that responded.
         node: NodeName,
-        /// At which epoch.
+        /// The epoch at which the node responded.
         epoch: Epoch,
     },
-    /// Refused or failed by the service.
+    /// The service rejected the request or failed.
     Service(ServiceError),
-    /// Surely not executed; worth another try.
+    /// Not executed; may be retried.
     NotExecuted(String),
-    /// Surely not executed: a bound was reached.
+    /// Not executed: a limit was reached.
     Overloaded(String),
     /// May have been executed.
     Unknown(String),
@@ -128,55 +128,55 @@ pub enum ReplyHead {
 /// Head of a chunk of a partition's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkHead {
-    /// Which.
+    /// The partition being transferred.
     pub partition: PartitionId,
-    /// The giving owner's epoch.
+    /// The sending owner's epoch.
     pub epoch: Epoch,
-    /// Names the stream: a new try starts a new one.
+    /// Identifies the transfer stream. Each attempt uses a new one.
     pub stream: u64,
-    /// Counts chunks of the stream from zero.
+    /// The chunk's index in the stream, from zero.
     pub sequence: u32,
     /// XXH3-64 of the payload.
     pub checksum: u64,
 }
 
-/// An offer: the state has arrived whole, as so many chunks.
+/// Offers ownership of a partition whose state has been transferred completely.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferHead {
-    /// Which.
+    /// The offered partition.
     pub partition: PartitionId,
-    /// The giving owner's epoch.
+    /// The offering owner's epoch.
     pub epoch: Epoch,
-    /// Revision of its claim.
+    /// The revision of that owner's claim.
     pub revision: crate::coord::Revision,
-    /// Who offers.
+    /// The offering owner.
     pub from: crate::types::NodeId,
     /// The stream that carried the state.
     pub stream: u64,
-    /// How many chunks it had.
+    /// Number of chunks in the stream.
     pub chunks: u32,
-    /// How long ago the last of them was made.
+    /// Time since the last chunk was produced.
     pub age_ms: u32,
 }
 
-/// A leaving node asks to be told once the receiver knows all of these owners, or later ones: what it still sends here
-/// by its old table has arrived by then, for it is ahead of the answer on the same way.
+/// Leave notification. The receiver responds once it knows these epochs or later ones. Any requests that it routed with
+/// its old table have arrived by then, because they precede the response on the same path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FarewellHead {
     /// Each partition's epoch, as the leaving node knows it.
     pub epochs: Vec<(PartitionId, Epoch)>,
 }
 
-/// Answer to a chunk, an offer or a farewell: accepted, or why not.
+/// Response to a chunk, offer or leave notification: accepted, or the reason for rejection.
 pub type Verdict = Result<(), String>;
 
-/// A message that is not one of ours, or of another release.
+/// Why a message could not be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvelopeError {
-    /// Of another format.
+    /// The message has an unsupported format.
     #[error("message has format {0}, but this release reads format {FORMAT}: upgrade the older of the two programs")]
     Format(u8),
-    /// Cut short, or not ours.
+    /// The message is truncated or is not an envelope.
     #[error("malformed message: {0}")]
     Malformed(String),
     /// The head does not fit: key or operation too long.
@@ -184,10 +184,10 @@ pub enum EnvelopeError {
     HeadTooLarge(usize),
 }
 
-/// Head and payload as one message.
+/// Encodes a head and payload as one message.
 ///
 /// # Errors
-/// [`EnvelopeError::HeadTooLarge`] where key and operation together are over 64 KiB.
+/// [`EnvelopeError::HeadTooLarge`] if the key and operation together exceed 64 KiB.
 pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeError> {
     let mut message = Vec::with_capacity(3 + USUAL_HEAD_BYTES + payload.len());
     message.extend([FORMAT, 0, 0]);
@@ -199,10 +199,10 @@ pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeErr
     Ok(message.into())
 }
 
-/// Head and payload of a message; the payload is not copied.
+/// Splits a message into its head and payload, without copying the payload.
 ///
 /// # Errors
-/// [`EnvelopeError`] where it is cut short, not ours, or of another release.
+/// [`EnvelopeError`] if the message is truncated, is not an envelope or has another format.
 pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), EnvelopeError> {
     let short = || EnvelopeError::Malformed(format!("truncated at {} bytes", message.len()));
     let format = *message.first().ok_or_else(short)?;
@@ -212,7 +212,7 @@ pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), Envelope
     let length: [u8; 2] = message.get(1..3).and_then(|bytes| bytes.try_into().ok()).ok_or_else(short)?;
     let end = 3 + usize::from(u16::from_le_bytes(length));
     let head = message.get(3..end).ok_or_else(short)?;
-    // What is left of it are fields of a later release.
+    // Trailing bytes are fields from a later version.
     let (head, _) = postcard::take_from_bytes(head).map_err(|e| EnvelopeError::Malformed(e.to_string()))?;
     Ok((head, message.slice(end..)))
 }

@@ -1,19 +1,19 @@
-//! Several requests, or their answers, in the payload of one message: each as it would have been sent by itself, behind its length.
+//! Length-prefixed framing for a batch of requests or responses. Each frame is encoded as if it were sent alone.
 //!
-//! Between nodes such a message is a request like any other, for an operation that no service has. Who is of a release before refuses it,
-//! and nothing of it was executed.
+//! A batch travels between nodes as an ordinary request for a reserved operation. An older version rejects it without
+//! executing any part.
 
 use bytes::Bytes;
 
 use super::envelope::EnvelopeError;
 
-/// The operation that it names.
+/// The reserved operation name for a batch.
 pub(crate) const TOGETHER: &str = "$together";
-/// What the payload begins with: no service of ours takes it for a request.
+/// First byte of a batch payload. No service in this crate accepts it as a request.
 const MARK: u8 = 0;
 const LENGTH_BYTES: usize = 4;
 
-/// One payload, as it grows.
+/// Builder for a batch payload.
 pub(super) struct Frames(Vec<u8>);
 
 impl Default for Frames {
@@ -24,12 +24,12 @@ impl Default for Frames {
 
 impl Frames {
     pub(super) fn add(&mut self, frame: &[u8]) {
-        // No message has 4 GiB.
+        // The cast is safe: no message reaches 4 GiB.
         self.0.extend_from_slice(&(frame.len() as u32).to_le_bytes());
         self.0.extend_from_slice(frame);
     }
 
-    /// How long it is once this much was added.
+    /// The payload's length after adding a frame of `frame_bytes`.
     pub(super) fn len_with(&self, frame_bytes: usize) -> usize {
         self.0.len() + LENGTH_BYTES + frame_bytes
     }
@@ -39,7 +39,7 @@ impl Frames {
     }
 }
 
-/// What a payload holds; nothing is copied.
+/// Splits a batch payload into its frames, without copying.
 pub(super) fn read(payload: &Bytes) -> Result<Vec<Bytes>, EnvelopeError> {
     let malformed = || EnvelopeError::Malformed("truncated batch of requests".to_owned());
     if payload.first() != Some(&MARK) {

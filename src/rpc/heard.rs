@@ -1,4 +1,4 @@
-//! Messages of plain clients, as a listener heard them: subjects and headers as text, or what is wrong with them.
+//! Converts plain clients' raw messages from the listener into `Message`s, flagging malformed subjects and headers.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -10,10 +10,10 @@ use futures::Stream;
 use super::{Headers, Message, Source, UNREADABLE_HEADER};
 use crate::connect::{Arrived, Heard};
 
-/// What the first line of all headers begins with.
+/// Prefix of the first line of a header block.
 const VERSION: &str = "NATS/1.0";
 
-/// A subscription of a listener, as a bus has them.
+/// Adapts a listener subscription to the bus's `Source` trait.
 pub(super) struct Listening {
     heard: Heard,
 }
@@ -38,18 +38,18 @@ impl Stream for Listening {
     }
 }
 
-/// What cannot be read stands in it as near as text comes, and is named in a header.
+/// Decodes a raw message. Invalid text is converted lossily, and the first problem is reported in `UNREADABLE_HEADER`.
 fn message(Arrived { subject, reply, headers, payload }: Arrived) -> Message {
     let mut wrong = None;
     let subject = text(&subject, "subject", &mut wrong);
-    // An answer to a subject that is only near would reach nobody, or another.
+    // A lossily decoded reply subject would reach no client, or the wrong one.
     let reply = reply.and_then(|reply| String::from_utf8(reply.into()).ok());
     let mut headers = read_headers(&headers, &mut wrong);
     headers.extend(wrong.map(|wrong| (UNREADABLE_HEADER.to_owned(), wrong)));
     Message { subject, reply, headers, payload }
 }
 
-/// The text, or what is near it and what is wrong.
+/// Decodes UTF-8 lossily, recording a problem if the bytes are invalid.
 fn text(bytes: &Bytes, what: &str, wrong: &mut Option<String>) -> String {
     let text = String::from_utf8_lossy(bytes);
     if let Cow::Owned(near) = &text {
@@ -58,7 +58,7 @@ fn text(bytes: &Bytes, what: &str, wrong: &mut Option<String>) -> String {
     text.into_owned()
 }
 
-/// Names and values without the spaces around them. A line that begins with a space goes on with the value before it.
+/// Parses a header block, trimming names and values. A line that starts with whitespace continues the previous value.
 fn read_headers(block: &Bytes, wrong: &mut Option<String>) -> Headers {
     if block.is_empty() {
         return Headers::new();

@@ -1,7 +1,8 @@
-//! The NATS micro-service protocol: what `nats micro ls`, `info` and `stats` ask, answered over the bus.
+//! Discovery for the NATS micro-service protocol, as used by `nats micro ls`, `info` and `stats`.
 //!
-//! In: what the service is, and one [`MicroService::record`] per request served. Out: answers to discovery. It serves no
-//! requests itself: requests here are often forwarded, and the node that answers is not the one that was asked.
+//! This module responds only to discovery requests. Service requests are served elsewhere and reported through
+//! [`MicroService::record`], because they are often forwarded and the node that responds is not the one that received
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,19 +20,19 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Bus, BusError, Message};
 
-/// Discovery requests that may wait unanswered, per subject.
+/// Maximum number of queued discovery requests per subject.
 const DISCOVERY_CAPACITY: usize = 256;
 
 /// One endpoint, as discovery shows it.
 #[derive(Debug, Clone, Serialize)]
 pub struct EndpointInfo {
-    /// Its name, unique in the service.
+    /// The endpoint's name, unique within the service.
     pub name: String,
-    /// Where requests go.
+    /// The subject that receives its requests.
     pub subject: String,
-    /// The queue group that shares them.
+    /// The queue group that shares the requests.
     pub queue_group: String,
-    /// Anything else to be shown.
+    /// Additional information to display.
     pub metadata: BTreeMap<String, String>,
 }
 
@@ -40,19 +41,19 @@ pub struct EndpointInfo {
 pub struct ServiceInfo {
     /// The service's name: the same for all its instances; letters, digits, `-` and `_`.
     pub name: String,
-    /// This instance: one subject token that no other instance has.
+    /// The instance ID: a single subject token, unique among instances.
     pub id: String,
     /// A semantic version.
     pub version: String,
-    /// For people.
+    /// A human-readable description.
     pub description: String,
-    /// Anything else to be shown.
+    /// Additional information to display.
     pub metadata: BTreeMap<String, String>,
-    /// What it serves.
+    /// The service's endpoints.
     pub endpoints: Vec<EndpointInfo>,
 }
 
-/// One instance of a service, and its figures.
+/// One instance of a service, with its statistics.
 #[derive(Debug)]
 pub struct MicroService {
     info: ServiceInfo,
@@ -76,7 +77,7 @@ enum Verb {
     Stats,
 }
 
-/// What every answer begins with.
+/// The fields common to all discovery responses.
 #[derive(Serialize)]
 struct Identity<'a> {
     #[serde(rename = "type")]
@@ -103,7 +104,7 @@ struct StatsAnswer<'a> {
     endpoints: Vec<EndpointStats<'a>>,
 }
 
-/// Times in nanoseconds, as the protocol has them.
+/// Times are in nanoseconds, as the protocol specifies.
 #[derive(Serialize)]
 struct EndpointStats<'a> {
     name: &'a str,
@@ -119,15 +120,15 @@ struct EndpointStats<'a> {
 }
 
 impl MicroService {
-    /// A service started now, all its figures zero. Whatever in name or id cannot be part of a discovery subject becomes
-    /// `-`.
+    /// Creates a service that starts now, with all counters at zero. Characters in the name or ID that are invalid in a
+    /// discovery subject become `-`.
     pub fn new(mut info: ServiceInfo) -> Arc<Self> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         for text in [&mut info.name, &mut info.id] {
             *text = text.chars().map(|c| if allowed(c) { c } else { '-' }).collect();
         }
         let figures = info.endpoints.iter().map(|_| Figures::default()).collect();
-        // Shown to people only; a date before the year 0 or after 9999 cannot be written.
+        // For display only. Formatting fails only for years outside 0 to 9999.
         let started = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
         Arc::new(Self { info, started, figures })
     }
@@ -144,17 +145,17 @@ impl MicroService {
         }
     }
 
-    /// Sets what the endpoint's statistics carry beside their figures.
+    /// Sets the custom data included in the endpoint's statistics.
     pub fn set_data(&self, endpoint: &str, data: Value) {
         if let Some(figures) = self.figures_of(endpoint) {
             *lock(&figures.data) = Some(data);
         }
     }
 
-    /// Answers discovery until `shutdown`, or until the connection is closed for good.
+    /// Responds to discovery requests until `shutdown` is cancelled or the connection is permanently closed.
     ///
     /// # Errors
-    /// [`BusError`] where the discovery subjects cannot be subscribed to.
+    /// [`BusError`] if subscribing to the discovery subjects fails.
     pub async fn run(self: Arc<Self>, bus: Arc<dyn Bus>, shutdown: CancellationToken) -> Result<(), BusError> {
         let mut subscriptions = Vec::new();
         for (verb, word) in [(Verb::Ping, "PING"), (Verb::Info, "INFO"), (Verb::Stats, "STATS")] {

@@ -1,8 +1,14 @@
-//! Requests between clients and nodes, over core NATS.
+//! Requests between clients and nodes, over core NATS. Start at `router` (the caller's side) and `server` (the owner's
+//! side).
 //!
-//! `bus` is what is needed of NATS (`nats` the real one, `mem` its twin); `subject` and `envelope` what goes over it;
-//! `table` who owns what; `router` the caller's side, with `attempt` for what came of one try, `server` the owner's; `way_back` how answers reach clients that the owner cannot;
-//! `heard` what plain clients send, whatever is in it; `together` and `frames` many calls in one message; `copies` reads that the owner does not answer.
+//! - `bus`: the transport trait, implemented by `nats` and by the in-memory fake `mem`.
+//! - `subject`, `envelope`: subject names and the wire format.
+//! - `table`: the routing table.
+//! - `attempt`, `resend`: the outcome of one attempt, and the retry policy.
+//! - `way_back`: relays responses to clients that the owner cannot reach.
+//! - `heard`: decodes plain clients' messages, including malformed ones.
+//! - `together`, `frames`: several calls batched in one message.
+//! - `copies`: reads served by replicas.
 
 mod attempt;
 mod bus;

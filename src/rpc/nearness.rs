@@ -1,4 +1,4 @@
-//! How long other nodes take to answer, as seen on the requests that go to them anyway: so a read finds whoever is nearest.
+//! Per-node latency estimates, measured on ordinary requests and used to choose the nearest replica for a read.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use crate::types::{NodeId, Time};
 
-/// What was measured longer ago says nothing: that node is tried anew.
+/// Older measurements are discarded, so that the node is probed again.
 const KNOWN_FOR: Duration = Duration::from_secs(10);
-/// Part of a new measurement in what is known: a single slow answer does not make a node far.
+/// A new sample has weight `1 / WEIGHT` in the moving average, which damps a single slow response.
 const WEIGHT: u32 = 4;
 
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ struct Measured {
 }
 
 impl Nearness {
-    /// A node has answered.
+    /// Records the latency of a response.
     pub(super) fn answered(&self, node: &NodeId, asked: Time, now: Time) {
         let took = now.since(asked);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -31,14 +31,14 @@ impl Nearness {
             }
             Some(known) => *known = Measured { took, at: now },
             None => {
-                // Nodes that ended are asked no more.
+                // Prune stale entries, such as those of nodes that have left.
                 all.retain(|_, known| now.since(known.at) <= KNOWN_FOR);
                 all.insert(node.clone(), Measured { took, at: now });
             }
         }
     }
 
-    /// The one that answers soonest; one of which nothing is known comes first, so that something will be.
+    /// The node with the lowest latency. A node without a recent measurement is preferred, so that it gets one.
     pub(super) fn nearest<'n>(&self, nodes: &'n [NodeId], now: Time) -> Option<&'n NodeId> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let took = |node: &&NodeId| match all.get(*node) {

@@ -1,6 +1,6 @@
-//! When a call that was not answered is sent again, and what it comes to in the end: the part of the router that decides.
+//! The router's retry policy: how long each attempt waits for a response, and which error a failed call returns.
 //!
-//! In: what each try came to. Out: how long to wait for the next answer, and the error at the end.
+//! A write is never reported as not executed while an earlier attempt may have been executed. Start at `Sendings`.
 
 use std::time::Duration;
 
@@ -8,22 +8,22 @@ use super::call::{CallError, Resend};
 use crate::service::{REQUEST_ID_REUSED, ServiceError};
 use crate::types::{Epoch, ErrorCode, Once, PartitionId, RequestId, Time};
 
-/// How long the first sending waits for its answer before there is a second; each waits twice as long as the one before.
+/// How long the first attempt waits for a response before a retry. Doubles with each attempt.
 const FIRST_WAIT: Duration = Duration::from_millis(250);
-/// So many sendings to one owner over one connection: whoever is slow for want of room is not helped by more.
+/// Maximum unanswered attempts to one owner over one connection. More would only add load to a slow owner.
 const SENDINGS_MAX: u32 = 4;
-/// A refusal for want of copies is tried again for so long: a set that is being mended soon has them.
+/// How long to retry a rejection for too few replicas; an in-sync set under repair recovers quickly.
 const REFUSED_FOR: Duration = Duration::from_secs(2);
 
-/// The way an answer would come: another owner, or another connection, is another way.
+/// The owner epoch and connection that an attempt uses. A change of either resets the attempt count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Way {
     pub(super) epoch: Epoch,
-    /// How often the connection had been made.
+    /// The bus's connect count.
     pub(super) connects: u64,
 }
 
-/// All sendings of one call.
+/// The retry state of one call.
 #[derive(Debug)]
 pub(super) struct Sendings {
     id: Option<RequestId>,
@@ -32,15 +32,15 @@ pub(super) struct Sendings {
     way: Option<Way>,
     on_way: u32,
     first_sent: Option<Time>,
-    /// How many may have been executed, for all that is known.
+    /// Number of attempts that may have been executed.
     open: u32,
-    /// Why the last of them has no answer.
+    /// Why the latest such attempt has no response.
     unanswered: Option<String>,
     refused_since: Option<Time>,
 }
 
 impl Sendings {
-    /// None so far. `draw` makes a name where one is needed.
+    /// The state before the first attempt. The closure generates a request ID if one is needed.
     pub(super) fn new(resend: Resend, draw: impl FnOnce() -> RequestId) -> Self {
         let id = match resend {
             Resend::Once(id) => Some(id.unwrap_or_else(draw)),
@@ -59,22 +59,22 @@ impl Sendings {
         }
     }
 
-    /// Whether the call changes nothing.
+    /// Whether the call is read-only.
     pub(super) fn reads(&self) -> bool {
         self.reads
     }
 
-    /// Whether what is not answered may be sent again.
+    /// Whether an attempt without a response may be retried.
     pub(super) fn resends(&self) -> bool {
         self.resends
     }
 
-    /// Whether a sending before may have been executed.
+    /// Whether an earlier attempt may have been executed.
     pub(super) fn is_again(&self) -> bool {
         self.unanswered.is_some()
     }
 
-    /// It is sent now: by which name.
+    /// Records an attempt sent at `now`. Returns its deduplication data, if the call has a request ID.
     pub(super) fn send(&mut self, now: Time) -> Option<Once> {
         let again = self.is_again();
         let first_sent = match self.first_sent {
@@ -84,7 +84,7 @@ impl Sendings {
         self.id.map(|id| Once { id, first_sent, again })
     }
 
-    /// How long this sending waits for its answer before there is another one; `None`: to the end.
+    /// How long this attempt waits for a response before a retry. `None` means until the deadline.
     pub(super) fn wait(&mut self, way: Way) -> Option<Duration> {
         if self.way.replace(way) != Some(way) {
             self.on_way = 0;
@@ -93,18 +93,18 @@ impl Sendings {
         (self.resends && self.on_way < SENDINGS_MAX).then(|| FIRST_WAIT * 2u32.pow(self.on_way - 1))
     }
 
-    /// Pause after an answer that it may have been executed.
+    /// The backoff after an "outcome unknown" response.
     pub(super) fn pause(&self) -> Duration {
         FIRST_WAIT * 2u32.pow(self.on_way.clamp(1, SENDINGS_MAX - 1) - 1)
     }
 
-    /// The last sending may have been executed, and nobody says so.
+    /// Records that the last attempt may have been executed.
     pub(super) fn unanswered(&mut self, reason: String) {
         self.open += 1;
         self.unanswered = Some(reason);
     }
 
-    /// One of those that may have been executed was surely not.
+    /// Records that one of the unresolved attempts was definitely not executed.
     pub(super) fn not_executed(&mut self) {
         self.open = self.open.saturating_sub(1);
         if self.open == 0 {
@@ -112,19 +112,21 @@ impl Sendings {
         }
     }
 
-    /// Whether this refusal leaves open what the call comes to: an earlier sending may have been executed.
+    /// Whether the call's outcome is still uncertain despite this rejection, because an earlier attempt may have been
+    /// executed.
     pub(super) fn doubts(&self, error: &ServiceError) -> bool {
         let says_all = error.code == REQUEST_ID_REUSED || error.code == ErrorCode::Loading.as_str();
         self.is_again() && !self.reads && !says_all
     }
 
-    /// Refused for want of copies: whether that is still tried again, at this moment of a call of so much time.
+    /// Whether to retry a rejection for too few replicas: for up to `REFUSED_FOR` or half of `timeout`, whichever is
+    /// shorter.
     pub(super) fn waits_for_copies(&mut self, now: Time, timeout: Duration) -> bool {
         let since = *self.refused_since.get_or_insert(now);
         now.since(since) < REFUSED_FOR.min(timeout / 2)
     }
 
-    /// The service's refusal as the end: where an earlier sending may still be on its way, what it comes to is not known.
+    /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may still be executed.
     pub(super) fn refused(&self, partition: PartitionId, error: ServiceError) -> CallError {
         match &self.unanswered {
             Some(before) if self.doubts(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
@@ -137,11 +139,11 @@ impl Sendings {
         }
     }
 
-    /// The end of its time.
+    /// The final error when the call runs out of time.
     pub(super) fn over(&self, partition: PartitionId, waited: Duration, last: String) -> CallError {
         let last = cause(&last).to_owned();
         match self.unanswered.as_deref().map(cause) {
-            // What changes nothing was not executed in any sense that matters.
+            // A read has no effect, so it can be reported as not executed.
             Some(before) if self.reads => CallError::Unavailable { partition, waited, reason: before.to_owned() },
             Some(before) if before == last => CallError::Unknown { partition, reason: last },
             Some(before) => {
@@ -156,7 +158,7 @@ impl Sendings {
 /// whole call: a retry is "not executed" even if the first attempt was.
 pub(crate) fn cause(message: &str) -> &str {
     const PREFIXES: [&str; 2] = ["not executed: ", "outcome unknown: "];
-    // Nodes of earlier releases say "nothing was executed".
+    // Older versions say "nothing was executed".
     const SUFFIXES: [&str; 4] =
         ["; not executed", "; outcome unknown", "; nothing was executed", ": nothing was executed"];
     if let Some(rest) = PREFIXES.iter().find_map(|prefix| message.strip_prefix(prefix)) {

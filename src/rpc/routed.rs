@@ -1,4 +1,4 @@
-//! A call by key in the making: what is asked, and how long it may take; made by awaiting it.
+//! A builder for a call routed by key.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -9,10 +9,9 @@ use futures::future::BoxFuture;
 use super::call::{CallError, Caller, How, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 use crate::types::RequestId;
 
-/// A call by key, made by awaiting it.
+/// A call routed by key. Await it to send it.
 ///
-/// It waits [`WRITE_TIMEOUT`] for its answer unless told otherwise: a call that may change something is given more time,
-/// because to give it up leaves its outcome unknown.
+/// By default it times out after [`WRITE_TIMEOUT`], and is not retried if its outcome is unknown.
 #[must_use = "a call does nothing unless it is awaited"]
 pub struct RoutedCall<'a> {
     caller: &'a dyn Caller,
@@ -28,23 +27,23 @@ impl<'a> RoutedCall<'a> {
         Self { caller, key: Bytes::copy_from_slice(key), operation, payload, how }
     }
 
-    /// It only reads: waits [`READ_TIMEOUT`], and is sent again where no answer comes.
+    /// Marks the call as read-only: it uses [`READ_TIMEOUT`] and is retried if no response arrives.
     pub fn read(self) -> Self {
         Self { how: How { timeout: READ_TIMEOUT, resend: Resend::Read }, ..self }
     }
 
-    /// The service knows requests by their name ([`Request::once`](crate::service::Request::once)) and executes none twice: so
-    /// it is sent again where no answer comes.
+    /// Gives the call a generated request ID and retries it if no response arrives. The service must deduplicate by
+    /// [`Request::once`](crate::service::Request::once).
     pub fn once(self) -> Self {
         Self { how: How { resend: Resend::Once(None), ..self.how }, ..self }
     }
 
-    /// The same, under a name that the caller gives it and may call again by.
+    /// Like `once`, with the caller's own request ID, which it can reuse to retry the call.
     pub fn once_as(self, id: RequestId) -> Self {
         Self { how: How { resend: Resend::Once(Some(id)), ..self.how }, ..self }
     }
 
-    /// Waits so long.
+    /// Sets the time limit for the whole call.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { how: How { timeout, ..self.how }, ..self }
     }
@@ -67,7 +66,7 @@ mod tests {
     use super::*;
     use crate::types::{Epoch, NodeName, PartitionId};
 
-    /// Answers with what it was asked.
+    /// Responds with the request's arguments.
     struct Echo;
 
     #[async_trait]

@@ -1,8 +1,8 @@
-//! The caller's side: finds the key's owner, asks it, and asks again where that is safe.
+//! The caller's side of RPC: finds a key's owner, sends it the request and retries when that is safe.
 //!
-//! What surely did not execute is tried again, within the caller's time. A request that was sent and not answered has an
-//! unknown outcome: it is sent again where its caller says that this does no harm, under the same name, and else said to be
-//! unknown.
+//! A request that was definitely not executed is retried until the caller's deadline. A request without a response has
+//! an unknown outcome: it is retried, with the same request ID, only if the caller declared that safe, and otherwise
+//! fails as unknown. Start at `Router::finish`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -27,36 +27,38 @@ use crate::types::{
     Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Striped, Time, within,
 };
 
-/// First pause before another try; doubles, with jitter, up to [`LAST_PAUSE`]. A change of the route ends it early.
+/// Initial retry backoff; doubles, with jitter, up to [`LAST_PAUSE`]. A route change ends it early.
 const FIRST_PAUSE: Duration = Duration::from_millis(4);
 const LAST_PAUSE: Duration = Duration::from_millis(200);
-/// After so many sendings without an answer, nearly two seconds, copies may answer a read: an owner that is merely busy has answered by then.
+/// Unanswered attempts after which replicas may serve a read. They take nearly two seconds, by which time a merely busy
+/// owner has responded.
 const SILENCES: u32 = 3;
-/// How long a read waits for the copies of a partition owned here, while there is no lease: then what is here may answer.
+/// How long a read on a suspended local owner waits for its followers' confirmation before falling back to a replica
+/// read.
 const CONFIRMED_WITHIN: Duration = Duration::from_millis(500);
-/// How often whoever waits for an answer looks whether it is still to be expected from there.
+/// How often a waiting attempt checks for a new owner or a reconnect.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// What a router is made of.
+/// The dependencies of a router.
 pub struct RouterParts {
-    /// Carries calls to owners elsewhere.
+    /// Carries calls to remote owners.
     pub bus: Arc<dyn Bus>,
-    /// Who owns what.
+    /// The routing table.
     pub table: RouteTable,
     /// For deadlines.
     pub clock: Arc<dyn Clock>,
     /// For jitter.
     pub chance: Chance,
-    /// Key to partition.
+    /// Hashes keys to partitions.
     pub key_hash: KeyHash,
-    /// Key to partition.
+    /// The number of partitions.
     pub partitions: PartitionCount,
 }
 
 /// Routes calls to owners.
 pub struct Router {
     parts: RouterParts,
-    /// The server of this process, if it is a node: what it owns never touches the network.
+    /// This process's server, if it is a node. Calls to local partitions bypass the network.
     server: Striped<RwLock<Option<Arc<Server>>>>,
     resends: AtomicU64,
     pub(super) copies: CopySources,
@@ -64,7 +66,7 @@ pub struct Router {
     notes: OnceLock<Arc<Notes>>,
 }
 
-/// One call, for all its tries.
+/// The state of one call across all its attempts.
 pub(super) struct Call<'a> {
     pub(super) partition: PartitionId,
     pub(super) key: Bytes,
@@ -73,27 +75,28 @@ pub(super) struct Call<'a> {
     timeout: Duration,
     pub(super) deadline: Time,
     sendings: Sendings,
-    /// Those sent before that may still be answered: a move that was under way answers late.
+    /// Earlier attempts that may still get a response, for example after being parked in a handoff.
     earlier: EarlierSendings,
-    /// It is a read that others may answer where the owner does not.
+    /// The call is a read that replicas may serve if the owner does not respond.
     pub(super) copies_may_answer: bool,
-    /// How much older than the owner's its answer may be, where a copy gave it.
+    /// The staleness bound of the response, if a replica served it.
     pub(super) age: Option<Duration>,
-    /// The owner's epoch at which nobody was there, and how often in a row: once may be a move that is not known here yet.
+    /// The epoch at which the owner was unreachable, and how many times in a row. A single failure may be a handoff not
+    /// yet seen here.
     nobody: (Epoch, u32),
 }
 
-/// What was heard of the sendings of a call.
+/// The result of waiting for a response to any attempt of a call.
 enum Heard {
-    /// The answer to the last one.
+    /// The result of the current attempt.
     This(Result<Message, RequestError>),
-    /// One before it was executed.
+    /// An earlier attempt succeeded.
     Earlier(Reply),
     Nothing,
 }
 
 impl Router {
-    /// A router made of these.
+    /// Creates a router.
     pub fn new(parts: RouterParts) -> Self {
         Self {
             parts,
@@ -105,12 +108,12 @@ impl Router {
         }
     }
 
-    /// How the nodes are, where this process hears of that.
+    /// The health of the nodes, if this process receives their reports.
     pub(crate) fn health(&self) -> &HealthBoard {
         &self.health
     }
 
-    /// Calls that reach no owner are noted there.
+    /// Sets where calls that reach no owner are recorded.
     pub(crate) fn note_in(&self, notes: Arc<Notes>) {
         let _ = self.notes.set(notes);
     }
@@ -127,7 +130,7 @@ impl Router {
         error
     }
 
-    /// Requests for what this process owns go straight to this server.
+    /// Sets the server that directly receives requests for locally owned partitions.
     pub fn set_server(&self, server: Option<Arc<Server>>) {
         self.server.iter().for_each(|known| known.write().unwrap_or_else(PoisonError::into_inner).clone_from(&server));
     }
@@ -141,17 +144,17 @@ impl Router {
         self.parts.partitions
     }
 
-    /// The table it routes by.
+    /// The routing table.
     pub fn table(&self) -> &RouteTable {
         &self.parts.table
     }
 
-    /// Whether this process serves the partition right now, as far as it can know by itself.
+    /// Whether this process currently serves the partition, judged by local state only.
     pub fn serves(&self, partition: PartitionId) -> bool {
         self.server().is_some_and(|server| server.is_serving(partition))
     }
 
-    /// How often a request was sent again because no answer came.
+    /// Number of retries sent after an attempt with an unknown outcome.
     pub fn resends(&self) -> u64 {
         self.resends.load(Ordering::Relaxed)
     }
@@ -217,7 +220,7 @@ impl Router {
         }
     }
 
-    /// It is sent now: by which name.
+    /// Records an attempt and counts it if it is a retry. Returns its deduplication data.
     pub(super) fn send(&self, call: &mut Call<'_>, now: Time) -> Option<Once> {
         if call.sendings.is_again() {
             self.resends.fetch_add(1, Ordering::Relaxed);
@@ -270,7 +273,7 @@ impl Router {
                 Try::Done(Err(CallError::TooLarge { size, limit }))
             }
             Err(RequestError::NotSent(error)) => {
-                // Without a connection there is nobody.
+                // Without a connection the owner counts as unreachable.
                 call.found_nobody(route.epoch);
                 Try::Again(error.to_string())
             }
@@ -278,8 +281,8 @@ impl Router {
         }
     }
 
-    /// Waits for an answer; hears nothing once it is better to send again: `wait` is over, the partition has another owner, or what
-    /// was under way was lost with the connection.
+    /// Waits for a response to this or an earlier attempt. Returns `Heard::Nothing` once a retry is better: `wait` has
+    /// passed, the owner has changed, or a reconnect has lost the request.
     async fn answer_of(&self, mut asking: Asking, way: Way, wait: Duration, call: &mut Call<'_>) -> Heard {
         if !call.sendings.resends() {
             return Heard::This(asking.await);
@@ -299,7 +302,7 @@ impl Router {
                 Ok(Ok(answer)) => return Heard::This(answer),
                 Ok(Err(earlier)) => match call.heard(earlier) {
                     Some(reply) => return Heard::Earlier(reply),
-                    // This one is still under way.
+                    // The current attempt is still in flight.
                     None => continue,
                 },
                 Err(_) => {}
@@ -313,7 +316,8 @@ impl Router {
         }
     }
 
-    /// A refusal as the end. Where a sending before may still have been executed, its answer decides.
+    /// Ends the call with a rejection, after waiting for any earlier attempt that may have been executed. A success
+    /// from one of those wins.
     async fn refuse(&self, call: &mut Call<'_>, error: ServiceError) -> Result<Reply, CallError> {
         while call.sendings.doubts(&error) {
             match tokio::time::timeout(self.left(call), call.earlier.next()).await {
@@ -327,11 +331,11 @@ impl Router {
         Err(call.sendings.refused(call.partition, error))
     }
 
-    /// What comes after a try.
+    /// Decides what follows an attempt.
     fn after(&self, call: &mut Call<'_>, tried: Try, pause: Duration) -> Next {
         let (partition, again, resends) = (call.partition, call.sendings.is_again(), call.sendings.resends());
         match tried {
-            // Its age has grown by a byte. The sending before was small enough.
+            // The encoded age has grown by a byte. The earlier attempt did fit, and may have been executed.
             Try::Done(Err(error @ CallError::TooLarge { .. })) if again => {
                 Next::End(Err(call.sendings.over(partition, call.timeout, error.to_string())))
             }
@@ -360,16 +364,16 @@ impl Router {
     }
 }
 
-/// What comes after a try.
+/// The step that follows an attempt.
 enum Next {
     End(Result<Reply, CallError>),
     Refused(ServiceError),
-    /// Another one, and why; after a pause, or at once.
+    /// Retry for the given reason, after a backoff or immediately.
     Try(String, Option<Duration>),
 }
 
 impl Call<'_> {
-    /// Whether it changes nothing.
+    /// Whether the call is read-only.
     pub(super) fn reads(&self) -> bool {
         self.sendings.reads()
     }
@@ -378,7 +382,8 @@ impl Call<'_> {
         self.nobody = (epoch, if self.nobody.0 == epoch { self.nobody.1 + 1 } else { 1 });
     }
 
-    /// A sending before was answered: the reply, where it was executed. Where it was surely not, it does not count any more.
+    /// Handles the result of an earlier attempt. Returns the reply if it succeeded. An attempt that was definitely not
+    /// executed stops counting as unresolved.
     fn heard(&mut self, answer: Result<Message, RequestError>) -> Option<Reply> {
         let tried = match answer {
             Ok(message) => read_reply(self.partition, &message),
@@ -435,7 +440,7 @@ impl Router {
         }
     }
 
-    /// Tries until there is an outcome; `tried`: what came of the first try, if there was one.
+    /// Retries until the call has a result. `tried` is the outcome of the first attempt, if it was already made.
     pub(super) async fn finish(&self, call: &mut Call<'_>, tried: Option<Try>) -> Result<Reply, CallError> {
         let tried = match tried {
             Some(tried) => tried,
@@ -443,7 +448,7 @@ impl Router {
         };
         match tried {
             Try::Done(Ok(reply)) => Ok(reply),
-            // Boxed: it is rare, and every call would be as large as it is.
+            // Boxed, so that the rare retry path does not enlarge every call's future.
             tried => Box::pin(self.keep_trying(call, Some(tried))).await,
         }
     }
@@ -466,7 +471,7 @@ impl Router {
             if call.copies_may_answer && (silences >= SILENCES || call.nobody.1 > 1) {
                 let asked = call.asked();
                 if let Some((reply, age)) = self.ask_copies(&asked).await {
-                    // The owner may have answered after all.
+                    // Prefer the owner's response if it has arrived meanwhile.
                     let owners = call.earlier.next().now_or_never().flatten().and_then(|answer| call.heard(answer));
                     call.age = owners.is_none().then_some(age);
                     return Ok(owners.unwrap_or(reply));
@@ -484,7 +489,7 @@ impl Router {
             let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
             if let Some(wait) = wait {
                 let jittered = self.parts.chance.jittered(wait);
-                // A change of routes is worth a look at once; the pause bounds how often.
+                // A route change triggers an immediate retry; this sleep bounds their rate.
                 tokio::time::sleep(FIRST_PAUSE / 4).await;
                 let _ = tokio::time::timeout(jittered.min(left), changes.changed()).await;
                 pause = (pause * 2).min(LAST_PAUSE);

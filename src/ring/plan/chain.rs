@@ -1,22 +1,23 @@
-//! Chains of exchanges that improve a placement, cheapest first, until there is none.
+//! Improves a placement by applying chains of exchanges (augmenting paths), cheapest first, until none is left.
 //!
-//! The graph has one vertex per node; the edge `a -> b` is the cheapest partition in which `b` may take the place of `a`
-//! without a zone being lost. Distances are found as by Bellman and Ford: edges may be negative, cycles are not.
+//! The graph has one vertex per node. The edge `a -> b` is the cheapest partition in which `b` can replace `a` without
+//! reducing the number of zones. Shortest paths are found with Bellman-Ford: edges may be negative, but cycles never
+//! are. Start at `improve`.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
 
 use super::rules::{FORBIDDEN, Placement, Rules};
 
-/// No such edge, or not reached.
+/// Marks a missing edge or an unreached node.
 const NONE: i64 = i64::MAX;
 const NOWHERE: usize = usize::MAX;
-/// Distances order chains by the balance their first node gains, then by cost, then by length. Of equally cheap chains
-/// the shortest never passes one place of a partition twice, so its exchanges do not disturb each other.
+/// Distances order chains by the balance gain at their first node, then by cost, then by length. The shortest of
+/// equally cheap chains never uses one slot of a partition twice, so its exchanges do not interfere.
 const COST_UNIT: i64 = 1 << 16;
 const GAIN_UNIT: i64 = 1 << 46;
 
-/// Applies improving chains until the placement is the best.
+/// Applies improving chains until the placement is optimal.
 pub(super) fn improve(rules: &Rules<'_>, placement: Placement) -> Placement {
     let nodes = rules.nodes();
     let edges = nodes * nodes;
@@ -31,19 +32,19 @@ pub(super) fn improve(rules: &Rules<'_>, placement: Placement) -> Placement {
 struct Graph<'a> {
     rules: &'a Rules<'a>,
     placement: Placement,
-    /// Per edge, row by row, what it costs, and in which partition.
+    /// Row-major edge matrices: each edge's cost, and the partition that it exchanges.
     cost: Vec<i64>,
     via: Vec<usize>,
 }
 
-/// Cheapest chains from the nodes worth taking from to all others.
+/// The cheapest chains from the source nodes to all others.
 struct Reach {
     distance: Vec<i64>,
     before: Vec<Option<usize>>,
 }
 
 impl Graph<'_> {
-    /// What it costs that `to` takes the place of `from` in the partition; `None` where it may not, or a zone is lost.
+    /// The cost of replacing `from` with `to` in the partition. `None` if that is forbidden or would lose a zone.
     fn exchange(&self, partition: usize, from: usize, to: usize) -> Option<i64> {
         let (rules, holders) = (self.rules, &self.placement.holders[partition]);
         let costs = rules.costs(partition);
@@ -58,8 +59,8 @@ impl Graph<'_> {
         keeps_zones.then(|| i64::from(costs[to]) - i64::from(costs[from]))
     }
 
-    /// Orders partitions of one cost. Every target begins elsewhere, so that few edges choose the same partition and
-    /// few have to choose again when it has gone.
+    /// Tie-break for partitions of equal cost. Each target starts at a different partition, so that few edges choose
+    /// the same one and few need recomputing when it moves.
     fn order(&self, to: usize) -> impl Fn(i64, usize) -> (i64, bool, usize) + use<> {
         let first = to * self.rules.places.len() / self.rules.nodes();
         move |cost, partition| (cost, partition < first, partition)
@@ -73,7 +74,7 @@ impl Graph<'_> {
         (self.cost[at], self.via[at]) = best.unwrap_or((NONE, NOWHERE));
     }
 
-    /// Brings the edges out of `from` up to date after the holders of the partition changed.
+    /// Updates the edges out of `from` after the partition's holders have changed.
     fn update(&mut self, from: usize, partition: usize) {
         let holds = self.placement.holders[partition].contains(&from);
         for to in 0..self.rules.nodes() {
@@ -98,9 +99,9 @@ impl Graph<'_> {
         self.placement.held[node].len()
     }
 
-    /// One search, and every improving chain it found that is still a cheapest one when its turn comes. (Chains of
-    /// one search consist of edges that exactly span the difference of the distances at their ends; taking such a
-    /// chain leaves the distances valid as lower bounds.)
+    /// Runs one search and applies each improving chain that is still cheapest when its turn comes. The chains consist
+    /// of tight edges (whose cost equals the difference of their ends' distances), so applying one leaves the distances
+    /// valid as lower bounds.
     fn improve_once(&mut self) -> bool {
         let reach = self.search();
         let mut targets: Vec<usize> = (0..self.rules.nodes()).filter(|&node| reach.before[node].is_some()).collect();
@@ -139,8 +140,8 @@ impl Graph<'_> {
         reach
     }
 
-    /// The nodes that a chain may begin with, best first, and their distances: those that save at least what the node
-    /// furthest below its share would cost.
+    /// Returns the nodes at which a chain may start, best first, and sets their distances. A node qualifies if giving
+    /// up a slot saves at least the cost of adding one to the node furthest below its share.
     fn sources(&self, distance: &mut [i64]) -> VecDeque<usize> {
         let shares = &self.rules.shares;
         let nodes = || 0..self.rules.nodes();
@@ -158,7 +159,7 @@ impl Graph<'_> {
         sources.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// Whether the chain is still a cheapest one between its ends, and the placement better with it.
+    /// Whether the chain is still a cheapest one between its ends and improves the placement.
     fn improves(&self, reach: &Reach, path: &[usize]) -> bool {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return false };
         let spans =
@@ -192,7 +193,7 @@ impl Graph<'_> {
 }
 
 impl Reach {
-    /// From the chain's first node to `target`.
+    /// The chain from its source node to `target`.
     fn path_to(&self, target: usize) -> Vec<usize> {
         let mut path: Vec<usize> = std::iter::successors(Some(target), |&node| self.before[node]).collect();
         path.reverse();

@@ -1,52 +1,54 @@
-//! Who should own what: a pure function from members and claims to a plan.
+//! The planner: a pure function from members and claims to a plan.
 //!
-//! In: the candidates, and for each partition who holds it now. Out: for each partition its replicas, owner-to-be first.
+//! Given the candidates and each partition's current holders, [`plan()`] returns each partition's replicas, planned
+//! owner first.
 //!
-//! # What is best
-//! *Eligible* is every candidate that is not draining. It *may own* a partition it does not exclude; and where a rule
-//! binds the partition to one of these, no other may. The first of these rules that applies counts:
+//! # Objective
+//! A candidate is *eligible* unless it is draining. An eligible node *may own* any partition that it does not exclude,
+//! unless a rule binds the partition to another node. The first rule that applies wins:
 //!
-//! - a **frozen** owner keeps it;
-//! - the node it is **pinned** to gets it, unless that node is frozen;
-//! - its owner keeps it where that is **cordoned**, or all is **paused**;
-//! - else nodes that are neither frozen nor cordoned may own it, and where there is none, those that are cordoned.
+//! - a **frozen** owner keeps the partition;
+//! - the node that it is **pinned** to gets it, unless that node is frozen;
+//! - its owner keeps it if the owner is **cordoned** or the ring is **paused**;
+//! - otherwise any node that is neither frozen nor cordoned may own it; if there is none, cordoned nodes may.
 //!
-//! So a pin wins over cordon and pause, for it is the more explicit wish; a pin to a node that is away, draining or
-//! unable is not in force. Nothing binds what has no eligible owner: crashes and drains find new owners in any case.
+//! A pin overrides cordon and pause because it is more explicit. A pin to a node that is offline, is draining or
+//! excludes the partition is ignored. Cordon and pause do not bind a partition without an eligible owner, so crashes
+//! and drains always lead to new owners.
 //!
-//! A partition that some node may own is always assigned, one that nobody may own never. Let `Q` be the number of those assigned, and `W` the weight of all eligible nodes, frozen and cordoned
-//! ones included (so that freezing or cordoning a node moves nothing). A node of weight `w` has the quota `Q * w / W`.
-//! Among all assignments, in this order:
+//! A partition is assigned exactly when some node may own it. Let `Q` be the number of assigned partitions and `W` the
+//! total weight of the eligible nodes, including frozen and cordoned ones (so that freezing or cordoning a node moves
+//! nothing). A node of weight `w` has the quota `Q * w / W`. Assignments are ranked by, in order:
 //!
-//! 1. **Balance.** Every owner count is the quota rounded down or up. Where partitions are bound or excluded this can be
-//!    out of reach; then the sum of `d * d / w` is the smallest possible, `d` being a node's distance from its rounded
-//!    quota. So what one node must leave, must hold or cannot give up is shared by weight among the others.
-//! 2. **Moves.** As few partitions as possible that have a live owner get another.
-//! 3. **Copies.** As few owners-to-be as possible that are not in sync.
-//! 4. A fixed choice by name and number, so that the order of the candidates plays no part.
+//! 1. **Balance.** Each node's owner count is its quota rounded down or up. If bindings or exclusions make that
+//!    impossible, the sum of `d * d / w` is minimised, where `d` is a node's distance from its rounded quota. A node's
+//!    forced surplus or deficit is thus spread over the others by weight.
+//! 2. **Moves.** As few partitions as possible move away from a live owner.
+//! 3. **Full syncs.** As few planned owners as possible are out of sync.
+//! 4. A fixed tie-break by name and number, so that the order of the candidates does not matter.
 //!
-//! Given the owners, the replicas are chosen in the same way: each partition has as many as asked for or, with fewer
-//! nodes, as there are; frozen and cordoned nodes keep theirs and get no other, and while all is paused every node keeps
-//! its own; then as many different zones as there can be (nodes without a zone
-//! count as one zone), then balance as above, then the fewest copies.
+//! Given the owners, replicas are chosen in the same way. Each partition gets the configured number, or as many as
+//! there are nodes. Frozen and cordoned nodes keep their replicas and get no new ones; while the ring is paused, every
+//! node keeps its replicas. Within these constraints the planner maximises the number of distinct zones (nodes without
+//! a zone count as one zone), then balances as above, then minimises full syncs.
 //!
-//! # Who may come back
-//! While a place is kept for a node that is away, nobody else is planned there: the partition has as many replicas less. It is kept
-//! where the copies in sync, of nodes that stay, are a majority of those asked for, and two at the least; and where others
-//! would get it. Meanwhile copies in sync stay where they are: balance waits, as while all is
-//! paused. Owners are planned as always. Where a place of a node that is back is vacant yet, it counts as in
-//! sync.
+//! # Nodes that may return
+//! While a replica assignment is reserved for an offline node, no other node takes it, and the partition has one
+//! replica fewer. An assignment is reserved only if another node would otherwise get it, and the in-sync replicas on
+//! the remaining nodes number at least two and are a majority of the configured count. Meanwhile in-sync replicas are
+//! not rebalanced, as if the ring were paused; owners are planned as usual. A returned node counts as in sync wherever
+//! its assignment is still vacant.
 //!
-//! # How it is found
-//! Every partition starts on a node that is cheapest for it: its owner, else one in sync, else any (`start`). That
-//! may be out of balance. A *chain* mends it: `a` gives a partition to `b`, `b` gives one to `c`, and so on; only the
-//! counts of its two ends change. In terms of minimum-cost flow with convex costs a chain is an augmenting path, and
-//! two theorems apply: as long as no closed chain saves anything, an assignment is the cheapest for its counts, and it
-//! stays so if each chain taken is a cheapest one between its ends; and if no chain improves such an assignment, it is
-//! the best of all. At the start nothing closed can save anything, since each partition is where it is cheapest. So:
-//! take cheapest improving chains until there is none (`chain`). The last, fruitless search proves the optimum.
+//! # Algorithm
+//! Each partition starts on its cheapest node: its owner, else an in-sync replica, else any node (`start`). *Chains*
+//! then repair the balance: `a` gives a partition to `b`, `b` gives one to `c`, and so on, changing only the counts at
+//! the two ends. A chain is an augmenting path in a minimum-cost flow problem with convex costs, so two theorems apply.
+//! First, if no cycle reduces the cost, an assignment is the cheapest for its counts, and it stays so if each chain
+//! applied is a cheapest one between its ends. Second, if no chain improves such an assignment, it is optimal.
+//! Initially no cycle reduces the cost, because each partition is on its cheapest node. The planner therefore applies
+//! cheapest improving chains until none is left (`chain`); the final, unsuccessful search proves optimality.
 //!
-//! A second call on the result finds no improving chain at its start, therefore moves nothing.
+//! Planning again from the result finds no improving chain, and so moves nothing.
 
 mod chain;
 mod problem;
@@ -68,23 +70,23 @@ pub(crate) use sparing::plan_sparing;
 /// A live member that the plan may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
-    /// Who.
+    /// The node's name.
     pub node: NodeName,
-    /// Its failure zone.
+    /// The node's failure zone.
     pub zone: Option<String>,
-    /// Its share relative to other nodes; at least 1.
+    /// The node's share relative to other nodes; at least 1.
     pub weight: u32,
-    /// On its way out: gets nothing and loses everything, also where it is frozen.
+    /// The node is leaving: it is assigned nothing, even if it is frozen.
     pub draining: bool,
-    /// Suspended: keeps what it has and gets nothing new, neither as owner nor as replica.
+    /// The node appears suspended: it keeps its assignments and gets no new ones, as owner or replica.
     pub frozen: bool,
-    /// Keeps what it has and gets nothing new, as operators wish, while anybody else can take it.
+    /// An operator cordoned the node: it keeps its assignments and gets no new ones while another node can take them.
     pub cordoned: bool,
-    /// Partitions it must not hold, neither as owner nor as replica.
+    /// Partitions that the node must neither own nor replicate.
     pub excluded: BTreeSet<PartitionId>,
 }
 
-/// Who holds a partition now. Names that are no candidates are passed over: they are not live.
+/// A partition's current holders. Names that are not candidates are ignored, because they are not live.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CurrentRow {
     /// The live owner, if there is one.
@@ -93,14 +95,14 @@ pub struct CurrentRow {
     pub replicas: Vec<NodeName>,
 }
 
-/// A node that had places among the copies and may come back. One that is a candidate of this name, and not draining, is back.
+/// A node that held replicas and may return. It counts as returned if a candidate has its name and is not draining.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absent {
-    /// Who.
+    /// The node's name.
     pub node: NodeName,
-    /// Its failure zone: used by the places that are kept for it.
+    /// The node's failure zone. Its reserved assignments count as occupying this zone.
     pub zone: Option<String>,
-    /// Where it had a place.
+    /// The partitions of which the node held a replica.
     pub places: BTreeSet<PartitionId>,
 }
 
@@ -109,33 +111,34 @@ pub struct Absent {
 pub struct PlanInput<'a> {
     /// How many partitions the ring has.
     pub partitions: PartitionCount,
-    /// Copies of each partition, the owner's included; at least 1.
+    /// Replicas per partition, including the owner's; at least 1.
     pub replicas: usize,
     /// Live members, in any order.
     pub candidates: &'a [Candidate],
     /// One row per partition.
     pub current: &'a [CurrentRow],
-    /// Whether what has an eligible owner stays there.
+    /// Whether rebalancing is paused: partitions with an eligible owner stay there.
     pub paused: bool,
-    /// Owners that operators want. Names that are no candidates and partitions that are not the ring's are passed over.
+    /// Owners chosen by operators. Pins to non-candidates or of unknown partitions are ignored.
     pub pins: &'a BTreeMap<PartitionId, NodeName>,
-    /// Who may come back, in any order, each name once.
+    /// Nodes that may return, in any order and without duplicates.
     pub absent: &'a [Absent],
 }
 
 /// The plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
-    /// For each partition the owner-to-be, then the other replicas by name; empty where nobody may own it.
+    /// For each partition, the planned owner followed by the other replicas sorted by name. Empty if no node may own
+    /// it.
     pub rows: Vec<Vec<NodeName>>,
-    /// For each partition whose place is kept in it, by name.
+    /// For each partition, the absent nodes whose assignment is reserved, sorted by name.
     pub kept: Vec<Vec<NodeName>>,
 }
 
-/// Why there is no plan.
+/// Why planning failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// The current rows are not those of this ring.
+    /// The number of current rows differs from the number of partitions.
     #[error("the current assignment has {given} rows, but the ring has {partitions} partitions")]
     Rows {
         /// Rows given.
@@ -143,42 +146,42 @@ pub enum PlanError {
         /// Rows needed.
         partitions: usize,
     },
-    /// No copy at all was asked for.
+    /// The replica count is zero.
     #[error("replicas is 0: expected at least 1 (the owner counts as one)")]
     NoReplicas,
-    /// A weight below the limit.
+    /// A candidate's weight is zero.
     #[error("the weight of node {node} is 0: expected at least 1")]
     ZeroWeight {
-        /// Whose.
+        /// The candidate's name.
         node: NodeName,
     },
-    /// Two candidates of one name.
+    /// Two candidates have the same name.
     #[error("node {node} is listed twice as a candidate")]
     Duplicate {
-        /// Which.
+        /// The duplicated name.
         node: NodeName,
     },
-    /// The planner's own check of its result failed: a bug, and the result must not be used.
+    /// The result failed the planner's own validation. This is a bug.
     #[error("the computed plan breaks the rule '{rule}' at {at}: this is a bug in the planner, please report it")]
     Invalid {
-        /// Which rule.
+        /// The rule that was broken.
         rule: &'static str,
         /// The partition or node.
         at: String,
     },
 }
 
-/// The best plan for `input`, as the [module](self) defines it.
+/// Computes the optimal plan for `input`, as the [module](self) defines it.
 ///
 /// # Errors
-/// [`PlanError`] where the input contradicts itself.
+/// [`PlanError`] if the input is inconsistent.
 pub fn plan(input: &PlanInput<'_>) -> Result<Assignment, PlanError> {
     let planned = solve_all(&Problem::new(input)?)?;
     let away = |absent: &Absent| !input.candidates.iter().any(|c| c.node == absent.node && !c.draining);
     if !input.absent.iter().any(away) || planned.kept.iter().any(|kept| !kept.is_empty()) {
         return Ok(planned);
     }
-    // There is nothing to wait for: copies need not stay where they are.
+    // No assignment was reserved, so replan without the offline nodes to let replicas rebalance.
     let back: Vec<Absent> = input.absent.iter().filter(|absent| !away(absent)).cloned().collect();
     solve_all(&Problem::new(&PlanInput { absent: &back, ..*input })?)
 }

@@ -1,53 +1,53 @@
-//! The planner's input with names replaced by numbers: eligible nodes are numbered by name, zones likewise.
+//! The planner's input in indexed form: eligible nodes and zones are numbered in name order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Absent, Candidate, CurrentRow, PlanError, PlanInput};
 use crate::types::{NodeName, PartitionId};
 
-/// What the stages work on.
+/// The input to both planning stages.
 pub(super) struct Problem<'a> {
     /// Candidates that are not draining, ordered by name.
     pub(super) nodes: Vec<&'a Candidate>,
     /// Zone of each node.
     pub(super) zones: Vec<usize>,
-    /// Who holds each partition.
+    /// The current holders of each partition.
     pub(super) rows: Vec<Row>,
-    /// Copies asked for, the owner's included.
+    /// The configured replica count, including the owner's.
     pub(super) replicas: usize,
-    /// Whether what has an eligible owner stays there.
+    /// Whether partitions with an eligible owner stay there.
     pub(super) paused: bool,
-    /// Who may come back, ordered by name.
+    /// Nodes that may return, ordered by name.
     pub(super) absent: Vec<Away<'a>>,
 }
 
-/// A node that is away, or on its way out, and whose places may be kept.
+/// An offline or draining node whose replica assignments may be reserved.
 pub(super) struct Away<'a> {
     pub(super) node: &'a Absent,
     pub(super) zone: usize,
 }
 
-/// Who among the eligible nodes holds a partition.
+/// The eligible nodes that hold a partition.
 pub(super) struct Row {
     pub(super) partition: PartitionId,
     pub(super) owner: Option<usize>,
-    /// The owner included, and who is back.
+    /// Includes the owner and the returned nodes.
     pub(super) in_sync: Vec<usize>,
-    /// Who is back where its place was kept, and not in sync yet.
+    /// Nodes that have returned to a reserved assignment but are not yet in sync.
     back: Vec<usize>,
-    /// Whom it is pinned to, in force or not.
+    /// The node that the partition is pinned to, whether or not the pin is in force.
     pub(super) pin: Option<usize>,
     owners: Owners,
 }
 
-/// Who may own a partition.
+/// The nodes that may own a partition.
 #[derive(Clone, Copy)]
 enum Owners {
     /// This node alone.
     Only(usize),
     /// Nodes that are neither frozen nor cordoned.
     Open,
-    /// Nodes that are not frozen: there is no other.
+    /// Any node that is not frozen, because no uncordoned node is available.
     EvenCordoned,
 }
 
@@ -62,7 +62,7 @@ impl<'a> Problem<'a> {
         absent.sort_unstable_by(|a, b| a.node.cmp(&b.node));
         let rows = input.partitions.ids().zip(input.current).map(|(p, row)| {
             let pin = input.pins.get(&p).and_then(|name| numbers.get(name).copied());
-            // Who is back is the cheapest to go on with where its place is vacant yet, as if it were in sync.
+            // A returned node is the cheapest choice for its vacant assignment, as if it were in sync.
             let back = back.iter().filter(|back| back.places.contains(&p)).map(|back| numbers[&back.node]);
             Row::new(p, row, pin, &numbers).and_back(back, input.replicas)
         });
@@ -114,21 +114,20 @@ impl<'a> Problem<'a> {
         !self.excludes(row, node) && (gets_new || row.in_sync.contains(&node))
     }
 
-    /// Whether the node's place as a replica of the partition, if it has one, is not to be given to another.
+    /// Whether the node has an in-sync replica of the partition that must not be moved.
     pub(super) fn keeps_copy(&self, row: &Row, node: usize) -> bool {
         let candidate = self.nodes[node];
         let keeps = candidate.frozen || candidate.cordoned || self.paused || !self.absent.is_empty();
         keeps && self.has_copy(row, node)
     }
 
-    /// Whether the node has a copy that is in sync, and may keep it.
+    /// Whether the node has an in-sync replica and is allowed to keep it.
     fn has_copy(&self, row: &Row, node: usize) -> bool {
         row.in_sync.contains(&node) && !self.excludes(row, node)
     }
 
-    /// Which of the absent nodes keep their place in a partition that gets this owner: as many as there are copies missing
-    /// beside those in sync, where these are a majority of the copies asked for, two at the least, and where others
-    /// would get those places.
+    /// The absent nodes whose assignments are reserved, given the planned owner: at most one per missing replica. Empty
+    /// unless enough replicas are in sync (`are_enough`) and other nodes would otherwise take the assignments.
     pub(super) fn kept_places(&self, row: &Row, owner: Option<usize>) -> Vec<usize> {
         let Some(owner) = owner else { return Vec::new() };
         let count = |holds: &dyn Fn(usize) -> bool| (0..self.nodes.len()).filter(|&node| holds(node)).count();
@@ -140,7 +139,7 @@ impl<'a> Problem<'a> {
         if safe && possible + kept.len() > self.replicas { kept } else { Vec::new() }
     }
 
-    /// Whether so many copies in sync allow to wait for another.
+    /// Whether this many in-sync replicas make it safe to wait for an absent one: a majority, and at least two.
     pub(super) fn are_enough(&self, in_sync: usize) -> bool {
         in_sync >= 2 && in_sync > self.replicas / 2
     }
@@ -159,7 +158,7 @@ impl Row {
         Self { partition, owner, in_sync, back: Vec::new(), pin, owners: Owners::EvenCordoned }
     }
 
-    /// Whether its copy is in sync now.
+    /// Whether the node's replica is really in sync, rather than counted as such because the node has returned.
     pub(super) fn is_in_sync(&self, node: usize) -> bool {
         self.in_sync.contains(&node) && !self.back.contains(&node)
     }

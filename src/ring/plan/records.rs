@@ -1,4 +1,4 @@
-//! The planner's input from the ring's records: the same for the coordinator and for whoever only asks what would move.
+//! Builds the planner's input from the ring's records. Shared by the coordinator and by dry runs.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,33 @@ use super::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput, pla
 use crate::coord::{Claim, KeptPlaces, PlanMember, RingConfig};
 use crate::types::{Consistency, NodeId, NodeName, PartitionCount, PartitionId};
 
-/// What is wanted of a plan.
+/// Constraints on a plan.
 #[derive(Debug, Clone, Copy)]
 pub struct Wishes<'a> {
-    /// By operators.
+    /// The operators' configuration.
     pub config: &'a RingConfig,
-    /// For nodes that may come back, or are back: the places they had.
+    /// The former replica assignments of nodes that may return or have returned.
     pub kept: &'a [KeptPlaces],
 }
 
-/// What a plan says of partitions.
+/// The partition assignments of a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Planned {
-    /// For each partition its replicas, the owner-to-be first.
+    /// Each partition's replicas, planned owner first.
     pub rows: Vec<Vec<NodeName>>,
-    /// The places that are kept, out of those wished for.
+    /// The requested reservations that remain in force.
     pub kept: Vec<KeptPlaces>,
 }
 
-/// For each partition its replicas, the owner-to-be first: as many as operators ask for where all members keep copies,
-/// else the owner alone. `claim` is the partition's claim; owners and replicas that are no members in that incarnation
-/// are not live. `is_frozen` tells members that seem to be suspended. No place is kept in a ring whose writes are to be
-/// *strong*, for they need every copy.
+/// Plans each partition's replicas, planned owner first.
+///
+/// Uses the configured replica count if all members replicate, and otherwise assigns only an owner. `claim` returns a
+/// partition's claim; owners and replicas whose incarnation is not a member are not live. `is_frozen` identifies
+/// members that appear suspended. No assignment is reserved under *strong* consistency, because writes need every
+/// replica.
 ///
 /// # Errors
-/// [`PlanError`] where the records contradict each other.
+/// [`PlanError`] if the records are inconsistent.
 pub fn plan_rows<'a>(
     partitions: PartitionCount,
     members: &[PlanMember],
@@ -55,7 +57,7 @@ pub fn plan_rows<'a>(
     let current = partitions.ids().map(|partition| {
         let claim = claim(partition);
         let owner = claim.and_then(Claim::holder).filter(is_live);
-        // Also where the owner is gone: who has a copy is the cheapest to go on with.
+        // Included even if the owner is gone, because a node with a replica is the cheapest successor.
         let replicas = claim.into_iter().flat_map(|claim| &claim.replicas).filter(has_successor);
         let replicas = replicas.filter(|id| Some(*id) != owner).map(|id| id.node.clone()).collect();
         CurrentRow { owner: owner.map(|id| id.node.clone()), replicas }
@@ -85,7 +87,7 @@ fn absent(places: &KeptPlaces) -> Absent {
     Absent { node: places.id.node.clone(), zone: places.zone.clone(), places: partitions }
 }
 
-/// Those of the places that the plan keeps vacant, or has given back.
+/// The subset of `places` that the plan keeps reserved or has reassigned to the returned node.
 fn still_kept(
     places: &KeptPlaces,
     candidates: &[Candidate],

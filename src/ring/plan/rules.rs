@@ -1,41 +1,41 @@
-//! One stage of planning as a table: how many places each partition has to fill, and what each node costs there.
+//! The cost table for one planning stage: how many slots each partition must fill, and the cost of each node there.
 //!
-//! Owners and replicas are the same problem with different tables.
+//! Choosing owners and choosing replicas are the same problem with different tables.
 
 use super::problem::{Problem, Row};
 use super::share::Share;
 
-/// The node must not have a place in the partition.
+/// The cost of a node that must not hold the partition.
 pub(super) const FORBIDDEN: u32 = u32::MAX;
 
-/// What a stage has to decide, and within which bounds.
+/// The slots, costs and constraints of one stage.
 pub(super) struct Rules<'a> {
     /// Zone of each node.
     pub(super) zones: &'a [usize],
-    /// Share of each node in all places.
+    /// Each node's share of all slots.
     pub(super) shares: Vec<Share>,
-    /// Places to fill per partition.
+    /// Number of slots to fill per partition.
     pub(super) places: Vec<usize>,
-    /// Per partition the zones used already: the owner's, and those of places that are kept.
+    /// Per partition, the zones already used by the owner and by reserved assignments.
     pub(super) taken: Vec<Vec<usize>>,
     costs: Vec<u32>,
     fixed: Vec<bool>,
 }
 
-/// Who fills the places.
+/// An assignment of nodes to slots.
 pub(super) struct Placement {
-    /// Per partition.
+    /// The nodes of each partition.
     pub(super) holders: Vec<Vec<usize>>,
-    /// Per node its partitions, in no order.
+    /// The partitions of each node, unordered.
     pub(super) held: Vec<Vec<usize>>,
 }
 
 impl<'a> Rules<'a> {
-    /// One place per partition: its owner's. A move outweighs all copies there can be.
+    /// One slot per partition, for its owner. One move costs more than all possible full syncs together.
     pub(super) fn for_owners(problem: &'a Problem<'_>) -> Self {
         let copies_at_most = u32::try_from(problem.rows.len()).unwrap_or(u32::MAX / 4);
         let cost = |row: &Row, node: usize| {
-            // Where the owner has to go anyway its move is the same in every plan, so it need not be counted.
+            // A move that is forced occurs in every plan, so it need not be counted.
             let keeper = row.owner.filter(|&owner| problem.may_own(row, owner));
             let copy = u32::from(!row.in_sync.contains(&node));
             match keeper {
@@ -49,7 +49,8 @@ impl<'a> Rules<'a> {
         Self::new(problem, vec![Vec::new(); count], &vec![1; count], cost, |_, _| false)
     }
 
-    /// The places beside the owner's and those that are kept: `kept` has for each partition which of the absent nodes keep theirs.
+    /// The slots other than the owner's and the reserved ones. `kept` lists, per partition, the absent nodes with a
+    /// reservation.
     pub(super) fn for_replicas(problem: &'a Problem<'_>, owners: &[Option<usize>], kept: &[Vec<usize>]) -> Self {
         let cost = |row: &Row, node: usize| {
             let owner = owners[row.partition.index()];
@@ -90,12 +91,12 @@ impl<'a> Rules<'a> {
         self.zones.len()
     }
 
-    /// Whether the node neither gives nor takes a place of this partition.
+    /// Whether exchanges in this partition must leave the node alone.
     pub(super) fn is_fixed(&self, partition: usize, node: usize) -> bool {
         self.fixed[partition * self.nodes() + node]
     }
 
-    /// What each node costs in this partition.
+    /// The cost of each node in this partition.
     pub(super) fn costs(&self, partition: usize) -> &[u32] {
         &self.costs[partition * self.nodes()..][..self.nodes()]
     }

@@ -1,11 +1,11 @@
-//! A node's share by weight, and what one partition more or less costs the balance.
+//! A node's weighted share, and the marginal balance cost of holding one partition more or fewer.
 //!
-//! The cost of holding `c` partitions is `d * d / weight`, `d` being the distance of `c` from the quota rounded down or
-//! up, whichever is nearer. It is convex: each further partition costs strictly more than the one before.
+//! Holding `c` partitions costs `d * d / weight`, where `d` is the distance from `c` to the quota rounded down or up,
+//! whichever is nearer. The cost is convex: each additional partition costs strictly more than the previous one.
 
 use std::cmp::Ordering;
 
-/// How many places a node should hold.
+/// How many slots a node should hold.
 pub(super) struct Share {
     /// The quota rounded down.
     pub(super) floor: usize,
@@ -14,7 +14,7 @@ pub(super) struct Share {
     weight: u32,
 }
 
-/// The cost of one further place: an exact fraction.
+/// The cost of one additional slot, as an exact fraction.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Marginal {
     numerator: i64,
@@ -22,19 +22,19 @@ pub(super) struct Marginal {
 }
 
 impl Share {
-    /// The shares of `places` among nodes of these weights.
+    /// Divides the slots among nodes with these weights.
     pub(super) fn of(places: usize, weights: &[u32]) -> Vec<Self> {
         let total: u128 = weights.iter().map(|&weight| u128::from(weight)).sum();
         weights.iter().map(|&weight| Self::new(places as u128 * u128::from(weight), total, weight)).collect()
     }
 
     fn new(numerator: u128, total: u128, weight: u32) -> Self {
-        // At most the number of places, which is a usize.
+        // Cannot exceed the number of slots, which is a usize.
         let whole = |value: u128| usize::try_from(value).unwrap_or(usize::MAX);
         Self { floor: whole(numerator / total), ceil: whole(numerator.div_ceil(total)), weight }
     }
 
-    /// What one place more costs a node that holds `count`.
+    /// The cost of adding a slot to a node that holds `count`.
     pub(super) fn add(&self, count: usize) -> Marginal {
         // (d + 1)^2 - d^2 above the quota, d^2 - (d + 1)^2 below it.
         let odd = |distance: usize| i64::try_from(2 * distance + 1).unwrap_or(i64::MAX);
@@ -48,7 +48,7 @@ impl Share {
         Marginal { numerator, weight: i64::from(self.weight) }
     }
 
-    /// What one place less saves a node that holds `count`; nothing can be taken from a node that holds none.
+    /// The saving from removing a slot from a node that holds `count`. `None` if it holds none.
     pub(super) fn remove(&self, count: usize) -> Option<Marginal> {
         count.checked_sub(1).map(|less| self.add(less))
     }
@@ -56,7 +56,8 @@ impl Share {
 
 impl Ord for Marginal {
     fn cmp(&self, other: &Self) -> Ordering {
-        // A numerator is at most twice the places there are (2^12 partitions on 2^16 nodes), a weight below 2^32.
+        // No overflow: a numerator is at most twice the number of slots (2^12 partitions on 2^16 nodes), and a weight
+        // is below 2^32.
         (self.numerator * other.weight).cmp(&(other.numerator * self.weight))
     }
 }

@@ -1,7 +1,7 @@
-//! Plans so that degraded nodes get nothing new, where that costs the ring nothing.
+//! Planning that gives degraded nodes no new assignments, unless that would reduce redundancy.
 //!
-//! A cordon alone will not do: it has a node keep what it owns, and an overloaded one has to shed partitions to a newcomer. So only those
-//! are cordoned that the best plan would give something to.
+//! Cordoning every degraded node would not work: a cordoned node keeps its partitions, but an overloaded node must be
+//! able to shed them to a joining node. Only the degraded nodes that would gain an assignment are therefore cordoned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,8 @@ use super::{PlanError, Planned};
 use crate::coord::{Claim, PlanMember, RingConfig};
 use crate::types::{NodeName, PartitionId};
 
-/// `plan_with` plans under a configuration; `claim` is a partition's claim.
+/// Plans around the `degraded` nodes. `plan_with` plans under a given configuration; `claim` returns a partition's
+/// claim.
 pub(crate) fn plan_sparing<'a>(
     degraded: &BTreeSet<NodeName>,
     (members, config): (&[PlanMember], &RingConfig),
@@ -37,7 +38,7 @@ pub(crate) fn plan_sparing<'a>(
     Ok(sparing)
 }
 
-/// Gives the row as many copies, in as many zones, as the best plan has: a busy node's copy is better than none.
+/// Gives the row as many replicas and zones as the optimal plan has: a replica on a busy node is better than none.
 fn make_as_safe(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTreeMap<&NodeName, Option<&str>>) {
     let spread = |nodes: &[NodeName]| nodes.iter().map(|node| zones.get(node)).collect::<BTreeSet<_>>().len();
     if row.len() >= best.len() && spread(row) >= spread(&best) {
@@ -51,7 +52,7 @@ fn make_as_safe(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTreeMap<&
     row[1..].sort_unstable();
 }
 
-/// Whether the row makes the node an owner or a copy that it is not now.
+/// Whether the row newly makes the node an owner or a replica.
 fn is_new_to(node: &NodeName, row: &[NodeName], claim: Option<&Claim>) -> bool {
     let owns = claim.and_then(Claim::holder).is_some_and(|owner| owner.node == *node);
     let holds = claim.is_some_and(|claim| claim.replicas.iter().any(|replica| replica.node == *node));

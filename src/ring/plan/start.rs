@@ -1,16 +1,16 @@
-//! The first placement: every partition on the cheapest nodes for it, with no regard to balance where that would cost.
+//! The initial placement: each partition on its cheapest nodes, with balance only as a tie-break.
 
 use std::cmp::Reverse;
 
 use super::rules::{FORBIDDEN, Placement, Rules};
 
-/// Fills every place. Each partition for itself has the most zones and, given those, the least cost, so no closed
-/// chain can save anything. Among equals the node furthest below its share is taken, which leaves little to mend.
+/// Fills every slot. Each partition independently gets the most zones and then the lowest cost, so no cycle of
+/// exchanges can reduce the cost. Ties go to the node furthest below its share, which leaves less to rebalance.
 pub(super) fn place(rules: &Rules<'_>) -> Placement {
     let partitions = rules.places.len();
     let mut placement = Placement { holders: vec![Vec::new(); partitions], held: vec![Vec::new(); rules.nodes()] };
     let mut order: Vec<usize> = (0..partitions).collect();
-    // Those with the least choice first: the others can make room.
+    // Most constrained partitions first, because the others can adapt.
     order.sort_by_key(|&partition| cheapest_nodes(rules.costs(partition)));
     for partition in order {
         for _ in 0..rules.places[partition] {

@@ -1,4 +1,4 @@
-//! The planner's check of its own result, written from the rules and not from the way the result was found.
+//! Validates a computed plan against the rules, independently of the algorithm that produced it.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use super::PlanError;
 use super::problem::{Problem, Row};
 use super::share::Share;
 
-/// Refuses rows that break a rule.
+/// Rejects a plan that breaks a rule.
 pub(super) fn check(problem: &Problem<'_>, rows: &[Vec<usize>], kept: &[Vec<usize>]) -> Result<(), PlanError> {
     for ((row, planned), kept) in problem.rows.iter().zip(rows).zip(kept) {
         if let Some(rule) = broken_rule(problem, row, planned, kept) {
@@ -42,7 +42,7 @@ fn broken_rule(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usiz
     (planned.len() != wanted.min(possible)).then_some("as many replicas as configured and possible")
 }
 
-/// What there is to keep where places are kept for nodes that are away.
+/// Checks the rules for assignments reserved for offline nodes.
 fn broken_promise(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usize]) -> Option<&'static str> {
     let had_it = |&at: &usize| problem.absent[at].node.places.contains(&row.partition);
     if !kept.iter().all(had_it) {
@@ -53,7 +53,7 @@ fn broken_promise(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[u
     (!kept.is_empty() && !enough).then_some("replica assignments are reserved only if enough replicas remain")
 }
 
-/// What suspension and operators say of the owner-to-be, the strongest rule first.
+/// Checks the planned owner against freezes, pins, pause and cordons, in order of precedence.
 fn broken_wish(problem: &Problem<'_>, row: &Row, owner: usize) -> Option<&'static str> {
     let can = |node: usize| !problem.excludes(row, node);
     let now = row.owner.filter(|&node| can(node));
@@ -76,7 +76,8 @@ fn broken_wish(problem: &Problem<'_>, row: &Row, owner: usize) -> Option<&'stati
     in_vain.then_some("cordoned nodes get no new partitions while other nodes can take them")
 }
 
-/// Every owner count is the quota rounded down or up; where partitions are bound or excluded, that may be impossible.
+/// Checks that every owner count is the quota rounded down or up. Skipped if bindings or exclusions may make that
+/// impossible.
 fn check_balance(problem: &Problem<'_>, rows: &[Vec<usize>]) -> Result<(), PlanError> {
     let bound = problem.paused || problem.rows.iter().any(|row| row.pin.is_some());
     if bound || problem.nodes.iter().any(|node| node.frozen || node.cordoned || !node.excluded.is_empty()) {
@@ -108,7 +109,8 @@ mod tests {
         broken_by(&["a", "b", "c"], false, &[], rows)
     }
 
-    /// `b` excludes partition 0, `c` is frozen and owns partition 1, `d` is cordoned and owns partition 2, if there.
+    /// If listed in `names`: `b` excludes partition 0, `c` is frozen and owns partition 1, and `d` is cordoned and owns
+    /// partition 2.
     fn broken_by(names: &[&str], paused: bool, pins: &[(u16, &str)], rows: &[Vec<usize>]) -> Option<&'static str> {
         let node = |name: &&str| Candidate {
             node: NodeName::new(name).unwrap(),

@@ -1,4 +1,4 @@
-//! Who subscribes to what: found by the part of a pattern before its first wildcard.
+//! The in-memory bus's subscription table, indexed by the literal prefix of each pattern.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use super::super::Message;
 use super::{HashMap, Port, subject};
 use crate::types::Chance;
 
-/// Subjects that are remembered with who gets what is sent there.
+/// Maximum number of subjects in the match cache.
 const FOUND_MAX: usize = 1024;
 
-/// A subscription. Changed only under the switch's lock: what of it changes is atomic so that it can be shared.
+/// A subscription. Modified only under the switch's lock; the mutable fields are atomic so that it can be shared.
 #[derive(Debug)]
 pub(super) struct Subscriber {
     pub(super) id: u64,
@@ -22,9 +22,9 @@ pub(super) struct Subscriber {
     queue: Option<String>,
     pub(super) to: mpsc::Sender<Message>,
     pub(super) port: Arc<Port>,
-    /// It has come to the switch.
+    /// The subscription has reached the switch.
     known: AtomicBool,
-    /// It has ended.
+    /// The subscription has ended.
     gone: AtomicBool,
 }
 
@@ -34,7 +34,7 @@ impl Subscriber {
     }
 }
 
-/// Who gets what is sent to a subject, as far as their patterns say.
+/// The subscribers whose patterns match a subject.
 #[derive(Debug, Default)]
 struct Found {
     plain: Vec<Arc<Subscriber>>,
@@ -46,9 +46,9 @@ struct Found {
 pub(super) struct Interest {
     subscribers: BTreeMap<u64, Arc<Subscriber>>,
     by_prefix: HashMap<String, Vec<u64>>,
-    /// By bus, those that have not come to the switch yet.
+    /// Per bus, the subscriptions that have not reached the switch yet.
     on_the_way: HashMap<u64, Vec<u64>>,
-    /// Whose patterns match a subject, as long as nobody comes or goes: many messages go to one subject.
+    /// Matches cached by subject, because many messages share one. Cleared when a subscription is added or removed.
     found: HashMap<String, Found>,
     last_id: u64,
 }
@@ -89,7 +89,7 @@ impl Interest {
         id
     }
 
-    /// The subscription has come to the switch.
+    /// Marks a subscription as having reached the switch.
     pub(super) fn known(&mut self, id: u64) {
         let Some(subscriber) = self.subscribers.get(&id) else { return };
         subscriber.known.store(true, Relaxed);
@@ -102,7 +102,7 @@ impl Interest {
         }
     }
 
-    /// All subscriptions of this bus have.
+    /// Marks all of a bus's subscriptions as having reached the switch.
     pub(super) fn all_known(&mut self, port: u64) {
         if self.on_the_way.is_empty() {
             return;
@@ -114,12 +114,12 @@ impl Interest {
         }
     }
 
-    /// Nothing more is sent there. What is on its way arrives; then its reader comes to the end.
+    /// Removes a subscription. Messages in flight are still delivered, and then its stream ends.
     pub(super) fn remove(&mut self, id: u64) {
         self.known(id);
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
         subscriber.gone.store(true, Relaxed);
-        // Its reader waits until nobody can send to it any more.
+        // The cache holds a sender, and the stream ends only once all senders are dropped.
         self.found.clear();
         let prefix = literal_prefix(&subscriber.pattern);
         if let Some(ids) = self.by_prefix.get_mut(prefix) {
@@ -130,7 +130,7 @@ impl Interest {
         }
     }
 
-    /// Every plain subscription that matches, and one of each queue group.
+    /// Chooses the recipients of a message: every matching plain subscription, and one member of each queue group.
     pub(super) fn choose(&mut self, to: &str, chance: &Chance) -> Vec<Arc<Subscriber>> {
         if !self.found.contains_key(to) {
             if self.found.len() >= FOUND_MAX {
@@ -150,7 +150,7 @@ impl Interest {
         chosen
     }
 
-    /// Whose patterns match, in the order they were subscribed.
+    /// The matching subscribers, in subscription order.
     fn find(&self, to: &str) -> Found {
         let dots = to.match_indices('.').map(|(at, _)| &to[..at]);
         let prefixes = std::iter::once("").chain(dots).chain(std::iter::once(to));

@@ -1,7 +1,7 @@
-//! The bus's twin in memory: a switch, and a bus for each node plugged into it.
+//! An in-memory fake of the bus: a switch, with one bus per node connected to it.
 //!
-//! Delivery is immediate and in order, unless faults are set. Whatever chance decides (who of a queue group gets a message,
-//! which messages are lost, late or doubled) comes from one seed. `post` is what is on its way, `interest` who wants what.
+//! Delivery is immediate and ordered unless faults are set. All random choices (queue group members, loss, delay and
+//! duplication) derive from one seed. `post` holds the messages in flight and `interest` the subscriptions.
 
 mod interest;
 mod post;
@@ -26,20 +26,20 @@ use interest::Interest;
 use post::Post;
 pub use post::{BusFaults, BusFired};
 
-/// The server's default.
+/// The NATS server's default.
 const MAX_PAYLOAD: usize = 1024 * 1024;
-/// How the subjects begin that answers are awaited on; a number follows.
+/// Prefix of reply subjects; the inbox number follows.
 const INBOX: &str = "_INBOX.";
 
-/// Whoever chooses the keys here is no enemy: they need not be hashed with care.
+/// Keys are trusted, so a fast hasher without DoS resistance is enough.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
-/// The request whose answer is awaited on this subject.
+/// The inbox number in a reply subject.
 fn inbox_of(subject: &str) -> Option<u64> {
     subject.strip_prefix(INBOX)?.parse().ok()
 }
 
-/// What all buses are plugged into. Clones are the same switch.
+/// The in-memory equivalent of a NATS server. Clones refer to the same switch.
 #[derive(Debug, Clone)]
 pub struct MemSwitch {
     shared: Arc<Shared>,
@@ -48,7 +48,7 @@ pub struct MemSwitch {
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    /// Something is due earlier than what was.
+    /// Wakes the delivery task when the earliest due time moves earlier.
     sooner: tokio::sync::Notify,
     process: Process,
 }
@@ -56,7 +56,7 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     interest: Interest,
-    /// Requests that wait for an answer, by the number in their reply subject. No message: nobody subscribes to what was asked.
+    /// Pending requests by inbox number. Sending `None` signals "no responders".
     waiting: HashMap<u64, (oneshot::Sender<Option<Message>>, Arc<Port>)>,
     last_inbox: u64,
     post: Post,
@@ -65,20 +65,20 @@ struct State {
     chance: Chance,
 }
 
-/// Listens to what is published on a bus.
+/// Observes the messages published on a bus.
 pub trait Tap: Send + Sync + 'static {
-    /// A message was handed to the bus, and nothing was done with it yet.
+    /// Called when a message is published, before any routing or faults.
     fn published(&self, message: &Message);
 
-    /// A message of this bus is at the switch, and nobody subscribes to it.
+    /// Called when a message from this bus reaches the switch and has no subscriber.
     fn unheard(&self, _message: &Message) {}
 }
 
-/// Where a bus is plugged in.
+/// A bus's connection to the switch.
 struct Port {
     number: u64,
     connected: AtomicBool,
-    /// Whether what it sends gets out, and what is sent to it gets in: it does not know where not.
+    /// Whether outbound and inbound messages get through. If not, they are dropped silently.
     carries_out: AtomicBool,
     carries_in: AtomicBool,
     delay_ms: AtomicU64,
@@ -115,12 +115,12 @@ pub struct MemBus {
 }
 
 impl MemSwitch {
-    /// A switch whose chance comes from `seed`.
+    /// Creates a switch whose random choices derive from `seed`.
     pub fn new(seed: u64) -> Self {
         Self::under(seed, Process::real())
     }
 
-    /// The same; what is on its way is carried by a task of this process.
+    /// Like `new`, with delayed messages delivered by a task of `process`.
     pub fn under(seed: u64, process: Process) -> Self {
         let state = State {
             interest: Interest::default(),
@@ -135,12 +135,12 @@ impl MemSwitch {
         Self { shared: Arc::new(Shared { state: Mutex::new(state), sooner, process }) }
     }
 
-    /// A bus for one more node, connected.
+    /// Connects a new bus.
     pub fn bus(&self) -> MemBus {
         self.plug(None)
     }
 
-    /// The same, listened to.
+    /// Connects a new bus that is observed by `tap`.
     pub fn tapped_bus(&self, tap: Arc<dyn Tap>) -> MemBus {
         self.plug(Some(tap))
     }
@@ -159,17 +159,17 @@ impl MemSwitch {
         MemBus { switch: self.clone(), port: Arc::new(port) }
     }
 
-    /// How many messages are lost from now on: a probability, 0 to 1, for each delivery to a subscription or requester.
+    /// Sets the probability, from 0 to 1, that each delivery to a subscription or requester is lost.
     pub fn set_loss(&self, probability: f64) {
         self.state().faults.loss = probability.clamp(0.0, 1.0);
     }
 
-    /// What happens to messages from now on; those on their way arrive as was decided.
+    /// Sets the faults for future messages. Delays already assigned are unchanged.
     pub fn set_faults(&self, faults: BusFaults) {
         self.state().faults = faults;
     }
 
-    /// How often each of them happened.
+    /// How often each fault has occurred.
     pub fn fired(&self) -> BusFired {
         self.state().fired
     }
@@ -180,29 +180,29 @@ impl MemSwitch {
 }
 
 impl MemBus {
-    /// Cuts this bus off or plugs it in again. What is sent to it meanwhile is gone; its subscriptions stay.
+    /// Disconnects or reconnects this bus. Messages sent to it meanwhile are lost; its subscriptions remain.
     pub fn set_connected(&self, connected: bool) {
         self.port.connected.store(connected, Ordering::SeqCst);
     }
 
-    /// Whether what it sends gets out, and what is sent to it gets in. Neither this bus nor the switch knows where not: it
-    /// is still given its share of a queue group's messages.
+    /// Sets whether outbound and inbound messages get through. The loss is invisible to both this bus and the switch,
+    /// so the bus is still assigned its share of a queue group's messages.
     pub fn set_carries(&self, out: bool, into: bool) {
         self.port.carries_out.store(out, Ordering::SeqCst);
         self.port.carries_in.store(into, Ordering::SeqCst);
     }
 
-    /// How long each message to and from this bus takes at most, each way; in whole milliseconds.
+    /// Sets the maximum one-way delay of messages to and from this bus, in whole milliseconds.
     pub fn set_delay(&self, up_to: Duration) {
         self.port.delay_ms.store(u64::try_from(up_to.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// A round trip was made on the connection: what was subscribed before it is known at the switch.
+    /// Simulates a round trip, which registers all of this bus's earlier subscriptions at the switch.
     pub fn made_round_trip(&self) {
         self.switch.state().interest.all_known(self.port.number);
     }
 
-    /// Requests of this bus that wait for an answer right now.
+    /// Number of this bus's requests that are awaiting a response.
     pub fn pending(&self) -> usize {
         usize::try_from(self.port.pending.load(Ordering::SeqCst)).unwrap_or(usize::MAX)
     }
@@ -231,7 +231,7 @@ impl MemBus {
 impl Bus for MemBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
         self.check(&message.subject, &message.headers, &message.payload)?;
-        // That nobody listens is told to nobody, as by a server: it tells only who waits on the same connection.
+        // As with a real server, "no responders" is reported only to a requester on the same connection.
         self.hand_over(message);
         Ok(())
     }
@@ -293,7 +293,7 @@ impl Bus for MemBus {
     }
 }
 
-/// A waiting request; takes its entry away when it ends, however it ends.
+/// Removes a pending request's inbox on drop, however the request ends.
 struct Entry {
     bus: MemBus,
     inbox: u64,
@@ -321,7 +321,7 @@ struct Subscribed {
 }
 
 impl Source for Subscribed {
-    /// The switch tells what is on its way from what is not: there is nothing to count.
+    /// The switch knows which messages are in flight, so no count is needed.
     fn let_go(&mut self, _more: u64) {
         self.switch.state().interest.remove(self.id);
     }

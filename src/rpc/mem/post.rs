@@ -1,7 +1,7 @@
-//! What is on its way: from a bus to the switch, from the switch to whoever gets it.
+//! Message delivery for the in-memory bus: from a bus to the switch, and from the switch to each recipient.
 //!
-//! In: messages handed over. Out: deliveries, at once or when due. One task carries all that waits, and ends when nothing
-//! does.
+//! A message is delivered immediately or queued until it is due. Order is preserved within each `Way`. One task
+//! delivers the queued messages and exits when the queue is empty. Start at `MemSwitch::send`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,42 +15,41 @@ use super::super::Message;
 use super::interest::Subscriber;
 use super::{HashMap, MemSwitch, Port, Shared, State, inbox_of};
 
-/// What happens to messages: all off by default. Answers are messages like any other.
+/// Faults to inject, all off by default. They apply to responses too.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct BusFaults {
-    /// One message takes up to so long to the switch, in whole milliseconds; each is chance. What one bus sends to one
-    /// subject keeps its order, and nothing else does.
+    /// Maximum random delay from a bus to the switch, in whole milliseconds. Order is preserved only among messages
+    /// from one bus to one subject.
     pub delay: Duration,
-    /// One delivery takes up to so long from the switch to whoever gets it, in whole milliseconds; a subscription keeps its
-    /// order.
+    /// Maximum random delay from the switch to a recipient, in whole milliseconds. Order is preserved per subscription.
     pub delay_in: Duration,
-    /// A subscription takes up to so long to the switch, in whole milliseconds, unless its bus has sent anything else
-    /// meanwhile: a connection keeps its order. Until then it gets nothing.
+    /// Maximum delay before a subscription is registered and starts receiving, in whole milliseconds. A later message
+    /// from the same bus registers it on arrival, because a connection is ordered.
     pub subscribe: Duration,
-    /// Per delivery: it is lost.
+    /// Probability that a delivery is lost.
     pub loss: f64,
-    /// Per delivery: it comes twice.
+    /// Probability that a delivery is duplicated.
     pub duplicate: f64,
 }
 
-/// How often each fault of the bus happened.
+/// How often each bus fault has occurred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BusFired {
-    /// Messages that took their time.
+    /// Messages delayed.
     pub delayed: u64,
     /// Messages that overtook an earlier one of the same bus.
     pub reordered: u64,
     /// Deliveries lost.
     pub lost: u64,
-    /// Deliveries that came twice.
+    /// Deliveries duplicated.
     pub duplicated: u64,
-    /// Messages that could not get out of, or in to, a bus that does not know it.
+    /// Messages silently dropped on their way out of or into a bus.
     pub swallowed: u64,
-    /// Subscriptions that the switch did not know at once.
+    /// Subscriptions whose registration was delayed.
     pub subscribed_late: u64,
 }
 
-/// A message, by where it goes next.
+/// An item in flight, by its next destination.
 #[derive(Debug)]
 enum Parcel {
     Switch { from: Arc<Port>, message: Message },
@@ -59,7 +58,7 @@ enum Parcel {
     Subscription { id: u64 },
 }
 
-/// A way on which order is kept. A subscription goes its own once.
+/// A channel within which order is preserved. Subscription registrations are not ordered.
 #[derive(Debug, Clone, Copy)]
 enum Way<'a> {
     Out(u64, &'a str),
@@ -79,10 +78,10 @@ impl Parcel {
     }
 }
 
-/// When the last of a way is due, and how many are under way.
+/// When a lane's last item is due, and how many items are in flight on it.
 type DeliveryOrder = (Instant, u64);
 
-/// All ways on which anything is.
+/// The lanes that have items in flight.
 #[derive(Debug, Default)]
 struct Ways {
     out: HashMap<u64, HashMap<String, DeliveryOrder>>,
@@ -100,7 +99,7 @@ impl Ways {
         }
     }
 
-    /// One more, that would be due then; answers when it is.
+    /// Adds an item to a lane. Returns its due time, postponed if necessary to preserve order.
     fn set_out(&mut self, way: Way<'_>, due: Instant) -> Instant {
         let later = |turn: &mut DeliveryOrder| {
             *turn = (due.max(turn.0), turn.1 + 1);
@@ -150,17 +149,17 @@ where
 
 #[derive(Debug, Default)]
 pub(super) struct Post {
-    /// Boxed: they are moved about as others come.
+    /// Boxed, because the map moves its values on insertion.
     due: BTreeMap<(Instant, u64), Box<Parcel>>,
     ways: Ways,
-    /// When the last of each bus is due, whatever its subject: for counting only.
+    /// The latest due time per bus, across subjects. Used only to count reorderings.
     last_out: HashMap<u64, Instant>,
     count: u64,
     is_carried: bool,
 }
 
 impl Post {
-    /// Whether nothing of this way is under way.
+    /// Whether the lane has nothing in flight.
     fn is_free(&self, way: Way<'_>) -> bool {
         self.due.is_empty() || self.ways.is_free(way)
     }
@@ -178,7 +177,7 @@ impl Post {
 }
 
 impl MemSwitch {
-    /// A subscription is on its way.
+    /// Registers a subscription at the switch, immediately or after a delay.
     pub(super) fn introduce(&self, id: u64) {
         let mut state = self.state();
         let first = state.post.first_due();
@@ -191,7 +190,7 @@ impl MemSwitch {
         self.carry(state, first);
     }
 
-    /// Takes a message from a bus: on to the switch, at once or later.
+    /// Sends a message from a bus to the switch, immediately or after a delay.
     pub(super) fn send(&self, from: &Arc<Port>, message: Message) {
         let mut state = self.state();
         if !from.carries_out.load(Ordering::SeqCst) {
@@ -210,7 +209,7 @@ impl MemSwitch {
         self.carry(state, first);
     }
 
-    /// Has what waits carried by a task; where one does already, it is told of what is due before all else.
+    /// If the earliest due time has changed, starts the delivery task or wakes the running one.
     fn carry(&self, mut state: MutexGuard<'_, State>, first_before: Option<Instant>) {
         if state.post.first_due() == first_before {
             return;
@@ -249,7 +248,7 @@ async fn carry_all(shared: Arc<Shared>) {
     }
 }
 
-#[allow(clippy::disallowed_methods)] // When a delivery is due: it is waited for on the same clock.
+#[allow(clippy::disallowed_methods)] // Due times must use the same clock as the sleep that waits for them.
 fn now() -> Instant {
     Instant::now()
 }
@@ -281,7 +280,7 @@ impl State {
         }
     }
 
-    /// A message is at the switch: on to whoever is interested.
+    /// Routes a message that has reached the switch.
     fn route(&mut self, from: &Arc<Port>, message: Message) {
         self.interest.all_known(from.number);
         if let Some(inbox) = inbox_of(&message.subject).filter(|inbox| self.waiting.contains_key(inbox)) {
@@ -306,7 +305,7 @@ impl State {
             }
             let copies = if self.is_doubled() { 2 } else { 1 };
             for copy in 1..=copies {
-                // Whoever is the last gets the message itself.
+                // The last delivery takes the message instead of cloning it.
                 let message = if nth == last && copy == copies { message.take() } else { message.clone() };
                 let Some(message) = message else { continue };
                 let delay = self.draw(chosen.port.delay()) + self.draw(self.faults.delay_in);
@@ -348,7 +347,7 @@ impl State {
         if delay.is_zero() {
             self.answer(inbox, answer);
         } else {
-            // The requester may be gone by then; its inbox is its own, and no order of two answers matters.
+            // No ordering is needed: each inbox belongs to one requester, which may be gone by then.
             self.post_later(delay, Parcel::Requester { inbox, answer });
         }
     }
@@ -357,7 +356,7 @@ impl State {
         if self.waiting.get(&inbox).is_some_and(|(_, port)| !port.hears()) {
             self.fired.swallowed += 1;
         } else if let Some((waiter, _)) = self.waiting.remove(&inbox) {
-            // The requester may have given up in this very moment.
+            // The requester may have just timed out.
             let _ = waiter.send(answer);
         }
     }

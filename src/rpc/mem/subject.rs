@@ -1,9 +1,10 @@
-//! NATS subjects: which are well formed, and which pattern matches which.
+//! Validation and wildcard matching of NATS subjects.
 
-/// Whether messages can be sent to it: tokens without spaces, none empty, no wildcards. In one go: every message is asked.
+/// Whether messages can be published to `subject`: no empty token, whitespace or wildcard. A single pass, because it
+/// runs for every message.
 pub(super) fn is_publishable(subject: &str) -> bool {
     let bytes = subject.as_bytes();
-    // The byte before, and whether it is a token by itself so far.
+    // The previous byte, and whether it is the only byte of its token so far.
     let (mut before, mut alone) = (b'.', false);
     for byte in bytes {
         match byte {
@@ -19,7 +20,7 @@ pub(super) fn is_publishable(subject: &str) -> bool {
         && (subject.is_ascii() || !subject.contains(char::is_whitespace))
 }
 
-/// Whether it can be subscribed to: `>` stands last, if it is there.
+/// Whether `subject` can be subscribed to. `>` is allowed only as the last token.
 pub(super) fn is_pattern(subject: &str) -> bool {
     let mut tokens = tokens(subject).peekable();
     while let Some(token) = tokens.next() {
@@ -34,14 +35,14 @@ fn tokens(subject: &str) -> impl Iterator<Item = &[u8]> {
     subject.as_bytes().split(|byte| *byte == b'.')
 }
 
-/// Not empty, and without the spaces of ASCII.
+/// A token is non-empty and has no ASCII whitespace.
 fn is_token(token: &[u8]) -> bool {
     !token.is_empty() && !token.iter().any(|byte| matches!(byte, b'\t'..=b'\r' | b' '))
 }
 
-/// Whether a subscription to `pattern` gets what is sent to `subject`.
+/// Whether a subscription to `pattern` receives messages sent to `subject`.
 pub(super) fn matches(pattern: &str, subject: &str) -> bool {
-    // Most have no wildcards, and there is one for each partition.
+    // Fast path: there is a pattern for each partition, and most have no wildcards.
     if pattern == subject {
         return true;
     }

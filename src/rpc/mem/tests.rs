@@ -1,4 +1,4 @@
-//! What the twin adds to the bus's promises: loss, delay, doubles, cuts.
+//! Tests of the in-memory bus's faults: loss, delay, duplication and disconnection.
 
 use futures::StreamExt;
 

@@ -1,7 +1,7 @@
 //! The bus over a real NATS connection.
 //!
-//! In and out: [`Message`]s. What the client would queue while disconnected is refused here, requests go through the
-//! connection's own inbox, and a subscription keeps no more unread messages than its capacity.
+//! It differs from the bare client in three ways: a [`Message`] published while disconnected is rejected instead of
+//! queued, requests use the connection's own inbox, and each subscription has its own bound on unread messages.
 
 mod subscription;
 
@@ -17,7 +17,7 @@ use super::heard::Listening;
 use super::{Bus, BusError, Headers, Message, RequestError, Subscription, subject, way_back};
 use crate::connect::{Answerer, Bundler, Connection, Connections, InboxError, Listener, Outbound, SEND_TIMEOUT};
 
-/// How long a round trip is waited for before it is known to be a long one.
+/// How long to wait for the listener's round trip before treating the link as slow.
 const IN_FORCE_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a round trip to the server may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,18 +31,19 @@ pub struct NatsBus {
 }
 
 impl NatsBus {
-    /// The bus of this connection.
+    /// Creates a bus over this connection.
     pub fn new(connection: Connection) -> Self {
         Self { connection, listener: None, dropped: Arc::default() }
     }
 
-    /// Requests that wait for an answer right now.
+    /// Number of requests awaiting a response.
     pub fn pending(&self) -> usize {
         self.connection.inbox().pending()
     }
 
-    /// Beyond a gateway a client's new subscription may not be known yet. A server knows the way back all the same, but only for the
-    /// connection that it gave the request to.
+    /// The listener, if responses must be sent through it. Across a gateway, a client's new reply subscription may not
+    /// have propagated yet. The server can still route the response, but only from the connection to which it delivered
+    /// the request.
     fn answering(&self) -> Option<&Listener> {
         self.listener.as_ref().filter(|_| self.connection.is_clustered())
     }
@@ -77,7 +78,7 @@ impl NatsBus {
 }
 
 impl From<&Connections> for NatsBus {
-    /// The bus of a node: what plain clients send arrives by a connection of its own.
+    /// Creates a node's bus, which receives plain clients' messages on a separate connection.
     fn from(connections: &Connections) -> Self {
         Self { listener: connections.listener(), ..Self::new(connections.data().clone()) }
     }
@@ -92,7 +93,7 @@ fn wire_bytes(headers: &Headers, payload: &Bytes) -> usize {
     "NATS/1.0\r\n\r\n".len() + lines + payload.len()
 }
 
-/// `None` where there are none, so that the usual message allocates no map.
+/// Returns `None` if there are no headers, so that the usual message allocates no map.
 fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
     if headers.is_empty() {
         return Ok(None);
@@ -127,7 +128,7 @@ impl Bus for NatsBus {
         self.check(&message.headers, &message.payload)?;
         let is_bare = message.reply.is_none() && message.headers.is_empty();
         if is_bare && self.bundler().answer(&message.subject, &message.payload) {
-            // Who answers many in a row lets them be sent in between.
+            // Yield occasionally, so that a long run of responses is sent as it is produced.
             tokio::task::coop::consume_budget().await;
             return Ok(());
         }
@@ -162,30 +163,31 @@ impl Bus for NatsBus {
     async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
         if let Some(listener) = &self.listener {
             let heard = listener.subscribe(subject, queue, capacity);
-            // On a long way the round trip is not waited for: what is sent from now on by another connection is hardly there before.
+            // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
+            // overtake the subscription.
             let in_force = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
             if in_force.is_ok()
                 || listener.is_connected()
                 || !listener.is_refused() && tokio::time::timeout(SEND_TIMEOUT, listener.in_force()).await.is_ok()
-                // NATS is away: both come back together.
+                // NATS is down: both connections will recover together.
                 || !self.connection.is_connected()
             {
                 return Ok(Box::new(Listening::new(heard)));
             }
-            // The listener has warned, once for all subjects.
+            // The listener has already logged one warning for all subjects.
             tracing::debug!(
                 subject,
                 "subscribing on the data connection instead of the listener; a request that is not valid UTF-8 would \
                  disconnect it"
             );
         }
-        // Where a server has no room for one more connection, say: better than not to hear at all.
+        // Fall back to the data connection, for example if the server is at its connection limit.
         self.subscribe(subject, queue, capacity).await
     }
 
     async fn answer(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, headers, payload, .. } = &message;
-        // What goes back by another node keeps its order with all else that goes there.
+        // A response relayed through another node must stay ordered with other messages to that node.
         if let Some(listener) = self.answering().filter(|_| !way_back::leads_to_node(subject)) {
             self.check(headers, payload)?;
             if listener.publish(subject, headers, payload) {
@@ -197,7 +199,7 @@ impl Bus for NatsBus {
 
     async fn flush(&self) -> Result<(), BusError> {
         if let Some(listener) = self.answering().filter(|listener| listener.is_connected()) {
-            // Where the server is away, the round trip below says so.
+            // If the server is down, the round trip below reports it.
             let _ = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
         }
         self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.refused(error))

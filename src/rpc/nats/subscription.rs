@@ -1,4 +1,7 @@
-//! A subscription on a real connection: bounded, had anew after a reconnect, and let go of without a loss.
+//! A subscription on a real NATS connection that is bounded and can be ended without losing messages.
+//!
+//! Lossless ending relies on the client and server agreeing on the message count, so queue subscriptions are recreated
+//! after a reconnect. Start at `Bounded::poll_next`.
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
@@ -44,7 +47,7 @@ pub(super) async fn open(
     }))
 }
 
-/// How a subscription is had, and had again.
+/// The parameters needed to create or recreate a subscription.
 #[derive(Clone)]
 struct SubscriptionSpec {
     client: Client,
@@ -53,7 +56,7 @@ struct SubscriptionSpec {
 }
 
 impl SubscriptionSpec {
-    /// The subscription, and how often the client had connected by then.
+    /// Subscribes. Also returns the client's connect count from just before.
     async fn subscribe(&self) -> Result<(Subscriber, u64), BusError> {
         let connects = self.connects();
         let (client, subject) = (&self.client, self.subject.clone());
@@ -77,10 +80,10 @@ impl SubscriptionSpec {
     }
 }
 
-/// Ends when the connection has gone up or down.
+/// Completes when the connection goes up or down.
 fn changed(mut connected: watch::Receiver<bool>) -> BoxFuture<'static, watch::Receiver<bool>> {
     Box::pin(async move {
-        // A closed channel says that the connection itself is gone: nothing will ever change again.
+        // A closed channel means that the connection was dropped, so it will never change again.
         if connected.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -88,10 +91,10 @@ fn changed(mut connected: watch::Receiver<bool>) -> BoxFuture<'static, watch::Re
     })
 }
 
-/// A subscription that drops what arrives beyond its capacity.
+/// A subscription that drops messages beyond its capacity.
 ///
-/// The client bounds all subscriptions alike; this one bound is applied when the reader comes to read, by taking in
-/// all that has arrived. A task in between would cost every message a wake-up.
+/// The client has only one bound for all subscriptions. This per-subscription bound is applied when the reader polls,
+/// by draining everything that has arrived. An intermediate task would add a wake-up per message.
 struct Bounded {
     from: Subscriber,
     how: SubscriptionSpec,
@@ -103,17 +106,18 @@ struct Bounded {
     leaving: Leaving,
 }
 
-/// How far a subscription is on its way out.
+/// Progress of a lossless unsubscribe.
 enum Leaving {
     No,
-    /// This many more messages are wanted; not yet told to the client.
+    /// Unsubscribe after this many more messages; not yet passed to the client.
     After(u64),
     Told,
 }
 
 impl Bounded {
-    /// After a reconnect the server counts a subscription's messages from zero and the client does not, and then it could
-    /// not be let go of without a loss. So it is had anew at once, while the clients are still coming back themselves.
+    /// Recreates the subscription after a reconnect. The server restarts its message count from zero but the client
+    /// does not, which would make a lossless unsubscribe impossible. Done immediately, while other clients are still
+    /// reconnecting.
     fn renew(&mut self, cx: &mut Context<'_>) {
         if matches!(self.leaving, Leaving::Told) {
             return;
@@ -126,27 +130,27 @@ impl Bounded {
             return;
         };
         self.renewing = None;
-        // Where it failed the connection is away again: the next reconnect is the next occasion.
+        // A failure means that the connection is down again; the next reconnect retries.
         if let Ok((fresh, connects)) = renewed {
             let mut old = std::mem::replace(&mut self.from, fresh);
             (self.connects, self.received) = (connects, 0);
-            // Sent right behind the new one; where there is no room for it, dropping the old one asks for the same.
+            // Sent directly after the new subscription. If the client's queue is full, dropping `old` unsubscribes too.
             let _ = unconstrained(old.unsubscribe()).now_or_never();
             take_in_all(&mut old, cx, |message| self.unread.add(message));
         }
     }
 
-    /// Whether it is from before the last reconnect, and matters.
+    /// Whether this is a queue subscription that predates the last reconnect.
     fn is_outdated(&self) -> bool {
         self.how.queue.is_some() && self.how.connects() != self.connects
     }
 
-    /// The server ends a subscription after a number of messages exactly, and the client counts along: an unsubscribe
-    /// (and the client's own drain) drops what is in flight.
+    /// Advances a lossless unsubscribe. It uses unsubscribe-after, for which the server and client count messages
+    /// exactly; a plain unsubscribe, or the client's own drain, drops messages in flight.
     fn leave(&mut self, cx: &mut Context<'_>) {
         self.renew(cx);
         let Leaving::After(more) = self.leaving else { return };
-        // What the client is told while it is away reaches the server after the reconnect: behind a count from zero.
+        // A command issued while disconnected would reach the server after the reconnect has reset its count.
         if !self.how.is_connected() || self.renewing.is_some() || self.is_outdated() {
             return;
         }
@@ -160,7 +164,7 @@ impl Bounded {
         }
     }
 
-    /// Takes in what has arrived; whether the subscription has ended.
+    /// Buffers the messages that have arrived. Returns whether the subscription has ended.
     fn take_in(&mut self, cx: &mut Context<'_>) -> bool {
         let (unread, received) = (&mut self.unread, &mut self.received);
         take_in(&mut self.from, cx, |message| {
@@ -170,7 +174,7 @@ impl Bounded {
     }
 }
 
-/// What has arrived at a subscription, as far as the task's budget goes; whether it has ended.
+/// Passes ready messages to `each`, within the task's cooperative budget. Returns whether the subscription has ended.
 fn take_in(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) -> bool {
     loop {
         match Pin::new(&mut *from).poll_next(cx) {
@@ -181,7 +185,7 @@ fn take_in(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(asy
     }
 }
 
-/// All that has arrived, whatever is left of the task's budget: what stayed behind would be lost, or not counted.
+/// Drains all ready messages regardless of the task's budget: any left behind would be lost or not counted.
 fn take_in_all(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) {
     let all = std::future::poll_fn(|cx| Poll::Ready(take_in(from, cx, &mut each)));
     let _ = pin!(unconstrained(all)).poll(cx);
@@ -191,7 +195,7 @@ struct Unread {
     messages: VecDeque<Message>,
     capacity: usize,
     dropped: Arc<AtomicU64>,
-    /// Where bundles are taken.
+    /// Set if the subject accepts bundled requests.
     bundler: Option<Bundler>,
 }
 
@@ -214,7 +218,7 @@ impl Unread {
 impl Source for Bounded {
     fn let_go(&mut self, more: u64) {
         self.leaving = Leaving::After(more);
-        // What cannot be done at once is done by the reader's next look.
+        // Whatever cannot be done immediately is done on the reader's next poll.
         self.leave(&mut Context::from_waker(Waker::noop()));
     }
 }
@@ -233,7 +237,7 @@ impl Stream for Bounded {
             if ended {
                 return Poll::Ready(None);
             }
-            // Whoever is idle when the connection comes back is woken to renew; what is renewed has to be looked at.
+            // Wakes an idle reader on reconnect, then loops to renew the subscription and poll the new one.
             match this.reconnected.as_mut().poll(cx) {
                 Poll::Ready(connected) => this.reconnected = changed(connected),
                 Poll::Pending => return Poll::Pending,

@@ -1,4 +1,4 @@
-//! Where an answer goes, and in which form.
+//! Response destinations and their encodings.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -9,21 +9,21 @@ use super::super::envelope::{ReplyHead, seal};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeId, PartitionId, http_status_of};
 
-/// Why a request has no result.
+/// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// The service refused it or failed.
+    /// The service rejected the request or failed.
     Service(ServiceError),
-    /// Surely not executed; worth another try elsewhere or later.
+    /// Not executed; may be retried elsewhere or later.
     NotExecuted(String),
-    /// Surely not executed: a bound was reached.
+    /// Not executed: a limit was reached.
     Overloaded(String),
     /// May have been executed.
     Unknown(String),
 }
 
 impl Refusal {
-    /// Short and stable, for programs.
+    /// A short, stable, machine-readable error code.
     pub fn code(&self) -> &str {
         match self {
             Self::Service(error) => &error.code,
@@ -33,7 +33,7 @@ impl Refusal {
         }
     }
 
-    /// For people.
+    /// The human-readable reason.
     pub fn message(&self) -> &str {
         match self {
             Self::Service(error) => &error.message,
@@ -54,21 +54,21 @@ impl Refusal {
     }
 }
 
-/// Where the answer goes.
+/// The destination of a response.
 #[derive(Debug)]
 pub enum Answer {
     /// To a task of this process.
     Here(oneshot::Sender<Result<Reply, Refusal>>),
-    /// To a router in another process, enveloped.
+    /// To a router in another process, in an envelope.
     Native(String),
     /// To a plain client, as text.
     Plain(String),
-    /// Nobody asked for one.
+    /// No response was requested.
     Nobody,
 }
 
 impl Answer {
-    /// Gives the answer. A failure to send it is the caller's time-out: there is nobody else to tell.
+    /// Sends the response. A send failure is only logged; the caller sees a timeout.
     pub(super) async fn give(
         self,
         bus: &dyn Bus,
@@ -80,7 +80,7 @@ impl Answer {
         let sending = match self {
             Self::Here(sender) => {
                 let reply = |payload| Reply { partition, node: me.node.clone(), epoch, payload };
-                // The asking task may have given up.
+                // The requesting task may have given up.
                 let _ = sender.send(result.map(reply));
                 return;
             }
@@ -102,12 +102,13 @@ pub(super) fn native(subject: String, me: &NodeId, epoch: Epoch, result: Result<
         Err(Refusal::Overloaded(reason)) => (ReplyHead::Overloaded(reason), Bytes::new()),
         Err(Refusal::Unknown(reason)) => (ReplyHead::Unknown(reason), Bytes::new()),
     };
-    // A head of names, numbers and a reason always fits; an empty answer would be refused by its reader.
+    // This head always fits. If it did not, the reader would reject the empty response.
     let payload = seal(&head, &payload).unwrap_or_default();
     Message { subject, payload, ..Message::default() }
 }
 
-/// The answer to a plain client: the payload as it is, or `{"error":{…}}` with the micro-service error headers.
+/// Builds the response to a plain client: the unmodified payload, or `{"error":{…}}` with the micro-service error
+/// headers.
 pub fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message {
     match result {
         Ok(payload) => Message { subject, payload, ..Message::default() },

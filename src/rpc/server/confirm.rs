@@ -1,8 +1,8 @@
-//! While no heartbeat gets through: what was executed is answered once all copies have confirmed that this node owned the
-//! partition then.
+//! Ownership confirmation while the node is suspended.
 //!
-//! In: an executed request whose grant's gate has closed. Out: that its answer may go, or what its caller is told instead. An
-//! answer may go as well where the gate has opened again: nobody has taken anything over then.
+//! If the gate is closed when a request finishes executing, its response is held until all followers confirm that this
+//! node still owned the partition. The confirmation must be requested after the execution. The response is also
+//! released if the gate reopens, which proves that there was no takeover.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::service::{Grant, NotCommitted};
 use crate::types::Time;
 use crate::types::guard::{self, Guard};
 
-/// How often it is looked whether a heartbeat has got through.
+/// How often to check whether the gate has reopened.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 type Confirmation = BoxFuture<'static, Result<(), NotCommitted>>;
@@ -23,7 +23,8 @@ fn ask(grant: &Grant) -> Option<Confirmation> {
     Some(log.confirm())
 }
 
-/// A question that was asked before the execution: it proves nothing about it.
+/// Requests confirmation before execution, which proves nothing about it. Only used when a test disables
+/// `Guard::ConfirmAfterExecution`.
 pub(super) fn asked_too_early(grant: &Grant) -> Option<Confirmation> {
     if guard::holds(Guard::ConfirmAfterExecution) || grant.is_current() {
         return None;
@@ -32,7 +33,7 @@ pub(super) fn asked_too_early(grant: &Grant) -> Option<Confirmation> {
 }
 
 impl Server {
-    /// Waits until what was executed just now may be answered.
+    /// Waits until the response to a request that has just executed may be sent.
     pub(super) async fn confirmed(
         &self,
         grant: &Grant,
@@ -66,7 +67,7 @@ impl Server {
         }
     }
 
-    /// What changed nothing may be asked for again; of anything else nobody knows what will be left.
+    /// The error for an unconfirmed request: a read is safe to retry, but a write's outcome is unknown.
     fn unconfirmed(&self, operation: &str, why: &str) -> Refusal {
         let reason = format!("the owner's lease is suspended: {why}");
         match self.parts.service.only_reads(operation) {

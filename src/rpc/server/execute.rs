@@ -1,4 +1,4 @@
-//! Executes one request that has passed the gate, and hands on its answer through the gate.
+//! Executes a request that has passed the gate, and checks the gate again before responding.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, http_status_of, within};
 
 impl Server {
-    /// What is done at once is done here, what waits becomes a task.
+    /// Polls the execution once inline, and spawns a task only if it has to wait.
     pub(super) fn run(self: &Arc<Self>, grant: Grant, job: Job) {
         let mut execution = match &job.trace {
             None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
@@ -33,7 +33,8 @@ impl Server {
         }
     }
 
-    // What is rare is boxed: this future is made and moved for each request, and is as large as the largest that it awaits.
+    // Rare paths are boxed: this future is created and moved for every request, and is as large as the largest future
+    // it awaits.
     async fn execute(self: Arc<Self>, grant: Grant, job: Job, span: Span) {
         let partition = job.partition;
         let began = self.parts.clock.now();
@@ -70,7 +71,7 @@ impl Server {
         drop(running);
     }
 
-    /// The service's answer, and what it has to wait for.
+    /// Runs the service. Returns its result and anything that the response must still wait for.
     async fn perform(
         &self,
         grant: &Grant,
@@ -80,7 +81,7 @@ impl Server {
         let (early, limit) = (confirm::asked_too_early(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
         match within(limit, work).await {
-            // An answer through a closed gate would be one of a node that is not the owner any more.
+            // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
             Some(Ok((result, until))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
                 (result.map_err(Refusal::Service), until)
             }
@@ -105,7 +106,7 @@ impl Server {
     }
 }
 
-/// Counts an execution down even where its task is dropped.
+/// Decrements the running counts even if the execution's task is dropped.
 struct RunningGuard<'a> {
     server: &'a Server,
     partition: PartitionId,

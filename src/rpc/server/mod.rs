@@ -1,8 +1,9 @@
-//! The owner's side: executes requests for partitions served here, holds back those whose partition is on its way, and
-//! passes on those that belong elsewhere.
+//! The owner's side of RPC: executes requests for partitions served here, parks those for partitions in transition and
+//! forwards the rest.
 //!
-//! In: requests from the network or from this process. Out: exactly one answer each, by whoever executes it. Every
-//! request passes the gate before it executes and every answer before it is handed on.
+//! Requests come from the network or from this process. Each gets exactly one response, from the node that executes or
+//! rejects it. The gate is checked before a request executes and again before its response is sent. Start at
+//! `Server::dispatch`.
 
 mod answer;
 mod confirm;
@@ -32,22 +33,22 @@ use crate::types::{Clock, Epoch, NodeId, PartitionCount, PartitionId, Process, T
 pub use answer::{Answer, Refusal, error_body, plain_message};
 use slot::{Mode, Slot};
 
-/// Listens to what becomes of requests, for figures.
+/// Observes request outcomes, for metrics.
 pub trait RequestObserver: Send + Sync + 'static {
-    /// A request was answered here: with `ok`, or an error's code. Called on the hot path.
+    /// This node responded to a request, with `ok` or an error code. Called on the hot path.
     fn answered(&self, operation: &str, code: &str, elapsed: Duration);
 
-    /// A request was answered while the node was suspended, with what all copies have confirmed.
+    /// A suspended node responded to a request after all followers confirmed its ownership.
     fn confirmed(&self) {}
 
-    /// A request is held back here: so many are by now, for its partition.
+    /// A request was parked. `held` is the partition's resulting number of parked requests.
     fn held_back(&self, _partition: PartitionId, _held: usize) {}
 
-    /// Why a request that was answered here has no result.
+    /// This node responded to a request with an error.
     fn refused(&self, _operation: &str, _partition: PartitionId, _refusal: &Refusal) {}
 }
 
-/// Nobody listens.
+/// An observer that does nothing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Unobserved;
 
@@ -55,14 +56,14 @@ impl RequestObserver for Unobserved {
     fn answered(&self, _: &str, _: &str, _: Duration) {}
 }
 
-/// Bounds of a server.
+/// The resource limits of a server.
 #[derive(Debug, Clone)]
 pub struct ServerLimits {
-    /// Requests that execute at once; beyond, `overloaded`.
+    /// Maximum number of concurrent executions. Further requests fail as `overloaded`.
     pub running: usize,
-    /// Requests held back per partition; beyond, `overloaded`.
+    /// Maximum number of parked requests per partition. Further requests fail as `overloaded`.
     pub parked: usize,
-    /// Longest execution of one request; beyond, its outcome is unknown.
+    /// Time limit for one execution, after which its outcome is unknown.
     pub execution: Duration,
 }
 
@@ -72,16 +73,16 @@ impl Default for ServerLimits {
     }
 }
 
-/// What the server tells the node's loop.
+/// A notification from the server to the node's event loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Notice {
-    /// The partition is parked and nothing runs for it any more.
+    /// The partition is parked and has no running requests left.
     Idle(PartitionId, Epoch),
-    /// Three quarters of the parked bound are taken.
+    /// The partition's parked queue is three quarters full.
     Pressure(PartitionId),
 }
 
-/// Notices not read yet: a set, so that it is bounded by the number of partitions.
+/// Unread notices. A set, so that its size is bounded by the number of partitions.
 #[derive(Debug, Default)]
 pub struct Notices {
     pending: Mutex<BTreeSet<Notice>>,
@@ -94,7 +95,7 @@ impl Notices {
         self.wake.notify_one();
     }
 
-    /// Waits until there are some, and takes them all. Cancelling it loses none.
+    /// Waits for notices and takes them all. Cancel safe.
     pub async fn next(&self) -> Vec<Notice> {
         loop {
             let taken = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
@@ -106,26 +107,26 @@ impl Notices {
     }
 }
 
-/// A request on its way to its execution.
+/// A request awaiting execution, with its routing data.
 #[derive(Debug)]
 pub struct Job {
-    /// Of the key.
+    /// The key's partition.
     pub partition: PartitionId,
-    /// The epoch its sender knows.
+    /// The epoch known to the sender.
     pub epoch: Epoch,
-    /// How often it was passed on.
+    /// Number of times the request has been forwarded.
     pub hops: u8,
     /// The request.
     pub request: Request,
     /// W3C `traceparent`, if its caller gave one.
     pub trace: Option<String>,
-    /// When its caller gives up, on this node's clock.
+    /// The caller's deadline, on this node's clock.
     pub deadline: Time,
-    /// Where the answer goes.
+    /// Where to send the response.
     pub answer: Answer,
 }
 
-/// What becomes of a request.
+/// How a request is handled.
 enum Decision {
     Run(Grant, Job),
     PassOn(Job, Route),
@@ -133,29 +134,29 @@ enum Decision {
     Held,
 }
 
-/// What a server is made of.
+/// The dependencies of a server.
 pub struct ServerParts {
-    /// This node in its incarnation.
+    /// This node's name and incarnation.
     pub me: NodeId,
-    /// How many partitions.
+    /// The number of partitions.
     pub partitions: PartitionCount,
-    /// Executes.
+    /// The service that executes requests.
     pub service: Arc<dyn Service>,
-    /// Carries answers and what is passed on.
+    /// Carries responses and forwarded requests.
     pub bus: Arc<dyn Bus>,
     /// Whether this node may act.
     pub gate: Arc<Gate>,
     /// For deadlines.
     pub clock: Arc<dyn Clock>,
-    /// What executions that wait run under.
+    /// Spawns the executions that have to wait.
     pub process: Process,
-    /// Who owns what.
+    /// The routing table.
     pub table: RouteTable,
-    /// Bounds.
+    /// Resource limits.
     pub limits: ServerLimits,
-    /// The node's loop listens.
+    /// Notifications for the node's event loop.
     pub notices: Arc<Notices>,
-    /// Told of every request that was answered here.
+    /// Notified of every response from this node.
     pub observer: Arc<dyn RequestObserver>,
 }
 
@@ -165,13 +166,13 @@ pub struct Server {
     slots: Vec<Mutex<Slot>>,
     running: AtomicUsize,
     closed: AtomicBool,
-    /// Woken while requests are held back.
+    /// Notified when a request is parked.
     parked: Notify,
     tasks: TaskTracker,
 }
 
 impl Server {
-    /// A server that passes everything on.
+    /// Creates a server that initially forwards every request.
     pub fn new(parts: ServerParts) -> Arc<Self> {
         let slots = parts.partitions.ids().map(|_| Mutex::default()).collect();
         Arc::new(Self {
@@ -185,18 +186,19 @@ impl Server {
     }
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, Slot>> {
-        // A panic of a service is caught in its own task and never under this lock.
+        // Service panics are caught elsewhere and never occur under this lock.
         self.slots.get(partition.index()).map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes one request. Returns soon: executions that wait go on by themselves.
+    /// Accepts one request. Returns promptly: an execution that has to wait continues in its own task.
     pub async fn dispatch(self: &Arc<Self>, job: Job) {
         if let Some(sending) = self.take(job) {
             sending.await;
         }
     }
 
-    /// What is left to be sent, where it is not executed here. No future has the job: it would be moved with each that awaits it.
+    /// Runs or parks the job, or returns a future that forwards or rejects it. Not `async`, because the job would
+    /// enlarge every enclosing future.
     fn take(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
         match self.decide(job) {
             Decision::Run(grant, job) => self.run(grant, job),
@@ -239,8 +241,8 @@ impl Server {
         }
     }
 
-    /// Where a request goes that is not served here: the owner, if one is known that is not behind what the sender
-    /// knows. A request whose sender knows more waits until it is known here too.
+    /// The route for forwarding a request: the remote owner, if its epoch is at least the sender's. Otherwise `None`,
+    /// and the request waits until this node's table catches up.
     fn destination(&self, partition: PartitionId, known_to_sender: Epoch) -> Option<Route> {
         let route = self.parts.table.route(partition)?;
         let not_behind = route.epoch >= known_to_sender || !guard::holds(Guard::EpochOfRequest);
@@ -272,15 +274,15 @@ impl Server {
 
     async fn refuse(&self, job: Job, refusal: Refusal) {
         self.parts.observer.answered(&job.request.operation, refusal.code(), Duration::ZERO);
-        // A router tries again what was not executed, and says so itself where it gives up.
+        // A router retries unexecuted requests, and reports the failure itself if it gives up.
         if matches!(job.answer, Answer::Plain(_)) || !matches!(refusal, Refusal::NotExecuted(_)) {
             self.parts.observer.refused(&job.request.operation, job.partition, &refusal);
         }
         job.answer.give(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(refusal)).await;
     }
 
-    /// Sends a request on to its owner, who answers its caller directly. One from this process is only told to go
-    /// there: its router waits for the answer itself.
+    /// Forwards a request to the owner, which responds directly to the caller. A local request is rejected as not
+    /// executed instead, so that its router resends it.
     async fn pass_on(&self, job: Job, route: &Route) {
         let reply = match &job.answer {
             Answer::Here(_) => {
@@ -309,13 +311,14 @@ impl Server {
         }
     }
 
-    /// Whether the owner's answer to a client is to come by here: it could not reach the client, or there may be none.
+    /// Whether the response to a plain client must be relayed through this node, because the owner could not reach the
+    /// client or may not exist.
     fn hears_for(&self, reply: &str, partition: PartitionId) -> bool {
         let lost = || self.parts.table.lost(partition, Time::ZERO, Time::ZERO).is_some();
         way_back::is_needed(&*self.parts.bus, reply) || lost()
     }
 
-    /// Holds back requests for the partition; [`Notice::Idle`] follows once none runs.
+    /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.
     pub fn park_partition(&self, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
         slot.mode = Mode::Parked(epoch);
@@ -324,12 +327,12 @@ impl Server {
         }
     }
 
-    /// Executes requests for the partition from now on, those held back first.
+    /// Starts executing the partition's requests, including the parked ones.
     pub fn serve_partition(self: &Arc<Self>, grant: Grant) {
         self.set_mode(grant.partition, Mode::Serving(grant));
     }
 
-    /// Passes requests for the partition on from now on, those held back first.
+    /// Starts forwarding the partition's requests, including the parked ones.
     pub fn forward_partition(self: &Arc<Self>, partition: PartitionId) {
         self.set_mode(partition, Mode::Remote);
     }
@@ -344,7 +347,7 @@ impl Server {
         }
     }
 
-    /// The table has a new owner for these: what waited for it goes there.
+    /// Dispatches the parked requests again for partitions whose route has changed.
     pub fn routes_changed(self: &Arc<Self>, partitions: &[PartitionId]) {
         for partition in partitions {
             if let Some(mut slot) = self.slot(*partition)
@@ -357,7 +360,7 @@ impl Server {
         }
     }
 
-    /// In a task of its own: the node's loop, which calls this, executes nothing.
+    /// Dispatches in a separate task, because the caller is the node's event loop, which must not execute requests.
     fn dispatch_again(self: &Arc<Self>, parked: VecDeque<Job>) {
         if parked.is_empty() {
             return;
@@ -370,12 +373,12 @@ impl Server {
         });
     }
 
-    /// A task that [`Server::close`] waits for.
+    /// Spawns a task that [`Server::close`] waits for.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.parts.process.spawn_on(&self.tasks, task);
     }
 
-    /// Takes a request of this process; the answer comes through the channel.
+    /// Accepts a request from this process. The response arrives through the returned channel.
     pub async fn submit(self: &Arc<Self>, mut job: Job) -> oneshot::Receiver<Result<super::Reply, Refusal>> {
         let (answer, receiver) = oneshot::channel();
         job.answer = Answer::Here(answer);
@@ -385,24 +388,26 @@ impl Server {
         receiver
     }
 
-    /// Whether requests for the partition are executed here, right now.
+    /// Whether the partition is served here and the gate is open.
     pub fn is_serving(&self, partition: PartitionId) -> bool {
         self.slot(partition).is_some_and(|slot| matches!(&slot.mode, Mode::Serving(grant) if grant.is_current()))
     }
 
-    /// Whether the partition is served here with what its copies confirm, for want of a lease.
+    /// Whether the partition is served here while the gate is closed, so that requests need the followers'
+    /// confirmation.
     pub(crate) fn is_suspended(&self, partition: PartitionId) -> bool {
         self.slot(partition).is_some_and(|slot| matches!(&slot.mode, Mode::Serving(grant) if !grant.is_current()))
     }
 
-    /// Whether requests for the partition are executed or held back here.
+    /// Whether requests for the partition are executed or parked here rather than forwarded.
     pub fn is_here(&self, partition: PartitionId) -> bool {
         self.slot(partition).is_some_and(|slot| !matches!(slot.mode, Mode::Remote))
     }
 
-    /// Ends: answers what is held back, waits for what runs, at most so long.
+    /// Shuts down: rejects the parked requests, then waits up to `at_most` for the running ones.
     pub async fn close(self: &Arc<Self>, at_most: Duration) {
-        // From here on nothing is held back: whoever holds a slot's lock now is followed by the sweep below.
+        // Nothing is parked after this. A request being parked right now holds its slot's lock, so the sweep below
+        // finds it.
         self.closed.store(true, Ordering::SeqCst);
         for partition in self.parts.partitions.ids() {
             let parked = self.slot(partition).map(|mut slot| std::mem::take(&mut slot.parked)).unwrap_or_default();

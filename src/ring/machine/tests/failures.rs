@@ -1,5 +1,5 @@
-//! Who dies at which step of a switch, a takeover, a join or a leave, and what becomes of it: the rows of the failure
-//! table in docs/internals/failures.md that one machine can show.
+//! Crashes at each step of a handoff, takeover, join or leave. Covers the rows of the failure table in
+//! docs/internals/failures.md that can be tested with a single machine.
 
 use super::moves::{idle, moving, offered, refused, ring_of_two, transferred};
 use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_answer, plan};
@@ -10,12 +10,12 @@ use crate::types::{Epoch, PartitionId};
 const HELD: ClaimState = ClaimState::Held;
 const LET_GO: [&str; 3] = ["forward 0", "unsubscribe 0", "discard 0"];
 
-/// The plan once `n2` is dead and its lease is over; all claims that name it may be taken over.
+/// The plan after `n2` has died and its lease has ended. All its claims may be taken over.
 fn without_n2(version: u64) -> (Key, Record) {
     plan(version, &[(id("n1", 1), 5)], &[id("n2", 1)], "n1")
 }
 
-/// How `n1` takes its partition back from a switch.
+/// The actions with which `n1` reclaims its partition from an abandoned handoff.
 fn taken_back(revision: u64) -> [String; 3] {
     ["revoke 0".to_owned(), "park 0 e5".to_owned(), format!("cas own.0@{revision} n1#1 e5 Held +subscribe")]
 }
@@ -143,7 +143,7 @@ fn a_claim_refused_because_another_was_first_is_forgotten() {
     assert!(rig.see(claim(0, id("n3", 1), 4, HELD)).is_empty(), "it is not gone");
 }
 
-/// `n1` coordinates; `n2` announces itself.
+/// `n1` is the coordinator and `n2` has announced that it is joining.
 fn newcomer() -> Rig {
     let mut rig = Rig::joined(2, vec![]);
     rig.beat_until(600);

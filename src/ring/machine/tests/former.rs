@@ -1,5 +1,5 @@
-//! The first plan of a new generation: not before everybody of the last plan is back, or twelve leases have passed. And what a
-//! claim of the one before is worth in it.
+//! The first plan of a new generation waits until every member of the last plan has rejoined, or twelve leases have
+//! passed. Also tests how claims from the previous generation are treated.
 
 use super::rig::{LEASE_MS, Rig, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, Key, Knew, LeaseState, Record, Resumed};
@@ -11,7 +11,7 @@ use crate::types::{Generation, Incarnation, NodeId};
 
 const BEFORE: Generation = Generation::new(1);
 
-/// `n1` knew a plan of these members at its end, being `n1#1`.
+/// What `n1`, as `n1#1`, last knew of the previous generation: a plan with these members.
 fn knew(version: u64, members: &[NodeId]) -> Option<Former> {
     let was = id("n1", 1).incarnation;
     Some(Former { generation: BEFORE, version, members: members.to_vec(), was })
@@ -25,7 +25,7 @@ fn back(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
     (key, Record::Lease(of))
 }
 
-/// `n1` takes its lease under the second generation, in a store that has these claims, and these leases of others.
+/// `n1` acquires its lease in generation 2, in a store with these claims and other nodes' leases.
 fn take_part(rig: &mut Rig, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record)>) {
     let claims = claims.into_iter().map(|claim| rig.put(claim)).collect();
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
@@ -38,7 +38,7 @@ fn take_part(rig: &mut Rig, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record
     rig.ack_after_watch("member.n1");
 }
 
-/// The same with copies, beside `n2`.
+/// Like `take_part`, with replication and with `n2` as a member.
 fn begun(former: Option<Former>, leases: Vec<(Key, Record)>) -> Rig {
     let mut rig = Rig::after_a_reset_with_copies(former);
     take_part(&mut rig, vec![], leases);
@@ -76,13 +76,13 @@ fn whoever_may_still_serve_cut_off_is_waited_for() {
     let both = [id("n1", 1), id("n2", 1)];
     let told = waits(knew(3, &both), vec![]);
     assert!(matches!(&told[..], [Event::FormerSets { missing, .. }] if missing.len() == 1), "{told:?}");
-    // A process that was started since knows nothing of a newer plan, and is not the one that was in it.
+    // A process started after the reset is not the old member, and cannot know of a newer plan.
     assert_eq!(waits(knew(3, &both), vec![back(None)]).len(), 1);
-    // Another process of the name.
+    // Another process with the same name.
     assert_eq!(waits(knew(3, &both), vec![back(Some((3, id("n2", 5).incarnation)))]).len(), 1);
-    // It knows a newer plan, which may have members that this node has not heard of.
+    // `n2` knows a newer plan, which may have members unknown to this node.
     assert_eq!(waits(knew(3, &both), vec![back(Some((4, was("n2"))))]).len(), 1);
-    // A newcomer knows nobody.
+    // A joining node does not know the former members.
     assert_eq!(waits(None, vec![back(Some((3, was("n2"))))]).len(), 1);
 }
 
@@ -103,7 +103,7 @@ fn without_that_rule_partitions_are_given_out_at_once() {
     assert!(plans(&rig));
 }
 
-/// `n1` plans alone under the second generation, without copies.
+/// `n1` plans alone in generation 2, without replication.
 fn planned_beside(claim: (Key, Record), leases: Vec<(Key, Record)>) -> Rig {
     let mut rig = Rig::after_a_reset(1);
     take_part(&mut rig, vec![claim], leases);
@@ -124,7 +124,7 @@ fn a_claim_that_landed_after_the_store_went_back_is_taken_over_though_no_lease_t
     let mut rig = planned_beside(claim(0, id("n2", 1), 1, ClaimState::Held), vec![]);
     assert_eq!(gone(&rig), [id("n2", 1)]);
     assert_eq!(rig.ack("plan"), ["park 0 e4294967297", "cas own.0@1 n1#4294967297 e4294967297 Held +subscribe"]);
-    // The name begins anew in a store that was made anew, and counts its starts from one again.
+    // In a recreated store, a node's start counter begins at one again.
     let later_start = claim(0, id("n2", 3), 1, ClaimState::Held);
     assert_eq!(gone(&planned_beside(later_start, vec![lease("n2", 1, 1, LeaseState::Live)])), [id("n2", 3)]);
 }

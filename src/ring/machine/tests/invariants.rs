@@ -1,6 +1,6 @@
-//! What must hold whatever happens, judged from outside: of what executes, what is written and which hooks are called.
+//! Safety invariants, checked from outside the machine against request execution, store writes and hook calls.
 //!
-//! In: those three, as the simulated worlds see them. Out: what was broken, or nothing. `world` and `explore` share it.
+//! Shared by the `world` simulation and the `explore` model checker. Start at `Checker`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,16 +9,16 @@ use crate::coord::{Claim, ClaimState, Lease, LeaseState};
 use crate::ring::io::OpId;
 use crate::types::{Epoch, Incarnation, NodeId, NodeName, PartitionId};
 
-/// What was broken, or nothing.
+/// `Err` describes the violated invariant.
 pub(super) type Checked = Result<(), String>;
 
-/// What the store says.
+/// Read access to the authoritative contents of the store.
 pub(super) trait Truth {
     fn claim(&self, partition: PartitionId) -> Option<&Claim>;
     fn lease(&self, node: &NodeName) -> Option<&Lease>;
 }
 
-/// How the calls for one partition in one life of a process stand.
+/// The last hook called for one partition in one run of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 enum Calls {
     #[default]
@@ -38,10 +38,10 @@ struct Hooks {
     running: Option<OpId>,
 }
 
-/// A process, its life, a partition.
+/// (process, run of the process, partition).
 pub(super) type Place = (usize, u32, PartitionId);
 
-/// Remembers what must not be contradicted later.
+/// The history against which later events are checked.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Checker {
     executed_by: BTreeMap<(PartitionId, Epoch), Incarnation>,
@@ -52,7 +52,8 @@ pub(super) struct Checker {
 }
 
 impl Checker {
-    /// At every moment: at most one executes, it is the one the store names, and no epoch has two incarnations.
+    /// Checks that at most one node executes, that it matches the claim, and that no two incarnations share an epoch.
+    /// Must hold at every moment.
     pub(super) fn judge(
         &mut self,
         partition: PartitionId,
@@ -74,7 +75,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Epochs grow; a held claim changes hands only to whom it was offered, or once its owner is gone.
+    /// Checks a claim write: epochs increase, and a held claim passes to another node only if it was offered to that
+    /// node or its owner is gone.
     pub(super) fn claim_follows(&self, truth: &impl Truth, partition: PartitionId, after: &Claim) -> Checked {
         let Some(before) = truth.claim(partition) else {
             let first = after.epoch == Epoch::new(1);
@@ -148,7 +150,8 @@ impl Checker {
         }
     }
 
-    /// Served only after `on_own` succeeded at this epoch, and never at an epoch that was offered.
+    /// Checks that a partition is served only after `on_own` succeeded at this epoch, and never at an epoch that was
+    /// already offered.
     pub(super) fn served(&self, place: Place, epoch: Epoch, id: &NodeId) -> Checked {
         let hooks = self.hooks.get(&place).cloned().unwrap_or_default();
         if hooks.calls != (Calls::Owned { epoch, ok: true }) || hooks.running.is_some() {
@@ -160,7 +163,7 @@ impl Checker {
         Ok(())
     }
 
-    /// A machine that is over has told its service of every loss, where it is said to have.
+    /// Checks that a finished machine has no running hook and has called `on_release` for every partition it owned.
     pub(super) fn all_told(&self, process: usize, life: u32) -> Checked {
         let of_this = |place: &Place| place.0 == process && place.1 == life;
         let untold = self.hooks.iter().find(|(place, hooks)| {
@@ -169,13 +172,13 @@ impl Checker {
         untold.map_or(Ok(()), |(place, hooks)| Err(format!("{place:?}: over, and left at {hooks:?}")))
     }
 
-    /// Nothing of this life is to be remembered any more.
     pub(super) fn forget_life(&mut self, process: usize, life: u32) {
         self.hooks.retain(|place, _| (place.0, place.1) != (process, life));
         self.running.retain(|place, _| (place.0, place.1) != (process, life));
     }
 
-    /// Forgets what no later write or execution can contradict without contradicting the claim, now at this epoch.
+    /// Drops history from before the claim's current epoch. Any later event that contradicts that history also
+    /// contradicts the claim.
     pub(super) fn forget_before(&mut self, partition: PartitionId, epoch: Epoch) {
         self.executed_by.retain(|(p, e), _| *p != partition || *e >= epoch);
         self.offered.retain(|(p, e, ..)| *p != partition || *e >= epoch);
@@ -183,7 +186,8 @@ impl Checker {
     }
 }
 
-/// A live lease ends by its holder's word, or after `full` without a renewal (by the fastest clock).
+/// Checks a lease write: a live lease ends only when its holder releases it, or after `full` without a renewal (by the
+/// fastest clock).
 pub(super) fn lease_follows(before: &Lease, after: &Lease, silent: Duration, full: Duration) -> Checked {
     let same = before.incarnation == after.incarnation;
     if same && before.state != LeaseState::Live {

@@ -1,4 +1,4 @@
-//! This node's own lease: taking it, renewing it, being suspended, losing it.
+//! The node's own lease: acquisition, renewal, suspension and loss.
 
 use super::rig::{BEAT_MS, LEASE_MS, Rig, claim, id, lease, member, no_answer, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
@@ -33,11 +33,11 @@ fn a_creation_that_may_have_landed_earlier_counts_from_the_first_one_sent() {
     }
     rig.ms = 3 * BEAT_MS;
     assert!(rig.fail("lease.n1", CasError::Conflict).is_empty());
-    // Any of the three may be it: 3/4 of a lease after the first.
+    // Any of the three attempts may have been applied, so the gate closes 3/4 of a lease after the first.
     assert_eq!(rig.see(lease("n1", 1, 0, LeaseState::Live))[0], format!("gate until {}", LEASE_MS * 3 / 4));
 }
 
-/// It was stopped between the creation of its lease and its acknowledgement, for longer than a lease.
+/// The process was paused for longer than a lease between creating the lease and receiving the acknowledgement.
 #[test]
 fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
     let mut rig = seeking(vec![]);
@@ -47,7 +47,7 @@ fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
     assert_eq!(actions.last().map(String::as_str), Some("finish Evicted"), "{actions:?}");
 }
 
-/// A store under a change of leader refuses without reason: no later revision will ever be seen then.
+/// During a leader change the store can report a spurious conflict, in which case no later revision ever appears.
 #[test]
 fn a_creation_that_was_lost_and_then_refused_without_reason_is_sent_again() {
     let mut rig = seeking(vec![]);
@@ -58,7 +58,7 @@ fn a_creation_that_was_lost_and_then_refused_without_reason_is_sent_again() {
     assert_eq!(rig.wake_at(BEAT_MS + BEAT_MS / 4 + 1), ["cas lease.n1@0 #1 beat 0 Live"]);
 }
 
-/// What was seen of the name is older than what is there, and the watch lags.
+/// The watch lags, so the node has seen an outdated revision of the lease.
 #[test]
 fn a_creation_that_is_refused_is_not_sent_again_at_once_but_by_what_is_seen_then() {
     let mut rig = seeking(vec![lease("n1", 1, 3, LeaseState::Left)]);
@@ -84,7 +84,7 @@ fn planned_in(generation: u64) -> (Key, Record) {
 fn a_newcomer_right_after_a_reset_takes_no_lease_until_the_gates_of_the_former_generation_are_closed() {
     let mut rig = Rig::after_a_reset(1);
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    // As it is after the store lost its last writes: the plan of before is still there.
+    // After a rollback, the previous generation's plan is still in the store.
     let former = rig.put(planned_in(1));
     assert_eq!(rig.feed(Input::RingSnapshot(vec![former])), [""; 0]);
     assert_eq!(rig.wake_at(LEASE_MS - 1), [""; 0]);
@@ -146,12 +146,12 @@ fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acknowledged_beat_wa
     rig.wake_at(end);
     assert_eq!(rig.events, [Event::Suspended]);
     rig.ms = end + 500;
-    // The acknowledgement of a beat sent too long ago opens nothing, the next one does.
+    // Acknowledging a heartbeat sent too long ago does not open the gate; the next acknowledgement does.
     let late = rig.ack("lease.n1");
     assert_eq!(late[0], format!("gate until {}", sent + BEAT_MS + LEASE_MS * 3 / 4));
     assert!(late[1].starts_with("cas lease.n1") && late.len() == 2, "{late:?}");
     rig.ms += 1;
-    // Nobody evicted it: no hook, no claim, no other epoch.
+    // The node was not evicted, so it resumes without a hook call, claim or new epoch.
     assert_eq!(rig.ack("lease.n1"), [format!("gate until {}", end + 500 + LEASE_MS * 3 / 4)]);
     assert!(matches!(rig.events[1..], [Event::Resumed { .. }]), "{:?}", rig.events);
 }
@@ -170,7 +170,7 @@ fn a_heartbeat_conflict_is_settled_by_the_watch_of_the_own_lease() {
     let mut rig = serving();
     let beat = rig.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     let first = rig.wake_at(beat);
-    // It landed, and its acknowledgement was lost.
+    // The heartbeat was applied but its acknowledgement was lost.
     let landed = rig.last + 1;
     rig.last += 1;
     rig.ms = beat + BEAT_MS;
@@ -251,7 +251,7 @@ fn another_life_of_the_store_ends_the_incarnation_after_its_losses_are_told() {
     assert_eq!(rig.hook(Ok(())).last().unwrap(), "finish StoreReset(\"went back\")");
 }
 
-/// Seed 10942: it went on under the generation before, in a store that knew nothing of it.
+/// Otherwise the node would rejoin under the previous generation, which the store no longer knows (seed 10942).
 #[test]
 fn another_life_of_the_store_that_shows_while_an_eviction_is_told_is_not_forgotten() {
     let mut rig = serving();

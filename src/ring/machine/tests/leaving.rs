@@ -1,4 +1,4 @@
-//! Leaving: drains, hooks that hang, giving up.
+//! Leaving the ring: drains, hung hooks and giving up.
 
 use std::time::Duration;
 
@@ -168,7 +168,7 @@ fn a_partition_lost_while_it_starts_is_released_after_its_start() {
     assert_eq!(rig.hook(Ok(())), ["forward 0", "unsubscribe 0", "discard 0"]);
 }
 
-/// The plan in which `n1` leaves, and `n2` as well or not.
+/// A plan in which `n1` is draining, and optionally `n2` too.
 fn leaving_plan(version: u64, rows: &str, n2_leaves: bool) -> (crate::coord::Key, Record) {
     let (key, record) = plan(version, &[(id("n2", 1), 1), (id("n1", 1), 3)], &[], rows);
     let Record::Plan(mut plan) = record else { unreachable!() };
@@ -176,8 +176,8 @@ fn leaving_plan(version: u64, rows: &str, n2_leaves: bool) -> (crate::coord::Key
     (key, Record::Plan(plan))
 }
 
-/// Seed 4 of the campaign of real faults: NATS had been away, to the coordinator all others seemed frozen, and a node that
-/// drained gave its partitions back to nobody: their entries were lost.
+/// After a NATS outage all other nodes can look frozen to the coordinator. A draining node that then released its
+/// partitions without a successor would lose their entries.
 #[test]
 fn a_leaving_node_gives_nothing_back_to_nobody_while_a_member_stays_that_was_only_silent() {
     let members = [(id("n2", 1), 1), (id("n1", 1), 3)];

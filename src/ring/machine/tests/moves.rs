@@ -1,4 +1,4 @@
-//! Claims and planned moves, as lists of actions.
+//! Claims and planned handoffs, checked as lists of actions.
 
 use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_answer, plan, timing};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
@@ -9,7 +9,7 @@ use crate::types::{Epoch, PartitionId};
 
 const HELD: ClaimState = ClaimState::Held;
 
-/// A ring of two planned by the older `n2`; partition 0 belongs to `owner` at epoch 3 and is planned for `planned`.
+/// A two-node ring coordinated by the older `n2`. Partition 0 is owned by `owner` at epoch 3 and planned for `planned`.
 pub(super) fn ring_of_two(owner: &str, planned: &str) -> Vec<(Key, Record)> {
     let members = [(id("n2", 1), 1), (id("n1", 1), 7)];
     vec![
@@ -20,7 +20,7 @@ pub(super) fn ring_of_two(owner: &str, planned: &str) -> Vec<(Key, Record)> {
     ]
 }
 
-/// `n1` owns partition 0 at epoch 4, as the plan of `n2` wants it.
+/// `n1` owns partition 0 at epoch 4, as planned by `n2`.
 fn owning() -> Rig {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
     rig.offer(0, 3, 3, id("n2", 1));
@@ -29,7 +29,7 @@ fn owning() -> Rig {
     rig
 }
 
-/// The same, and the plan now wants it at `n2`.
+/// Like `owning`, but the plan now assigns the partition to `n2`.
 pub(super) fn moving() -> Rig {
     let mut rig = owning();
     let members = [(id("n2", 1), 1), (id("n1", 1), 5)];
@@ -49,12 +49,12 @@ pub(super) fn refused(epoch: u64) -> Input {
     Input::OfferRefused { partition: PartitionId::new(0), epoch: Epoch::new(epoch), reason: "busy".to_owned() }
 }
 
-/// Where partition 0 stands, as this node says.
+/// The status of partition 0 in this node's report.
 fn standing(rig: &Rig) -> Standing {
     rig.machine.report().partitions[0].2
 }
 
-/// Moved as far as the offer; answers the revision of the claim.
+/// Runs a handoff up to the offer. Also returns the claim's revision.
 pub(super) fn offered() -> (Rig, u64) {
     let mut rig = moving();
     assert_eq!(rig.feed(idle(4)), ["on_release 0:e4 Handoff"]);
@@ -154,7 +154,7 @@ fn requests_that_pile_up_while_on_release_runs_end_the_move_once_it_is_done() {
 fn an_undecided_offer_is_abandoned_at_its_deadline_and_the_epoch_given_away_is_not_served_again() {
     let (mut rig, revision) = offered();
     let mut later = rig.beat_until(rig.ms + 5000);
-    // Meanwhile its silent coordinator is evicted, which is another matter.
+    // Ignore the unrelated eviction of the silent coordinator.
     later.retain(|action| !action.contains("leases") && !action.contains("lease.n2"));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
     assert_eq!(later, ["revoke 0".to_owned(), "park 0 e5".to_owned(), cas]);
@@ -221,11 +221,11 @@ fn a_claim_without_an_answer_stays_parked_until_the_watch_the_same_write_or_anot
 #[test]
 fn a_claim_seen_before_the_plan_of_its_owner_changes_nothing() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
-    // Its owner is in no plan and no member record was seen of it: absence proves nothing.
+    // The owner has no member record and is in no plan, but that does not prove it is gone.
     assert!(rig.see(claim(0, id("n9", 1), 4, HELD)).is_empty());
     let members = [(id("n2", 1), 1), (id("n1", 1), 5)];
     assert!(rig.see(plan(2, &members, &[], "n1")).is_empty());
-    // Another life of it is gone, not this one.
+    // A different incarnation of the owner is gone.
     assert!(rig.see(plan(3, &members, &[id("n9", 2)], "n1")).is_empty());
     let taken = rig.see(plan(4, &members, &[id("n9", 1)], "n1"));
     let revision = rig.last - 3;
@@ -236,7 +236,7 @@ fn a_claim_seen_before_the_plan_of_its_owner_changes_nothing() {
 fn the_first_snapshot_is_one_unit() {
     let mut rig = Rig::new(1);
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    // The claim is older than the plan that calls its owner gone, and newer than the one before.
+    // The claim's owner is in no plan seen here, which does not prove that it is gone.
     let records =
         [member("n2", 1, 1), claim(0, id("n3", 1), 2, HELD), plan(9, &[(id("n2", 1), 1), (id("n1", 1), 4)], &[], "n1")];
     let updates = records.into_iter().map(|record| rig.put(record)).collect();
@@ -262,7 +262,7 @@ fn a_failing_start_gives_the_partition_back_and_excludes_it_for_a_while() {
         .iter()
         .any(|pending| matches!(&pending.record, Record::Member(member) if member.excluded == [PartitionId::new(0)]));
     assert!(excluded, "{:?}", rig.pending);
-    // The plan still wants it here: not before the back-off is over.
+    // The plan still assigns it here, but the node must wait for the backoff.
     assert!(rig.beat_until(399).is_empty());
     rig.ack_after_watch("member.n1");
     let again = rig.beat_until(401);
@@ -275,7 +275,7 @@ fn a_batch_that_fails_is_retried_one_by_one_and_only_those_that_fail_go_back() {
     rig.beat_until(600);
     rig.ack("plan");
     let [first, second] = [rig.pending[0].clone(), rig.pending[1].clone()];
-    // Both outcomes in one step, as when both records come by one snapshot.
+    // One snapshot delivers both claims in the same step.
     let updates = [first, second].into_iter().map(|pending| rig.put((pending.key, pending.record))).collect();
     assert_eq!(rig.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
     assert_eq!(rig.hook(Err("one of them")), ["on_own 0:e1 Initial", "on_own 1:e1 Initial"]);

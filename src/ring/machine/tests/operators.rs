@@ -1,4 +1,4 @@
-//! What operators tell the planner: pause, cordon, pins, and a `config` that cannot be read.
+//! Operator controls: pause, cordon, pins and a malformed `config` record.
 
 use super::rig::{LEASE_MS, Rig, claim, id, lease, member, plan};
 use crate::coord::{ClaimState, Key, LeaseState, Record, Revision};
@@ -9,7 +9,7 @@ fn config(text: &str) -> (Key, Record) {
     (Key::Config, record)
 }
 
-/// `n1` alone, owning four partitions, told this by operators.
+/// `n1` alone owns four partitions, with these `config` fields.
 fn alone(text: &str) -> Rig {
     let mut rig = Rig::joined(4, vec![config(text)]);
     rig.beat_until(500);
@@ -21,7 +21,7 @@ fn alone(text: &str) -> Rig {
     rig
 }
 
-/// `n2` joins; answers what the coordinator does about it.
+/// Joins `n2` and returns the coordinator's actions.
 fn second_joins(rig: &mut Rig) -> Vec<String> {
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     rig.see(member("n2", 1, rig.last));
@@ -30,7 +30,7 @@ fn second_joins(rig: &mut Rig) -> Vec<String> {
     actions
 }
 
-/// The rows of the last plan, and what followed its acknowledgement.
+/// Writes a config. Returns the rows of the resulting plan and the actions after its acknowledgement.
 fn replanned(rig: &mut Rig, text: &str) -> (String, Vec<String>) {
     let asked = rig.see(config(text));
     let rows = asked.iter().find_map(|action| action.split_once("rows ")).map(|(_, rows)| rows.to_owned());
@@ -85,7 +85,7 @@ fn a_malformed_config_leaves_the_last_good_one_in_force_and_is_told_once() {
     rig.events.clear();
     let bad = rig.put(config(r#""paused":"yes""#));
     assert!(rig.see_at(bad.clone()).is_empty());
-    // As after a relist.
+    // The same update again, as after a relist.
     assert!(rig.see_at(bad).is_empty());
     let refused = rig.events.iter().filter(|event| matches!(event, Event::ConfigRefused { .. })).count();
     assert_eq!(refused, 1, "{:?}", rig.events);
@@ -95,7 +95,6 @@ fn a_malformed_config_leaves_the_last_good_one_in_force_and_is_told_once() {
     assert_eq!(rows.matches("n2").count(), 2, "{rows}");
 }
 
-/// A plan that was made for a paused ring.
 fn paused_plan(version: u64, members: &[(crate::types::NodeId, u64)], rows: &str) -> (Key, Record) {
     let (key, mut record) = plan(version, members, &[], rows);
     if let (Record::Plan(plan), Record::Config(Ok(paused))) = (&mut record, config(r#""paused":true"#).1) {

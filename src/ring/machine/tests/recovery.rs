@@ -1,4 +1,4 @@
-//! Taking over from an owner that is gone, where members of its set survive or do not: as lists of actions.
+//! Takeover from a failed owner, with and without surviving in-sync replicas, checked as lists of actions.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::types::{Epoch, NodeId, NodeName, PartitionId};
 const P: PartitionId = PartitionId::new(0);
 const RECOVERING: ClaimState = ClaimState::Recovering;
 
-/// `n4` owned it with this set and is gone; the plan wants it at these.
+/// The owner `n4` is gone, leaving the in-sync set `set`. The plan assigns the partition to `row`.
 fn orphaned(set: &[NodeId], row: &str) -> Rig {
     orphaned_as(set, &[id("n4", 1)], row, RingConfig::default(), HELD)
 }
@@ -27,10 +27,10 @@ fn orphaned_as(set: &[NodeId], gone: &[NodeId], row: &str, config: RingConfig, s
     rig
 }
 
-/// How long it is waited for a set of which nobody is left.
+/// How long to wait before starting empty when the whole in-sync set is gone.
 const SET_ENDS: Duration = Duration::from_millis(11 * LEASE_MS);
 
-/// Time passes; all nodes live.
+/// Advances time while all nodes renew their leases.
 fn pass(rig: &mut Rig, ms: u64) {
     let end = rig.ms + ms;
     for beat in 100.. {
@@ -51,7 +51,7 @@ fn claims(rig: &Rig) -> usize {
     rig.pending.iter().filter(|pending| pending.key.text() == "own.0").count()
 }
 
-/// Taken over here, with `n2`; what it is asked is on its way.
+/// `n1` has taken over with `n2` as the other survivor, and recovery is in flight.
 fn recovering() -> Rig {
     let mut rig = orphaned(&[id("n4", 1), id("n1", 1), id("n2", 1)], "n1,n2,n3");
     assert_eq!(claims(&rig), 1);
@@ -125,16 +125,16 @@ fn a_recovering_owner_that_dies_is_followed_by_another_survivor() {
 
 #[test]
 fn only_a_member_takes_over_by_incarnation_and_of_several_the_first_that_is_planned() {
-    // Planned here, and another has the copy.
+    // Planned here, but only another node has a replica.
     assert_eq!(claims(&orphaned(&[id("n4", 1), id("n2", 1)], "n1,n2,n3")), 0);
-    // An earlier life of this node had it: the other one that had it goes on.
+    // An earlier incarnation of this node was in sync, so the other survivor takes over.
     assert_eq!(claims(&orphaned(&[id("n4", 1), id("n1", 7), id("n2", 1)], "n1,n2,n3")), 0);
-    // Not the owner-to-be, but the first of the row that has a copy.
+    // Not the planned owner, but the first in the row that has a replica.
     assert_eq!(claims(&orphaned(&[id("n4", 1), id("n1", 1), id("n2", 1)], "n3,n1,n2")), 1);
     assert_eq!(claims(&orphaned(&[id("n4", 1), id("n1", 1), id("n2", 1)], "n3,n2,n1")), 0);
-    // None of the row has one: the first by name.
+    // No node in the row has a replica: the first survivor by name takes over.
     assert_eq!(claims(&orphaned(&[id("n4", 1), id("n1", 1), id("n2", 1)], "n3")), 1);
-    // Its owner is not known to be gone.
+    // The owner is not known to be gone.
     let unproven = orphaned_as(&[id("n4", 1), id("n1", 1)], &[], "n1", RingConfig::default(), HELD);
     assert_eq!(claims(&unproven), 0);
 }
@@ -151,7 +151,7 @@ fn what_was_given_back_goes_to_one_of_those_that_have_copies() {
 fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_accepted() {
     let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
     let mut rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
-    // Cut off from the store, they may go on by themselves for ten leases.
+    // If merely isolated from the store, the old set may keep serving for ten leases.
     assert_eq!(rig.events, [Event::StartsEmptyLater { partition: P, after: SET_ENDS }]);
     let lost: Vec<NodeName> = set.iter().map(|id| id.node.clone()).collect();
     let waits = |rig: &Rig| rig.machine.report().waits;
@@ -168,7 +168,7 @@ fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_acc
     // One of them is not known to be gone.
     let unproven = orphaned_as(&set, &gone[..1], "n1,n2", RingConfig::default(), HELD);
     assert_eq!((claims(&unproven), waits(&unproven)), (0, Vec::new()));
-    // Another node is to start it; this one says the same of it.
+    // Another node will start the partition, but this node reports the same wait.
     let other = orphaned_as(&set, &gone, "n2,n1", RingConfig::default(), HELD);
     assert_eq!((claims(&other), waits(&other)), (0, left(SET_ENDS)));
 }
@@ -208,7 +208,7 @@ fn where_the_owner_was_alone_in_its_set_nobody_is_waited_for_but_where_it_was_re
     let (set, gone) = ([id("n4", 1)], [id("n4", 1)]);
     let rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
     assert_eq!((claims(&rig), rig.events), (1, vec![Event::Lost { partition: P, accepted: true }]));
-    // It may have claimed, and promised nothing yet to the set that it recovers from.
+    // The owner may have claimed the partition without yet fencing the set that it recovers from.
     let mut rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), RECOVERING);
     assert_eq!(
         (claims(&rig), rig.events.clone()),

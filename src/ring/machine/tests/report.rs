@@ -1,4 +1,4 @@
-//! What a node says of partitions that others own.
+//! How a node reports partitions that other nodes own.
 
 use super::moves::ring_of_two;
 use super::rig::{Rig, claim, id, lease};
@@ -14,7 +14,7 @@ fn a_partition_counts_as_served_neither_while_its_owner_gathers_its_state_nor_on
     assert_eq!(standing(&rig), Standing::Starting);
     rig.see(claim(0, id("n2", 1), 4, ClaimState::Held));
     assert_eq!(standing(&rig), Standing::Serving);
-    // The plan has it still.
+    // The plan still lists `n2`.
     rig.see(lease("n2", 1, 2, LeaseState::Evicted));
     assert_eq!(standing(&rig), Standing::Orphaned);
 }

@@ -1,5 +1,5 @@
-//! What a node puts back where the store has forgotten it: its own claims before it takes its lease, those of others later, and
-//! nothing that is older than what is there.
+//! Restoring records after metadata loss. A node restores its own claims before acquiring its lease and other nodes'
+//! claims later. It never overwrites a newer record.
 
 use super::rig::{LEASE_MS, Rig, claim, id, name, plan};
 use crate::coord::{ClaimState, Key, Record};
@@ -8,12 +8,13 @@ use crate::ring::remembered::Remembered;
 use crate::types::{Generation, Incarnation, NodeId, PartitionId};
 use uuid::Uuid;
 
-/// A life of `n1` in the memory `7`.
+/// An incarnation of `n1` whose UUID has the memory ID `7`.
 fn own(start: u64, life: u64) -> NodeId {
     NodeId { node: name("n1"), incarnation: Incarnation { start, id: Uuid::from_u64_pair(7, life) } }
 }
 
-/// `n1` as it was in the first generation, with what it had seen; its next life, in a store that has these records.
+/// Starts the next incarnation of an `n1` that saw the first list of records in generation 1, against a store that
+/// contains the second.
 fn next_life(seen: Vec<(Key, Record)>, there: Vec<(Key, Record)>) -> (Rig, Vec<String>) {
     let mut before = Rig::after_a_reset_with_copies(None);
     before.machine.who.generation = Generation::new(1);

@@ -1,6 +1,7 @@
-//! One machine driven by hand: short text for each action, a store that only counts revisions, a clock in milliseconds.
+//! Test harness that drives one machine step by step, with a millisecond clock and a store that only counts revisions.
 //!
-//! Whole action lists are compared; routes and events are kept apart ([`Rig::events`]).
+//! Each action is rendered as short text so that tests can compare whole action lists. Routes are dropped and events
+//! are collected separately ([`Rig::events`]).
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub(super) const LEASE_MS: u64 = 1200;
 /// Time between heartbeats.
 pub(super) const BEAT_MS: u64 = LEASE_MS / 6;
 
-/// A write that has no outcome yet.
+/// A write whose result has not been delivered yet.
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
     pub(super) op: OpId,
@@ -32,7 +33,7 @@ pub(super) struct Pending {
     pub(super) record: Record,
 }
 
-/// The machine of node `n1` and what it asked for.
+/// The machine of node `n1` and its outstanding operations.
 pub(super) struct Rig {
     pub(super) machine: Machine,
     pub(super) ms: u64,
@@ -41,7 +42,7 @@ pub(super) struct Rig {
     pub(super) hooks: Vec<OpId>,
     pub(super) events: Vec<Event>,
     pub(super) let_go_asked: bool,
-    /// The last set that was told.
+    /// The operation ID of the last `Replicate` action.
     pub(super) replicated: OpId,
 }
 
@@ -53,7 +54,7 @@ pub(super) fn own_uuid() -> Uuid {
     Uuid::from_u128(1)
 }
 
-/// `n1` at its first start has the incarnation the rig's machine takes; others differ by name alone.
+/// All IDs share the rig's UUID, so `id("n1", 1)` is the machine's own first incarnation.
 pub(super) fn id(node: &str, start: u64) -> NodeId {
     NodeId { node: name(node), incarnation: Incarnation { start, id: own_uuid() } }
 }
@@ -94,7 +95,7 @@ pub(super) fn claim(partition: u16, owner: NodeId, epoch: u64, state: ClaimState
     (Key::Own(PartitionId::new(partition)), Record::Own(claim))
 }
 
-/// A plan of these members (with their age) and first owners; `-` for none.
+/// A plan with these members (and their `since` revisions). `rows` lists each partition's owner, or `-` for none.
 pub(super) fn plan(version: u64, members: &[(NodeId, u64)], gone: &[NodeId], rows: &str) -> (Key, Record) {
     let member = |(id, since): &(NodeId, u64)| PlanMember {
         id: id.clone(),
@@ -129,31 +130,31 @@ impl Rig {
         Self::made(partitions, timing, (false, Generation::new(1)))
     }
 
-    /// A node `n1` that keeps copies, and holds its lease in a ring with these records.
+    /// Like `joined`, with replication.
     pub(super) fn with_copies(partitions: u16, records: Vec<(Key, Record)>) -> Self {
         let mut rig = Self::made(partitions, timing(), (true, Generation::new(1)));
         rig.join(records);
         rig
     }
 
-    /// In a ring whose store was another one before.
+    /// A node in generation 2, after metadata loss.
     pub(super) fn after_a_reset(partitions: u16) -> Self {
         Self::made(partitions, timing(), (false, Generation::new(2)))
     }
 
-    /// The same, where nodes keep copies; what this one knew before.
+    /// Like `after_a_reset`, with replication. `former` is what the node knew of generation 1.
     pub(super) fn after_a_reset_with_copies(former: Option<Former>) -> Self {
         let mut rig = Self::made(1, timing(), (true, Generation::new(2)));
         rig.machine.who.former = former;
         rig
     }
 
-    /// What the life before remembered.
+    /// Gives the machine the records remembered by its previous incarnation.
     pub(super) fn remember(&mut self, remembered: Remembered) {
         self.machine = self.machine.clone().with_remembered(remembered);
     }
 
-    /// As it was acknowledged last.
+    /// The node's own lease, as last acknowledged.
     pub(super) fn own_lease(&self) -> Update {
         let seen = &self.machine.view.leases[&name("n1")];
         Update { key: Key::Lease(name("n1")), revision: seen.revision, record: Record::Lease(seen.record.clone()) }
@@ -220,7 +221,7 @@ impl Rig {
         self.feed(Input::Wake)
     }
 
-    /// A record changes as the watch tells it.
+    /// Writes a record and delivers it through the watch.
     pub(super) fn see(&mut self, record: (Key, Record)) -> Vec<String> {
         let update = self.put(record);
         self.see_at(update)
@@ -236,14 +237,14 @@ impl Rig {
         self.pending.remove(at.unwrap_or_else(|| panic!("no write of {key} is on its way: {:?}", self.pending)))
     }
 
-    /// The oldest write of `key` on its way is acknowledged.
+    /// Acknowledges the oldest pending write of `key`.
     pub(super) fn ack(&mut self, key: &str) -> Vec<String> {
         let Pending { op, key, record } = self.taken(key);
         let revision = self.put((key, record)).revision;
         self.feed(Input::Cas { op, result: Ok(revision) })
     }
 
-    /// It is applied, which the watch shows first.
+    /// Like `ack`, but the watch delivers the record before the acknowledgement.
     pub(super) fn ack_after_watch(&mut self, key: &str) -> Vec<String> {
         let Pending { op, key, record } = self.taken(key);
         let update = self.put((key, record));
@@ -253,7 +254,7 @@ impl Rig {
         actions
     }
 
-    /// It is applied, and followed by `later`, which the watch shows before the acknowledgement comes.
+    /// Like `ack`, but the watch delivers a `later` record before the acknowledgement.
     pub(super) fn ack_after(&mut self, key: &str, later: (Key, Record)) -> Vec<String> {
         let Pending { op, key, record } = self.taken(key);
         let revision = self.put((key, record)).revision;
@@ -266,7 +267,7 @@ impl Rig {
         self.feed(Input::Cas { op, result: Err(error) })
     }
 
-    /// The oldest hook that runs returns.
+    /// Completes the oldest running hook.
     pub(super) fn hook(&mut self, result: Result<(), &str>) -> Vec<String> {
         let op = self.hooks.remove(0);
         self.feed(Input::Hook { op, result: result.map_err(str::to_owned) })
@@ -280,13 +281,13 @@ impl Rig {
         })
     }
 
-    /// The node gives its lease up at once.
+    /// Makes the node release its lease immediately.
     pub(super) fn give_up(&mut self, reason: &str) -> Vec<String> {
         self.machine.give_up(crate::ring::io::Outcome::GaveUp(reason.to_owned()));
         self.feed(Input::Wake)
     }
 
-    /// Heartbeats go out and are acknowledged until `ms`, with nothing else happening. Answers what else was asked for.
+    /// Advances to `ms`, acknowledging each heartbeat. Returns the actions unrelated to heartbeats.
     pub(super) fn beat_until(&mut self, ms: u64) -> Vec<String> {
         let mut others = Vec::new();
         while let Some(at) = self.machine.next_wake() {
@@ -383,7 +384,7 @@ fn grants_text(grants: &[(PartitionId, Epoch)]) -> String {
     text.join(" ")
 }
 
-/// A write without an answer.
+/// The error of a write that timed out.
 pub(super) fn no_answer() -> CasError {
     CasError::Unknown("no answer in time".to_owned())
 }

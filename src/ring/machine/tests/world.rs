@@ -1,11 +1,12 @@
-//! A whole ring in a simulated world, decided by one seed.
+//! Deterministic simulation of a whole ring, driven by one seed.
 //!
-//! In: a seed. Out: nothing, or the first broken invariant with the seed that replays it. Real time is counted in
-//! nanoseconds here; each process has a clock of its own rate. First things go wrong, then everything heals and the
-//! ring must come to rest: every partition with a live owner, balanced within one unless operators want otherwise, no
-//! move under way.
+//! Faults are injected first. Then everything heals and the ring must settle: every partition has a live owner,
+//! ownership is balanced to within one partition unless operators configured otherwise, and no handoff is in flight. A
+//! failure reports the first broken invariant and its seed. Global time is in nanoseconds, and each process has a clock
+//! with its own rate. Start at `World::turn`.
 //!
-//! `RING_SEED=<n> cargo test --lib one_seed` replays one seed with its history. `RING_SEEDS=<n>` sets how many run.
+//! `RING_SEED=<n> cargo test --lib one_seed` replays one seed with its history. `RING_SEEDS=<n>` sets the number of
+//! seeds.
 
 mod act;
 mod checker;
@@ -37,29 +38,29 @@ use store::{Kv, Writing};
 
 pub(super) use store::brief;
 
-/// One millisecond of real time.
+/// One millisecond of global time.
 const MS: u64 = 1_000_000;
 /// The lease used here.
 const LEASE: u64 = 1000 * MS;
-/// By then after the last fault the ring is at rest.
+/// The ring must settle within this time after the last fault.
 const REST_WITHIN: u64 = 40 * LEASE;
-/// How long it must stay at rest.
+/// How long the ring must stay settled.
 const REST_FOR: u64 = LEASE;
-/// Unoptimised, as the checks of every change run them, a tenth of the seeds are played; `make rules` plays all.
+/// Debug builds run a tenth of the seeds; `make rules` runs them all.
 const PART: u64 = if cfg!(debug_assertions) { 10 } else { 1 };
-/// Seeds run unless told otherwise.
+/// Default number of seeds.
 const SEEDS: u64 = 2000 / PART;
 
-/// The same where nodes keep copies, which takes longer.
+/// Default number of seeds with replication, which is slower.
 const SEEDS_WITH_COPIES: u64 = 1000 / PART;
 
-/// And where nodes are waited for.
+/// Default number of seeds with return delays.
 const SEEDS_RETURNING: u64 = 300 / PART;
 
-/// What is due.
+/// A scheduled event.
 #[derive(Debug, Clone)]
 enum Due {
-    /// A machine asked to be woken.
+    /// A machine's timer fires.
     Wake { process: usize, session: u32 },
     /// An input reaches a machine.
     Deliver { process: usize, session: u32, input: Input },
@@ -71,15 +72,15 @@ enum Due {
     RingWatch { process: usize, session: u32 },
     /// A process (re)starts its lease watch.
     LeaseWatch { process: usize, session: u32, watch: u32 },
-    /// Nothing runs any more for a parked partition.
+    /// A parked partition has no running requests left.
     Drained { process: usize, session: u32, partition: PartitionId, parking: u64 },
     /// A hook returns.
     HookEnds { process: usize, life: u32, session: u32, op: OpId, result: Result<(), String> },
     /// An offer reaches its target.
     Offer { from: usize, session: u32, to: NodeId, offer: Offer },
-    /// Something about copies.
+    /// A replication step.
     Copying(copying::Step),
-    /// Something goes wrong.
+    /// A fault is injected or healed.
     Fault(Fault),
 }
 
@@ -107,7 +108,7 @@ impl Ord for Entry {
     }
 }
 
-/// Everything there is.
+/// The complete state of the simulation.
 struct World {
     rng: StdRng,
     now: u64,
@@ -120,15 +121,15 @@ struct World {
     timing: Timing,
     partitions: PartitionCount,
     nats_away: bool,
-    /// Whether connections dropped as NATS went, or JetStream alone fell silent.
+    /// Whether the NATS outage dropped connections, or only made JetStream unresponsive.
     connections_dropped: bool,
     away_since: u64,
     faulty: bool,
     offers: BTreeMap<OpId, (usize, u32, Offer)>,
     history: Option<Vec<String>>,
-    /// Whether nodes keep copies of partitions they do not own.
+    /// Whether partitions are replicated.
     replicates: bool,
-    /// What all of a partition's in-sync set has acknowledged.
+    /// Per partition, the writes that the whole in-sync set has acknowledged.
     committed: Vec<Vec<copying::Version>>,
 }
 
@@ -186,7 +187,7 @@ impl World {
         self.due_at(self.now + delay, due);
     }
 
-    /// Carries out what is due next.
+    /// Executes the next scheduled event and checks the invariants.
     fn turn(&mut self) -> Checked {
         let Some(Reverse(entry)) = self.agenda.pop() else { return Err("nothing is due any more".to_owned()) };
         self.now = entry.at;
@@ -218,7 +219,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs until the ring has been at rest for a while.
+    /// Runs until the ring has stayed settled for `REST_FOR`.
     fn come_to_rest(&mut self) -> Checked {
         let limit = self.now + REST_WITHIN;
         let mut since = None;
@@ -253,7 +254,7 @@ fn timing() -> Timing {
     }
 }
 
-/// For how long nodes are waited for that left or were evicted. Drawn apart, so that all else of a seed stays as it is.
+/// Timing with random return delays. Uses a separate RNG so that the seed's other choices are unaffected.
 fn returning(seed: u64) -> Timing {
     let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed_4e77);
     let mut delay = || timing().lease * one_of(&mut rng, &[0, 1, 4, 12]);
@@ -261,17 +262,17 @@ fn returning(seed: u64) -> Timing {
     Timing { returns_after_leaving, returns_after_eviction, ..timing() }
 }
 
-/// Runs one seed to its end; the history where it is asked for.
+/// Runs one seed to completion. Returns the result and, if requested, the history.
 fn play(seed: u64, history: bool) -> (Checked, Vec<String>) {
     play_in(World::new(seed, history, false))
 }
 
-/// The same, with copies of each partition.
+/// Like `play`, with replication.
 fn play_with_copies(seed: u64, history: bool) -> (Checked, Vec<String>) {
     play_in(World::new(seed, history, true))
 }
 
-/// The same, where nodes may be waited for.
+/// Like `play`, with replication and return delays.
 fn play_returning(seed: u64, history: bool) -> (Checked, Vec<String>) {
     let world = World::new(seed, history, true);
     play_in(World { timing: returning(seed), ..world })
@@ -287,7 +288,7 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// The first seed of each stripe that fails.
+/// Splits the seeds among threads and returns each thread's first failure.
 fn failures(play: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count: u64) -> Vec<(u64, String)> {
     let threads = std::thread::available_parallelism().map_or(2, |n| n.get() as u64);
     let stripe = move |offset: u64| {
@@ -320,7 +321,7 @@ fn whatever_goes_wrong_every_recorded_member_has_what_was_committed() {
     );
 }
 
-/// So that the world with copies is known to do what it judges.
+/// Coverage: the simulation must actually exercise the behaviour that it checks.
 #[test]
 fn the_world_with_copies_adds_removes_recovers_moves_and_loses() {
     let histories: Vec<String> = (1..=40).flat_map(|seed| play_with_copies(seed, true).1).collect();
@@ -349,7 +350,8 @@ fn the_world_where_places_are_kept_keeps_them_and_gives_them_up() {
     assert!(counts.iter().all(|(_, count)| *count > 0), "{counts:?}");
 }
 
-/// Replays `RING_SEED` with its history; without it, the first seed. With `RING_COPIES`, nodes keep copies; where that is `returning`, their places.
+/// Replays `RING_SEED` (default 1) with its history. `RING_COPIES` enables replication; the value `returning` also
+/// enables return delays.
 #[test]
 fn one_seed_can_be_replayed() {
     let asked = number("RING_SEED");

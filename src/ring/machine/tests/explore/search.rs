@@ -1,7 +1,7 @@
-//! Every situation that can be reached, each once, nearest first.
+//! Breadth-first search that visits every reachable state once.
 //!
-//! In: the first situation. Out: how many there are, how deep, what happened on the way; or the shortest way to a broken
-//! invariant, or to a situation from which the ring does not come to rest although nothing goes wrong any more.
+//! `explore` returns the number of states, the depth and event counts. On failure it returns the shortest path to a
+//! broken invariant, or to a state from which the ring cannot settle even without further faults.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -13,7 +13,7 @@ use super::state::{Budget, State};
 use super::tally::{Seen, Tally};
 use crate::types::guard::{Guard, without};
 
-/// A fingerprint is as good a hash as any.
+/// Identity hasher: fingerprints are already hashes.
 #[derive(Default)]
 struct AsItIs(u64);
 
@@ -30,18 +30,18 @@ impl Hasher for AsItIs {
 type Ids = HashMap<u128, u32, BuildHasherDefault<AsItIs>>;
 const SHARDS: usize = 64;
 
-/// How a situation was first reached.
+/// The predecessor state and move by which a state was first reached.
 #[derive(Debug, Clone, Copy)]
 struct Reached {
     from: u32,
     by: Move,
-    /// What was completed on the way.
+    /// Multi-step operations completed along this path.
     done: Done,
 }
 
 const FIRST: Reached = Reached { from: 0, by: Move::Tick, done: Done { switch: false, takeover: false } };
 
-/// What takes many moves: of each, whether it was completed.
+/// Whether a handoff and a takeover, which each take many moves, have completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Done {
     switch: bool,
@@ -54,17 +54,17 @@ impl Done {
     }
 }
 
-/// All that is known of the situations seen, by number.
+/// The visited states, indexed by state ID.
 struct Known {
     shards: Vec<Mutex<Ids>>,
     count: AtomicU32,
     reached: Vec<Reached>,
-    /// Moves that need nothing to go wrong: from, to.
+    /// Fault-free transitions, as (from, to).
     ways: Vec<(u32, u32)>,
     at_rest: Vec<u32>,
 }
 
-/// What one worker found on one level.
+/// One worker's results for one level of the search.
 #[derive(Default)]
 struct Harvest {
     next: Vec<u32>,
@@ -76,8 +76,8 @@ struct Harvest {
     broken: Option<(u32, Move, String)>,
 }
 
-/// Makes situations anew, each by the moves that led to it: all of a level would not fit into memory. Those that are asked for
-/// one after the other share most of their way.
+/// Rebuilds states by replaying their moves, because a whole level would not fit in memory. Consecutive lookups share
+/// most of their path, which is cached.
 struct Way<'a> {
     known: &'a Known,
     situations: Vec<(u32, State)>,
@@ -86,7 +86,7 @@ struct Way<'a> {
 impl Way<'_> {
     fn to(&mut self, id: u32) -> &State {
         let (mut at, mut missing) = (id, Vec::new());
-        // Whoever was reached later has the higher number.
+        // A state's ID is always higher than its predecessor's.
         loop {
             self.situations.truncate(self.situations.partition_point(|(known, _)| *known <= at));
             if self.situations.last().is_some_and(|(known, _)| *known == at) {
@@ -105,21 +105,21 @@ impl Way<'_> {
     }
 }
 
-/// What an exploration found.
+/// The result of an exploration.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) states: u64,
     pub(super) moves: u64,
     pub(super) depth: u32,
     pub(super) tally: Tally,
-    /// Stopped at the limit: there are more.
+    /// The search stopped at the state limit, with states left unexplored.
     pub(super) cut: bool,
-    /// What was broken, and the way there.
+    /// The violated invariant and the trace that leads to it.
     pub(super) broken: Option<(String, Vec<String>)>,
 }
 
 impl Known {
-    /// The number of a situation, and whether it is new.
+    /// Returns a state's ID and whether the state is new.
     fn number(&self, fingerprint: u128) -> (u32, bool) {
         let shard = &self.shards[(fingerprint >> 64) as usize % SHARDS];
         let mut ids = shard.lock().expect("nobody panics with it");
@@ -189,7 +189,7 @@ impl Known {
         })
     }
 
-    /// Takes in what a level yielded; answers the next one.
+    /// Merges the results of a level and returns the next frontier.
     fn take(&mut self, harvests: Vec<Harvest>, found: &mut Found) -> Vec<u32> {
         self.reached.resize(self.count.load(Ordering::Relaxed) as usize, FIRST);
         let mut next = Vec::new();
@@ -204,7 +204,7 @@ impl Known {
         next
     }
 
-    /// Situations from which no way without mishaps leads to rest, the nearest first.
+    /// Finds the shallowest state with no fault-free path to a settled state.
     fn restless(&self) -> Option<u32> {
         let count = self.reached.len();
         let mut starts = vec![0_u32; count + 1];
@@ -229,7 +229,7 @@ impl Known {
         reaches.iter().position(|reaches| !reaches).map(|id| u32::try_from(id).expect("numbered so"))
     }
 
-    /// The moves that lead to a situation.
+    /// The moves that lead from the initial state to state `id`.
     fn way_to(&self, mut id: u32) -> Vec<Move> {
         let mut way = Vec::new();
         while id != 0 {
@@ -242,7 +242,7 @@ impl Known {
     }
 }
 
-/// Tells the way, move by move.
+/// Formats a path as one line per move.
 fn told(first: &State, way: &[Move]) -> Vec<String> {
     let (mut state, mut lines) = (first.clone(), Vec::new());
     let start = state.now;
@@ -257,7 +257,7 @@ fn told(first: &State, way: &[Move]) -> Vec<String> {
     lines
 }
 
-/// Explores until there is nothing new, something is broken, or there are `limit` situations.
+/// Explores until no new state is found, an invariant is broken, or `limit` states have been visited.
 pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> Found {
     let _off = without(off);
     let shards = (0..SHARDS).map(|_| Mutex::default()).collect();

@@ -1,7 +1,7 @@
-//! A situation of the explored ring: the machines, the store, and everything that is on its way.
+//! One state of the explored ring: the machines, the store and everything in flight.
 //!
-//! In: a scenario. Out: the settled ring it starts from, and its parts for `moves` and `act` to change. Cheap to copy:
-//! parts that a move leaves alone are shared.
+//! `State::settled` builds a scenario's initial state, which `moves` and `act` then modify. Cloning is cheap, because
+//! parts that a move does not change are shared.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,18 +20,18 @@ use crate::ring::machine::tests::invariants::{Checker, Truth};
 use crate::ring::settings::{Identity, Timing};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
 
-/// The grain of time.
+/// One millisecond in nanoseconds: the resolution of simulated time.
 pub(super) const MS: u64 = 1_000_000;
-/// Between heartbeats.
+/// Heartbeat interval.
 pub(super) const BEAT: Duration = Duration::from_millis(4);
-/// Six beats.
+/// Six heartbeat intervals.
 pub(super) const LEASE: Duration = Duration::from_millis(24);
-/// Two that are there and one that joins.
+/// Two initial nodes and one that joins.
 pub(super) const NODES: usize = 3;
-/// As few as leave every node something to lose and something to win.
+/// The fewest partitions that let every node both lose and gain one.
 pub(super) const PARTITIONS: PartitionCount = PartitionCount::new(2).unwrap();
 
-/// How often a thing may still happen.
+/// How many more times each kind of event may occur.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Budget {
     pub(super) joins: u8,
@@ -40,24 +40,24 @@ pub(super) struct Budget {
     pub(super) timeouts: u8,
 }
 
-/// What is explored.
+/// The parameters of an exploration.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Scenario {
     pub(super) name: &'static str,
     pub(super) budget: Budget,
-    /// How many nodes own the partitions at first.
+    /// Number of nodes that own partitions initially.
     pub(super) owners: usize,
-    /// The share of the node that joins; the others have 1. With 2 it gets one partition, with 8 both.
+    /// Weight of the joining node; the others have weight 1. With 2 it gets one partition, with 8 both.
     pub(super) weight: u32,
-    /// How many milliseconds anything may be on its way.
+    /// Maximum delivery delay, in milliseconds.
     pub(super) lag_ms: u64,
-    /// Whether a node that was evicted starts again as a new incarnation.
+    /// Whether an evicted node restarts as a new incarnation.
     pub(super) returns: bool,
-    /// Whether what is on its way arrives in one order only: see `moves`.
+    /// Whether pending messages are delivered in one fixed order: see `moves`.
     pub(super) in_turn: bool,
 }
 
-/// What the server does with requests for a partition.
+/// How the RPC server handles requests for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 pub(super) enum Mode {
     #[default]
@@ -68,14 +68,14 @@ pub(super) enum Mode {
     Serve,
 }
 
-/// A partition at a node.
+/// A partition's state on one node.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 pub(super) struct Part {
     pub(super) mode: Mode,
     pub(super) grant: Option<Epoch>,
 }
 
-/// What a watch has for a node.
+/// An item that a watch delivers to a node.
 #[derive(Debug, Clone, Hash)]
 #[allow(clippy::large_enum_variant, reason = "few of them are alive at a time")]
 pub(super) enum Watched {
@@ -83,10 +83,10 @@ pub(super) enum Watched {
     Change(Update),
 }
 
-/// What else is on its way to a node.
+/// An input in flight to a node, other than a watch item.
 #[derive(Debug, Clone, Hash)]
 pub(super) enum Thing {
-    /// A write's outcome; after the deadline the node may have given up on it.
+    /// The result of a write. After the deadline the node may already have timed out.
     Answer {
         op: OpId,
         result: Result<Revision, CasError>,
@@ -96,12 +96,12 @@ pub(super) enum Thing {
     HookEnds {
         op: OpId,
     },
-    /// Nothing runs any more.
+    /// No request is executing in the partition any more.
     Idle {
         partition: PartitionId,
         epoch: Epoch,
     },
-    /// The state is with the target, unless that is gone.
+    /// The state has reached the target, unless the target is gone.
     Transferred {
         to: NodeId,
         partition: PartitionId,
@@ -115,7 +115,7 @@ pub(super) enum Thing {
     },
 }
 
-/// Something with the times between which it arrives.
+/// An item with the earliest and latest time of its delivery.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct Pending<T> {
     pub(super) from: Time,
@@ -123,21 +123,21 @@ pub(super) struct Pending<T> {
     pub(super) what: T,
 }
 
-/// A process.
+/// A simulated process.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) name: NodeName,
     pub(super) session: u32,
-    /// `None` before its start and after its end.
+    /// `None` before the process starts and after it ends.
     pub(super) machine: Option<Machine>,
     pub(super) paused: bool,
     pub(super) gate: Time,
     pub(super) parts: [Part; PARTITIONS.get() as usize],
     pub(super) scope: Option<WatchScope>,
-    /// In the order of the stream.
+    /// Delivered in stream order.
     pub(super) ring: VecDeque<Pending<Watched>>,
     pub(super) leases: VecDeque<Pending<Watched>>,
-    /// In any order.
+    /// Delivered in any order.
     pub(super) inbox: Vec<Pending<Thing>>,
 }
 
@@ -154,8 +154,8 @@ impl Node {
         self.machine.as_ref().and_then(Machine::next_wake).is_some_and(|at| at <= now)
     }
 
-    /// Whether requests for the partition can execute, and at which epoch. A paused process counts: its requests stand
-    /// in the middle of something.
+    /// The node and epoch, if requests for the partition can execute. A paused process counts, because its requests may
+    /// be partly executed.
     pub(super) fn executes(&self, partition: PartitionId, now: Time) -> Option<(NodeId, Epoch)> {
         let part = &self.parts[partition.index()];
         let runs = matches!(part.mode, Mode::Serve | Mode::Park { running: true });
@@ -164,7 +164,7 @@ impl Node {
     }
 }
 
-/// A write on its way to the store.
+/// A write in flight to the store.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct Writing {
     pub(super) process: usize,
@@ -175,16 +175,17 @@ pub(super) struct Writing {
     pub(super) record: Record,
     pub(super) by: Time,
     pub(super) deadline: Time,
-    /// Its answer will not count: it may land at any time from now on, or never.
+    /// The writer has stopped waiting: the write may be applied at any later time, or never.
     pub(super) stray: bool,
 }
 
-/// The store. Revisions grow by key; the creations of leases have one order, that of the nodes' ages.
+/// The simulated store. Revisions increase per key. Lease creations are totally ordered, which gives the nodes their
+/// seniority.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Kv {
     pub(super) records: BTreeMap<Key, (Revision, Record)>,
     pub(super) leases_written: BTreeMap<NodeName, Time>,
-    /// Of the lease of this birth, what its last revision counts.
+    /// Number of writes to each lease since its creation, in order of creation.
     pub(super) births: Vec<u64>,
 }
 
@@ -252,7 +253,7 @@ impl Kv {
     }
 }
 
-/// A situation.
+/// A complete state of the model.
 #[derive(Debug, Clone)]
 pub(super) struct State {
     pub(super) now: Time,
@@ -265,7 +266,7 @@ pub(super) struct State {
 }
 
 pub(super) fn timing() -> Timing {
-    // Hooks are never so slow that it costs the lease: the worlds of `world` have that.
+    // Hooks never run long enough to cost the lease here; the `world` simulation covers that.
     let never = Duration::from_secs(1000);
     Timing {
         join_debounce: BEAT,
@@ -283,7 +284,8 @@ fn former_owner() -> NodeId {
     NodeId { node: NodeName::new("n0").expect("a name"), incarnation }
 }
 
-/// A ring that lived before: its partitions were given back, so that epochs and plans are counted from their marks.
+/// The store of a ring that ran before and released its partitions, so that epochs and plan versions start at their
+/// `canon` base values.
 fn heritage() -> Kv {
     let mut kv = Kv::default();
     let (generation, owner) = (Generation::new(1), former_owner());
@@ -301,7 +303,7 @@ fn heritage() -> Kv {
 }
 
 impl State {
-    /// Its owners have their shares, and nothing is on its way.
+    /// The initial state: the owners have their shares and nothing is in flight.
     pub(super) fn settled(scenario: &'static Scenario) -> Self {
         let node = |number: usize| Node {
             name: NodeName::new(format!("n{number}")).expect("a name"),
@@ -337,7 +339,7 @@ impl State {
         state
     }
 
-    /// A new incarnation of a node.
+    /// Starts a new incarnation of a node.
     pub(super) fn start(&mut self, index: usize, tally: &mut Tally) -> Result<(), String> {
         let now = self.now;
         let node = self.nodes[index].change();
@@ -365,7 +367,7 @@ impl State {
         self.step(index, Input::Connection(true), tally)
     }
 
-    /// Until when what is sent now has arrived.
+    /// The latest delivery time of a message sent now.
     pub(super) fn by(&self) -> Time {
         self.now + Duration::from_millis(self.scenario.lag_ms)
     }

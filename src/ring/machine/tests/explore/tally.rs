@@ -1,10 +1,10 @@
-//! What happened on the way, counted: an exploration in which something never did proves nothing of it.
+//! Coverage counters. An exploration proves nothing about an event that never occurred in it.
 
 use std::collections::BTreeMap;
 
 use crate::ring::event::{Event, Origin};
 
-/// What is counted, once for each step in which it happens.
+/// An event that is counted once for each step in which it occurs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub(super) enum Seen {
@@ -24,9 +24,9 @@ pub(super) enum Seen {
     TimedOut,
     StrayLanded,
     AtRest,
-    /// At rest with every budget used up and everybody in.
+    /// Settled, with every budget used up and every node joined.
     AllDone,
-    /// At rest, after a partition switched and one was taken over.
+    /// Settled after both a handoff and a takeover.
     SwitchedAndTakenOver,
 }
 
@@ -51,7 +51,7 @@ pub(super) const SEEN: [Seen; 18] = [
     Seen::SwitchedAndTakenOver,
 ];
 
-/// Counts, and why moves were given up.
+/// Event counts, and the reasons for abandoned handoffs.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tally {
     counts: [u64; SEEN.len()],
@@ -67,7 +67,7 @@ impl Tally {
         self.counts[seen as usize]
     }
 
-    /// Why moves were given up, and how often.
+    /// Number of abandoned handoffs for each reason.
     pub(super) fn reasons(&self) -> &BTreeMap<String, u64> {
         &self.reasons
     }

@@ -1,4 +1,4 @@
-//! A move in words, for the way to a broken invariant.
+//! Formats moves for counterexample traces.
 
 use super::moves::Move;
 use super::state::{State, Thing, Watched};
@@ -17,7 +17,6 @@ fn watched(watched: &Watched) -> String {
 }
 
 impl State {
-    /// What a move is about.
     pub(super) fn tell(&self, step: Move) -> String {
         let node = |index: u8| &self.nodes[usize::from(index)];
         match step {

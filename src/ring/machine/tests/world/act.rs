@@ -1,4 +1,4 @@
-//! What machines ask for, carried out in the simulated world: what the node's loop, server and hooks do in the real one.
+//! Executes the machines' actions in the simulation, standing in for a real node's event loop, RPC server and hooks.
 
 use rand::RngExt;
 
@@ -9,11 +9,11 @@ use super::{Due, LEASE, MS, World};
 use crate::ring::io::{Action, Input, Offer, OpId, Outcome};
 use crate::types::{Epoch, NodeId, PartitionId};
 
-/// Offers count from here, the machine's own operations from zero.
+/// Offer IDs start here so as not to collide with the machine's own operation IDs, which start at zero.
 const FIRST_OFFER: u64 = 1 << 62;
 
 impl World {
-    /// An input reaches a machine, or waits with the others while the process stands still.
+    /// Delivers an input to a machine, or queues it while the process is paused.
     pub(super) fn deliver(&mut self, process: usize, session: u32, input: Input) -> Checked {
         let node = &mut self.processes[process];
         if node.session != session {
@@ -295,7 +295,7 @@ impl World {
         }
     }
 
-    /// The incarnation is over; what becomes of its process depends on how.
+    /// Ends an incarnation. The outcome decides whether the process rejoins or exits.
     fn finished(&mut self, process: usize, outcome: Outcome) -> Checked {
         let life = self.processes[process].life;
         self.end_session(process);

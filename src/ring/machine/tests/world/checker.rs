@@ -1,4 +1,4 @@
-//! Judges the ring from outside: `invariants`, at every step and write of this world.
+//! Applies the checks in `invariants` to every step and store write of the simulation.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ impl Truth for Kv {
 }
 
 impl World {
-    /// At every moment.
+    /// Checks the invariants that must hold at every moment.
     pub(super) fn judge(&mut self) -> Checked {
         for partition in self.partitions.ids() {
             let executing = self.processes.iter().filter_map(|process| process.executes(partition, self.now));
@@ -32,7 +32,7 @@ impl World {
         Ok(())
     }
 
-    /// A write that is about to be applied.
+    /// Checks a write before it is applied.
     pub(super) fn may_be_written(&self, key: &Key, record: &Record) -> Checked {
         let (kv, now) = (&self.kv, self.now);
         match (key, record) {
@@ -51,14 +51,15 @@ impl World {
     }
 }
 
-/// Nobody is evicted because the store was away: there was a full lease to renew in before it or after it.
+/// A store outage must not cause an eviction: the node must have had a full lease in which to renew, before or after
+/// the outage.
 fn not_for_an_outage(kv: &Kv, lease: &Lease, written: u64, now: u64) -> Checked {
     let Some((from, until)) = kv.outage.filter(|(_, until)| lease.state == LeaseState::Evicted && written < *until)
     else {
         return Ok(());
     };
     let full = LEASE * 100 / 106;
-    // An observer may judge until a sixth of a lease after its own last acknowledgement.
+    // An observer may still evict until a sixth of a lease after its own last acknowledgement.
     if from.saturating_sub(written) >= full - LEASE / 4 || now - until >= full {
         return Ok(());
     }
@@ -66,7 +67,7 @@ fn not_for_an_outage(kv: &Kv, lease: &Lease, written: u64, now: u64) -> Checked 
 }
 
 impl World {
-    /// Why the ring is not at rest, if it is not.
+    /// Returns the reason why the ring has not settled, or `None` if it has.
     pub(super) fn unrest(&self) -> Option<String> {
         let live: Vec<&Process> = self.processes.iter().filter(|process| process.machine.is_some()).collect();
         for process in &live {

@@ -1,9 +1,8 @@
-//! The copies of the simulated world: what an owner and its followers do, with a partition's content being the list of
-//! the writes it took, and judged from outside.
+//! Simulated replication. A partition's content is modelled as the list of its writes.
 //!
-//! Owners write while they serve and feed their followers; followers take it from the latest epoch they know of. A write
-//! counts as committed once all of the set, and of the set that is being recorded, have it: from then on every recorded
-//! member that lives must have it. `recovering` is how content is gathered after a takeover.
+//! A serving owner writes and replicates to its followers, which accept only the latest epoch they know. A write is
+//! committed once every member of the in-sync set and of the pending set has it. From then on, every live member
+//! recorded in the claim must have it. `recovering` models recovery after a takeover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,31 +15,31 @@ use super::{Due, LEASE, MS, World};
 use crate::ring::io::{CopySet, Input, OpId};
 use crate::types::{Epoch, NodeId, PartitionId};
 
-/// One write: at which epoch, and its number there.
+/// A write's epoch and its sequence number within the epoch.
 pub(super) type Version = (u64, u64);
-/// A member that lags for this long is reported.
+/// An in-sync replica that lags for this long is reported as silent.
 const SILENT_AFTER: u64 = LEASE / 4;
-/// A learner that has got nothing for this long is reported.
+/// A learner that makes no progress for this long is reported as silent.
 const LEARNER_SILENT_AFTER: u64 = 3 * LEASE / 2;
-/// A learner may be this many writes behind.
+/// A learner at most this many writes behind counts as caught up.
 const BATCH: usize = 2;
 
-/// A partition's content at a process, and what it does about it.
+/// A process's replica of one partition, with its replication state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Held {
-    /// All writes, in order; `None`: no whole copy.
+    /// All writes, in order. `None` if there is no complete replica.
     pub(super) log: Option<Vec<Version>>,
     pub(super) promised: Epoch,
-    /// At which epoch it was last fed: shorter logs of that epoch are old news.
+    /// The epoch of the last log received. Shorter logs from that epoch are stale.
     fed_at: Epoch,
-    /// Counts what came from owners.
+    /// Number of logs received from owners.
     pub(super) fed: u64,
     pub(super) unwanted: Option<Epoch>,
     pub(super) asking: bool,
     pub(super) lead: Option<Lead>,
 }
 
-/// What an owner knows of its followers.
+/// An owner's replication state.
 #[derive(Debug, Clone)]
 pub(super) struct Lead {
     pub(super) epoch: Epoch,
@@ -53,20 +52,20 @@ pub(super) struct Lead {
     pub(super) gathering: Option<Gathering>,
 }
 
-/// One follower, since it was last named.
+/// The owner's view of one follower since it was last added.
 #[derive(Debug, Clone)]
 pub(super) struct Following {
-    /// Tells answers to what was sent in an earlier term from those to this one's.
+    /// Distinguishes acknowledgements from those sent before the follower was last added.
     term: u64,
     pub(super) acked: Option<usize>,
     behind_since: Option<u64>,
     told_silent: bool,
     told_caught_up: bool,
-    /// In the pending set: what it is to have before that is recorded.
+    /// For a node being added to the set: the log length it must reach before it is recorded.
     goal: Option<usize>,
 }
 
-/// Which content, led from which session of which process.
+/// The process, session, partition and epoch that a step belongs to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct At {
     pub(super) process: usize,
@@ -75,26 +74,26 @@ pub(super) struct At {
     pub(super) epoch: Epoch,
 }
 
-/// What is due.
+/// A scheduled replication step.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
-    /// An owner looks at its followers.
+    /// An owner checks its followers' progress.
     Tick(At),
-    /// Content reaches a follower.
+    /// The owner's log reaches a follower.
     Feed { at: At, to: NodeId, term: u64, log: Vec<Version> },
-    /// Its answer reaches the owner.
+    /// A follower's acknowledgement reaches the owner.
     Ack { at: At, from: NodeId, term: u64, length: usize },
-    /// Requests write, as long as nothing changes about how they are served.
+    /// A client write. Repeats until the partition's mode changes.
     Write { at: At, parking: u64 },
-    /// A node whose copy is not wanted asks the owner whether it may go.
+    /// A node with an unwanted replica asks the owner for permission to drop it.
     AskDrop { at: At },
-    /// It may, unless it was fed since.
+    /// Permission to drop arrives. It is void if the replica has received a log since.
     MayDrop { at: At, fed: u64 },
-    /// A survivor is asked for its content.
+    /// A recovering owner requests a survivor's log.
     Promise { at: At, to: NodeId },
-    /// Its answer.
+    /// The survivor's response.
     Promised { at: At, from: NodeId, log: Option<Vec<Version>> },
-    /// Who has not answered by now does not count.
+    /// A recovery phase times out; survivors that have not responded are left out.
     Gather { at: At, last: bool },
 }
 
@@ -105,7 +104,7 @@ impl Lead {
         Self { epoch, op: OpId(0), set, followers, written: 0, ticking, transfer, gathering }
     }
 
-    /// These follow from now on; who did already is known.
+    /// Sets the followers, keeping the progress of existing ones.
     pub(super) fn follow(&mut self, ids: BTreeSet<NodeId>, term: u64) {
         self.followers.retain(|id, _| ids.contains(id));
         let fresh =
@@ -115,7 +114,7 @@ impl Lead {
         }
     }
 
-    /// How much of it all of both sets have.
+    /// Length of the prefix that all members of the in-sync and pending sets have.
     fn committed(&self, me: &NodeId, length: usize) -> usize {
         let both = self.set.in_sync.iter().chain(self.set.pending.iter().flatten()).filter(|id| *id != me);
         both.map(|id| self.followers.get(id).and_then(|f| f.acked).unwrap_or(0)).min().unwrap_or(length)
@@ -144,7 +143,7 @@ impl World {
         self.processes[process].machine.as_ref()?.id()
     }
 
-    /// Carries out what is due, or puts it off while its process stands still.
+    /// Executes a step, or postpones it while its process is paused.
     pub(super) fn copying(&mut self, step: Step) -> Checked {
         let here = match &step {
             Step::Feed { to, .. } | Step::Promise { to, .. } => self.process_of(to),
@@ -176,7 +175,7 @@ impl World {
         }
     }
 
-    /// The machine names the set.
+    /// Handles `Action::Replicate`.
     pub(super) fn replicate(
         &mut self,
         process: usize,
@@ -219,7 +218,7 @@ impl World {
         }
     }
 
-    /// Served: requests write from now on.
+    /// Starts client writes to a partition that is now served.
     pub(super) fn begin_writes(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
         if self.replicates {
             let parking = self.processes[process].parts[partition.index()].parking;
@@ -297,7 +296,7 @@ impl World {
         Ok(())
     }
 
-    /// Content reaches a follower.
+    /// Handles the arrival of the owner's log at a follower.
     fn fed(&mut self, process: usize, at: At, (to, term): (NodeId, u64), log: Vec<Version>) -> Checked {
         if process == at.process {
             return Ok(());
@@ -341,7 +340,8 @@ impl World {
         self.commit(at.process, at.partition)
     }
 
-    /// Reports a learner that has nearly everything, and an added member that has all there was when it was named.
+    /// Reports `CaughtUp` for a learner that is nearly up to date, or for a new member that has every write from before
+    /// it was added.
     fn tell_progress(&mut self, at: At, from: &NodeId) {
         let held = self.held(at.process, at.partition);
         let Some(log) = held.log.as_ref().map(Vec::len) else { return };
@@ -361,7 +361,7 @@ impl World {
         self.due_in(delay, Due::Deliver { process: at.process, session: at.session, input });
     }
 
-    /// What all of both sets have is committed, if the owner may still say so.
+    /// Commits the writes that both sets have, provided that the owner's gate is open and it is not forwarding.
     pub(super) fn commit(&mut self, process: usize, partition: PartitionId) -> Checked {
         let node = &self.processes[process];
         if node.local(self.now) >= node.gate || node.parts[partition.index()].mode == Mode::Forward {
@@ -385,7 +385,7 @@ impl World {
         self.check_copies(partition)
     }
 
-    /// A move to a member: done once every member has everything.
+    /// Starts a handoff to an in-sync replica, which completes once every member has every write.
     pub(super) fn transfer_in_sync(&mut self, process: usize, partition: PartitionId) {
         if let Some(lead) = &mut self.held(process, partition).lead {
             lead.transfer = true;

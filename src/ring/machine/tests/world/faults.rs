@@ -1,4 +1,4 @@
-//! What goes wrong in the simulated world, when, and how everything heals.
+//! Fault scheduling, injection and healing for the simulation.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -13,20 +13,21 @@ use crate::ring::machine::Machine;
 use crate::ring::settings::Identity;
 use crate::types::{Generation, NodeName, Time};
 
-/// How likely a process that crashed is started again, in percent.
+/// Probability, in percent, that a crashed process restarts.
 pub(super) const CRASHED: u32 = 70;
 
-/// One in so many worlds with copies is parted for longer than a suspended owner goes on.
+/// One in this many replicated simulations has a network partition that outlasts a suspended owner's time limit.
 const PARTED: u64 = 10;
-/// So long does such a world last: by then who is left has waited for those cut off, and begun without them.
+/// Length of the fault phase in such a simulation: long enough for the other nodes to stop waiting and start without
+/// the isolated ones.
 const PARTED_FOR: u64 = 18 * LEASE;
 
-/// How likely what is, in percent, and how long things take; drawn once per seed.
+/// Fault probabilities, in percent, and delays. Generated once per seed.
 #[derive(Debug, Clone)]
 pub(super) struct Odds {
     /// Writes whose outcome stays unknown.
     pub(super) unsure: u32,
-    /// Longest way of a write to the store, and of its answer.
+    /// Maximum latency of a write to the store, and of its response.
     pub(super) trip: u64,
     pub(super) hook_fails: u32,
     /// Hooks that outlast their limit.
@@ -54,7 +55,7 @@ impl Odds {
     }
 }
 
-/// Something that happens to a process, or to NATS.
+/// An event that affects a process or NATS.
 #[derive(Debug, Clone)]
 pub(super) enum Fault {
     Start(usize),
@@ -63,12 +64,12 @@ pub(super) enum Fault {
     Crash(usize),
     Drain(usize),
     Cut(usize),
-    /// Cut off until everything heals.
+    /// Disconnects a process until everything heals.
     Part(usize),
     Mend(usize),
     NatsAway,
     NatsBack,
-    /// A second process with a live name.
+    /// Starts a second process with the name of a live node.
     Twin(usize),
     /// Operators change the configuration.
     Wish,
@@ -76,7 +77,7 @@ pub(super) enum Fault {
 
 impl World {
     pub(super) fn add_process(&mut self, name: NodeName) {
-        // Apart by less than 5 % either way.
+        // Clock drift is less than 5% in either direction.
         let rate = self.rng.random_range(955_000..=1_045_000);
         let offset = self.rng.random_range(1..=1000) * LEASE;
         self.processes.push(Process {
@@ -128,8 +129,8 @@ impl World {
         }
     }
 
-    /// Some nodes, and whole sets with them, are cut off together, from the store but not from each other. Drawn apart: no
-    /// other world is another one for it.
+    /// Isolates a group of nodes, possibly whole in-sync sets, from the store but not from each other. Uses a separate
+    /// RNG so that other seeds are unaffected.
     pub(super) fn schedule_parting(&mut self, seed: u64, nodes: usize) {
         if !self.replicates || !seed.is_multiple_of(PARTED) || nodes < 2 {
             return;
@@ -193,7 +194,7 @@ impl World {
         self.due_in(delay, Due::Fault(Fault::Start(process)));
     }
 
-    /// A new incarnation.
+    /// Starts a new incarnation.
     fn start(&mut self, process: usize) -> Checked {
         if self.processes[process].machine.is_some() {
             return Ok(());
@@ -220,11 +221,11 @@ impl World {
         self.due_in(MS, Due::RingWatch { process, session });
         self.watch_leases(process, Some(scope));
         self.deliver(process, session, Input::Connection(up))?;
-        // A process that was asked to leave is asked again in its next session.
+        // A drain request carries over to the process's next session.
         if drain { self.deliver(process, session, Input::Drain) } else { Ok(()) }
     }
 
-    /// The machine and all that was on its way to it are gone.
+    /// Drops the machine and everything in flight to it.
     pub(super) fn end_session(&mut self, process: usize) {
         let node = &mut self.processes[process];
         node.machine = None;
@@ -238,12 +239,12 @@ impl World {
         (node.ring_floor, node.lease_floor) = (0, 0);
     }
 
-    /// The process ends; with this likelihood it is started again, under its name or another.
+    /// Ends the process, and restarts it with probability `percent`, possibly under a new name.
     pub(super) fn end_life(&mut self, process: usize, percent: u32) {
         let node = &mut self.processes[process];
         node.life += 1;
         (node.paused, node.draining) = (false, false);
-        // After everything has healed only those come back that did not mean to go.
+        // After healing, only processes that exited involuntarily restart.
         let returns = if self.faulty { self.chance(percent) } else { percent >= CRASHED };
         if !returns {
             return;
@@ -273,7 +274,7 @@ impl World {
         Ok(())
     }
 
-    /// A process's data connection goes, or comes back and its watches with it.
+    /// Drops or restores a process's data connection, and its watches with it.
     fn link(&mut self, process: usize, up: bool) -> Checked {
         let node = &mut self.processes[process];
         if node.data_up == up {
@@ -294,7 +295,7 @@ impl World {
         self.deliver(process, session, Input::Connection(up))
     }
 
-    /// Its watches fall silent, or begin anew.
+    /// Stops a process's watches, and restarts them if it is connected.
     fn watches_changed(&mut self, process: usize) {
         let up = self.is_linked(process);
         let node = &mut self.processes[process];
@@ -324,7 +325,7 @@ impl World {
         Ok(())
     }
 
-    /// Nothing goes wrong any more; somebody is left to own everything.
+    /// Stops injecting faults, and ensures that at least one node remains to own the partitions.
     pub(super) fn heal(&mut self) -> Checked {
         self.note(|| "!! everything heals".to_owned());
         self.faulty = false;
@@ -336,7 +337,7 @@ impl World {
                 self.resume(process)?;
             }
         }
-        // One that only waits for its name may find it taken.
+        // A node that is still waiting for its lease does not count: its name may turn out to be in use.
         let holds = |node: &Process| node.machine.as_ref().is_some_and(|machine| machine.id().is_some());
         let stays = |node: &Process| holds(node) && !node.draining;
         if !self.processes.iter().any(stays) {

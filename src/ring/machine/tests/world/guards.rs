@@ -1,4 +1,4 @@
-//! The world without one rule: which of the machine's guards it needs to stay sound, and the seed that shows it.
+//! Mutation tests: disables one guard of the machine at a time and checks that a known seed then fails.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use crate::types::guard::{Guard, without};
 
 type Play = fn(u64, bool) -> (Checked, Vec<String>);
 
-/// The lowest seed that fails without these rules, and what it breaks.
+/// The lowest seed that fails with these guards disabled, and the invariant it breaks.
 fn caught(play: Play, guards: &[Guard], seeds: u64) -> Option<(u64, String)> {
     let (next, found) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
     let search = || {
@@ -30,8 +30,8 @@ fn caught(play: Play, guards: &[Guard], seeds: u64) -> Option<(u64, String)> {
     })
 }
 
-/// Guards that this world shows to be needed, with a seed that does. Those kept outside the machine, and those whose
-/// absence costs what is not judged here, are the whole ring's simulation to show (`tests/sim/guards.rs`).
+/// Guards that this simulation proves necessary, each with a seed that fails without it. Guards outside the machine, or
+/// protecting properties not checked here, are covered by `tests/sim/guards.rs`.
 const CAUGHT: &[(Guard, u64)] = &[
     (Guard::SelfFence, 24),
     (Guard::ClaimRevision, 1),
@@ -48,7 +48,7 @@ const CAUGHT: &[(Guard, u64)] = &[
     (Guard::MoveDeadline, 15),
 ];
 
-/// The same where nodes keep copies.
+/// Like `CAUGHT`, with replication.
 const CAUGHT_WITH_COPIES: &[(Guard, u64)] = &[
     (Guard::TakeoverByMember, 25),
     (Guard::MemberByIncarnation, 138),

@@ -1,6 +1,7 @@
-//! Copies where a node is not the owner, in the simulated world, and what all copies are judged by.
+//! Simulated replicas on non-owners, and the invariants for all replicas.
 //!
-//! A copy that is not wanted is dropped as `Action::Copy` says: where the present owner feeds it, the owner is asked.
+//! An unwanted replica is dropped as `Action::Copy` specifies: if the current owner replicates to it, the node first
+//! asks the owner for permission.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use crate::coord::{Claim, ClaimState, Key, LeaseState, Record};
 use crate::types::{Epoch, PartitionId};
 
 impl World {
-    /// Every recorded member that lives has all that is committed.
+    /// Checks that every live member recorded in the claim has all committed writes.
     pub(super) fn check_copies(&self, partition: PartitionId) -> Checked {
         let Some(claim) = self.kv.claim(partition).filter(|_| self.replicates) else { return Ok(()) };
         let committed = &self.committed[partition.index()];
@@ -31,7 +32,7 @@ impl World {
         Ok(())
     }
 
-    /// A claim is about to be written: what was committed goes on, unless nobody is left that has it.
+    /// Checks a claim before it is written: committed writes must survive unless no live node has them.
     pub(super) fn record_claim(&mut self, partition: PartitionId, after: &Claim) -> Checked {
         let Some(before) = self.kv.claim(partition).filter(|_| self.replicates).cloned() else { return Ok(()) };
         let kept = after.replicas.iter().any(|id| before.replicas.contains(id));
@@ -55,7 +56,7 @@ impl World {
         Ok(())
     }
 
-    /// Not the owner: a copy belongs here, or not.
+    /// Handles `Action::Copy`: keeps or drops the replica on a non-owner.
     pub(super) fn copy(&mut self, process: usize, partition: PartitionId, epoch: Epoch, wanted: bool) -> Checked {
         let node = &mut self.processes[process];
         node.parts[partition.index()].grant = None;
@@ -107,7 +108,7 @@ impl World {
         self.check_copies(at.partition)
     }
 
-    /// A partition whose copies are not where the plan wants them, or not as many as can be.
+    /// Describes a partition whose replicas differ from the plan or are fewer than possible.
     pub(super) fn misplaced_copy(&self) -> Option<String> {
         let Some((_, Record::Plan(plan))) = self.kv.records.get(&Key::Plan) else {
             return None;

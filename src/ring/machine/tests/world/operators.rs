@@ -1,4 +1,4 @@
-//! Operators of the simulated world: they pause, cordon and pin at any time, and some write what nobody can read.
+//! Simulated operators, which pause, cordon and pin at random times and sometimes write a malformed config.
 
 use rand::RngExt;
 
@@ -21,7 +21,7 @@ impl World {
         }
     }
 
-    /// Operators write anything that can be written.
+    /// Writes a random config.
     pub(super) fn wish(&mut self) -> Checked {
         if self.chance(10) {
             return self.write_config(Err("malformed".to_owned()));
@@ -43,13 +43,13 @@ impl World {
         self.write_config(Ok(config))
     }
 
-    /// In half of the worlds operators take everything back as all heals.
+    /// On healing, resets the config in half of the simulations.
     pub(super) fn wish_no_more(&mut self) -> Checked {
         let wished = self.kv.records.contains_key(&Key::Config);
         if wished && self.chance(50) {
             return self.write_config(Ok(RingConfig::default()));
         }
-        // What waits for a loss to be accepted would wait for ever.
+        // With `OnLoss::Wait`, a lost partition would never settle.
         match self.wished() {
             Some(mut config) if config.on_loss == OnLoss::Wait => {
                 config.on_loss = OnLoss::Accept;
@@ -66,7 +66,7 @@ impl World {
         self.write(&Writing { process: 0, session: 0, op: OpId(0), key, expected, record, answer_by: None }).map(drop)
     }
 
-    /// What operators want now; `None` where that cannot be read.
+    /// The current config, or `None` if it is malformed.
     pub(super) fn wished(&self) -> Option<RingConfig> {
         match self.kv.records.get(&Key::Config) {
             Some((_, Record::Config(config))) => config.clone().ok(),
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// A partition that is not where the plan wants it.
+    /// Describes a partition whose owner differs from the plan.
     pub(super) fn unplanned(&self) -> Option<String> {
         let Some((_, Record::Plan(plan))) = self.kv.records.get(&Key::Plan) else { return None };
         let elsewhere = self.partitions.ids().find(|partition| {
@@ -84,7 +84,7 @@ impl World {
         elsewhere.map(|partition| format!("partition {partition} is not where the plan wants it: {:?}", plan.rows))
     }
 
-    /// A pin to a live node that is not met.
+    /// Describes an unsatisfied pin to a live node.
     pub(super) fn unmet_pin(&self) -> Option<String> {
         let pins = self.wished()?.pins;
         let unmet = pins.iter().find(|(partition, node)| {

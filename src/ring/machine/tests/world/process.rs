@@ -1,4 +1,4 @@
-//! One process of the simulated world: a machine, its clock, and what its server and its hooks are doing.
+//! A simulated process: its machine, its clock and the state of its server and hooks.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,44 +8,44 @@ use crate::ring::io::Input;
 use crate::ring::machine::Machine;
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time};
 
-/// What the server does with requests for a partition.
+/// How the server handles requests for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Mode {
-    /// Passes them on, or has none.
+    /// Forwards requests, if it receives any.
     #[default]
     Forward,
-    /// Holds them back; those begun before still run.
+    /// Queues new requests; earlier ones may still be running.
     Park { running: bool },
-    /// Executes them.
+    /// Executes requests.
     Serve,
 }
 
-/// A partition at a process.
+/// A partition's state in one process.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Part {
     pub(super) mode: Mode,
-    /// Changes with each change of mode, so that an outcome of an earlier one is known as such.
+    /// Incremented on each mode change, so that events from an earlier mode can be ignored.
     pub(super) parking: u64,
-    /// At which epoch it was last parked.
+    /// The epoch at which the partition was last parked.
     pub(super) parked_at: Epoch,
-    /// The grant in force: its epoch, unless revoked.
+    /// The epoch of the current grant, unless it was revoked.
     pub(super) grant: Option<Epoch>,
 }
 
-/// A process. It has lives (a crash ends one) and within them sessions, one machine each.
+/// A simulated process. Each run lasts until a crash or exit, and consists of sessions with one machine each.
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) name: NodeName,
     pub(super) life: u32,
     pub(super) session: u32,
     pub(super) machine: Option<Machine>,
-    /// Ticks of its clock per million nanoseconds.
+    /// Local clock ticks per million nanoseconds of global time.
     pub(super) rate: u64,
     pub(super) offset: u64,
     pub(super) paused: bool,
     pub(super) backlog: VecDeque<Input>,
     pub(super) data_up: bool,
-    /// What the machine was last told of it.
+    /// The connection state last reported to the machine.
     pub(super) told_up: bool,
     pub(super) gate: Time,
     pub(super) parts: Vec<Part>,
@@ -57,27 +57,27 @@ pub(super) struct Process {
     pub(super) ring_floor: u64,
     pub(super) lease_floor: u64,
     pub(super) delivered: BTreeMap<Key, u64>,
-    /// Longest delay of its watch, by class of key.
+    /// Maximum watch delay for each class of key.
     pub(super) lags: [u64; 4],
     pub(super) wake_at: u64,
     pub(super) draining: bool,
 }
 
 impl Process {
-    /// What its clock shows.
+    /// Converts global time to this process's clock.
     pub(super) fn local(&self, real: u64) -> Time {
         let ticks = u128::from(real) * u128::from(self.rate) / 1_000_000;
         Time::from_nanos(self.offset + u64::try_from(ticks).expect("fits"))
     }
 
-    /// When its clock shows `local`, not before.
+    /// The earliest global time at which this process's clock reaches `local`.
     pub(super) fn real(&self, local: Time) -> u64 {
         let ticks = u128::from(local.as_nanos().saturating_sub(self.offset));
         u64::try_from((ticks * 1_000_000).div_ceil(u128::from(self.rate))).expect("fits")
     }
 
-    /// Whether requests for the partition can execute at this moment, and at which epoch. A paused process counts: its
-    /// requests stand in the middle of something.
+    /// The node and epoch, if requests for the partition can execute now. A paused process counts, because its requests
+    /// may be partly executed.
     pub(super) fn executes(&self, partition: PartitionId, real: u64) -> Option<(NodeId, Epoch)> {
         let part = &self.parts[partition.index()];
         let runs = matches!(part.mode, Mode::Serve | Mode::Park { running: true });

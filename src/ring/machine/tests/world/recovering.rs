@@ -1,8 +1,8 @@
-//! What a new owner does in the simulated world to gather the content of a partition from the members that survive.
+//! Simulated recovery: a new owner collects a partition's content from the surviving replicas.
 //!
-//! First all that answer in time promise to take nothing from earlier owners and tell what they have; the longest of it is
-//! taken. Then the others are fed what they lack: who has everything in time is in sync. A survivor whose content is no
-//! beginning of it is not fed: it could only be copied anew.
+//! First, each survivor that responds in time promises to reject earlier owners and sends its log; the owner adopts the
+//! most advanced log. Then the owner sends the survivors what they lack, and those that catch up in time are in sync. A
+//! survivor whose log is not a prefix of the adopted log is skipped, because it needs a full sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use super::{Due, MS, World};
 use crate::ring::io::{CopySet, Input};
 use crate::types::{Consistency, Epoch, NodeId, PartitionId};
 
-/// How far gathering is.
+/// Progress of a recovery.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Gathering {
     answers: BTreeMap<NodeId, Option<Vec<Version>>>,

@@ -1,7 +1,7 @@
-//! The store of the simulated world: compare-and-set on keys, watches with delays of their own per key.
+//! The simulated store: compare-and-set writes, and watches with a separate delay per key.
 //!
-//! A write may be lost, may apply though its acknowledgement is lost, or may apply long after its time-out, as long as
-//! its expected revision still matches. Watches keep the order of one key, never of two, and skip overtaken records.
+//! A write may be lost, be applied without an acknowledgement, or be applied long after its timeout if its expected
+//! revision still matches. Watches preserve order within a key but not across keys, and may skip superseded records.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(super) struct Kv {
     pub(super) last: u64,
     pub(super) records: BTreeMap<Key, (Revision, Record)>,
     pub(super) written: BTreeMap<Key, u64>,
-    /// The last time the store was away for more than half a lease: from, until.
+    /// Start and end of the last outage that lasted more than half a lease.
     pub(super) outage: Option<(u64, u64)>,
 }
 
@@ -52,7 +52,7 @@ impl Kv {
     }
 }
 
-/// A write on its way to the store.
+/// A write in flight to the store.
 #[derive(Debug, Clone)]
 pub(super) struct Writing {
     pub(super) process: usize,
@@ -61,7 +61,7 @@ pub(super) struct Writing {
     pub(super) key: Key,
     pub(super) expected: Revision,
     pub(super) record: Record,
-    /// Until when an answer counts; `None` where it is known that it will not.
+    /// The response deadline. `None` if the writer has been given a timeout instead.
     pub(super) answer_by: Option<u64>,
 }
 
@@ -76,7 +76,7 @@ fn follows(scope: &WatchScope, key: &Key) -> bool {
     }
 }
 
-/// Which of the delays of a process is that of a key.
+/// The index of a key's watch delay in `Process::lags`.
 fn class(key: &Key) -> usize {
     match key {
         Key::Lease(_) => 0,
@@ -110,7 +110,7 @@ impl World {
         self.due_at(at, Due::Deliver { process, session, input: Input::Cas { op, result } });
     }
 
-    /// A machine writes; `timeout` in real time.
+    /// Sends a machine's write. `timeout` is in global time.
     pub(super) fn send_write(&mut self, mut writing: Writing, heartbeat: bool, timeout: u64) {
         let deadline = self.now + timeout;
         let linked = !self.nats_away && (heartbeat || self.processes[writing.process].data_up);
@@ -134,7 +134,7 @@ impl World {
         self.due_in(delay, Due::Arrive(Box::new(writing)));
     }
 
-    /// No answer will come; perhaps the write will.
+    /// Times the write out. With probability `percent` it still arrives later.
     fn send_late(&mut self, mut writing: Writing, deadline: u64, percent: u32) {
         self.answer(&writing, deadline, unknown());
         if self.chance(percent) {
@@ -211,7 +211,7 @@ impl World {
         self.due_at(at, Due::Change { process, session, update });
     }
 
-    /// A record reaches a machine. A bucket that keeps one record per key may have dropped it for a later one.
+    /// Delivers a watch update. A superseded record may be skipped, because the bucket keeps only one record per key.
     pub(super) fn change(&mut self, process: usize, session: u32, update: Update) -> Checked {
         let watcher = &self.processes[process];
         let lease = matches!(update.key, Key::Lease(_));
@@ -224,7 +224,7 @@ impl World {
         self.deliver(process, session, input)
     }
 
-    /// The ring watch begins: state as one unit, changes after it.
+    /// Starts the ring watch: an atomic snapshot, followed by changes.
     pub(super) fn ring_watch(&mut self, process: usize, session: u32) {
         if self.processes[process].session != session || !self.is_linked(process) {
             return;
@@ -236,7 +236,7 @@ impl World {
         self.due_at(at, Due::Deliver { process, session, input: Input::RingSnapshot(updates) });
     }
 
-    /// The lease watch begins.
+    /// Starts the lease watch.
     pub(super) fn lease_watch(&mut self, process: usize, session: u32, watch: u32) {
         let watcher = &self.processes[process];
         if watcher.session != session || watcher.lease_watch != watch || !self.is_linked(process) {
@@ -252,7 +252,7 @@ impl World {
     }
 }
 
-/// A record in few words.
+/// A one-line summary of a record.
 pub(in super::super) fn brief(record: &Record) -> String {
     match record {
         Record::Lease(lease) => format!("#{} beat {} {:?}", lease.incarnation.start, lease.beat, lease.state),

@@ -1,7 +1,7 @@
-//! Owners that no heartbeat gets through for, and go on with what their copies confirm: whoever could at a moment has no
-//! successor that executes.
+//! The invariant for suspended owners: while an owner can still serve with its followers' confirmation, no later owner
+//! executes requests.
 //!
-//! Of the network nothing is asked here: members that are cut off from the store may still hear each other.
+//! The check ignores the network, because nodes isolated from the store may still reach each other.
 
 use super::checker::Checked;
 use super::process::{Mode, Process};
@@ -9,11 +9,11 @@ use super::{LEASE, World};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, PartitionId};
 
-/// From the gate's end to that of the ten leases.
+/// Time from the gate closing to the ten-lease suspension limit.
 const SUSPENDED: u64 = LEASE * 10 - LEASE * 3 / 4;
 
 impl Process {
-    /// At which epoch it would still execute, if its copies confirm that.
+    /// The epoch at which this process would still execute requests that its followers confirm.
     fn may_be_confirmed(&self, partition: PartitionId, now: u64) -> Option<Epoch> {
         let part = &self.parts[partition.index()];
         let limit = if holds(Guard::SuspendLimit) { SUSPENDED } else { SUSPENDED * 1000 };

@@ -1,4 +1,4 @@
-//! Bad input over HTTP and over plain NATS: refused with a clear error, at no cost, and the node goes on.
+//! Invalid input over HTTP and plain NATS is rejected with a clear error, leaks nothing, and leaves the node running.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 use crate::common;
@@ -21,10 +21,10 @@ use uuid::Uuid;
 const READY: Duration = Duration::from_secs(20);
 /// Longest value with a server's default `max_payload`.
 const VALUE_MAX_BYTES: usize = 768 * 1024;
-/// Bodies over HTTP may have this much beside their value.
+/// Maximum HTTP body size: the largest value plus an allowance for the other fields.
 const HTTP_BODY_MAX_BYTES: usize = VALUE_MAX_BYTES + 6 * 1024 + 4096;
 
-/// One node, asked in both ways.
+/// A single node with an HTTP client and a NATS client.
 struct Node {
     process: NodeProcess,
     client: Client,
@@ -60,12 +60,12 @@ impl Node {
         self.over_http(Method::GET, "/stats", None).await.json()
     }
 
-    /// Who owns what at which epoch.
+    /// The owner and epoch of each partition.
     async fn ring(&self) -> Value {
         self.over_http(Method::GET, "/ring", None).await.json()["partitions"].clone()
     }
 
-    /// A good request in both ways, no entry too many, and a log without a panic.
+    /// Asserts that valid HTTP and NATS requests succeed, no stray entry exists, and no panic was logged.
     async fn is_well(&self) {
         let set = self.over_http(Method::POST, "/set", Some(r#"{"key":"good","value":1}"#.into())).await;
         assert_eq!(set.status, 200, "{}", set.text());
@@ -84,14 +84,14 @@ impl Node {
     }
 }
 
-/// The error in an HTTP answer, with a status that fits.
+/// Checks the status and error body of an HTTP response.
 fn refused_over_http(answer: &Answer, status: u16, code: &str, says: &[&str]) {
     let body = answer.json();
     assert_eq!(answer.status, status, "{body}");
     check_error(&body, code, says);
 }
 
-/// The error in a NATS answer, in the body and in the headers of a micro service.
+/// Checks the error in a NATS response, both in the body and in the micro service headers.
 fn refused_over_nats(answer: &Message, status: u16, code: &str, says: &[&str]) {
     let body: Value = serde_json::from_slice(&answer.payload).unwrap();
     check_error(&body, code, says);
@@ -108,7 +108,7 @@ fn check_error(body: &Value, code: &str, says: &[&str]) {
     }
 }
 
-/// Bodies of `set`, and how each is refused: status, code, what the message names.
+/// Invalid `set` bodies, each with the expected status, error code and message fragments.
 fn bad_sets() -> Vec<(String, u16, &'static str, Vec<&'static str>)> {
     let large = format!(r#"{{"key":"k","value":"{}"}}"#, "v".repeat(VALUE_MAX_BYTES - 1));
     let long = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
@@ -172,7 +172,7 @@ async fn a_bad_key_is_refused_by_every_operation_over_http_and_nats_alike() {
 async fn bodies_over_the_limit_wrong_methods_and_unknown_paths_are_refused_over_http() {
     let node = Node::start("").await;
     let body = Bytes::from(vec![b' '; 8 * 1024 * 1024]);
-    // The answer must reach a sender who is still sending.
+    // The response must reach a client that is still uploading.
     for _ in 0..8 {
         let refused = node.over_http(Method::POST, "/set", Some(body.clone())).await;
         refused_over_http(&refused, 413, "too_large", &["8388608 bytes", &HTTP_BODY_MAX_BYTES.to_string()]);
@@ -207,7 +207,7 @@ async fn the_limit_of_values_follows_a_small_max_payload_of_the_server() {
     let over_http = node.over_http(Method::POST, "/set", Some(body(limit + 1).into())).await;
     refused_over_http(&over_http, 413, "too_large", &says);
     refused_over_nats(&node.over_nats("cache-platform.set", body(limit + 1)).await, 413, "too_large", &says);
-    // At the limit it is taken and comes back in both ways.
+    // A value exactly at the limit is accepted over HTTP and can be read over NATS.
     assert_eq!(node.over_http(Method::POST, "/set", Some(body(limit).into())).await.status, 200);
     let got = node.over_nats("cache-platform.get", r#"{"key":"k"}"#).await;
     assert!(got.payload.len() > limit && got.headers.is_none());
@@ -216,7 +216,7 @@ async fn the_limit_of_values_follows_a_small_max_payload_of_the_server() {
     node.is_well().await;
 }
 
-/// Messages that are no messages: cut, of another format, random, and well-formed ones that claim the absurd.
+/// Invalid messages: truncated, in another format, random, or well-formed with absurd field values.
 fn garbage() -> Vec<Bytes> {
     let mut all: Vec<Bytes> =
         [&b""[..], b"\0", b"\x01", b"\x01\xff\xff", b"\x01\x02\x00\xff\xff", b"\x02\x00\x00", b"{}"]
@@ -283,7 +283,7 @@ fn absurd() -> Vec<Bytes> {
     all
 }
 
-/// The subject of the node itself, without its last token.
+/// The prefix of the node's own subjects.
 async fn own_subject(node: &Node) -> String {
     let store = async_nats::jetstream::new(node.client.clone()).get_key_value("ring-cache-platform").await.unwrap();
     let lease = store.get("lease.node-1").await.unwrap().unwrap();
@@ -303,12 +303,12 @@ async fn garbage_on_every_subject_of_the_node_is_survived_and_stores_nothing() {
     let replies = node.client.new_inbox();
     for subject in subjects {
         for message in garbage() {
-            // With and without somebody who waits.
+            // With and without a reply subject.
             node.client.publish(subject.clone(), message.clone()).await.unwrap();
             node.client.publish_with_reply(subject.clone(), replies.clone(), message).await.unwrap();
         }
     }
-    // Each subject is read in order: what is answered after the garbage shows that the garbage was read.
+    // Each subject is processed in order, so a response to a later request proves that the garbage was read.
     node.over_nats(&format!("{own}.chunk"), "last").await;
     for operation in plain {
         node.over_nats(&format!("cache-platform.{operation}"), "last").await;
@@ -354,7 +354,7 @@ async fn ten_thousand_bad_requests_leave_no_entry_and_no_memory_behind() {
         });
         tokio::join!(over_http, over_nats);
     };
-    // The first ones pay for connections and pools.
+    // Warm up connections and pools before measuring.
     burst(500).await;
     let before = node.resident_kib();
     burst(EACH).await;

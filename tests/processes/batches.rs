@@ -1,4 +1,4 @@
-//! Several commands at once, at nodes that own some of the keys: over HTTP, over NATS and from the command line.
+//! Batches over HTTP and NATS, sent to nodes that own only some of the keys.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! The programs of `docs/guides/clients.md`, taken from the page as they stand and run against a real server and two nodes, with the
-//! mapping of `nats/mapping.conf` and without it: each prints what the page says.
+//! Runs the programs in `docs/guides/clients.md` verbatim against a real server and two nodes, with and without
+//! `nats/mapping.conf`, and checks that each prints the documented output.
 //!
-//! `scripts/client_deps.sh` brings their NATS clients. The tests of a missing language are skipped.
+//! `scripts/client_deps.sh` installs their NATS clients. The tests of a missing language are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 use crate::cli;
@@ -22,7 +22,7 @@ const READY: Duration = Duration::from_secs(30);
 const PROGRAM_LIMIT: Duration = Duration::from_secs(240);
 
 struct Language {
-    /// How its blocks begin on the page; and its folder below `target/clients`.
+    /// The fence that opens this language's code blocks. `folder` is relative to `target/clients`.
     fence: &'static str,
     folder: &'static str,
     file: &'static str,
@@ -57,7 +57,7 @@ fn clients(language: &Language) -> PathBuf {
     folder
 }
 
-/// What the program prints. It stands in a folder below its client's, where each language finds it.
+/// Runs `program` and returns its stdout. It is written to a subdirectory of `clients` so that its imports resolve.
 async fn output(language: &Language, clients: &Path, program: &str, url: &str) -> String {
     let folder = tempfile::Builder::new().prefix("run-").tempdir_in(clients).unwrap();
     std::fs::write(folder.path().join(language.file), program).unwrap();
@@ -78,7 +78,7 @@ async fn output(language: &Language, clients: &Path, program: &str, url: &str) -
     out
 }
 
-/// Killed where the test ends before it does.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {

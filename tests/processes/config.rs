@@ -1,4 +1,4 @@
-//! Settings: which layer wins, what each may be, and what a refusal says. No server needed.
+//! Settings: layer precedence, valid ranges and error messages. No server is needed.
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ fn from_toml(text: &str) -> Result<Config, ConfigError> {
     Settings::from_file(&file).and_then(Config::new)
 }
 
-/// The settings with one of them given, by its name.
+/// Builds a configuration with a single setting.
 fn with(field: &str, value: &str) -> Result<Config, ConfigError> {
     from_toml(&format!("{field} = {value:?}"))
 }
@@ -32,7 +32,7 @@ fn some(text: &str) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// The last line the program writes to stderr with these arguments and variables, and its exit code.
+/// Runs the binary and returns its exit code and the last line of stderr.
 fn refused(arguments: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     let output = command.args(arguments).envs(variables.iter().copied()).output().unwrap();

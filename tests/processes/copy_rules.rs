@@ -1,5 +1,5 @@
-//! `--replicas`, `--consistency`, `--on-loss`: taken by who creates the ring, the ring's from then on; and what is told of
-//! copies that are made.
+//! Ring-wide settings (`--replicas`, `--consistency`, `--on-loss`) come from the node that creates the ring. Also
+//! covers replication metrics, per-request consistency and the default TTL.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -24,7 +24,7 @@ async fn rules(node: &NodeProcess) -> [Value; 3] {
     ["replicas", "consistency", "on_loss"].map(|field| ring[field].clone())
 }
 
-/// Waits until every partition has so many copies, as this node sees it.
+/// Waits until `node` sees `copies` replicas of every partition.
 async fn all_have(node: &NodeProcess, copies: usize) {
     eventually(LIMIT, &format!("every partition has {copies} copies"), || async {
         let ring = ring(node).await;
@@ -35,7 +35,7 @@ async fn all_have(node: &NodeProcess, copies: usize) {
     .await;
 }
 
-/// A figure of a node without labels.
+/// Reads an unlabelled metric from a node.
 async fn figure(node: &NodeProcess, name: &str) -> u64 {
     let text = Http::new().get(&node.url("/metrics").await).await.unwrap().text();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -117,7 +117,7 @@ async fn copies_that_a_newcomer_gets_are_counted_and_nothing_is_under_replicated
     .await;
 }
 
-/// What comes of a request: its answer, or the code of its refusal.
+/// The error code of a response, if it is an error.
 fn code(answer: &Value) -> Option<&str> {
     answer["error"]["code"].as_str()
 }
@@ -166,7 +166,7 @@ async fn each_way_in_names_a_level_and_one_that_lacks_copies_is_refused_and_not_
             assert_eq!(code(&answer), refused, "{level}: {answer}");
         }
         for key in ["v1", "set", "plain", "keyed"] {
-            // Quorum comes second: nothing was stored before it.
+            // `strong` runs first and is rejected, so nothing is stored until `quorum`.
             let found = http.get(&format!("{base}/get?key={key}")).await.unwrap().json();
             assert_eq!(found["found"], level != "strong", "{key} after {level}: {found}");
         }

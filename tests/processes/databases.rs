@@ -1,4 +1,5 @@
-//! Databases behind the cache, by the program and its settings alone: a real PostgreSQL server, asked by `psql`, or SQLite.
+//! Backing databases configured through settings alone, against a real PostgreSQL server (queried with `psql`) or
+//! SQLite.
 #![allow(clippy::unwrap_used)]
 
 use std::process::{Command, Output};
@@ -87,7 +88,7 @@ impl Ring {
         NodeProcess::spawn_command(name, command)
     }
 
-    /// The command line, with the settings of the nodes.
+    /// Runs the CLI with the nodes' settings.
     fn cli(&self, arguments: &[&str]) -> Output {
         let mut command = self.program();
         command.env("NATS_RING_CONFIG", &self.settings).env("NATS_RING_NATS", self.server.url());
@@ -149,11 +150,11 @@ async fn what_is_stored_is_written_at_once_or_later_and_what_is_refused_can_be_w
     ring.says(&["delete", "note:1"]);
     assert_eq!(ring.database.query("select count(*) from notes"), "0");
 
-    // The column takes `07` for 7, which is another key.
+    // The integer column reads `07` as 7, but that row belongs to a different cache key.
     ring.says(&["set", "note:7", "seven"]);
     assert!(!ring.cli(&["set", "note:07", "other"]).status.success());
     assert_eq!(ring.database.query("select * from notes"), "7|seven");
-    // A rule that the database asks for only at the end is held against its own row, and stops no other.
+    // A deferred constraint violation is attributed to its own row and does not block other writes.
     ring.database.query("alter table notes add unique (body) deferrable initially deferred");
     let refused = ring.cli(&["set", "note:8", "seven"]);
     assert!(String::from_utf8(refused.stderr).unwrap().contains("write_refused"));
@@ -187,7 +188,7 @@ async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_t
     assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0), "{}", ring.nodes[0].log());
     assert_eq!(ring.database.query("select items from carts"), r#"["figs"]"#);
 
-    // Another NATS, another ring: the same table.
+    // A new NATS server means a new ring, which uses the same table.
     ring.server = NatsServer::start();
     ring.nodes = vec![ring.node("node-1")];
     ring.nodes[0].wait_ready(READY).await;
@@ -206,7 +207,7 @@ async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_t
     assert_eq!(ring.database.query("select items from carts"), "[]");
 }
 
-/// Each has copies of what the others own, and all of them end.
+/// Every node replicates the others' partitions, but none stays to take them over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_all_end_at_the_same_time_write_out_what_waits() {
     let mut ring = Ring::start().await;
@@ -229,7 +230,7 @@ async fn nodes_that_all_end_at_the_same_time_write_out_what_waits() {
     assert_eq!(ring.database.query("select count(*) from carts"), "20");
 }
 
-/// What it owns would be read from no database, and written to none.
+/// Such a node would neither load its partitions from the database nor write them to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_the_databases_of_the_others_is_told_of_at_both() {
     let mut ring = Ring::start().await;

@@ -1,4 +1,4 @@
-//! What is in `deploy/` names settings that there are.
+//! The files in `deploy/` use only settings that exist.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;

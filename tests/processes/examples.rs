@@ -1,4 +1,4 @@
-//! Every example runs as its header says, against a real server, and shows what it promises.
+//! Runs the examples as their headers describe, against a real server, and checks their output.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Where cargo puts an example, which it builds along with all tests.
+/// The path of an example binary, which cargo builds along with the tests.
 fn program(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let built = test.ancestors().nth(2).unwrap().join("examples").join(name);
@@ -30,7 +30,7 @@ fn spawn(name: &str, server: &NatsServer, more: &[&str]) -> NodeProcess {
     NodeProcess::spawn_command(name, command)
 }
 
-/// Runs an example to its end; what it printed, once that contains its last line. Fails where it fails.
+/// Runs an example to completion, asserts success, and returns its output once that contains `last`.
 async fn run(name: &str, server: &NatsServer, last: &str) -> String {
     let example = spawn(name, server, &[]);
     assert_eq!(example.wait_exit(LIMIT).await, Some(0), "{name}:\n{}", example.log());
@@ -50,7 +50,7 @@ async fn counter_counts_every_increment_through_a_join_and_a_leave() {
     let counted = "3300 increments acknowledged, 3300 counted";
     let output = run("counter", &server, counted).await;
     assert_shows(&output, &["300 increments from node-1", "node-3 joined, node-1 left; "]);
-    // The header's command can be given again: what the nodes left behind is in nobody's way.
+    // State left by the first run must not break a second run.
     run("counter", &server, counted).await;
 }
 
@@ -149,7 +149,7 @@ fn every_example_says_its_command_and_is_listed_on_its_page() {
         "three_nodes_embedded",
         "write_behind",
     ];
-    // That one takes part in tests/faults only.
+    // `fenced_writer` is run only by `tests/faults`.
     let expected: BTreeSet<String> = here.iter().chain(&["fenced_writer"]).map(|name| (*name).to_owned()).collect();
     assert_eq!(names, expected, "an example that no test here runs");
     let page = std::fs::read_to_string(root.join("docs/guides/own-service.md")).unwrap();
@@ -187,7 +187,7 @@ async fn session_store_knows_its_sessions_at_every_process_and_after_the_first_w
     for id in &ids {
         assert_eq!(visit(id).await.unwrap().text(), "ann, visit 1\n");
     }
-    // The second process is in sync as soon as it is a copy of everything: the last changes go there at once.
+    // Allow time for the second process to get in sync. From then on, writes are replicated to it immediately.
     tokio::time::sleep(Duration::from_secs(3)).await;
     nodes[0].kill9();
     for id in &ids {

@@ -1,8 +1,8 @@
-//! Formats and versions: today's bytes stay as they are and readable, what the next release adds within a format is
-//! ignored, and what would be misread is refused, naming both formats.
+//! Format compatibility: current encodings stay stable and readable, fields that a later release adds within a format
+//! are ignored, and incompatible data is rejected with an error that names both formats.
 //!
-//! In: the golden lines of `tests/vectors/formats`. The cache's own formats are tested in `src/cache/tests/formats.rs`.
-//! docs/internals/formats.md, "Formats and versions", has the rules.
+//! The golden lines are in `tests/vectors/formats`. The cache's own formats are tested in `src/cache/tests/formats.rs`.
+//! The rules are in docs/internals/formats.md, "Formats and versions".
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -33,10 +33,10 @@ const RECORDS: &str = include_str!("../vectors/formats/records.txt");
 const MESSAGES: &str = include_str!("../vectors/formats/messages.txt");
 const LIMIT: Duration = Duration::from_secs(30);
 const CAS_LIMIT: Duration = Duration::from_secs(5);
-/// What `nats-ring` answers where the ring does not fit this node.
+/// The exit code for a ring that is incompatible with this node.
 const EXIT_RING: i32 = 7;
 
-/// The lines of one kind, `today`, `next` or `refused`: what it is, and the rest of the line.
+/// The golden lines of one kind (such as `today`, `next` or `refused`), each split into its name and the remainder.
 fn lines<'a>(file: &'a str, kind: &str) -> Vec<(&'a str, &'a str)> {
     let words = file.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
     let found: Vec<_> = words.collect();
@@ -57,7 +57,7 @@ fn node(number: u64) -> NodeId {
     NodeId { node: NodeName::new(format!("node-{number}")).unwrap(), incarnation }
 }
 
-/// One record for each key there is, as this release writes it.
+/// One record for each kind of key, as this release writes it.
 fn records() -> Vec<(Key, Record)> {
     let (one, two) = (node(1), node(2));
     let member = Member {
@@ -112,7 +112,7 @@ fn records() -> Vec<(Key, Record)> {
     ]
 }
 
-/// A head, shown so that it can be compared with one read from bytes.
+/// Formats a header for comparison with a decoded one.
 fn shown<T: std::fmt::Debug>(head: &T) -> String {
     format!("{head:?}")
 }
@@ -189,7 +189,7 @@ fn fields_that_the_next_release_adds_to_a_record_change_nothing_of_what_is_known
         let read = Record::decode(&key, json.as_bytes()).unwrap();
         let (_, expected) = today.iter().find(|(known, _)| *known == key).unwrap();
         match (&read, expected) {
-            // Kept for whoever changes another field of it.
+            // The config retains unknown fields so that updating another field preserves them.
             (Record::Config(Ok(read)), Record::Config(Ok(expected))) => assert_eq!(read.known(), expected.known()),
             _ => assert_eq!(read, *expected),
         }
@@ -294,7 +294,7 @@ fn a_message_that_would_be_misread_is_refused_and_names_both_formats() {
     }
 }
 
-/// The next release reads a head of today: what it knows in addition is not there.
+/// Simulates the next release reading a current header, which lacks the added fields.
 #[test]
 fn a_reader_of_a_longer_head_can_tell_that_the_added_fields_are_missing() {
     for (sealed, added) in [("today", None), ("next", Some(5u8))] {
@@ -332,7 +332,7 @@ async fn following_ends_where_the_ring_goes_over_to_a_newer_format() {
     let mut follower = Follower::new(store.clone(), WatchScope::Ring, identity.clone());
     follower.next().await.unwrap();
     store.cas("meta", revision, raised_meta(), CAS_LIMIT).await.unwrap();
-    // As a change, and in a first snapshot.
+    // The new format is detected both as an update and in an initial snapshot.
     let late = Follower::new(store.clone(), WatchScope::Routes, identity);
     for mut follower in [follower, late] {
         let Some(Followed::Reset(reason)) = follower.next().await else { panic!("it goes on") };
@@ -341,7 +341,7 @@ async fn following_ends_where_the_ring_goes_over_to_a_newer_format() {
     }
 }
 
-/// Whoever raises it before every node reads it: the old ones end, and say what is to be done.
+/// If the format is raised before every node supports it, the old nodes exit with instructions to upgrade.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_refuses_a_ring_of_a_newer_format_when_it_starts_and_while_it_runs() {
     let server = NatsServer::start();
@@ -359,7 +359,7 @@ async fn a_node_refuses_a_ring_of_a_newer_format_when_it_starts_and_while_it_run
     }
 }
 
-/// A newer node that asks an older one is not left to wait, and knows that nothing was executed.
+/// A newer node that calls an older one gets a prompt response and knows that nothing was executed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_in_another_format_is_answered_as_not_executed_and_names_both() {
     let server = NatsServer::start();
@@ -384,7 +384,7 @@ async fn a_request_in_another_format_is_answered_as_not_executed_and_names_both(
         };
         assert!(reason.contains("message has format 2, but this release reads format 1"), "{intent}: {reason}");
     }
-    // One that may have been executed, and whose name does not follow: executed, it might be so twice.
+    // A retry without a request ID may already have been executed, so it must not be executed again.
     let head = CallHead {
         partition: PartitionId::new(0),
         epoch: Epoch::ZERO,

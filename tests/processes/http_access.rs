@@ -1,4 +1,4 @@
-//! HTTP of a node that wants to know who asks, and encrypts.
+//! HTTP authentication, TLS and request size limits.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -18,10 +18,10 @@ use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Writes a certificate for `localhost` and its key; answers who trusts it.
+/// Writes a certificate and key for `localhost`, and returns a connector that trusts the certificate.
 fn certificate(folder: &Path) -> TlsConnector {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    // As some editors save it.
+    // Some editors add a byte order mark.
     std::fs::write(folder.join("cert.pem"), format!("\u{feff}{}", made.cert.pem())).unwrap();
     std::fs::write(folder.join("key.pem"), made.signing_key.serialize_pem()).unwrap();
     let mut roots = RootCertStore::empty();

@@ -1,4 +1,4 @@
-//! What happened to a ring is there to be asked for, also after the nodes that it happened to are gone.
+//! The journal keeps a ring's events available for queries, even after the nodes involved have gone.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Command;
@@ -15,7 +15,7 @@ use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Exit code, what it wrote, and why it failed.
+/// Runs `nats-ring journal` and returns its exit code, stdout and stderr.
 fn journal(nats: &str, more: &[&str]) -> (Option<i32>, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     let run = command.args(["journal", "--nats", nats]).args(more).output().unwrap();
@@ -32,7 +32,7 @@ fn entries(nats: &str, more: &[&str]) -> Vec<Value> {
 /// Waits for an entry of this type about this node.
 async fn written(nats: &str, kind: &str, node: &str) -> Value {
     eventually(LIMIT, &format!("{kind} {node}"), || async {
-        // The stream is made with the first entry.
+        // The command may fail at first, because the stream is created with the first entry.
         let (_, out, err) = journal(nats, &["--json", "--type", kind, "--node", node]);
         out.lines()
             .map(|line| serde_json::from_str::<Value>(line).unwrap())

@@ -1,6 +1,6 @@
-//! Processes that come back soon, on a real server: frozen past the lease, and restarted with what they kept. What their owners send is
-//! counted, as their metrics have it.
-#![allow(clippy::unwrap_used, clippy::print_stdout)] // What was sent is told.
+//! A node that returns soon, after a freeze past its lease or a restart from disk, is sent only the writes that it
+//! missed. The bytes sent are read from the owner's metrics.
+#![allow(clippy::unwrap_used, clippy::print_stdout)] // The tests print the bytes sent.
 
 use crate::common;
 
@@ -19,7 +19,7 @@ use nats_ring::types::{Consistency, RingName};
 const LIMIT: Duration = Duration::from_secs(60);
 const VALUE_BYTES: usize = 50_000;
 const MEGABYTE: u64 = 1_000_000;
-/// 50 MB in one partition, and 1 MB of it written anew.
+/// 50 MB in one partition, of which 1 MB is later overwritten.
 const ENTRIES: usize = 1000;
 const AGAIN: usize = 20;
 
@@ -30,7 +30,7 @@ struct Bed {
 }
 
 fn spawn(server: &NatsServer, name: &str, more: &[&str]) -> NodeProcess {
-    // Generous: a loaded machine must not lose a node that is not meant.
+    // A long lease, so that a loaded machine causes no unintended eviction.
     let settings = ["--partitions", "1", "--lease", "4s", "--return-delay", "3m"];
     NodeProcess::spawn(name, &server.url(), &[&settings[..], more].concat())
 }
@@ -40,7 +40,7 @@ fn value(number: usize, round: usize) -> String {
 }
 
 impl Bed {
-    /// Two nodes, and the second has a copy of everything that the first owns.
+    /// Starts two nodes; the second replicates everything that the first owns.
     async fn start(more: &[&str]) -> Self {
         let server = NatsServer::start();
         let first = spawn(&server, "node-1", more);
@@ -75,7 +75,7 @@ impl Bed {
         futures::stream::iter(writes).buffer_unordered(8).try_collect::<()>().await.unwrap();
     }
 
-    /// All bytes that the first node has sent of whole copies and of what was missed.
+    /// The bytes that the first node has sent in full syncs and in incremental catch-up.
     async fn sent(&self) -> (u64, u64) {
         let text = Http::new().get(&self.nodes[0].url("/metrics").await).await.unwrap().text();
         let of = |name: &str| {
@@ -86,7 +86,7 @@ impl Bed {
         (of("nats_ring_copied_bytes_total "), of("nats_ring_difference_bytes_total "))
     }
 
-    /// The first node goes, so that what the second holds is what is read.
+    /// Stops the first node, so that reads are served from the second node's data.
     async fn assert_second_has_all(&mut self) {
         self.nodes[0].sigterm();
         assert_eq!(self.nodes[0].wait_exit(LIMIT).await, Some(0));
@@ -114,7 +114,7 @@ async fn a_node_frozen_past_its_lease_is_sent_what_it_missed() {
     bed.nodes[1].sigcont();
     bed.two_copies().await;
     let sent = report("frozen past its lease", (before, bed.sent().await));
-    // What was sent while it still was in the set came to its socket, and is not counted.
+    // Writes replicated while the node was still in the in-sync set reached its socket, and are not counted.
     assert!((MEGABYTE / 2..=2 * MEGABYTE).contains(&sent), "{sent}");
     bed.assert_second_has_all().await;
 }

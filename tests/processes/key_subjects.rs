@@ -1,5 +1,5 @@
-//! Requests with the key in the subject, on real servers: answered by the key's owner, at the first hop where the server maps
-//! the subject to the partition as `nats/mapping.conf` says, and after a forward everywhere else.
+//! Requests with the key in the subject, against real servers. They reach the key's owner in one hop if the server uses
+//! `nats/mapping.conf`, and are forwarded otherwise.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -38,7 +38,7 @@ impl Ring {
         let client = options.connect(server.url()).await.unwrap();
         let ring = Self { client, nodes, _server: server };
         let http = Http::new();
-        // Any of them may be asked who owns a key: both must have seen it.
+        // Either node may answer an owner query, so both must have the final routing table.
         for node in &ring.nodes {
             let url = node.url("/ring").await;
             eventually(READY, &format!("{} sees that both have their half", node.name), || async {
@@ -71,19 +71,19 @@ impl Ring {
         answer["owner"].clone()
     }
 
-    /// What passes between nodes from now on: requests that are forwarded, and what copies and their owners say to each other.
+    /// Subscribes to calls between nodes: forwarded requests and replication traffic.
     async fn between_nodes(&self) -> Subscriber {
         self.overheard("cache-platform.node.*.*.call").await
     }
 
     async fn overheard(&self, subject: &'static str) -> Subscriber {
         let subscriber = self.client.subscribe(subject).await.unwrap();
-        // Behind the subscription on the same connection: its answer shows that the server knows it.
+        // A round trip on the same connection proves that the server has registered the subscription.
         self.ask("cache-platform.ring", "").await;
         subscriber
     }
 
-    /// What the subscription has heard until now, by its own connection's order.
+    /// Returns the messages received so far, using a marker on the same connection as a barrier.
     async fn heard(&self, mut overheard: Subscriber) -> Vec<Message> {
         let end = "overheard.end";
         let mut until = self.client.subscribe(end).await.unwrap();
@@ -120,7 +120,7 @@ async fn without_a_mapping_any_node_takes_the_request_and_the_owner_answers() {
         answered.insert(set["node"].to_string());
     }
     assert_eq!(answered.len(), 2, "keys of both nodes were asked for");
-    // Dots are no hindrance: everything behind the operation is the key.
+    // Everything after the operation is the key, so keys may contain dots.
     ring.ask("cache-platform.key.set.a.dotted.key", "[1, 2.50]").await;
     let got = ring.ask("cache-platform.key.get.a.dotted.key", "").await;
     assert_eq!((&got["found"], &got["value"]), (&json!(true), &json!([1, 2.5])));
@@ -182,7 +182,7 @@ async fn with_the_mapping_the_owner_gets_the_request_at_the_first_hop() {
     assert_eq!(subjects, keys.iter().flat_map(both).collect::<Vec<_>>());
 }
 
-/// The mapping of another ring, made by the command in the file's head.
+/// Generates the mapping for another ring with the command in the file's header.
 fn mapping_of_orders() -> String {
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("nats")).unwrap();
@@ -233,7 +233,7 @@ async fn a_tagged_key_that_the_server_takes_elsewhere_is_forwarded_to_the_owner_
                 "{key} was forwarded by its owner: {heard:?}"
             );
         } else {
-            // The server may hand the answer out before what it sends to those who overhear.
+            // The server may deliver the response before this subscriber's copy of the forwarded request.
             let passed_on = async { while !speaks_of(&between.next().await.unwrap(), &key) {} };
             let passed_on = tokio::time::timeout(REQUEST_LIMIT, passed_on).await;
             assert!(passed_on.is_ok(), "{key} came to {there}, and nobody forwarded it to {}", set["node"]);
@@ -246,7 +246,7 @@ async fn a_tagged_key_that_the_server_takes_elsewhere_is_forwarded_to_the_owner_
     assert!(forwarded > 0, "no key was taken elsewhere: the test does not test");
 }
 
-/// As the server hashes: all of the token.
+/// The server's partition function, which hashes the whole token.
 fn fnv_modulo(token: &str) -> usize {
     let hash = token.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     hash as usize % 64
@@ -254,7 +254,7 @@ fn fnv_modulo(token: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_at_another_partitions_subject_is_executed_by_the_keys_owner() {
-    // The server maps by another hash than the ring's: nearly every request goes to another partition.
+    // The server and the ring use different hashes, so nearly every request is mapped to the wrong partition.
     let ring = Ring::start(MAPPING, &["--key-hash", "xxh3"]).await;
     let mut elsewhere = 0;
     for number in 0..40 {
@@ -282,11 +282,11 @@ async fn while_an_owner_that_crashed_is_taken_over_its_keys_have_no_responders_a
             break;
         }
     }
-    // One that the server still sent to the dead node is not waited for.
+    // Time out quickly, because the server may still route a request to the dead node.
     let request = || ring.client.request(format!("cache-platform.key.get.{key}"), "".into());
     let mapped = || async { tokio::time::timeout(ATTEMPT_LIMIT, request()).await.map_err(|_| "no answer") };
     ring.nodes[1].kill9();
-    // At once, as soon as the server has noticed; long before the lease is over.
+    // This happens as soon as the server notices the disconnect, long before the lease expires.
     eventually(READY, "nobody is on the subject", || async {
         match mapped().await {
             Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => Ok(()),

@@ -1,4 +1,4 @@
-//! What the log says while the network misbehaves, and while somebody sends garbage: enough, and not more.
+//! Network faults and garbage messages are logged without flooding the log.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -19,14 +19,14 @@ fn lines_with<'a>(log: &'a str, text: &str) -> Vec<&'a str> {
     log.lines().filter(|line| line.contains(text)).collect()
 }
 
-/// A node whose log shows what `RUST_LOG` asks for.
+/// Spawns a node with the given `RUST_LOG`.
 fn node(nats: &str, rust_log: &str) -> NodeProcess {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--node", "node-1", "--http", ":0", "--lease", "1s", "--nats", nats]).env("RUST_LOG", rust_log);
     NodeProcess::spawn_command("node-1", command)
 }
 
-/// How many lines are logged while the link is cut, and when it is back.
+/// Cuts and restores the link to NATS, and returns the lines logged meanwhile.
 async fn lines_while_cut(rust_log: &str) -> String {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.port()).await;
@@ -78,9 +78,9 @@ async fn garbage_from_whoever_may_publish_to_a_node_costs_a_line_now_and_then() 
     for _ in 0..300 {
         client.publish(format!("{own}.call"), "garbage".into()).await.unwrap();
     }
-    // Read in order: once this is answered, all of it has been read.
+    // Messages are processed in order, so this response proves that all the garbage has been read.
     client.request(format!("{own}.chunk"), "last".into()).await.unwrap();
-    // What was logged reaches this process a moment later.
+    // Log output reaches this process with a short delay.
     node.wait_log("cannot decode a message", LIMIT).await;
     let log = node.log();
     let told = lines_with(&log, "cannot decode a message").len();

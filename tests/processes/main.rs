@@ -1,6 +1,6 @@
-//! The program as people run it: processes on real NATS servers, asked over HTTP, NATS and the command line.
+//! End-to-end tests of the binary: processes on real NATS servers, driven over HTTP, NATS and the command line.
 //!
-//! One program, so that the crate is linked once. `cargo test --test processes manual::` runs one module.
+//! They share one test binary so that the crate is linked once. `cargo test --test processes manual::` runs one module.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! `replicas`, `consistency`, `on-loss`: what the ring keeps to with its copies, changed while it runs.
+//! `replicas`, `consistency` and `on-loss`: changing the replication settings of a running ring.
 
 use serde_json::json;
 
@@ -20,7 +20,7 @@ async fn what_the_ring_keeps_to_is_changed_while_it_runs() {
     a_node_is_safe_to_stop_where_one_copy_is_asked_for_and_where_others_have_theirs(&ring).await;
 }
 
-/// A copy that takes seconds: 12 MB at 1 MB a second.
+/// Syncing 12 MB at 1 MB/s is slow enough to observe.
 #[tokio::test]
 async fn a_copy_under_way_shows_how_far_it_is() {
     let server = NatsServer::start();

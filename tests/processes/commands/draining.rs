@@ -1,4 +1,4 @@
-//! `drain` and `safe-to-stop`: a node goes from afar, told step by step, and the last one is not let go by mistake.
+//! `drain` and `safe-to-stop`: remote drain with progress reports, and protection against stopping the last node.
 
 use super::ground::{Ground, READY};
 

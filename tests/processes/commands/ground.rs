@@ -1,4 +1,4 @@
-//! What the commands are run on: a NATS server, three nodes in two zones, and the program as a process with an end.
+//! Fixture for command tests: a NATS server, three nodes in two zones, and helpers that run the CLI to completion.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -21,7 +21,7 @@ pub(crate) struct Ground {
 }
 
 impl Ground {
-    /// Started, and every partition served.
+    /// Starts the ring and waits until it is balanced and fully replicated.
     pub(crate) async fn start() -> Self {
         let server = NatsServer::start();
         let nodes: Vec<NodeProcess> = [("a-1", "a"), ("a-2", "a"), ("b-1", "b")]
@@ -37,7 +37,7 @@ impl Ground {
         ring
     }
 
-    /// Who owns each partition, as a node's HTTP says.
+    /// The owner of each partition, according to the node's `/ring` endpoint.
     pub(crate) async fn owners(&self, node: usize) -> Vec<Option<String>> {
         let url = self.nodes[node].url("/ring").await;
         let body = Http::new().get(&url).await.unwrap().json();
@@ -45,7 +45,7 @@ impl Ground {
         partitions.iter().map(|one| one["owner"].as_str().map(str::to_owned)).collect()
     }
 
-    /// How many copies in sync each partition has, as a node's HTTP says.
+    /// The number of in-sync replicas of each partition, according to the first node's `/ring` endpoint.
     pub(crate) async fn copies(&self) -> Vec<usize> {
         let body = Http::new().get(&self.nodes[0].url("/ring").await).await.unwrap().json();
         body["partitions"].as_array().unwrap().iter().map(|one| one["replicas"].as_array().unwrap().len()).collect()
@@ -62,19 +62,19 @@ impl Ground {
         if even { Ok(()) } else { Err(first) }
     }
 
-    /// The program with these arguments, to be run on this ring.
+    /// Builds a CLI command that targets this ring.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = program(arguments);
         command.env("NATS_RING_NATS", self.server.url());
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     pub(crate) async fn run(&self, arguments: &[&str]) -> Run {
         finish(self.command(arguments), "").await
     }
 
-    /// Runs it with `--json`, which must succeed with one document.
+    /// Runs a command with `--json` and asserts that it succeeds with exactly one document.
     pub(crate) async fn json(&self, arguments: &[&str]) -> Value {
         let run = self.run(&[arguments, &["--json"]].concat()).await;
         assert_eq!(run.code, Some(0), "{arguments:?}: {run:?}");
@@ -83,7 +83,7 @@ impl Ground {
     }
 }
 
-/// How a command ended.
+/// Exit code and output of a command.
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) code: Option<i32>,
@@ -92,13 +92,13 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Every line of its output, as JSON.
+    /// Parses each line of stdout as JSON.
     #[track_caller]
     pub(crate) fn documents(&self) -> Vec<Value> {
         self.out.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {self:?}"))).collect()
     }
 
-    /// Asserts that it failed with this code and one line on stderr that holds all of `says`.
+    /// Asserts that the command exited with `code` and one line on stderr that contains all of `says`.
     #[track_caller]
     pub(crate) fn assert_failed(&self, code: i32, says: &[&str]) {
         assert_eq!(self.code, Some(code), "{self:?}");
@@ -109,7 +109,7 @@ impl Run {
         }
     }
 
-    /// Asserts that it succeeded and that its output holds all of `says`.
+    /// Asserts that the command succeeded and that stdout contains all of `says`.
     #[track_caller]
     pub(crate) fn assert_says(&self, says: &[&str]) {
         assert_eq!((self.code, self.err.as_str()), (Some(0), ""), "{self:?}");
@@ -119,7 +119,7 @@ impl Run {
     }
 }
 
-/// The program, free of what this process's environment says about rings.
+/// Builds a CLI command that inherits no NATS, logging or colour environment variables.
 pub(crate) fn program(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(arguments).env_remove("RUST_LOG").env_remove("NO_COLOR");
@@ -129,7 +129,7 @@ pub(crate) fn program(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a command to its end with this on its stdin.
+/// Runs a command to completion with the given stdin.
 pub(crate) async fn finish(mut command: Command, stdin: &str) -> Run {
     let stdin = stdin.to_owned();
     let wait = move || -> Output {

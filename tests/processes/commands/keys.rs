@@ -1,4 +1,4 @@
-//! `get`, `set`, `delete`, `owner`: one entry, from the command line and back.
+//! The CLI commands that operate on entries: `get`, `set`, `delete`, `owner` and others.
 
 use serde_json::json;
 
@@ -37,7 +37,7 @@ async fn texts_and_json_come_back_as_they_were(ring: &Ground) {
     }
 }
 
-/// Values of a content type of their own come over REST alone.
+/// Stores the value over REST, since the CLI cannot set a custom content type.
 async fn bytes_come_back_as_they_are(ring: &Ground) {
     let bytes: Vec<u8> = vec![0x89, b'P', 0, 0xff, b'\n', 0xfe];
     let value = futures::stream::once(std::future::ready(Ok::<_, std::io::Error>(bytes.clone())));

@@ -1,4 +1,4 @@
-//! `status`, `nodes`, `ring`, `plan`, `safe-to-stop`: what they say is what the nodes say.
+//! The output of `status`, `nodes`, `ring`, `plan` and `safe-to-stop` agrees with the nodes' own view.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::ground::{Ground, finish};
 
-/// Who owns each partition, as a node's HTTP says.
+/// The owner of each partition, according to the first node's `/ring` endpoint.
 async fn owners(ring: &Ground) -> Vec<String> {
     ring.owners(0).await.into_iter().flatten().collect()
 }
@@ -129,7 +129,7 @@ async fn a_node_that_comes_gets_its_share(ring: &Ground) {
     assert_eq!(preview["moves"].as_array().unwrap().len(), 16, "{preview}");
     assert!(texts(&preview["moves"], "to").iter().all(|to| to == "c-1"), "{preview}");
     let twice = ring.json(&["plan", "--with", "c-1", "--weight", "2"]).await;
-    // 2 of the 5 parts of 64: 25 or 26.
+    // Weight 2 out of a total of 5 gets 25 or 26 of the 64 partitions.
     assert!((25..=26).contains(&twice["moves"].as_array().unwrap().len()), "{twice}");
     ring.run(&["plan", "--with", "a-1:a"]).await.assert_failed(2, &["'a-1'", "already"]);
     ring.run(&["plan", "--without", "z-9"]).await.assert_failed(10, &["'z-9'", "a-1, a-2, b-1"]);
@@ -146,7 +146,7 @@ async fn each_node_can_be_stopped(ring: &Ground) {
 
 async fn a_reader_that_goes_is_no_failure(ring: &Ground) {
     for command in ["ring", "status --json", "nodes", "completion bash"] {
-        // Gone long before the answer is there.
+        // `true` closes the pipe long before the command writes its output.
         let line = format!("\"$PROGRAM\" {command} | true; echo \"${{PIPESTATUS[0]}}\"");
         let mut shell = Command::new("bash");
         shell.args(["-c", &line]).env("PROGRAM", env!("CARGO_BIN_EXE_nats-ring"));

@@ -1,4 +1,4 @@
-//! `bench`: each way of asking is measured, a rate is kept, and what is stored for it ends by itself.
+//! `bench`: every transport can be measured, a fixed rate is honoured, and the benchmark's entries expire.
 
 use super::ground::{Ground, Run};
 

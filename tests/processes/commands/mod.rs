@@ -1,5 +1,5 @@
-//! The commands as people and scripts use them: the built program against a real NATS server and three nodes in two
-//! zones. What `--json` says is compared with what the ring is, texts with what people look for.
+//! End-to-end CLI tests: the built binary against a real NATS server and three nodes in two zones. `--json` output is
+//! compared with the ring's state, and text output is checked for key phrases.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;

@@ -1,4 +1,4 @@
-//! Where a command cannot do what is asked: one line, and a code that tells scripts apart what happened.
+//! A failing command prints one line and exits with a code that identifies the cause.
 
 use super::common::nats_server::{NatsServer, ServerOptions};
 use super::ground::{finish, program};

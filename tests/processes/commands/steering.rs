@@ -1,4 +1,4 @@
-//! `pause`, `resume`, `cordon`, `uncordon`, `move`, `unpin`: asked for once, in force until it is undone.
+//! `pause`, `resume`, `cordon`, `uncordon`, `move` and `unpin`: each setting stays in force until it is undone.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::ground::Ground;
 
-/// How long a change may take to be carried out.
+/// Timeout for a change to take effect.
 const WAIT: &str = "40s";
 
 async fn owned(ring: &Ground) -> BTreeMap<String, u64> {

@@ -1,4 +1,4 @@
-//! `watch`: tells what happens while it happens, and ends when told.
+//! `watch` reports events as they happen, and exits on `--for`, `--count` or Ctrl-C.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 use super::common::node::NodeProcess;
 use super::ground::{Ground, READY, program};
 
-/// A command that goes on in the background; its output can be waited for.
+/// Spawns a command in the background, so that a test can wait for its output.
 fn background(ring: &Ground, arguments: &[&str]) -> NodeProcess {
     let mut command: Command = program(arguments);
     command.env("NATS_RING_NATS", ring.server.url());
     NodeProcess::spawn_command("watch", command)
 }
 
-/// Waits until it tells changes from now on.
+/// Waits until the watch is established and will report later changes.
 async fn watching(watch: &NodeProcess) {
     watch.wait_log("watching", READY).await;
 }

@@ -1,5 +1,5 @@
-//! `nats-ring dev` as a process: without a terminal, on a terminal, controlled from a second one, ended, and killed. What
-//! it says is compared with what the ring and the process table say.
+//! `nats-ring dev` as a process: with and without a terminal, controlled remotely, stopped and killed. Its output is
+//! checked against the ring and the process table.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -21,7 +21,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nats-ring");
-/// How long a start, a command or an end may take: the machine may be busy with other tests.
+/// Timeout for startup, a command or shutdown. The machine may be busy with other tests.
 const LIMIT: Duration = Duration::from_secs(60);
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 
@@ -32,7 +32,7 @@ struct Dev {
 }
 
 impl Dev {
-    /// On free ports, its NATS its own.
+    /// Starts on free ports with its own NATS server.
     fn start(more: &[&str]) -> Self {
         Self::start_at(&[&["--http-from", "0", "--nats-port", "0"], more].concat())
     }
@@ -44,14 +44,14 @@ impl Dev {
         Self { process: NodeProcess::spawn_command("dev", command), temporary }
     }
 
-    /// Waits until all its nodes are ready; where its NATS is.
+    /// Waits until all nodes are ready, and returns the NATS URL.
     async fn ready(&self) -> String {
         self.process.wait_log("Press Ctrl-C to stop the ring", LIMIT).await;
         let line = self.process.wait_log("is ready, with NATS on ", LIMIT).await;
         line.split("NATS on ").nth(1).unwrap().split(". Logs").next().unwrap().to_owned()
     }
 
-    /// Every process it started: nodes, server, keeper.
+    /// The PIDs of its children: the nodes, the NATS server and the keeper process.
     fn children(&self) -> Vec<u32> {
         let listed = Command::new("ps").args(["-A", "-o", "pid=,ppid="]).output().unwrap();
         let text = String::from_utf8(listed.stdout).unwrap();
@@ -75,19 +75,19 @@ impl Dev {
 
 fn dev_command(temporary: &Path) -> Command {
     let mut command = Command::new(PROGRAM);
-    // What a user may have set for something else.
+    // `dev` must ignore a `NATS_RING_NATS` that the user set for another purpose.
     command.arg("dev").env("TMPDIR", temporary).env("NATS_RING_NATS", "nats://127.0.0.1:9");
     command
 }
 
-/// Whether the process runs: one that only waits for its parent to ask how it ended does not.
+/// Whether the process exists and is not a zombie.
 fn lives(pid: u32) -> bool {
     let listed = Command::new("ps").args(["-o", "stat=", "-p", &pid.to_string()]).output().unwrap();
     let state = String::from_utf8(listed.stdout).unwrap();
     !state.trim().is_empty() && !state.trim().starts_with('Z')
 }
 
-/// A command from a second terminal: exit code, JSON answer, what it said on stderr.
+/// Runs a `dev` subcommand as if from a second terminal. Returns the exit code, JSON response and stderr.
 fn ask(nats: &str, words: &[&str]) -> (i32, Value, String) {
     let asked = Command::new(PROGRAM).arg("dev").args(words).args(["--json", "--nats", nats]).output().unwrap();
     let said = String::from_utf8_lossy(&asked.stderr).into_owned();
@@ -107,7 +107,7 @@ fn status(nats: &str) -> BTreeMap<String, Value> {
     nodes.iter().map(|node| (node["node"].as_str().unwrap().to_owned(), node.clone())).collect()
 }
 
-/// How many partitions each node serves, as the node at this address says.
+/// The number of partitions that each node serves, according to the node at `http`.
 async fn held(http: &str) -> BTreeMap<String, usize> {
     let ring = Http::new().get(&format!("{http}/ring")).await.unwrap().json();
     let mut held = BTreeMap::new();
@@ -117,7 +117,7 @@ async fn held(http: &str) -> BTreeMap<String, usize> {
     held
 }
 
-/// Waits until exactly these nodes hold all 64 partitions, as equally as can be.
+/// Waits until exactly these nodes share all 64 partitions evenly.
 async fn wait_shared(http: &str, nodes: &[&str]) {
     eventually(LIMIT, &format!("{nodes:?} share all partitions"), || async {
         let held = held(http).await;
@@ -204,7 +204,7 @@ async fn a_frozen_node_is_taken_over_and_comes_back_when_it_is_thawed() {
     dev.process.wait_log("all 64 partitions are served again", LIMIT).await;
     done(&nats, &["thaw", "node-2"]);
     wait_shared(&first, &["node-1", "node-2"]).await;
-    // Frozen again, it still does not outlive the others.
+    // Shutdown must also stop a frozen node.
     done(&nats, &["freeze", "node-2"]);
     let children = dev.children();
     dev.process.sigterm();
@@ -237,7 +237,7 @@ async fn a_node_that_dies_by_itself_is_shown_with_its_end_and_stays_dead() {
     wait_shared(text_of(&status(&nats)["node-1"], "http"), &["node-1"]).await;
 }
 
-/// Exit code and last line.
+/// Waits for `dev` to fail and clean up. Returns its exit code and error line.
 async fn refused(dev: &Dev) -> (i32, String) {
     let code = dev.process.wait_exit(REFUSAL_LIMIT).await.unwrap();
     let line = dev.process.wait_log("nats-ring: ", REFUSAL_LIMIT).await;
@@ -292,7 +292,7 @@ async fn on_a_nats_that_runs_already_only_the_nodes_are_its_own_and_there_is_one
     assert!(code == 6 && line.contains("already running for ring 'cache-platform'"), "{code} {line}");
     dev.process.sigterm();
     assert_eq!(dev.process.wait_exit(LIMIT).await, Some(0), "{}", dev.process.log());
-    // It is still there for others.
+    // The external server is still running.
     server.connect().await;
     let (code, _, said) = ask("nats://me:s3cret@127.0.0.1:9", &["status"]);
     assert!(code == 3 && said.contains("nats://127.0.0.1:9") && !said.contains("s3cret"), "{code} {said}");
@@ -322,7 +322,7 @@ async fn the_demo_holds_every_step_within_a_minute_and_leaves_nothing_behind() {
     dev.assert_nothing_left(&[]).await;
 }
 
-/// Runs the demo, and kills its fourth node once it has said this.
+/// Runs the demo and kills `node-4` once the output contains `once_it_says`.
 async fn a_demo_whose_node_dies_names_it(once_it_says: &str) {
     let temporary = tempfile::tempdir().unwrap();
     let mut command = Command::new(PROGRAM);

@@ -1,4 +1,4 @@
-//! `nats-ring dev` on a terminal: a pseudo-terminal of the test's own, read as a person would see it and typed on.
+//! The terminal UI of `nats-ring dev`, driven through a pseudo-terminal.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,14 +11,14 @@ use super::{LIMIT, dev_command};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-/// What takes the terminal over, and gives it back.
+/// Escape sequences that enter and leave the alternate screen.
 const ALTERNATE_SCREEN: &str = "\u{1b}[?1049h";
 const USUAL_SCREEN: &str = "\u{1b}[?1049l";
 
 const ROWS: u16 = 32;
 const COLUMNS: u16 = 100;
 
-/// What a person sees after all this was written: cursor moves and text, everything else has no width.
+/// Renders terminal output as a screen of text. Only cursor moves are interpreted; other escape sequences are skipped.
 fn screen(written: &str) -> String {
     let mut cells = vec![vec![' '; usize::from(COLUMNS)]; usize::from(ROWS)];
     let (mut row, mut column) = (0, 0);
@@ -47,7 +47,7 @@ fn screen(written: &str) -> String {
 struct Typed {
     child: Child,
     keyboard: File,
-    /// Everything that was written, as it came: a read may end within a character.
+    /// All output so far, as bytes because a read may end inside a UTF-8 character.
     seen: Arc<Mutex<Vec<u8>>>,
 }
 
@@ -68,7 +68,7 @@ impl Typed {
         let (mut screen, shown) = (keyboard.try_clone().unwrap(), seen.clone());
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
-            // Reading fails once nobody has the terminal any more.
+            // The read fails once no process has the terminal open.
             while let Ok(count @ 1..) = screen.read(&mut bytes) {
                 shown.lock().unwrap().extend_from_slice(&bytes[..count]);
             }
@@ -88,7 +88,7 @@ impl Typed {
         .await;
     }
 
-    /// Waits until a person sees it.
+    /// Waits until `text` is visible on the rendered screen.
     async fn wait_screen(&self, text: &str) {
         eventually(LIMIT, &format!("a person sees {text:?}"), || async {
             let seen = screen(&self.seen());
@@ -97,7 +97,7 @@ impl Typed {
         .await;
     }
 
-    /// How often it has been shown so far.
+    /// The number of times that `text` has been written.
     fn count(&self, text: &str) -> usize {
         self.seen().matches(text).count()
     }
@@ -106,7 +106,7 @@ impl Typed {
         self.keyboard.write_all(key.as_bytes()).unwrap();
     }
 
-    /// Whether typed keys are shown and collected into lines: the usual state.
+    /// Whether the terminal is in canonical mode with echo on.
     fn is_usual(&self) -> bool {
         tcgetattr(&self.keyboard).unwrap().local_modes.contains(LocalModes::ECHO | LocalModes::ICANON)
     }
@@ -141,7 +141,7 @@ async fn the_view_draws_the_ring_keys_act_on_it_and_q_gives_the_terminal_back() 
     dev.wait_screen("s stop · k kill · r restart").await;
     assert_eq!(screen(&dev.seen()).contains("unoptimised build"), cfg!(debug_assertions));
     assert!(!dev.is_usual(), "keys come one by one, unseen");
-    // Numbers of the two owners on their colours.
+    // The two owners' numbers, on their background colours.
     dev.wait_seen("48;5;6m 1 ").await;
     dev.wait_seen("48;5;3m 2 ").await;
 

@@ -1,7 +1,7 @@
 //! The planner: a pure function from members and claims to a plan.
 //!
-//! Given the candidates and each partition's current holders, [`plan()`] returns each partition's replicas, planned
-//! owner first.
+//! Given the candidates and each partition's current holders, `plan` returns each partition's replicas, planned owner
+//! first.
 //!
 //! # Objective
 //! A candidate is *eligible* unless it is draining. An eligible node *may own* any partition that it does not exclude,

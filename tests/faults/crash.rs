@@ -1,4 +1,4 @@
-//! Processes that end without a word, and are started again.
+//! Node crashes and restarts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use crate::world::{
     start_number, taken_over, three,
 };
 
-/// Looks at `/ready` of some nodes again and again.
+/// Polls `/ready` on a set of nodes.
 struct ReadyWatch {
     stop: Arc<AtomicBool>,
     lookers: Vec<JoinHandle<(usize, Vec<String>)>>,
@@ -30,7 +30,7 @@ impl ReadyWatch {
         Self { stop, lookers }
     }
 
-    /// Ends; fails if a node was not ready at any time.
+    /// Stops polling. Panics if any poll found a node not ready.
     async fn assert_always_ready(self) {
         self.stop.store(true, Ordering::SeqCst);
         for looker in self.lookers {
@@ -92,7 +92,7 @@ async fn the_coordinator_killed_then_it_and_the_next_oldest_at_once_leaves_one_t
     let killed = Instant::now();
     nodes[0].kill9();
     nodes[1].kill9();
-    // Each is judged by a lease of its own: the second is looked at once the first was found silent.
+    // The two leases are timed in sequence: the second node is checked only after the first is found unresponsive.
     taken_over(&[&nodes[2]], DEFAULT_LEASE * 4).await;
     eprintln!("coordinator and next oldest killed: the last one owned everything after {:?}", killed.elapsed());
     assert_eq!(coordinator(&nodes[2]).await, "node-4");
@@ -134,13 +134,13 @@ async fn a_restart_under_the_same_name_right_after_kill_9_waits_for_the_old_leas
     let again = NodeProcess::spawn("node-2", &server.url(), &[]);
     again.wait_log("waiting for its lease to expire", DEFAULT_LEASE).await;
     again.wait_ready(SETTLE_LIMIT).await;
-    // Its heartbeat went out at most a sixth of a lease before the kill.
+    // The last heartbeat was sent at most a sixth of a lease before the kill.
     assert!(killed.elapsed() >= DEFAULT_LEASE * 5 / 6, "ready after {:?}: it did not wait", killed.elapsed());
     nodes.push(again);
     settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;
     assert_eq!(start_number(&nodes[1]).await, first_life + 1);
-    // Alone in the ring there is nobody else to judge the old lease either. Both copies are gone; that both nodes are, and are not
-    // merely cut off and go on by themselves, is certain eleven leases later.
+    // A lone node has no peer to check its old lease. Both replicas are lost, but it takes eleven leases to be certain
+    // that both nodes are dead rather than partitioned and still serving.
     nodes.iter().for_each(NodeProcess::kill9);
     let alone = NodeProcess::spawn("node-1", &server.url(), &[]);
     let until_empty = SETTLE_LIMIT + DEFAULT_LEASE * 11;

@@ -1,5 +1,5 @@
-//! A database behind the cache while nodes are killed and frozen, and it is itself: what was acknowledged at *quorum* is in it once, and no owner
-//! of before writes to it.
+//! A backing database under faults: nodes are killed and frozen, and the database is restarted. Every write
+//! acknowledged at *quorum* must reach the database exactly once, and a former owner must not write to it.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -27,10 +27,10 @@ mode = "MODE"
 "#;
 const KEYS: usize = 16;
 
-/// Of each key, how much was added for sure, and perhaps.
+/// Per key: the number of acknowledged increments, and the number with an unknown outcome.
 type Added = Arc<Mutex<BTreeMap<usize, (i64, i64)>>>;
 
-/// Adds one after the other, wherever it gets an answer, until it is stopped.
+/// Sends increments one at a time, rotating through `urls`, until `stop` is set.
 async fn keep_adding(urls: Vec<String>, (first, added): (usize, Added), stop: Arc<AtomicBool>) {
     let http = Http::with_limit(Duration::from_secs(6));
     for round in 0.. {
@@ -42,7 +42,7 @@ async fn keep_adding(urls: Vec<String>, (first, added): (usize, Added), stop: Ar
         let answer = http.request_with(Method::POST, &url, &[("consistency", "quorum")], None).await;
         let (sure, perhaps) = match answer {
             Ok(answer) if answer.status < 300 => (1, 0),
-            // Surely not executed.
+            // Definitely not executed.
             Ok(answer) if answer.status != 504 => (0, 0),
             _ => (0, 1),
         };
@@ -70,7 +70,7 @@ async fn counted_in(mode: &str) {
         urls.push(node.url("").await.trim_end_matches('/').to_owned());
     }
     let (added, stop) = (Added::default(), Arc::new(AtomicBool::new(false)));
-    // Only the first two are asked: the third is the one that goes.
+    // Send requests only to the first two nodes, because faults are injected into the third.
     let adding = (0..4).map(|first| keep_adding(urls[..2].to_vec(), (first, Arc::clone(&added)), Arc::clone(&stop)));
     let adding = tokio::spawn(futures::future::join_all(adding));
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -79,7 +79,7 @@ async fn counted_in(mode: &str) {
     nodes[2] = start("node-3");
     nodes[2].wait_ready(SETTLE_LIMIT).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    // Frozen past its lease, it wakes up with writes that others have made since.
+    // Frozen beyond its lease, the node resumes with pending writes that other nodes have since superseded.
     nodes[2].sigstop();
     tokio::time::sleep(Duration::from_secs(3)).await;
     nodes[2].sigcont();

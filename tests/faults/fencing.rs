@@ -1,6 +1,7 @@
-//! A stale owner's write reaches an external store after the new owner's, and is refused there by its token.
+//! Fencing: an external store rejects a stale owner's write that arrives after the new owner's.
 //!
-//! Two processes of `examples/fenced_writer.rs`, and a sink in this one that keeps the highest token per partition.
+//! Runs two processes of `examples/fenced_writer.rs` against an in-process sink that records the highest token per
+//! partition.
 
 use std::process::Command;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::common::sink::{HoldUp, Sink, program};
 use crate::world::{SETTLE_LIMIT, keys};
 
 const BUCKET: &str = "ring-fenced-writer";
-/// The value whose writer is held up before its write.
+/// The write of this value is delayed.
 const HELD_UP: &str = "from the first owner";
 
 fn spawn(name: &str, server: &NatsServer, sink: &str) -> NodeProcess {
@@ -25,7 +26,7 @@ fn spawn(name: &str, server: &NatsServer, sink: &str) -> NodeProcess {
     NodeProcess::spawn_command(name, command)
 }
 
-/// The owner of each partition by the bucket, once so many nodes own some and every claim is held.
+/// Waits until every claim in the bucket is held and `count` nodes share them evenly. Returns each partition's owner.
 async fn owners(client: &async_nats::Client, count: usize) -> Vec<String> {
     let jetstream = async_nats::jetstream::new(client.clone());
     eventually(SETTLE_LIMIT, &format!("{count} nodes own all partitions"), || async {
@@ -49,7 +50,7 @@ async fn owners(client: &async_nats::Client, count: usize) -> Vec<String> {
     .await
 }
 
-/// A plain client's write, given so long.
+/// Writes as a plain NATS client, with `limit` as the timeout.
 async fn write(client: async_nats::Client, key: String, value: &'static str, limit: Duration) -> Result<Value, String> {
     let body = json!({ "key": key, "value": value }).to_string();
     let answer = tokio::time::timeout(limit, client.request("fenced-writer.write", body.into())).await;
@@ -58,7 +59,7 @@ async fn write(client: async_nats::Client, key: String, value: &'static str, lim
     if answer["written"] == true { Ok(answer) } else { Err(answer.to_string()) }
 }
 
-/// The writer of [`HELD_UP`] waits until this is true, nobody else waits.
+/// Blocks the write of [`HELD_UP`] until `go` is true. Other writes are not delayed.
 fn held_up_until(go: &watch::Sender<bool>) -> Box<HoldUp> {
     let go = go.subscribe();
     Box::new(move |value| {
@@ -88,7 +89,7 @@ async fn a_stale_owners_write_arrives_after_the_new_owners_and_the_sink_refuses_
     })
     .await;
     nodes[0].sigstop();
-    // The frozen one swallows its share of requests: its callers try again.
+    // The frozen node still receives its share of requests and never responds, so retry.
     eventually(SETTLE_LIMIT, "the second owner writes", || {
         write(client.clone(), key.clone(), "from the second owner", Duration::from_millis(500))
     })

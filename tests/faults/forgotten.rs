@@ -1,5 +1,5 @@
-//! NATS forgets the ring, the nodes do not: its bucket deleted, made by a newcomer, rolled back, or on an empty disk; and all nodes
-//! stopped and started again.
+//! Recovery from metadata loss: the bucket is deleted, recreated by a joining node, rolled back, or lost with its disk.
+//! Also covers recovery from disk after all nodes restart.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::world::{
     start, three,
 };
 
-/// Two leases and two seconds are the target; beside other tests processes take their time to be scheduled.
+/// The target is two leases plus two seconds. The margin allows for scheduling delays when tests run in parallel.
 const AGAIN_WITHIN: Duration = Duration::from_secs(15);
 
 fn refs(nodes: &[NodeProcess]) -> Vec<&NodeProcess> {
@@ -23,13 +23,13 @@ async fn delete_bucket(server: &NatsServer) {
     async_nats::jetstream::new(client).delete_stream(crate::world::STREAM).await.unwrap();
 }
 
-/// How often each node has renewed its lease.
+/// Returns each node's heartbeat count.
 async fn beats(server: &NatsServer) -> Vec<u64> {
     Bucket::open(&server.url()).await.leases().await.into_values().map(|lease| lease.beat).collect()
 }
 
-/// The ring goes on in a later generation, with all its entries; its epochs begin above all that those before could have had, so
-/// that no version comes twice.
+/// Asserts that the ring resumes in `generation` with all its entries. Its epochs must exceed every possible epoch of
+/// earlier generations, so that no version is reused.
 async fn goes_on(nodes: &[&NodeProcess], generation: u64, value: &str) {
     eventually(AGAIN_WITHIN, "every partition is served in the next generation", || async {
         let table = served_table(nodes[0]).await?;
@@ -103,13 +103,13 @@ async fn all_entries_are_there_after_all_nodes_were_stopped_and_started_again() 
     for node in &nodes {
         assert_eq!(node.wait_exit(DRAIN_LIMIT).await, Some(0), "{}", node.log());
     }
-    // The last one first: whoever is first has, or waits for, whoever has everything.
+    // Start in a different order: the first node up must either have all the data or wait for a node that does.
     let nodes = start(&server.url(), &["node-3", "node-1", "node-2"], &flags).await;
     let read = read_all(&nodes[0], &all()).await;
     assert!(read.iter().all(|read| *read == Read::Value("before".to_owned())), "{read:?}");
 }
 
-/// As by a machine that loses its power, but for what the disk still lacked.
+/// Simulates a power failure, except that unsynced writes still reach the disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_entries_are_there_after_all_nodes_were_killed_and_what_was_deleted_is_not() {
     let server = NatsServer::start();
@@ -125,15 +125,15 @@ async fn all_entries_are_there_after_all_nodes_were_killed_and_what_was_deleted_
         value = format!("round {round}");
         set(&nodes[0], stay, &value).await.unwrap();
         delete(&nodes[1], gone).await;
-        // At *eventual* an owner answers before the others have it, and one of those is started first.
+        // At *eventual* an owner responds before its followers have the write, and a follower is restarted first.
         tokio::time::sleep(Duration::from_millis(500)).await;
         if round == 1 {
-            // By then all was written down anew, and what was before is removed.
+            // Long enough for new snapshots to be written and the old files removed.
             tokio::time::sleep(Duration::from_secs(12)).await;
         }
         nodes.iter().for_each(NodeProcess::kill9);
         nodes = start(&server.url(), &["node-3", "node-1", "node-2"], &flags).await;
-        // Killed sooner, a node may still have been writing down what it had received.
+        // In the shorter rounds, a node may be killed while it is still persisting the data it received.
         for node in nodes.iter().filter(|_| round == 1) {
             assert!(!node.log().contains("some replicas or recent writes are missing"), "{round}: {}", node.log());
         }

@@ -1,4 +1,4 @@
-//! A process that stands still for longer than its lease and then goes on where it was.
+//! A process that is frozen for longer than its lease and then resumes.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ use crate::world::{
     three,
 };
 
-/// How long the woken node is asked.
+/// How long to keep reading from the resumed node.
 const HAMMERING: Duration = Duration::from_secs(4);
-/// What a request may wait: those sent while it is frozen wait in its socket.
+/// Request timeout. Requests sent while the node is frozen wait in its socket.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Reads every key of `partitions` through the node at `base`, again and again.
+/// Repeatedly reads the key of each of `partitions` through the node at `base`.
 fn hammer(base: String, partitions: &[usize]) -> Vec<JoinHandle<Vec<Read>>> {
     let http = Http::with_limit(PATIENCE);
     let began = Instant::now();
@@ -37,7 +37,7 @@ fn hammer(base: String, partitions: &[usize]) -> Vec<JoinHandle<Vec<Read>>> {
     partitions.iter().map(|p| reader(*p)).collect()
 }
 
-/// Asks the frozen incarnation's own subject for each key: the server keeps that for it until it goes on.
+/// Requests each key directly on the frozen incarnation's subject. The requests stay buffered until the node resumes.
 async fn ask_its_subject(nats: &str, subject: &str, partitions: &[usize]) -> Vec<JoinHandle<String>> {
     let client = async_nats::ConnectOptions::new().request_timeout(None).connect(nats).await.unwrap();
     let ask = |p: usize| {
@@ -67,7 +67,7 @@ async fn ask_its_subject(nats: &str, subject: &str, partitions: &[usize]) -> Vec
     asked
 }
 
-/// Fails for each answer that only somebody who still takes itself for the owner can give.
+/// Panics on any response that only a stale owner could give. Returns the number of responses with the new value.
 fn assert_new_or_refused(answers: &[Read]) -> usize {
     let new = answers.iter().filter(|r| **r == Read::Value("new".into())).count();
     let refused = answers.iter().filter(|r| matches!(r, Read::Refused(503 | 504, _))).count();
@@ -94,7 +94,7 @@ async fn a_node_frozen_beyond_its_lease_never_answers_as_owner_again_and_comes_b
     let others = [&nodes[0], &nodes[2]];
     taken_over(&others, SETTLE_LIMIT).await;
     set(others[0], &former, "new").await.unwrap();
-    // These wait in its sockets, so that they are the first thing it sees.
+    // These requests queue in the node's sockets, so they are the first it handles on resuming.
     let direct = ask_its_subject(&server.url(), &subject, &former).await;
     let readers = hammer(base, &former);
     frozen.sigcont();

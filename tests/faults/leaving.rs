@@ -1,4 +1,4 @@
-//! Nodes that leave together.
+//! Several nodes draining at the same time.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ async fn leave_at_once(nodes: &[NodeProcess]) {
 async fn two_of_three_leave_at_once_and_the_third_has_everything() {
     let (_server, mut nodes) = three(&[]).await;
     set(&nodes[0], &all(), "kept").await.unwrap();
-    // The oldest stays the first time, and leaves the second time.
+    // The oldest node stays here; in the next test it leaves.
     let leaving = nodes.split_off(1);
     leave_at_once(&leaving).await;
     settled(&[&nodes[0]], SETTLE_LIMIT).await;

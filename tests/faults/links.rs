@@ -1,4 +1,4 @@
-//! Links between nodes and NATS: watches that end, connections cut, stalled and slowed down.
+//! Faults between nodes and NATS: terminated watches, and cut, stalled or slow connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,10 +18,10 @@ use crate::world::{
     standing, start, start_number, taken_over, three,
 };
 
-/// "Within seconds".
+/// Time limit for recovery "within seconds".
 const SOON: Duration = Duration::from_secs(10);
 
-/// Deletes every consumer of the ring's bucket: all watches of all nodes at once.
+/// Deletes every consumer of the ring's bucket, which terminates all watches of all nodes. Returns the number deleted.
 async fn cut_watches(server: &NatsServer) -> usize {
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let stream = jetstream.get_stream(STREAM).await.unwrap();
@@ -54,10 +54,10 @@ async fn after_all_watches_were_cut_a_join_works_within_seconds_and_all_routes_a
     assert!(standing(&nodes, &server.url()).await != before, "epochs moved on");
 }
 
-/// What the cut-off node answered to one read, and when the read began.
+/// One read through the isolated node: start time, partition and result.
 type Seen = (Instant, usize, Read);
 
-/// Asks the node at `base` for these partitions' keys until told to stop.
+/// Reads the keys of `partitions` through the node at `base` until `stop` is set.
 fn keep_reading(base: String, partitions: &[usize], stop: &Arc<AtomicBool>) -> Vec<JoinHandle<Vec<Seen>>> {
     let http = Http::new();
     let reader = |p: usize| {
@@ -67,7 +67,7 @@ fn keep_reading(base: String, partitions: &[usize], stop: &Arc<AtomicBool>) -> V
             while !stop.load(Ordering::SeqCst) {
                 let began = Instant::now();
                 seen.push((began, p, read(&http, &base, p).await));
-                // A little air for the others: it answers thousands a second.
+                // Avoid starving other tasks: the node can serve thousands of reads per second.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             seen
@@ -76,8 +76,8 @@ fn keep_reading(base: String, partitions: &[usize], stop: &Arc<AtomicBool>) -> V
     partitions.iter().map(|p| reader(*p)).collect()
 }
 
-/// The link of `node-2` fails for longer than its lease: the others evict it, it answers nothing stale, and once the
-/// link is back it is a member again.
+/// Fails the link of `node-2` for longer than its lease. The node must be evicted, serve no stale reads, and rejoin
+/// once the link is restored.
 async fn a_lost_link_costs_the_lease_and_nothing_else(fault: Link) {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.port()).await;
@@ -100,7 +100,7 @@ async fn a_lost_link_costs_the_lease_and_nothing_else(fault: Link) {
     set(others[0], &former, "new").await.unwrap();
     let written = Instant::now();
     assert_eq!(Bucket::open(&server.url()).await.leases().await["node-2"].state, LeaseState::Evicted);
-    // Asked now, it must not answer, however long it is given.
+    // From now on the isolated node must reject reads, however long the caller waits.
     let asked = read_all(cut_off, &former).await;
     assert!(asked.iter().all(|read| matches!(read, Read::Refused(503, _))), "{asked:?}");
     let answer = Http::new().get(&cut_off.url("/ready").await).await.unwrap();
@@ -139,7 +139,7 @@ async fn a_node_whose_link_stalls_half_open_is_evicted_answers_nothing_stale_and
 async fn a_slow_link_costs_nobody_a_lease_and_no_request_its_answer() {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.port()).await;
-    // A round trip of 200 ms, where a heartbeat may take 500 ms.
+    // A 200 ms round trip; a heartbeat is allowed 500 ms.
     proxy.set(Link::Slow(Duration::from_millis(100)));
     let mut nodes = start(&server.url(), &["node-1"], &[]).await;
     nodes.push(NodeProcess::spawn("node-2", &proxy.url(), &[]));

@@ -1,4 +1,4 @@
-//! Partitions of which every copy is lost, while others are served.
+//! Some partitions lose all their replicas while others are still served.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::common::http::Http;
 use crate::world::{FAST, SETTLE_LIMIT, all, keys, set, three};
 
-/// Less than any caller waits.
+/// Shorter than any caller's timeout.
 const AT_ONCE: Duration = Duration::from_millis(1500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,7 +27,7 @@ async fn requests_for_partitions_whose_copies_are_all_lost_are_refused_at_once_w
             (key, answer, asked.elapsed())
         }
     };
-    // The nodes are found silent, and of what they owned the one that is left takes over what it has copies of.
+    // Wait until the failures are detected and the survivor takes over the partitions that it has replicas of.
     let (mut refused, mut served) = (Vec::new(), 0);
     while (refused.is_empty() || served == 0) && began.elapsed() < SETTLE_LIMIT {
         let answers = join_all(keys().iter().map(ask)).await;
@@ -36,7 +36,7 @@ async fn requests_for_partitions_whose_copies_are_all_lost_are_refused_at_once_w
             answers.into_iter().filter(|(_, answer, _)| answer.text().contains("all replicas are lost")).collect();
     }
     assert!(!refused.is_empty() && served > 0, "{} refused, {served} served", refused.len());
-    // That one may have been asked before the loss was known.
+    // Time a new request: the previous one may have been sent before the loss was detected.
     let (key, answer, took) = ask(refused[0].0).await;
     assert!(took < AT_ONCE, "{took:?}");
     assert_eq!(answer.status, 503, "{}", answer.text());

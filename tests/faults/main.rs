@@ -1,7 +1,7 @@
-//! Faults on real servers and real processes: crashes, freezes, lost links, NATS away, restarts, stale writers.
+//! Fault tests with real servers and processes: crashes, freezes, lost links, NATS outages, restarts and stale writers.
 //!
-//! Each file is one kind of fault. `world` starts rings of node processes and asks them what they know, over HTTP, NATS
-//! and the ring's bucket.
+//! Each file covers one kind of fault. `world` starts rings of node processes and inspects their state through HTTP,
+//! NATS and the ring's bucket.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, clippy::print_stderr)]
 
 #[path = "../common/mod.rs"]

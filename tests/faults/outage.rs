@@ -1,4 +1,4 @@
-//! NATS restarted, away, or robbed of the ring's bucket.
+//! NATS restarts, NATS outages, and deletion of the ring's bucket.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::world::{
     standing, three,
 };
 
-/// "A few seconds".
+/// Time limit for recovery within "a few seconds".
 const SOON: Duration = Duration::from_secs(8);
 
 fn refs(nodes: &[NodeProcess]) -> Vec<&NodeProcess> {
@@ -28,7 +28,7 @@ async fn not_ready_reason(node: &NodeProcess) -> Result<String, String> {
     }
 }
 
-/// A plain client that connects anew sets and gets a key.
+/// Waits until a newly connected plain NATS client can set and get a key.
 async fn plain_client_is_served(server: &NatsServer, value: &str) {
     eventually(SOON, "a plain client is served", || async {
         let client = async_nats::connect(server.url()).await.map_err(|error| error.to_string())?;
@@ -61,7 +61,7 @@ async fn nats_restarted_with_its_files_evicts_nobody_and_service_resumes_with_th
         plain_client_is_served(&server, how).await;
         eprintln!("NATS restarted, {how}: served everywhere {:?} after it was ready", again.elapsed());
     }
-    // A lease and a bit: whoever would evict has had the time to.
+    // Wait for more than a lease, so that any eviction would have happened.
     tokio::time::sleep(DEFAULT_LEASE + DEFAULT_LEASE / 3).await;
     assert_eq!(standing(&nodes, &server.url()).await, before);
     set(&nodes[1], &all(), "after").await.unwrap();
@@ -92,7 +92,7 @@ async fn nats_away_for_three_leases_suspends_all_and_all_resume_with_the_same_ep
     let own = join_all(nodes.iter().map(|node| async { read_all(node, &owned_by(&table, &node.name)).await })).await;
     let unavailable = Read::Refused(503, "\"unavailable\"".to_owned());
     assert!(own.iter().flatten().all(|r| *r == unavailable), "reads of nodes' own keys: {own:?}");
-    // Who may be told what is old is answered by each node from what it has, and told so.
+    // Each node serves reads that allow stale data from its local replica, and marks them as stale.
     let asked = nodes.iter().flat_map(|node| all().into_iter().map(move |partition| (node, &keys()[partition])));
     let answers = join_all(asked.map(|(node, key)| {
         let http = &http;
@@ -110,12 +110,12 @@ async fn nats_away_for_three_leases_suspends_all_and_all_resume_with_the_same_ep
     }
     all_read(&refs(&nodes), &all(), "before", SOON).await;
     eprintln!("NATS back: all resumed after {:?}", again.elapsed());
-    // Two leases more: whoever would evict has had the time to.
+    // Wait for two more leases, so that any eviction would have happened.
     tokio::time::sleep(FAST_LEASE * 2).await;
     assert_eq!(standing(&nodes, &server.url()).await, before);
 }
 
-/// Deletes the ring's bucket as an operator's mistake would.
+/// Deletes the ring's bucket, simulating an operator error.
 async fn delete_bucket(server: &NatsServer) {
     let client = async_nats::connect(server.url()).await.unwrap();
     async_nats::jetstream::new(client).delete_stream(crate::world::STREAM).await.unwrap();

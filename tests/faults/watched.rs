@@ -1,4 +1,4 @@
-//! A node that dies while its parent sees it, and a parent that dies while the node sees that.
+//! Process supervision: a parent detects the death of its node, and a node detects the death of its parent.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,9 +12,9 @@ use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::world::{SETTLE_LIMIT, all, all_read, set, settled};
 
-/// Nobody can wait for it to run out here.
+/// Longer than `SOON`, so that no test can pass by waiting for the lease to expire.
 const LONG_LEASE: &str = "20s";
-/// Half of it.
+/// Half of `LONG_LEASE`.
 const SOON: Duration = Duration::from_secs(10);
 
 fn spawn(server: &NatsServer, name: &str) -> NodeProcess {
@@ -28,7 +28,7 @@ fn command_watched(mut command: Command) -> Command {
     command
 }
 
-/// The process of the node itself.
+/// Returns the PID of the node process, the child of `parent`.
 fn within(parent: &NodeProcess) -> Pid {
     let file = format!("/proc/{0}/task/{0}/children", parent.pid());
     let children = std::fs::read_to_string(file).unwrap();
@@ -46,7 +46,7 @@ async fn three(server: &NatsServer) -> Vec<NodeProcess> {
     nodes
 }
 
-/// Each partition has its three copies.
+/// Waits until every partition has three replicas.
 async fn copied(nodes: &[NodeProcess]) {
     let (http, url) = (Http::new(), nodes[1].url("/ring").await);
     eventually(SETTLE_LIMIT, "three copies of each partition", || async {
@@ -62,7 +62,7 @@ async fn copied(nodes: &[NodeProcess]) {
 async fn a_killed_node_is_taken_over_long_before_its_lease_is_over_and_comes_back_at_once() {
     let server = NatsServer::start();
     let mut nodes = three(&server).await;
-    // The first writes the plan, the last does not.
+    // `node-1` is the coordinator; `node-3` is not.
     for (killed, name) in [(0, "node-1"), (2, "node-3")] {
         let (process, began) = (within(&nodes[killed]), Instant::now());
         kill_process(process, Signal::KILL).unwrap();
@@ -94,7 +94,7 @@ async fn a_node_whose_parent_is_killed_leaves_and_nothing_stays_behind() {
     nodes[2].kill9();
     eventually(SOON, "the node has ended", || async {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).unwrap_or_default();
-        // One that nobody has waited for yet has ended all the same.
+        // A zombie has exited, even though it has not been reaped.
         if stat.is_empty() || stat.contains(") Z ") { Ok(()) } else { Err(stat) }
     })
     .await;
@@ -103,7 +103,7 @@ async fn a_node_whose_parent_is_killed_leaves_and_nothing_stays_behind() {
     all_read(&others, &all(), "kept", SOON).await;
 }
 
-/// What supervisors run once a service has stopped.
+/// Runs `nats-ring ended`, as a supervisor does after a service stops. Returns the exit code and output.
 async fn ended(server: &NatsServer, file: &Path) -> (Option<i32>, String) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["ended", "--nats", &server.url(), "--life-file"]).arg(file);

@@ -1,7 +1,7 @@
-//! A ring of node processes on a real NATS server, and what its nodes say.
+//! Test harness: a ring of node processes on a real NATS server.
 //!
-//! In: how many nodes, further arguments. Out: tables of owners and epochs, leases as the bucket has them, values read
-//! and written over HTTP with one key per partition.
+//! `start` and `three` launch the nodes. The other helpers fetch routing tables, read leases from the bucket, and read
+//! and write one key per partition over HTTP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -18,21 +18,21 @@ use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 
-/// What a node may take until it is ready, and a ring until it is balanced.
+/// Time limit for a node to become ready, or a ring to become balanced.
 pub const SETTLE_LIMIT: Duration = Duration::from_secs(20);
-/// What a drain may take here.
+/// Time limit for a drain.
 pub const DRAIN_LIMIT: Duration = Duration::from_secs(30);
-/// The program's own default.
+/// The default value of `--lease`.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 /// The lease of `FAST`.
 pub const FAST_LEASE: Duration = Duration::from_secs(1);
-/// Arguments for a lease of a second.
+/// Arguments for a one-second lease.
 pub const FAST: &[&str] = &["--lease", "1s"];
 /// The ring's bucket, and the stream that holds it.
 pub const BUCKET: &str = "ring-cache-platform";
 pub const STREAM: &str = "KV_ring-cache-platform";
 
-/// One key per partition, in their order.
+/// Returns one key per partition, in partition order.
 pub fn keys() -> &'static [String] {
     static KEYS: OnceLock<Vec<String>> = OnceLock::new();
     KEYS.get_or_init(|| {
@@ -47,21 +47,21 @@ pub fn keys() -> &'static [String] {
     })
 }
 
-/// A partition as a node's `/ring` shows it: owner, epoch.
+/// A partition's owner and epoch, as reported by a node's `/ring`.
 pub type Row = (Option<String>, u64);
 
-/// What became of reading a key.
+/// The result of reading a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Read {
     Value(String),
     Missing,
     /// Status and error code.
     Refused(u16, String),
-    /// No answer.
+    /// No response.
     Failed(String),
 }
 
-/// Starts these nodes one after the other, so that the first is the oldest, and waits until they share the ring.
+/// Starts the nodes in order, so that the first is the oldest, and waits until the ring is balanced.
 pub async fn start(nats: &str, names: &[&str], more: &[&str]) -> Vec<NodeProcess> {
     let mut nodes = Vec::new();
     for name in names {
@@ -73,7 +73,7 @@ pub async fn start(nats: &str, names: &[&str], more: &[&str]) -> Vec<NodeProcess
     nodes
 }
 
-/// A server and three nodes, `node-1` the oldest.
+/// Starts a server and three nodes, of which `node-1` is the oldest.
 pub async fn three(more: &[&str]) -> (NatsServer, Vec<NodeProcess>) {
     let server = NatsServer::start();
     let nodes = start(&server.url(), &["node-1", "node-2", "node-3"], more).await;
@@ -85,7 +85,7 @@ async fn json_of(node: &NodeProcess, path: &str) -> Result<Value, String> {
     if answer.status == 200 { Ok(answer.json()) } else { Err(format!("{path}: {} {}", answer.status, answer.text())) }
 }
 
-/// Owners and epochs as this node sees them, if all partitions are served.
+/// Returns the node's view of owners and epochs, or an error unless all partitions are being served.
 pub async fn served_table(node: &NodeProcess) -> Result<Vec<Row>, String> {
     let ring = json_of(node, "/ring").await.map_err(|error| format!("{}: {error}", node.name))?;
     let partitions = ring["partitions"].as_array().cloned().unwrap_or_default();
@@ -98,12 +98,12 @@ pub async fn served_table(node: &NodeProcess) -> Result<Vec<Row>, String> {
     Ok(partitions.iter().map(row).collect())
 }
 
-/// The partitions of this node in a table.
+/// Returns the partitions that `name` owns in `table`.
 pub fn owned_by(table: &[Row], name: &str) -> Vec<usize> {
     (0..table.len()).filter(|p| table[*p].0.as_deref() == Some(name)).collect()
 }
 
-/// Waits until these nodes, and no other, share all partitions evenly, and all of them say the same and are ready.
+/// Waits until `nodes` are ready, agree on the routing table, and share all partitions evenly among themselves.
 pub async fn settled(nodes: &[&NodeProcess], limit: Duration) -> Vec<Row> {
     let what = format!("{} nodes share all partitions evenly", nodes.len());
     eventually(limit, &what, || async {
@@ -132,7 +132,7 @@ pub async fn start_number(node: &NodeProcess) -> u64 {
     json_of(node, "/stats").await.unwrap()["node"]["start"].as_u64().unwrap()
 }
 
-/// The name of whoever writes the plan, as this node sees it.
+/// Returns the name of the coordinator, as seen by `node`.
 pub async fn coordinator(node: &NodeProcess) -> String {
     let stats = json_of(node, "/stats").await.unwrap();
     let members = stats["ring"]["members"].as_array().unwrap();
@@ -161,7 +161,7 @@ pub async fn delete(node: &NodeProcess, partitions: &[usize]) {
     }
 }
 
-/// Reads one partition's key through a node, from nobody but its owner.
+/// Reads one partition's key through a node, with read preference `owner`.
 pub async fn read(http: &Http, base: &str, partition: usize) -> Read {
     let (url, headers) = (format!("{base}/get?key={}", keys()[partition]), [("read-from", "owner")]);
     match http.request_with(hyper::Method::GET, &url, &headers, None).await {
@@ -183,7 +183,7 @@ pub fn all() -> Vec<usize> {
     (0..64).collect()
 }
 
-/// Waits until every one of these nodes reads this value under the keys of these partitions.
+/// Waits until every node returns `value` for the keys of `partitions`.
 pub async fn all_read(nodes: &[&NodeProcess], partitions: &[usize], value: &str, limit: Duration) {
     eventually(limit, &format!("every key reads '{value}' everywhere"), || async {
         for node in nodes {
@@ -199,7 +199,7 @@ pub async fn all_read(nodes: &[&NodeProcess], partitions: &[usize], value: &str,
     .await;
 }
 
-/// Waits until these nodes own all partitions and answer for every one, each asked by itself.
+/// Waits until `survivors` own all partitions, and every partition can be read through each survivor.
 pub async fn taken_over(survivors: &[&NodeProcess], limit: Duration) {
     let names: BTreeSet<&str> = survivors.iter().map(|node| node.name.as_str()).collect();
     eventually(limit, "the survivors own and answer everything", || async {
@@ -219,7 +219,7 @@ pub async fn taken_over(survivors: &[&NodeProcess], limit: Duration) {
     .await;
 }
 
-/// The ring's bucket, read past all nodes.
+/// Direct access to the ring's bucket, bypassing the nodes.
 pub struct Bucket(async_nats::jetstream::kv::Store);
 
 impl Bucket {
@@ -230,7 +230,8 @@ impl Bucket {
     }
 
     async fn records(&self, prefix: &str) -> Vec<(Key, Record)> {
-        // A key that is written while keys are listed may be left out: it moves behind what the listing counts to.
+        // List several times: a key written during a listing can be missed, because it moves past the listing's end
+        // sequence.
         let mut keys = BTreeSet::new();
         for _ in 0..3 {
             keys.extend(self.0.keys().await.unwrap().try_collect::<Vec<String>>().await.unwrap());
@@ -270,14 +271,14 @@ impl Bucket {
     }
 }
 
-/// What must be the same before and after something that must not cost anybody anything.
+/// Ring state that a harmless fault must leave unchanged.
 #[derive(Debug, PartialEq)]
 pub struct Standing {
     tables: Vec<Vec<Row>>,
     leases: BTreeMap<String, String>,
 }
 
-/// Every node's table, and every lease's incarnation and state.
+/// Captures every node's routing table, and every lease's incarnation and state.
 pub async fn standing(nodes: &[NodeProcess], nats: &str) -> Standing {
     let tables = join_all(nodes.iter().map(served_table)).await.into_iter().collect::<Result<_, _>>().unwrap();
     let leases = Bucket::open(nats).await.leases().await;

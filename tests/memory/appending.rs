@@ -1,4 +1,4 @@
-//! `append` between what different clients store as text.
+//! `append` across the content types that different clients use for text.
 
 use bytes::Bytes;
 use nats_ring::cache::{CacheClient, Condition, ContentType, Limits, NewEntry};

@@ -1,5 +1,5 @@
-//! Reads through the cache: what it does not have is loaded from behind it, once for all who ask, and never older than what was written
-//! meanwhile.
+//! Read-through caching. A miss is loaded from the backing store once for all concurrent readers, and a loaded value
+//! never overwrites a newer write.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use nats_ring::types::NodeName;
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A table whose answers take a while.
+/// A fake database table with configurable latency and failures.
 #[derive(Clone, Default)]
 struct Table {
     rows: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
@@ -38,7 +38,7 @@ impl Loader for Table {
         self.calls.fetch_add(1, Ordering::SeqCst);
         self.asked.fetch_add(keys.len() as u64, Ordering::SeqCst);
         assert!(!self.panics.load(Ordering::SeqCst), "planted");
-        // What is read is as of now, and answered later.
+        // Read the rows before the delay, so that the response can be stale on arrival.
         let found: Vec<_> = keys.iter().map(|key| self.rows.lock().unwrap().get(key).cloned()).collect();
         tokio::time::sleep(Duration::from_millis(self.takes_ms.load(Ordering::SeqCst))).await;
         if self.is_away.load(Ordering::SeqCst) {
@@ -156,7 +156,7 @@ async fn what_was_written_or_deleted_while_it_was_loaded_is_not_undone_by_what_w
         if is_written {
             other.set(Bytes::from(key), Bytes::from("2"), None).await.unwrap();
         } else {
-            // As whoever changes the table tells the cache.
+            // Invalidate the key, as an application does after changing the table.
             other.delete(Bytes::from(key)).await.unwrap();
         }
         assert_eq!(reading.await.unwrap(), "2", "{key}");

@@ -1,5 +1,5 @@
-//! Writes through the cache and behind it: the database has what was acknowledged, each write once and in order, whoever crashes; and no owner
-//! of before writes to it.
+//! Write-through and write-behind. Acknowledged writes reach the database exactly once and in order despite crashes,
+//! and a former owner cannot write to it.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ use uuid::Uuid;
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A database with one table, which keeps whose turn it is.
+/// A fake database with one table. It records each partition's current `Turn` for fencing.
 #[derive(Default)]
 struct Database {
     rows: BTreeMap<Bytes, Bytes>,
     turns: BTreeMap<PartitionId, (Uuid, u64, Version)>,
-    /// All that was ever written, in its order.
+    /// Every applied write, in order.
     history: Vec<(Bytes, Version)>,
     refused: Vec<Bytes>,
 }
@@ -124,7 +124,7 @@ struct World {
 }
 
 impl World {
-    /// Written through, or behind after a delay.
+    /// Uses write-behind with `delay`, or write-through if it is `None`.
     async fn new(seed: u64, names: &[&str], delay: Option<Duration>) -> Self {
         let ring = TestRing::builder().partitions(8).seed(seed).build();
         let mut world = Self { ring, nodes: BTreeMap::new(), table: Table::default(), delay };
@@ -156,13 +156,13 @@ impl World {
         CacheClient::new(Arc::new(node.ring.clone()), LIMITS).with_consistency(Consistency::Quorum)
     }
 
-    /// As `kill -9`.
+    /// Simulates `kill -9`.
     async fn crash(&mut self, name: &str) {
         self.nodes.remove(name);
         self.ring.crash(name).await;
     }
 
-    /// Until nothing is on its way any more.
+    /// Waits until no node has pending database writes.
     async fn written(&self) {
         for _ in 0..600 {
             if self.nodes.values().all(|node| node.service.on_its_way() == 0) {
@@ -198,7 +198,7 @@ async fn a_write_through_is_answered_once_the_table_has_it_and_is_read_by_nobody
     assert_eq!(world.table.row("row:1"), Some(value("7")));
     assert!(cache.delete(value("row:1")).await.unwrap().existed);
     assert_eq!((world.table.row("row:1"), cache.get(value("row:1")).await.unwrap().found), (None, None));
-    // What is there already is neither written again nor evicted from the table.
+    // A loaded row is neither written back nor removed from the table.
     world.table.database.lock().unwrap().rows.insert(value("row:2"), value("9"));
     assert_eq!(cache.get(value("row:2")).await.unwrap().found.unwrap().value, "9");
     assert_eq!(world.table.database.lock().unwrap().history.len(), 4);
@@ -239,7 +239,8 @@ async fn writes_behind_come_together_with_the_last_one_of_each_key_and_whoever_r
     assert!(world.table.database.lock().unwrap().history.len() < 15);
 }
 
-/// Between the moment that an entry was loaded and the one in which it is counted on, it may be gone: to begin at 0 then would be written.
+/// An entry can be evicted between its load and the increment. Restarting from 0 would then write a wrong sum to the
+/// table.
 #[tokio::test(start_paused = true)]
 async fn sums_are_exact_though_the_entry_is_evicted_all_the_time() {
     let world = World::new(1, &["a", "b", "c"], None).await;
@@ -266,7 +267,7 @@ async fn an_owner_that_was_replaced_writes_nothing_more() {
     for number in 0..40 {
         cache.set(Bytes::from(format!("row:{number}")), value("1"), None).await.unwrap();
     }
-    // The node is gone, what writes for it goes on: as a process that hung for a while.
+    // Crash the node but keep its database writer running, like a process that resumes after a hang.
     let ghost = world.nodes.remove("c").unwrap();
     world.ring.crash("c").await;
     world.ring.settled().await;
@@ -282,7 +283,7 @@ async fn an_owner_that_was_replaced_writes_nothing_more() {
     drop(ghost.backing);
 }
 
-/// Counters are added to while nodes crash and come back, and the table fails now and then.
+/// Increments counters while nodes crash and restart and the table fails intermittently.
 async fn campaign(seed: u64, delay: Option<Duration>) {
     let mut world = World::new(seed, &["a", "b", "c"], delay).await;
     let chance = nats_ring::types::Chance::seeded(seed);

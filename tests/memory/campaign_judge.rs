@@ -1,4 +1,5 @@
-//! The judge is judged: what a register or an owner can do is accepted, whatever overlaps; what none can is not.
+//! Tests of the history checker. It must accept every history that a correct register or owner can produce, however
+//! operations overlap, and reject impossible ones.
 
 use nats_ring::coord::{Claim, ClaimState, Lease, LeaseState};
 use nats_ring::types::{Epoch, FencingToken, Generation, Incarnation, NodeId, NodeName};
@@ -13,7 +14,7 @@ use crate::history::{Action, Operation, Outcome, Value, Version};
 use crate::plant::{Plant, Recorded, planted, stale_read};
 
 const OK: Outcome = Outcome::Ok { found: None };
-/// Moments between two points at which something happens.
+/// Time between consecutive events of a generated execution.
 const APART: u64 = 100;
 const SECOND: u64 = 1_000_000_000;
 
@@ -95,11 +96,12 @@ fn what_was_lost_with_its_owner_may_be_gone_from_then_on_and_only_once() {
     assert_rejected(&[set, get(None, (50, 60))], &[loss]);
 }
 
-/// An execution: what happens at each point of time, how early it was asked and how late answered.
+/// One event of an execution. `execution` pairs it with how long before it the request was sent, and how long after it
+/// the response arrived.
 #[derive(Debug, Clone, Copy)]
 enum Happens {
     Set,
-    /// Not answered; it happened, or it did not.
+    /// A write with no response. The flag says whether it took effect.
     UnknownSet(bool),
     Get,
     Lost,
@@ -115,7 +117,7 @@ fn execution() -> impl Strategy<Value = Vec<(Happens, u64, u64)>> {
     proptest::collection::vec((happens, 0..6 * APART, 0..6 * APART), 1..80)
 }
 
-/// What its clients saw of it, and when something was lost.
+/// Returns the operations as clients observed them, and the intervals in which data was lost.
 fn seen_of(execution: &[(Happens, u64, u64)]) -> (Vec<Operation>, Vec<Loss>) {
     let (mut operations, mut losses, mut held) = (Vec::new(), Vec::new(), None);
     for (number, (happens, early, late)) in (0..).zip(execution) {
@@ -128,7 +130,7 @@ fn seen_of(execution: &[(Happens, u64, u64)]) -> (Vec<Operation>, Vec<Loss>) {
             }
             Happens::UnknownSet(happened) => {
                 held = if *happened { Some(number) } else { held };
-                // The client may have given up long before it happened.
+                // The client may time out long before the write takes effect.
                 operations.push(unknown_set(number, (times.0, times.0 + 1)));
             }
             Happens::Get => operations.push(get(held, times)),
@@ -243,7 +245,7 @@ fn tokens_that_go_back_second_writers_and_lost_refused_or_doubled_appends_are_fo
     assert!(check(&[write(1, 1, 1, true), write(1, 1, 1, true)], &[append(1, OK)])[0].contains("more than once"));
 }
 
-/// The verdict on acknowledged writes with these versions, one after the other, by these nodes.
+/// Runs the checker on sequential acknowledged writes, each given as a version and the responding node.
 fn verdict(changes: &[Change], writes: &[(Version, &str)]) -> Vec<String> {
     let told = (0..).zip(writes).map(|(n, (version, by))| Operation {
         version: Some(*version),
@@ -261,7 +263,8 @@ fn two_executors_of_an_epoch_a_stranger_and_versions_that_go_back_or_come_twice_
     assert_eq!(verdict(&claims, &[((1, 1), "node-1"), ((1, 2), "node-1"), ((2, 1), "node-2")]), [""; 0]);
     assert!(verdict(&[], &[((1, 1), "node-1"), ((1, 2), "node-2")])[0].contains("two executors at epoch 1"));
     assert!(verdict(&claims, &[((1, 1), "node-3")])[0].contains("which node-1 had claimed"));
-    // Sent again, and answered as the first time by the next owner, who has not executed it; the one before cannot know it.
+    // A later owner may replay the response to a retried write that it did not execute. An earlier owner cannot know of
+    // the write.
     assert_eq!(verdict(&claims, &[((1, 1), "node-1"), ((1, 2), "node-2"), ((2, 1), "node-2")]), [""; 0]);
     assert!(verdict(&claims, &[((2, 1), "node-1")])[0].contains("which node-2 had claimed"));
     assert!(verdict(&[], &[((1, 2), "node-1"), ((1, 1), "node-1")])[0].contains("was given after"));
@@ -276,7 +279,7 @@ fn an_answer_that_nobody_should_get_is_found() {
     assert!(judge(&evidence)[0].contains("teapot"));
 }
 
-/// Two owners one after the other, who hand over, with a write, a read and an append each.
+/// A valid history: two successive owners with a handoff between them, one write and one append each, and a read.
 fn recorded() -> Recorded {
     let by =
         |epoch, node: &str, operation| Operation { version: Some((epoch, 1)), by: Some(node.to_owned()), ..operation };
@@ -306,7 +309,7 @@ fn everything_that_is_planted_into_an_accepted_record_is_found() {
 #[test]
 fn a_read_that_may_find_nothing_is_no_place_for_a_lost_write() {
     let mut lost = recorded();
-    // What the first owner had is gone with it, and what the second wrote was not acknowledged.
+    // The first owner's data is lost with it, and the second owner's write was not acknowledged.
     lost.cache.insert(1, lease(20 * SECOND, 1, LeaseState::Evicted));
     lost.operations[2].outcome = Outcome::Unknown(String::new());
     assert!(Plant::LostWrite.put_into(&lost, 64).is_none());

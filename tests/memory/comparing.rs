@@ -1,4 +1,4 @@
-//! Copies are compared with their owners' entries, and mended.
+//! Anti-entropy: replicas are compared with their owner's entries and repaired.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn key(number: usize) -> Bytes {
 }
 
 impl World {
-    /// Three nodes with three copies each, all of them compared, and some entries.
+    /// Starts three nodes with anti-entropy running, waits for three replicas per partition, and writes `KEYS` entries.
     async fn new() -> Self {
         let ring = TestRing::builder().partitions(4).build();
         let mut nodes = Vec::new();
@@ -49,13 +49,13 @@ impl World {
         Self { ring, nodes, cache }
     }
 
-    /// What each node holds of a key.
+    /// Returns each node's local value for `key`.
     fn held(&self, key: &Bytes) -> Vec<Option<Bytes>> {
         let partition = self.ring.partition_for(key);
         self.nodes.iter().map(|(_, service)| service.held(partition, key).map(|(_, value)| value)).collect()
     }
 
-    /// A node that has a copy of the key, and does not own it.
+    /// Returns the service of a node that replicates `key` but does not own it.
     fn copy(&self, key: &Bytes) -> &CacheService {
         &self.nodes.iter().find(|(node, _)| !node.owns_key(key)).unwrap().1
     }
@@ -71,7 +71,7 @@ async fn a_flipped_byte_a_dropped_entry_and_a_dropped_deletion_on_a_copy_are_men
     let (flipped, dropped, deleted) = (key(1), key(2), key(3));
     let is_done = world.copy(&flipped).damage(world.ring.partition_for(&flipped), &flipped, Some(b"9"));
     assert!(is_done && world.copy(&dropped).damage(world.ring.partition_for(&dropped), &dropped, None));
-    // A deletion that did not arrive: all others have lost the entry.
+    // Simulate a missed delete by removing the entry from every other node.
     let partition = world.ring.partition_for(&deleted);
     for (node, service) in &world.nodes {
         let is_here = std::ptr::eq(&**service, world.copy(&deleted));

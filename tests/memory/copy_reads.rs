@@ -1,4 +1,5 @@
-//! Reads at *eventual* go on through a crash: copies answer where the owner does not, and say how old their answer may be.
+//! Replica reads. Reads at *eventual* continue through a crash: replicas respond when the owner cannot, and report a
+//! bound on staleness.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -18,7 +19,7 @@ fn key(number: usize) -> Bytes {
     format!("key-{number}").into()
 }
 
-/// Three nodes that all have everything.
+/// Starts three nodes that each hold every entry.
 async fn ring() -> TestRing {
     let ring = TestRing::builder().name("copies").partitions(8).build();
     for name in NODES {
@@ -71,7 +72,7 @@ async fn after_a_crash_copies_answer_at_once_and_say_how_old_their_answer_may_be
         }
         assert_eq!(cache.read("none".into()).await.unwrap().0.found, None);
     }
-    // The owner alone, and what is asked at quorum, waits for the next owner: the clock goes on by itself meanwhile.
+    // A quorum read needs the owner, so it waits for the takeover. The paused clock auto-advances meanwhile.
     let before = ring.elapsed();
     let quorum = CacheClient::new(ring.caller(), LIMITS).with_reads_from(ReadFrom::Any);
     let (reply, stale) = quorum.with_consistency(Consistency::Quorum).read(key(lost[0])).await.unwrap();

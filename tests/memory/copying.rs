@@ -1,5 +1,4 @@
-//! Copies that are made for other nodes: what they survive, what they say of themselves, and what becomes of one for which there
-//! is no memory.
+//! Full syncs: fault tolerance, progress reporting, and learners that are short of memory.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,12 +15,12 @@ use tokio::sync::broadcast::Receiver;
 
 const VALUE_BYTES: usize = 20_000;
 const ENTRIES: usize = 300;
-/// A chunk takes entries until it has so much, and may be this many under way.
+/// A chunk is filled with entries up to this size. At most `WINDOW` chunks are in flight.
 const CHUNK_BYTES: u64 = 160 * 1024;
 const WINDOW: u64 = 8;
 const MEGABYTE: u64 = 1_000_000;
 
-/// What the nodes have sent each other about copies.
+/// Counts the bytes of replication traffic between nodes.
 #[derive(Default)]
 struct Sent(AtomicU64);
 
@@ -59,7 +58,7 @@ fn learner(owner: &Ring) -> Option<LearnerStatus> {
     owner.status().partitions[0].learners.first().cloned()
 }
 
-/// Lets time pass until the copy is so far.
+/// Advances time until the learner has received at least `bytes`.
 async fn copied(ring: &TestRing, owner: &Ring, bytes: u64) -> LearnerStatus {
     for _ in 0..5_000 {
         if let Some(learner) = learner(owner).filter(|learner| learner.copied_bytes >= bytes) {
@@ -70,7 +69,7 @@ async fn copied(ring: &TestRing, owner: &Ring, bytes: u64) -> LearnerStatus {
     panic!("not {bytes} bytes of a copy within 50 s: {:?}", learner(owner));
 }
 
-/// Lets time pass until there are two copies in sync.
+/// Advances time until two replicas are in sync.
 async fn two_copies(ring: &TestRing, owner: &Ring) {
     for _ in 0..12_000 {
         if owner.status().partitions[0].replicas.len() == 2 {
@@ -184,7 +183,7 @@ async fn no_more_copies_are_made_at_once_than_is_asked() {
     assert_eq!((done, most), (8, 2));
 }
 
-/// The copy is a member all the same: the owner has everything, and the bound on memory is each node's own.
+/// The learner still joins the in-sync set: the owner has every entry, and each node enforces its own memory limit.
 #[tokio::test(start_paused = true)]
 async fn a_learner_without_the_memory_for_its_copy_is_told_of_by_its_owner_and_nothing_is_lost() {
     let ring = TestRing::builder().partitions(1).build();
@@ -213,7 +212,7 @@ async fn a_learner_without_the_memory_for_its_copy_is_told_of_by_its_owner_and_n
     }
 }
 
-/// What is counted as having made room is counted from the beginning of the copy it is told with.
+/// The reported eviction count covers only the period since the full sync began.
 #[tokio::test(start_paused = true)]
 async fn a_copy_for_which_there_is_room_says_nothing_of_memory() {
     let ring = TestRing::builder().partitions(1).build();
@@ -228,7 +227,7 @@ async fn a_copy_for_which_there_is_room_says_nothing_of_memory() {
     assert_eq!(owner.status().partitions[0].short_of_memory, []);
 }
 
-/// Keeps copies of nothing, and panics once, over one call.
+/// A stateless replicating service that panics once, in the named method.
 struct Fragile(Mutex<Option<&'static str>>);
 
 impl Fragile {
@@ -291,7 +290,7 @@ async fn a_service_that_panics_over_a_copy_has_it_made_anew() {
     }
 }
 
-/// A node of four has no copy, and is left alone.
+/// One of the four nodes has no replica, and is the only survivor.
 #[tokio::test(start_paused = true)]
 async fn a_partition_of_which_every_copy_is_lost_says_whom_it_lost_and_how_long_it_waits() {
     let lease = Duration::from_secs(1);

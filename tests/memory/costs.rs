@@ -1,8 +1,7 @@
-//! What work costs, in numbers that do not depend on the machine: NATS messages of a request, compare-and-sets of a move and
-//! of a join. (Allocations: `tests/allocations.rs`.)
+//! Machine-independent costs: NATS messages per request, and compare-and-sets per move and per join. For allocations,
+//! see `tests/allocations.rs`.
 //!
-//! The numbers are exact. Where one changes, the change that did it should have meant to; then the new one is written down
-//! here.
+//! The counts are exact. Update one only for a change that is meant to alter it.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -18,23 +17,23 @@ use nats_ring::{Ring, coord};
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const PARTITIONS: u16 = 12;
-/// What is sent after an answer is on its way by then.
+/// Long enough for any messages that follow a response to be sent.
 const AFTERWARDS: Duration = Duration::from_millis(50);
 
 type Counts = BTreeMap<String, usize>;
 
-/// Counts messages by the last token of their subject, `answer` for those to an inbox, and writes by their key. Heartbeats are left
-/// out: they are a matter of time.
+/// Counts messages by the last token of their subject (`answer` for an inbox), and bucket writes by key. Heartbeats are
+/// excluded because their number depends on elapsed time.
 #[derive(Default)]
 struct Counter(Mutex<(Counts, Counts)>);
 
 impl Counter {
-    /// Messages since this was last asked.
+    /// Returns and resets the message counts.
     fn messages(&self) -> Counts {
         std::mem::take(&mut self.0.lock().unwrap().0)
     }
 
-    /// Compare-and-sets since this was last asked.
+    /// Returns and resets the compare-and-set counts.
     fn writes(&self) -> Counts {
         std::mem::take(&mut self.0.lock().unwrap().1)
     }
@@ -80,7 +79,7 @@ async fn ring_of(nodes: usize) -> (TestRing, Arc<Counter>, Ring) {
     (ring, counter, first)
 }
 
-/// A key that the node owns, and one that another does.
+/// Returns a key that `node` owns and a key that another node owns.
 fn keys(node: &Ring) -> [String; 2] {
     [true, false].map(|own| (0..).map(|n| format!("key-{n}")).find(|key| node.owns_key(key) == own).unwrap())
 }
@@ -160,7 +159,8 @@ async fn a_write_takes_two_messages_for_each_further_copy_whatever_it_waits_for(
     }
 }
 
-/// Besides the plan. Where a copy has to be made, a write of the set exchanges it for the one that is too many.
+/// The counts exclude the plan write. If the target needs a full sync, one extra write swaps it into the in-sync set in
+/// place of the surplus replica.
 #[tokio::test(start_paused = true)]
 async fn a_planned_move_takes_one_compare_and_set_to_a_copy_and_two_to_a_node_without() {
     let (ring, counter, node) = ring_of(4).await;
@@ -183,7 +183,8 @@ async fn a_planned_move_takes_one_compare_and_set_to_a_copy_and_two_to_a_node_wi
 async fn a_join_takes_one_plan_and_few_compare_and_sets_of_claims() {
     let counter = Arc::new(Counter::default());
     let ring = TestRing::builder().partitions(PARTITIONS).observer(counter.clone()).build();
-    // The first claims all 12. Then each partition gets a copy, and what the newcomer is to own is switched to it: 6, 4, 3.
+    // The first node claims all 12 partitions. Later joins add a replica to each partition and hand off the joining
+    // node's share: 6, 4, 3.
     for (number, claims) in [(1, 12), (2, 12 + 6), (3, 12 + 4), (4, 13)] {
         join(&ring, number).await;
         let writes = counter.writes();

@@ -1,5 +1,5 @@
-//! Rows of the failure table in docs/internals/failures.md that take several nodes and no server: whole rings in memory, in simulated
-//! time.
+//! Rows of the failure table in docs/internals/failures.md that need several nodes but no server. The rings run in
+//! memory, in simulated time.
 #![allow(clippy::unwrap_used)]
 
 use crate::recorded;
@@ -16,7 +16,7 @@ const MILLI: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(3);
 
-/// A ring whose moves come one after the other, slowly enough to fail in between.
+/// Starts a ring that moves partitions one at a time, slowly enough to inject a fault between moves.
 async fn slow_ring(nodes: &[&str]) -> (TestRing, Arc<History>) {
     let (history, timing) = (History::new(), Timing { parallel_moves: 1, ..Timing::for_lease(LEASE) });
     let ring = TestRing::builder().timing(timing).store_delay(40 * MILLI).build();
@@ -31,7 +31,7 @@ async fn owned(ring: &TestRing, name: &str) -> usize {
     ring.owners().await.values().filter(|(owner, _)| owner.as_str() == name).count()
 }
 
-/// Waits until the node has no more than so many.
+/// Waits until the node owns at most `count` partitions.
 async fn until_at_most(ring: &TestRing, name: &str, count: usize) {
     while owned(ring, name).await > count {
         ring.advance(MILLI).await;
@@ -59,7 +59,7 @@ async fn a_node_that_dies_while_it_drains_is_taken_over_for_what_it_still_held()
 async fn moves_go_on_without_a_coordinator_and_the_next_oldest_plans() {
     let (ring, history) = slow_ring(&["node-1", "node-2"]).await;
     ring.add_node("node-3", Counter::new("node-3", &history)).await;
-    // Both give some of theirs to the newcomer; the first move of node-2 has landed.
+    // Both nodes hand off partitions to the joining node. Wait for node-2's first move to complete.
     until_at_most(&ring, "node-2", 7).await;
     ring.crash("node-1").await;
     let died = ring.elapsed();
@@ -80,7 +80,7 @@ async fn a_frozen_peer_holds_a_leaving_node_up_for_seconds_only() {
     ring.resume("node-2");
 }
 
-/// How long a node that owns nothing any more stays where a peer that may still route to it stands still.
+/// Measures how long a drained node stays while a peer that may still route to it is frozen.
 async fn stays_beside_a_frozen_peer() -> Duration {
     let (ring, _) = slow_ring(&["node-1", "node-2", "node-3"]).await;
     let leaving = ring.node("node-3");
@@ -101,7 +101,7 @@ async fn without_the_farewell_a_node_leaves_though_a_peer_may_still_route_to_it(
     assert!(stays < 2 * SECOND, "{stays:?}");
 }
 
-/// Asks it to drain and waits until it owns nothing; it is still saying farewell then.
+/// Starts a drain and waits until the node owns nothing. Its leave notification is still pending on return.
 async fn until_drained(ring: &TestRing, leaving: &nats_ring::Ring) {
     tokio::select! {
         left = leaving.shutdown() => panic!("it has left already: {left:?}"),

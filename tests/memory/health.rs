@@ -1,4 +1,5 @@
-//! Each alert is raised by what it is about and resolved once that is over; degraded nodes are spared. (Databases: `backing_writes`.)
+//! Health monitoring: each alert is raised by its condition and resolved when that ends, and degraded nodes are spared
+//! extra load. For database alerts, see `backing_writes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +17,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const IDLE: Usage = Usage { cpu: 0.0, memory: 0.0 };
 const BUSY: Usage = Usage { cpu: 0.97, ..IDLE };
 
-/// All is asked of `node-1`.
+/// A ring with simulated resource usage. All queries go to `node-1`.
 struct Monitored {
     ring: TestRing,
     usage: Arc<Mutex<BTreeMap<String, Usage>>>,
@@ -78,7 +79,8 @@ impl Monitored {
         panic!("{kind:?} is to be active: {is_active}; there are {:?}", self.alerts());
     }
 
-    /// What each of these owns some seconds later, when every partition has its copies.
+    /// Advances 15 s, asserts that no partition is under-replicated, and returns how many partitions each given node
+    /// owns.
     async fn shares<const N: usize>(&self, numbers: [usize; N]) -> [usize; N] {
         self.ring.advance(SECOND * 15).await;
         assert_eq!(self.ring.node("node-1").status().under_replicated(), 0);
@@ -137,7 +139,7 @@ async fn under_replicated_holds_while_copies_take_long_and_a_slow_move_is_not_st
     assert_eq!(all.alerts().len(), 1, "{:?}", all.alerts());
 }
 
-/// Cannot hand its state over while it is told so.
+/// A service whose snapshots, and therefore handoffs, fail while the flag is set.
 struct Clinging(AtomicBool);
 
 #[async_trait]

@@ -1,4 +1,4 @@
-//! The HTTP contract: every endpoint and every refusal, driven in-process with a node that does as it is told.
+//! The HTTP contract: every endpoint and error response, tested in-process against a fake node.
 #![allow(clippy::unwrap_used)]
 
 use crate::one_node;
@@ -35,7 +35,8 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap()
     }
 
-    /// The error's code, having checked that it is a well-formed error of this status that says this.
+    /// Asserts that the response is a well-formed error with this status and code, and a message containing `says`.
+    /// Returns the body.
     fn refused(&self, status: u16, code: &str, says: &str) -> Value {
         let body = self.json();
         assert_eq!(self.status.as_u16(), status, "{body}");
@@ -173,7 +174,7 @@ async fn a_body_over_the_limit_is_refused_announced_or_in_pieces() {
     let refused = ask_with(RequestLimits::default(), &fake, announced).await;
     refused.refused(413, "too_large", &format!("{size} bytes"));
 
-    // Who waits to be asked for its body is not asked.
+    // With `Expect: 100-continue`, the body must not be requested.
     let touched = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&touched);
     let body = futures::stream::poll_fn(move |_| {
@@ -200,7 +201,7 @@ async fn a_body_that_does_not_arrive_is_given_up_and_frees_its_share() {
     let slow = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
     let response = routes.clone().oneshot(request("POST /set", slow)).await.unwrap();
     assert_eq!(response.status(), StatusCode::REQUEST_TIMEOUT);
-    // The budget holds one body: were the share not free again, this one would wait in vain.
+    // The budget fits only one body, so this request would time out if the reservation had not been released.
     let response = routes.oneshot(request("POST /set", r#"{"key":"k","value":1}"#)).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
 }

@@ -1,4 +1,4 @@
-//! One seed, one history, bit for bit: every write, every message with its bytes, every hook, each with its time.
+//! Determinism: a seed fixes the history bit for bit, including every write, message payload, hook call and timestamp.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod scene;
@@ -10,12 +10,13 @@ use std::sync::LazyLock;
 use trace::History;
 
 const SEEDS: std::ops::Range<u64> = 0..20;
-/// Played once for all tests.
+/// Computed once and shared by all tests.
 static PLAYED: LazyLock<Vec<History>> = LazyLock::new(|| SEEDS.map(scene::play).collect());
-/// Set for the other process of [`another_process_gives_the_same_history`], which is the same test and prints only.
+/// Set in the child process of [`another_process_gives_the_same_history`], which runs the same test but only prints
+/// digests.
 const CHILD: &str = "NATS_RING_DETERMINISM_CHILD";
 
-/// The first line that differs, with what came before it.
+/// Panics at the first differing line, and shows the lines before it.
 fn assert_same(seed: u64, one: &[String], two: &[String]) {
     let at = one.iter().zip(two).position(|(one, two)| one != two);
     let at = at.or((one.len() != two.len()).then_some(one.len().min(two.len())));
@@ -56,7 +57,7 @@ fn digest_line(seed: u64, played: &History) -> String {
     format!("seed {seed}: {:016x}", played.digest())
 }
 
-/// What is compared above must be worth it.
+/// The comparisons above are meaningful only if the scenario exercises every fault.
 #[test]
 fn the_scene_has_every_fault_and_moves_partitions() {
     let mut fired = std::collections::BTreeMap::new();

@@ -1,4 +1,4 @@
-//! A ring of caches under load to which everything happens, by a seed.
+//! A seeded scenario: a cache ring under load, with randomly chosen faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,8 @@ const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const CALLERS: usize = 4;
 const STEPS: usize = 12;
 
-/// On a runtime of its own, whose clock stands from the start: timers of two runs in one would not tick alike.
+/// Runs the scenario on a new runtime whose clock starts paused. Two runs on one runtime would see different timer
+/// ticks.
 pub(crate) fn play(seed: u64) -> History {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run(seed))
@@ -53,7 +54,7 @@ async fn add(ring: &TestRing, name: &str, trace: &Arc<Trace>) {
     ring.add_node(name, Arc::new(Traced { inner, node, trace, clock })).await;
 }
 
-/// Calls through whichever node takes part, one after the other.
+/// Sends requests one at a time through any participating node.
 async fn call_for_ever(ring: &TestRing, caller: usize, chance: Chance) {
     let mut count = 0u64;
     loop {
@@ -64,7 +65,7 @@ async fn call_for_ever(ring: &TestRing, caller: usize, chance: Chance) {
             continue;
         }
         let cache = CacheClient::new(ring.caller(), LIMITS);
-        // What comes of it is in the trace.
+        // Results are ignored here because the trace records them.
         let value = Bytes::from(format!("{caller}{count}"));
         match chance.up_to(3) {
             0 => drop(cache.get(key).await),
@@ -76,7 +77,7 @@ async fn call_for_ever(ring: &TestRing, caller: usize, chance: Chance) {
     }
 }
 
-/// A join under load; then whatever can go wrong, one after the other; then nothing any more.
+/// Joins a node under load, injects `STEPS` random faults in sequence, and then clears the faults.
 async fn happen(ring: &TestRing, trace: &Arc<Trace>, chance: &Chance) {
     add(ring, NAMES[3], trace).await;
     ring.settled().await;

@@ -1,4 +1,4 @@
-//! Everything that can be seen of a ring, as lines of text.
+//! Records a ring's observable behaviour as lines of text.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,7 +11,7 @@ use nats_ring::service::{BoxError, Chunks, Grant, Release, Request, Service, Ser
 use nats_ring::testing::{FaultKind, Observed, Observer};
 use nats_ring::types::{Clock, PartitionId, Time};
 
-/// What came of a run.
+/// The result of a run.
 pub(crate) struct History {
     pub(crate) lines: Vec<String>,
     pub(crate) fired: BTreeMap<FaultKind, u64>,
@@ -19,14 +19,14 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) fn digest(&self) -> u64 {
-        // With fixed keys: the same in every process.
+        // `DefaultHasher::new` uses fixed keys, so the digest is the same in every process.
         let mut hasher = DefaultHasher::new();
         self.lines.hash(&mut hasher);
         hasher.finish()
     }
 }
 
-/// Takes down what it is told.
+/// A log of timestamped events.
 #[derive(Default)]
 pub(crate) struct Trace {
     lines: Mutex<Vec<String>>,
@@ -48,7 +48,7 @@ impl Observer for Trace {
     }
 }
 
-/// A service whose hooks and executions are taken down.
+/// Wraps a service and records its hook calls and requests.
 pub(crate) struct Traced<S> {
     pub(crate) inner: S,
     pub(crate) node: String,

@@ -1,4 +1,4 @@
-//! The cache keeps its entries through every planned move: 100 MB per node, while nodes join and drain under traffic.
+//! The cache keeps its entries through every planned move. Nodes holding 100 MB each join and drain under traffic.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 mod common;
@@ -17,16 +17,17 @@ use common::traffic::{Account, Traffic};
 use serde_json::{Value, json};
 
 const READY: Duration = Duration::from_secs(20);
-/// How long a planned change may take altogether, 100 MB per node on the move.
+/// Timeout for one planned change, which moves up to 100 MB per node.
 const SETTLED: Duration = Duration::from_secs(60);
 const LEFT: Duration = Duration::from_secs(60);
-/// So many of 10 to 60 KB that each of three nodes holds 100 MB and a little more.
+/// Enough entries of 10 to 60 KB to give each of three nodes slightly over 100 MB.
 const ENTRIES: usize = 9_300;
 const BYTES_PER_NODE: u64 = 100_000_000;
-/// The most that an entry may outlive its time: the way of one message, the offer, and of the question that found it.
+/// Maximum time an entry may outlive its TTL: the transit time of the handoff offer plus that of the read that finds
+/// the entry.
 const OVERTIME_MAX: Duration = Duration::from_millis(250);
 
-/// Some nodes of one ring.
+/// The node processes of one ring.
 struct Cluster {
     server: NatsServer,
     nodes: Vec<NodeProcess>,
@@ -45,7 +46,7 @@ impl Cluster {
 
     async fn join(&mut self, name: &str) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
-        // A lease that a machine busy with other tests keeps up with: this is not about suspension.
+        // A long lease, so that a machine busy with other tests does not suspend the node.
         command.args([
             "--node",
             name,
@@ -64,7 +65,7 @@ impl Cluster {
         self.nodes.push(node);
     }
 
-    /// Ends these at the same time; each must drain and exit 0.
+    /// Sends SIGTERM to these nodes at the same time. Each must drain and exit with code 0.
     async fn drain(&mut self, names: &[&str]) {
         let (leaving, staying) = std::mem::take(&mut self.nodes).into_iter().partition(|n| names.contains(&&*n.name));
         self.nodes = staying;
@@ -90,7 +91,7 @@ impl Cluster {
         if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
     }
 
-    /// Waits until every node sees every partition served, each by its share of them.
+    /// Waits until every node sees all partitions served and evenly distributed.
     async fn settled(&self) {
         let share = 64 / self.nodes.len();
         for node in &self.nodes {
@@ -116,7 +117,7 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("nobody coordinates: {ring}"))["node"].as_str().unwrap().to_owned()
     }
 
-    /// One field of `/stats`, of every node.
+    /// Returns one `cache` field of `/stats` from each node.
     async fn cache_figures(&self, field: &str) -> Vec<u64> {
         let mut figures = Vec::new();
         for node in &self.nodes {
@@ -126,7 +127,7 @@ impl Cluster {
     }
 }
 
-/// Pauses and volume of the moves that this node made, from its log.
+/// Prints the pause times and data volume of the node's moves, parsed from its log.
 fn report_moves(node: &NodeProcess) {
     let log = node.log();
     let field = |line: &str, name: &str| line.split(&format!("{name}=")).nth(1)?.split(' ').next().map(str::to_owned);
@@ -152,7 +153,7 @@ fn report_moves(node: &NodeProcess) {
     );
 }
 
-/// A duration as `{:?}` writes it.
+/// A duration parsed from its `Debug` format.
 struct PauseText(Duration);
 
 impl std::str::FromStr for PauseText {
@@ -165,7 +166,7 @@ impl std::str::FromStr for PauseText {
     }
 }
 
-/// Does one planned change and says how long it took; then everything must be there.
+/// Waits for a planned change to settle, asserts that no entry was lost, and prints the timings.
 async fn after(what: &str, began: Instant, cluster: &Cluster, bulk: &Arc<Bulk>, traffic: &Traffic) {
     cluster.settled().await;
     let (changed, reading) = (began.elapsed(), Instant::now());

@@ -1,11 +1,11 @@
-//! The resident memory of real nodes stays within a fifth above `--memory`, or 64 MiB, at every moment: alone, and three of them while
-//! one is stopped and started again. All are filled over HTTP as fast as they take it; the most that ever was resident is the system's
-//! own figure.
+//! A real node's resident memory never exceeds `--memory` by more than 20% or 64 MiB, whichever is larger. Covers a
+//! single node, and three nodes while one restarts. Nodes are filled over HTTP as fast as they accept writes, and the
+//! peak is the kernel's `VmHWM`.
 //!
-//! `NATS_RING_PROGRAM` is another build of the program to measure, `MEMORY_MIB` what each node is given, `FILL_SECONDS` how long it is
-//! filled at a time.
+//! `NATS_RING_PROGRAM` selects another binary to measure, `MEMORY_MIB` sets each node's `--memory`, and `FILL_SECONDS`
+//! sets the duration of each fill phase.
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::print_stdout)] // What was resident is told.
+#![allow(clippy::unwrap_used, clippy::print_stdout)] // The test prints its measurements.
 
 mod common;
 
@@ -22,17 +22,17 @@ use common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
-/// Requests that a connection has under way at once.
+/// In-flight requests per connection.
 const PIPELINED: usize = 16;
 const CONNECTIONS_PER_NODE: u64 = 8;
-/// Of the values, in turn: in bytes.
+/// Value sizes in bytes, used in rotation.
 const LENGTHS: [usize; 5] = [300, 64 * 1024, 5000, 64 * 1024, 100];
 
 fn memory_mib() -> u64 {
     std::env::var("MEMORY_MIB").map_or(32, |text| text.parse().unwrap())
 }
 
-/// For how long nodes are filled at a time, and with how much: where nobody says it, until they are full, and then as much again.
+/// Returns the time and byte limits of one fill phase. By default it writes twice `--memory`, for at most 4 s.
 fn phase() -> (Duration, u64) {
     match std::env::var("FILL_SECONDS") {
         Ok(text) => (Duration::from_secs(text.parse().unwrap()), u64::MAX),
@@ -48,14 +48,14 @@ fn spawn(name: &str, server: &NatsServer, more: &[&str]) -> NodeProcess {
     NodeProcess::spawn_command(name, command)
 }
 
-/// A line of `/proc/<pid>/status`, in bytes.
+/// Reads a memory field of `/proc/<pid>/status`, in bytes.
 fn memory_of(node: &NodeProcess, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
     line.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024
 }
 
-/// Connections that write without a pause until they are stopped.
+/// Connections that write continuously until stopped.
 struct Writers {
     stop: Arc<AtomicBool>,
     written: Arc<AtomicU64>,
@@ -71,7 +71,7 @@ impl Writers {
             let (stop, written) = (Arc::clone(&stop), Arc::clone(&written));
             std::thread::spawn(move || {
                 let from = (u64::from(address.port()) << 40) + (round << 32) + (number << 24);
-                // A node that ends takes its connections along.
+                // Errors are expected, because a node that exits closes its connections.
                 let _ = write_on(address, from, &stop, &written);
             })
         });
@@ -128,7 +128,7 @@ fn read_answer(answers: &mut impl BufRead) -> std::io::Result<()> {
     }
 }
 
-/// The most that each node ever had resident, which has to be within what it was given.
+/// Asserts that each node's peak resident memory is within the bound.
 fn judge(what: &str, nodes: &[&NodeProcess], written: u64) {
     let given = memory_mib() * MIB;
     let bound = given + (given / 5).max(64 * MIB);
@@ -174,7 +174,7 @@ async fn alone() {
     judge("the largest batches, at once", &[&node], 0);
 }
 
-/// As the pool of a client does: each has brought one large value, and stays open.
+/// Mimics a client's connection pool: each connection sends one large value and then stays open.
 async fn idle_connections() {
     let server = NatsServer::start();
     let node = spawn("node-1", &server, &[]);
@@ -210,7 +210,7 @@ async fn three() {
     fill("it is back", &[&first, &second, &third], 3).await;
 }
 
-/// One after the other: each is to have the machine.
+/// The scenarios run sequentially so that they do not compete for the machine.
 #[tokio::test(flavor = "multi_thread")]
 async fn resident_memory_stays_within_what_was_given_alone_and_with_copies_while_a_node_is_away() {
     alone().await;

@@ -1,4 +1,4 @@
-//! Plain NATS clients: whoever only knows `<ring>.get` and `<ring>.set` is answered while nodes join, drain and freeze.
+//! Plain NATS clients, which know only `<ring>.get` and `<ring>.set`, are served while nodes join, drain and freeze.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)] // a test measures real time
 
 #[path = "common/mod.rs"]
@@ -18,18 +18,18 @@ use tokio::task::JoinSet;
 
 const READY: Duration = Duration::from_secs(15);
 const LEFT: Duration = Duration::from_secs(20);
-/// What a plain client waits for an answer.
+/// How long a plain client waits for a response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 const WORKERS: usize = 32;
-/// 32 workers that each begin a request every 40 ms: 800 a second.
+/// Each of the 32 workers starts a request every 40 ms, for 800 requests per second in total.
 const PACE: Duration = Duration::from_millis(40);
 
-/// What the clients saw.
+/// Results observed by the clients.
 #[derive(Default)]
 struct Seen {
     answered: AtomicU64,
     stop: AtomicBool,
-    /// When a failed request was sent, and how it failed.
+    /// The send time and error of each failed request.
     failed: Mutex<Vec<(Instant, String)>>,
     wrong: Mutex<Vec<String>>,
     latencies: Mutex<Vec<Duration>>,
@@ -47,12 +47,12 @@ impl Seen {
     }
 }
 
-/// How the clients ask.
+/// How the clients address their requests.
 #[derive(Clone, Copy)]
 enum Way {
-    /// Any node, with the key in the payload.
+    /// To any node, with the key in the payload.
     AnyNode,
-    /// The owner, to whose partition the server maps the key in the subject.
+    /// To the owner: the key is in the subject, which the NATS server maps to a partition.
     Mapped,
 }
 
@@ -74,7 +74,7 @@ impl Way {
     }
 }
 
-/// One client with keys of its own: sets a key, reads it back, and knows what it must find.
+/// One client with its own keys. It repeatedly sets a key, reads it back and checks the value.
 async fn worker(number: usize, way: Way, client: async_nats::Client, seen: Arc<Seen>) {
     let mut tick = tokio::time::interval(PACE);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -134,7 +134,7 @@ async fn start_node(name: &str, server: &NatsServer, flags: &[&str]) -> NodeProc
     node
 }
 
-/// A partition that nobody owns yet has nobody on its subject.
+/// Waits until every partition has an owner. An unowned partition's subject has no subscriber.
 async fn wait_served(node: &NodeProcess) {
     let (http, url) = (Http::new(), node.url("/health?scope=ring").await);
     common::eventually::eventually(READY, "all partitions are served", || async {
@@ -175,7 +175,7 @@ async fn nothing_is_lost_over_twenty_changes(server: &NatsServer, flags: &[&str]
     let mut changes = 0;
     for number in 2..12 {
         nodes.push(start_node(&format!("node-{number}"), server, flags).await);
-        // The oldest goes: each time the one that writes the plan.
+        // Drain the oldest node, which is always the coordinator.
         let leaving = nodes.remove(0);
         leaving.sigterm();
         let code = leaving.wait_exit(LEFT).await;
@@ -215,7 +215,7 @@ async fn after_a_node_freezes_the_failures_of_plain_clients_end_within_eight_sec
     .await;
     let frozen = Instant::now();
     nodes[1].sigstop();
-    // The stated eight seconds, then five in which nothing may fail.
+    // Eight seconds in which failures are allowed, then five in which none may occur.
     tokio::time::sleep(Duration::from_secs(13)).await;
     seen.stop.store(true, Ordering::SeqCst);
     while workers.join_next().await.is_some() {}

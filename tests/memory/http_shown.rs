@@ -1,5 +1,5 @@
-//! What HTTP tells of a node that is suspended, and of partitions of which every copy is lost: driven in-process with a node that
-//! says what it is told to.
+//! How the HTTP API reports a suspended node and partitions that have lost every replica. Runs in-process against a
+//! fake node whose status the tests set.
 #![allow(clippy::unwrap_used)]
 
 use crate::one_node;

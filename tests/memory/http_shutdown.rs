@@ -1,4 +1,5 @@
-//! The end of HTTP: idle keep-alive connections are closed at once, and no answer under way is cut.
+//! Graceful HTTP shutdown: idle keep-alive connections close immediately, and in-flight responses complete within the
+//! drain timeout.
 #![allow(clippy::unwrap_used)]
 
 use crate::one_node;
@@ -17,9 +18,9 @@ use tokio::time::timeout;
 
 use one_node::{Fake, Mood};
 
-/// What each wait of these tests may take at most.
+/// Timeout for each wait in these tests.
 const LIMIT: Duration = Duration::from_secs(20);
-/// A value that no socket's buffers hold.
+/// A value size that exceeds the socket buffers.
 const LARGE_BYTES: usize = 12 << 20;
 
 struct Served {
@@ -53,7 +54,7 @@ async fn send(stream: &mut TcpStream, head: &str, body: &[u8]) {
     stream.write_all(body).await.unwrap();
 }
 
-/// Reads one answer: its head in lower case, and its body.
+/// Reads one response and returns its lower-cased head and its body.
 async fn answer(stream: &mut TcpStream) -> (String, Vec<u8>) {
     let reading = async {
         let mut head = Vec::new();
@@ -70,7 +71,7 @@ async fn answer(stream: &mut TcpStream) -> (String, Vec<u8>) {
     timeout(LIMIT, reading).await.unwrap()
 }
 
-/// Waits until the other side has closed, with nothing more to read.
+/// Waits for the peer to close the connection, and asserts that no data remains.
 async fn closed(stream: &mut TcpStream) {
     let mut rest = Vec::new();
     timeout(LIMIT, stream.read_to_end(&mut rest)).await.unwrap().unwrap();
@@ -93,7 +94,7 @@ async fn idle_connections_are_closed_and_a_request_under_way_gets_its_answer_and
     let permits = Arc::new(Semaphore::new(0));
     served.fake.becomes(Mood::Waits(permits.clone()));
     send(&mut busy, "GET /v1/keys/k", b"").await;
-    // The call has reached the cache.
+    // Wait until the request has reached the cache.
     timeout(LIMIT, served.fake.wait_until_asked(3)).await.unwrap();
     served.stop.send(()).unwrap();
     closed(&mut idle).await;
@@ -116,7 +117,7 @@ async fn an_answer_whose_reader_is_slow_is_sent_to_its_last_byte() {
     send(&mut stream, "PUT /v1/keys/k", &value).await;
     assert!(answer(&mut stream).await.0.starts_with("http/1.1 201"));
     send(&mut stream, "GET /v1/keys/k", b"").await;
-    // It has begun, and cannot have ended: nobody has read it.
+    // The response has started, but cannot complete until the client reads it.
     let mut first = [0; 1];
     timeout(LIMIT, stream.peek(&mut first)).await.unwrap().unwrap();
     served.stop.send(()).unwrap();
@@ -133,7 +134,7 @@ async fn a_body_that_is_still_being_sent_is_read_stored_and_answered() {
     let mut stream = served.connect().await;
     let head = "PUT /v1/keys/k HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\nexpect: 100-continue\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
-    // Its body is being read.
+    // `100 Continue` shows that the server is reading the body.
     assert!(answer(&mut stream).await.0.starts_with("http/1.1 100"));
     stream.write_all(b"01234").await.unwrap();
     served.stop.send(()).unwrap();

@@ -1,5 +1,5 @@
-//! The key hash against test vectors made with other implementations (`vectors/key_hash.txt` says how): a client in any
-//! language must find the same partition for the same key.
+//! Checks the key hash against test vectors from other implementations (`vectors/key_hash.txt` says how they were
+//! generated). Clients in any language must map a key to the same partition.
 #![allow(clippy::unwrap_used)]
 
 use nats_ring::types::{KeyHash, PartitionCount};
@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const VECTORS: &str = include_str!("../vectors/key_hash.txt");
 const COUNTS: [u16; 5] = [1, 2, 64, 100, 4096];
 
-/// The lines of one sort, in fields.
+/// Returns the vector lines whose first field is `sort`, split into fields.
 fn lines(sort: &str) -> Vec<Vec<&'static str>> {
     VECTORS.lines().map(|line| line.split(' ').collect::<Vec<_>>()).filter(|fields| fields[0] == sort).collect()
 }
@@ -30,7 +30,7 @@ fn keys_hash_as_in_the_reference_implementation() {
     }
 }
 
-/// Found in another way than the hash finds it.
+/// Whether the key has a hash tag. Deliberately independent of the crate's implementation.
 fn has_tag(hex: &str) -> bool {
     let key = from_hex(hex);
     let mut after = key.splitn(2, |byte| *byte == b'{').skip(1);
@@ -87,7 +87,7 @@ fn keys_with_one_tag_share_the_partition_that_the_tag_alone_has_in_both_hashes()
     }
 }
 
-/// Numbers among them whose step overflows 64 bits, which the algorithm means to wrap.
+/// Includes inputs whose step overflows 64 bits, where the algorithm is specified to wrap.
 #[test]
 fn numbers_jump_as_in_other_implementations() {
     let numbers = lines("hash");

@@ -1,4 +1,5 @@
-//! One loader for a missing key: whoever asks, wherever; and what was loaded never replaces anything newer.
+//! Single-flight loading: one loader runs per missing key across all callers and nodes, and a loaded value never
+//! overwrites a newer change.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +20,7 @@ const SOON: Duration = Duration::from_millis(50);
 
 struct Bed {
     ring: TestRing,
-    /// A client at each node.
+    /// One client per node.
     caches: Vec<CacheClient>,
 }
 
@@ -46,7 +47,7 @@ fn new(value: &str) -> NewEntry {
     NewEntry { value: Bytes::copy_from_slice(value.as_bytes()), content_type: ContentType::JSON, ttl: None }
 }
 
-/// A load of some length that succeeds.
+/// Calls `get_or_load` with a loader that succeeds after `takes`.
 async fn loads(cache: &CacheClient, key: &'static str, value: &'static str, takes: Duration) -> CacheEntry {
     let load = || async move {
         tokio::time::sleep(takes).await;
@@ -168,13 +169,14 @@ async fn what_a_loader_did_not_find_is_not_looked_for_again_for_a_while() {
     assert_eq!((load(2, Some("2")).await, load(3, None).await), (Some("2".into()), Some("2".into())));
 }
 
-/// 1,000 keys by Zipf, 10,000 reads a second, entries that are fresh for 10 s and may be stale for as long, a loader of 50 ms.
+/// Workload: 1,000 Zipf-distributed keys, 10,000 reads per second and a 50 ms loader. Entries are fresh for 10 s and
+/// may be served stale for another 10 s.
 #[tokio::test(start_paused = true)]
 async fn under_a_skewed_load_hardly_a_read_waits_and_each_end_costs_one_load() {
     const FRESH: Duration = Duration::from_secs(10);
     const READS: usize = 250_000;
     let bed = Bed::start().await;
-    // When each key was loaded; its value counts these.
+    // Load times per key. A key's value is the number of times it has been loaded.
     let loads: Arc<Vec<Mutex<Vec<Instant>>>> = Arc::new((0..1000).map(|_| Mutex::default()).collect());
     let read = async |node: usize, key: usize| {
         let (loads, began) = (Arc::clone(&loads), Instant::now());

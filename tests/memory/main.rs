@@ -1,7 +1,7 @@
-//! What needs nothing but memory: the crate's parts and whole rings in one process, without a server, mostly in simulated
-//! time; and the judge of the campaign, with its schedule.
+//! In-memory tests that need no NATS server: individual components and whole rings in one process, mostly in simulated
+//! time, plus the campaign's checker and schedule.
 //!
-//! One program, so that the crate is linked once. `cargo test --test memory rest::` runs one module.
+//! They form one binary so that the crate is linked once. `cargo test --test memory rest::` runs one module.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -1,5 +1,5 @@
-//! A service with state, whose hooks are recorded: it counts per key, fails and hangs as told.
-#![allow(unreachable_pub)] // a module of a test
+//! A stateful test service that counts requests per key, records its hook calls, and can be made to fail or hang.
+#![allow(unreachable_pub)] // test-only module
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,14 +11,14 @@ use bytes::Bytes;
 use nats_ring::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
 use nats_ring::types::{Clock, Epoch, PartitionId, Time};
 
-/// What was called.
+/// A recorded hook call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     Own(PartitionId, Epoch),
     Release(PartitionId, Epoch, Release),
 }
 
-/// Calls of all nodes, in the order they came.
+/// The hook calls of all nodes, in arrival order.
 pub struct History {
     clock: Option<Arc<dyn Clock>>,
     calls: Mutex<Vec<(Duration, String, Call)>>,
@@ -50,7 +50,8 @@ impl History {
         self.all().into_iter().filter(|(name, _)| name == node).map(|(_, call)| call).collect()
     }
 
-    /// At each node a partition is released before it is owned again, and over all nodes epochs of a partition grow.
+    /// Asserts that each node releases a partition before owning it again, and that a partition's epochs increase
+    /// across all nodes.
     pub fn assert_alternate_with_growing_epochs(&self) {
         let (mut held, mut last) = (BTreeMap::new(), BTreeMap::new());
         for (node, call) in self.all() {
@@ -70,7 +71,7 @@ impl History {
 
 type Counts = BTreeMap<PartitionId, BTreeMap<String, u64>>;
 
-/// Counts per key.
+/// A service that counts requests per key.
 pub struct Counter {
     node: String,
     history: Arc<History>,
@@ -90,12 +91,12 @@ impl Counter {
         })
     }
 
-    /// `on_own` fails for these from now on, and for no others.
+    /// Makes `on_own` fail for exactly these partitions from now on.
     pub fn fails_for(&self, partitions: impl IntoIterator<Item = PartitionId>) {
         *self.failing.lock().unwrap() = partitions.into_iter().collect();
     }
 
-    /// `on_own` hangs from now on.
+    /// Makes `on_own` hang from now on.
     pub fn hangs(&self) {
         self.hanging.store(true, Ordering::SeqCst);
     }

@@ -1,4 +1,4 @@
-//! REST over one entry: statuses, headers, preconditions and refusals of `/v1/keys/{key}`, driven in-process.
+//! In-process tests of the single-entry REST API, `/v1/keys/{key}`: statuses, headers, preconditions and errors.
 #![allow(clippy::unwrap_used)]
 
 use crate::one_node;
@@ -61,7 +61,7 @@ impl Answer {
     }
 }
 
-/// `METHOD path`, headers as `name: value`, body.
+/// Sends a request. `line` is `METHOD path`, and each header is `name: value`.
 pub(crate) async fn ask(fake: &Arc<Fake>, line: &str, headers: &[&str], body: impl Into<Body>) -> Answer {
     let (method, uri) = line.split_once(' ').unwrap();
     let mut request = Request::builder().method(method).uri(uri);
@@ -120,7 +120,7 @@ async fn a_time_to_live_is_given_moved_and_taken_away() {
     let touched = ask(&fake, "POST /v1/keys/k/touch", &["cache-control: max-age=20"], "").await;
     touched.is(204, &[("etag", Some("\"3.2\""))], b"");
     clock.advance(Duration::from_secs(7));
-    // Written 11 s ago, and it has 13 of its 20 s left.
+    // The entry was written 11 s ago, and 13 s of its 20 s TTL remain.
     let expected = [("age", Some("11")), ("cache-control", Some("max-age=24, no-cache")), ("etag", Some("\"3.2\""))];
     ask(&fake, "GET /v1/keys/k", &[], "").await.is(200, &expected, b"v");
     ask(&fake, "POST /v1/keys/k/persist", &[], "").await.is(204, &[("etag", Some("\"3.3\""))], b"");
@@ -368,7 +368,7 @@ async fn a_body_that_does_not_arrive_and_a_call_that_does_not_end_are_given_up()
     let hung = Answer::of(app.clone().oneshot(put("v".into())).await.unwrap()).await;
     hung.refused(504, "unknown", "may have been executed");
     fake.becomes(Mood::Serves);
-    // The budget holds one body: had any of them kept its share, this one would wait in vain.
+    // The budget fits one body, so this request would block if an earlier one had leaked its reservation.
     Answer::of(app.oneshot(put("v".into())).await.unwrap()).await.status_is(201);
 }
 
@@ -394,7 +394,7 @@ async fn a_reader_that_has_the_value_gets_no_body_and_writers_are_refused_with_4
     ] {
         ask(&fake, line, &[header], "v").await.refused(412, "precondition_failed", "not executed: ");
     }
-    // Where there is nothing, nothing can be protected.
+    // A missing key gives 404, not 412: there is no entry for the precondition to protect.
     ask(&fake, "DELETE /v1/keys/new", &["if-match: \"3.0\""], "").await.refused(404, "not_found", "");
     let version = |text: &str| format!("DELETE /delete?key=k&if_version={text}");
     ask(&fake, &version("3.0"), &[], "").await.refused(412, "precondition_failed", "version 3.1");

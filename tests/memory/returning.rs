@@ -1,4 +1,5 @@
-//! A node that comes back soon is brought up to date by what it missed, not copied anew; what it cannot go on from is copied.
+//! A node that returns soon catches up from the writes it missed. A full sync is used only for replicas that cannot
+//! resume.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -41,7 +42,7 @@ fn key(number: usize) -> Bytes {
 }
 
 impl Bed {
-    /// Three nodes, and everything at each of them: 6 MB.
+    /// Starts three nodes that each replicate all 6 MB of entries.
     async fn start(builder: TestRingBuilder) -> Self {
         let ring = builder.partitions(4).build();
         for node in NODES {
@@ -73,7 +74,7 @@ impl Bed {
         self.ring.node(node).status()
     }
 
-    /// Lets time pass until every partition has a copy at each node.
+    /// Advances time until every partition has an in-sync replica on each node.
     async fn all_in_sync(&self) {
         for _ in 0..12_000 {
             let all = |status: nats_ring::node::Status| status.partitions.iter().all(|p| p.replicas.len() == 3);
@@ -85,7 +86,7 @@ impl Bed {
         panic!("not in sync within two minutes: {:?}", self.status_of("node-1").partitions);
     }
 
-    /// Bytes of whole copies and of differences that these nodes have sent.
+    /// Returns the full-sync bytes and the catch-up bytes that these nodes have sent.
     fn sent(&self, nodes: &[&str]) -> (u64, u64) {
         let sum = |(copied, missed): (u64, u64), node: &&str| {
             let status = self.status_of(node);
@@ -94,7 +95,7 @@ impl Bed {
         nodes.iter().fold((0, 0), sum)
     }
 
-    /// Has `node-3` own everything there is, so that what it holds is what is read.
+    /// Makes `node-3` own every partition, so that reads verify its data.
     async fn leave_all_to_the_third(&self) {
         for node in &NODES[..2] {
             self.ring.leave(node).await.unwrap();
@@ -119,7 +120,7 @@ async fn a_node_that_was_evicted_while_frozen_is_sent_what_it_missed_and_nothing
     let before = bed.sent(&NODES[..2]);
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
-    // More of each partition than is kept for anybody: 1.2 MB in all.
+    // 1.2 MB in total, more per partition than the log retains when no node is absent.
     bed.write(0..ENTRIES / 5, 1).await;
     bed.ring.resume("node-3");
     bed.all_in_sync().await;
@@ -150,7 +151,7 @@ async fn a_node_that_was_cut_off_goes_on_from_what_it_has_too() {
     bed.assert_holds(100..ENTRIES, 0).await;
 }
 
-/// The owners have let go what it missed.
+/// By the time the node returns, the owners have discarded the writes it missed.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_comes_back_late_is_copied_anew_and_holds_the_same() {
     let returning = Returning { delay: 20 * SECOND, ..Returning::default() };
@@ -177,7 +178,7 @@ async fn what_is_kept_for_absent_nodes_stays_within_its_bound_over_all_partition
     let before = bed.sent(&NODES[..2]);
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
-    // 750 KB each of four partitions at two owners: beyond what they may keep of it.
+    // 750 KB for each of four partitions, on two owners, exceeds the retention limit.
     bed.write(0..ENTRIES / 2, 1).await;
     bed.ring.resume("node-3");
     bed.all_in_sync().await;
@@ -200,7 +201,7 @@ async fn with_no_delay_nothing_is_kept_and_every_copy_begins_anew() {
     assert!(copied > ALL_BYTES / 10 * 9, "{copied}");
 }
 
-/// Where a deleted store comes back empty, copies of the former one have no place in it.
+/// The store is deleted and recreated empty, so it has no record of the existing replicas.
 #[tokio::test(start_paused = true)]
 async fn another_store_takes_nothing_from_nodes_that_live() {
     let bed = Bed::start(TestRing::builder()).await;
@@ -216,7 +217,7 @@ async fn another_store_takes_nothing_from_nodes_that_live() {
     }
 }
 
-/// A service that takes two seconds to let go of what it held of a partition.
+/// A service that takes two seconds to discard a partition.
 struct SlowToLetGo;
 
 #[async_trait]
@@ -242,7 +243,7 @@ impl Service for SlowToLetGo {
     }
 }
 
-/// Whether the ring's second generation was written down.
+/// Records whether the ring's second generation was written to the store.
 #[derive(Default)]
 struct SecondGeneration(AtomicBool);
 
@@ -258,7 +259,8 @@ impl Observer for SecondGeneration {
     }
 }
 
-/// Until the others hear of it, they go on by what the store has forgotten, and may give out an epoch a second time.
+/// Until the other nodes learn of the rollback, they act on metadata that the store has lost and may issue an epoch
+/// twice.
 #[tokio::test(start_paused = true)]
 async fn who_finds_that_the_store_went_back_says_so_before_its_service_has_let_go_of_what_it_held() {
     let second = Arc::new(SecondGeneration::default());
@@ -274,7 +276,7 @@ async fn who_finds_that_the_store_went_back_says_so_before_its_service_has_let_g
     assert_eq!(ring.owners().await.len(), 8);
 }
 
-/// Seed 41529: one after the other they took 14 s, in which nobody served anything.
+/// Regression test for seed 41529: sequential discards took 14 s, during which no node served requests.
 #[tokio::test(start_paused = true)]
 async fn a_node_is_back_once_its_service_has_let_go_of_all_partitions_at_the_same_time() {
     let ring = TestRing::builder().partitions(8).build();
@@ -283,14 +285,15 @@ async fn a_node_is_back_once_its_service_has_let_go_of_all_partitions_at_the_sam
     }
     ring.settled().await;
     ring.roll_back(1);
-    // It is noticed, two seconds of letting go, a lease of holding off. One after the other, letting go alone takes sixteen.
+    // Allows for detection, two seconds of discarding and a hold-off of one lease. Sequential discards alone would take
+    // 16 s.
     ring.advance(12 * SECOND).await;
     for node in &NODES[..2] {
         assert!(ring.node(node).status().start > 1, "{node} holds no lease again");
     }
 }
 
-/// A service without copies: the partitions of which it holds something. It takes half a second to let go of one.
+/// An unreplicated service that tracks which partitions it has state for. Discarding one takes half a second.
 #[derive(Default)]
 struct Holds(Mutex<BTreeSet<PartitionId>>);
 
@@ -315,7 +318,7 @@ impl Service for Holds {
     }
 }
 
-/// The incarnation ends while its service lets go; the next one knows nothing of that.
+/// The incarnation ends during a discard, and the next incarnation does not know that the discard was pending.
 #[tokio::test(start_paused = true)]
 async fn what_a_service_was_letting_go_of_as_the_store_went_back_is_gone_all_the_same() {
     let ring = TestRing::builder().partitions(8).build();
@@ -334,7 +337,7 @@ async fn what_a_service_was_letting_go_of_as_the_store_went_back_is_gone_all_the
     }
 }
 
-/// Seed 10362: after it has agreed on `meta`, and before it watches anything.
+/// Regression test for seed 10362: the rollback comes after the node agrees on `meta` and before it starts any watch.
 #[tokio::test(start_paused = true)]
 async fn who_starts_as_the_store_forgets_its_ring_begins_the_next_generation() {
     let second = Arc::new(SecondGeneration::default());
@@ -345,7 +348,7 @@ async fn who_starts_as_the_store_forgets_its_ring_begins_the_next_generation() {
     assert!(second.0.load(Ordering::Relaxed));
 }
 
-/// One of the four files is damaged: that partition is copied anew, the others go on from what was kept.
+/// One of the four files is corrupt. That partition gets a full sync, and the others resume from their files.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_drained_and_is_back_goes_on_from_its_files_and_a_damaged_one_is_refused() {
     let folder = tempfile::tempdir().unwrap();
@@ -374,7 +377,7 @@ async fn a_node_that_drained_and_is_back_goes_on_from_its_files_and_a_damaged_on
     bed.assert_holds(ENTRIES / 5..ENTRIES, 0).await;
 }
 
-/// What a file holds of another ring is nobody's here.
+/// Data persisted by another ring must not be loaded into this one.
 #[tokio::test(start_paused = true)]
 async fn files_of_another_ring_are_refused_and_removed() {
     let folder = tempfile::tempdir().unwrap();
@@ -389,7 +392,7 @@ async fn files_of_another_ring_are_refused_and_removed() {
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 3, "two copies, and what it knew of the ring");
     let second = TestRing::builder().partitions(2).seed(2).returning(returning()).build();
     second.add_node("node-9", cache_of(&second, "node-9")).await;
-    // One that has only just begun would give way.
+    // A newly created ring would yield to the ring recorded in the files, so let this one age.
     second.advance(SECOND * 40).await;
     let meta = second.store().value("meta");
     second.add_node("node-2", cache_of(&second, "node-2")).await;

@@ -1,4 +1,4 @@
-//! A ring's sliding time to live: reads renew what was stored without one of its own, at the copies too.
+//! The ring-wide sliding TTL: reads renew entries stored without an explicit TTL, and renewals are replicated.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What can be made to go wrong with a ring in memory, one thing at a time, and what is seen of it from outside.
+//! Fault injection in the in-memory ring: each kind of fault and its observable effect.
 #![allow(clippy::unwrap_used)]
 
 use crate::recorded;
@@ -15,7 +15,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MS: Duration = Duration::from_millis(1);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 
-/// The writes that were sent, with their senders, and those decided and answered, by number.
+/// The numbers of the store writes that were sent (with their senders), decided and responded to.
 #[derive(Default)]
 struct Seen {
     sent: Mutex<Vec<(u64, String)>>,
@@ -79,7 +79,8 @@ async fn a_node_that_cannot_send_or_cannot_receive_is_replaced_and_comes_back() 
     history.assert_alternate_with_growing_epochs();
 }
 
-/// Unreachable, it gives way though its heartbeats get through; without them, it cannot keep its lease.
+/// Without its data link the node is unreachable and yields, although its heartbeats succeed. Without its heartbeat
+/// link it cannot renew its lease.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_loses_one_of_its_connections_is_replaced_and_comes_back() {
     let history = History::new();
@@ -148,13 +149,13 @@ async fn nats_away_as_a_whole_evicts_nobody_whether_or_not_it_is_noticed() {
     }
 }
 
-/// Else it alone would go on, and evict all others.
+/// Otherwise the starting node alone would keep running and evict all the others.
 #[tokio::test(start_paused = true)]
 async fn nats_that_goes_away_while_a_node_starts_is_away_for_that_node_too() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     let owners = ring.owners().await;
-    // It reads the ring's shape from a watch: that takes a while.
+    // The node reads the ring's settings from a watch, so watch lag prolongs its start.
     ring.set_store_faults(StoreFaults { watch_lag: 2 * SECOND, ..StoreFaults::default() });
     let goes_away = async {
         ring.advance(MS).await;
@@ -170,7 +171,8 @@ async fn nats_that_goes_away_while_a_node_starts_is_away_for_that_node_too() {
     assert!(owned_by(&ring, "node-4").await > 0);
 }
 
-/// What was on its way to it went with its connection, and is told anew: else it would wait for ever for its name.
+/// Watch events in flight are lost with the connection and must be redelivered. Otherwise the node would wait for ever
+/// for its name to become free.
 #[tokio::test(start_paused = true)]
 async fn a_process_stopped_for_longer_than_its_connection_is_away_sees_what_there_is() {
     let history = History::new();
@@ -207,7 +209,7 @@ async fn slow_watches_and_late_or_lost_writes_are_survived_and_counted() {
     });
     ring.set_bus_faults(BusFaults { delay: 10 * MS, loss: 0.02, duplicate: 0.02, ..BusFaults::default() });
     for second in 0..60 {
-        // With messages to be delayed. What becomes of a single one does not matter here.
+        // Generates messages for the bus to delay. The result of each call is irrelevant.
         let _ = ring.caller().call(format!("{second}").into(), "add", Bytes::new(), SECOND).await;
         ring.advance(SECOND).await;
     }

@@ -1,4 +1,4 @@
-//! The test kit, used as those who embed the crate use it: hooks, handoffs, time to live, faults, all in simulated time.
+//! Exercises the test kit as an embedding application would: hooks, handoffs, TTLs and faults, all in simulated time.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use crate::recorded;
@@ -275,13 +275,13 @@ async fn a_node_whose_member_record_was_cleaned_away_may_leave_all_the_same() {
 
 type Run = (Vec<(Duration, String, Call)>, BTreeMap<PartitionId, (NodeName, Epoch)>);
 
-/// On a runtime of its own, its clock paused from the start: timers of runs in one runtime do not tick alike.
+/// Runs the scenario on a fresh runtime that starts paused. Runs that share a runtime do not see identical timer ticks.
 fn run_alone(seed: u64) -> Run {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run(seed))
 }
 
-/// One run: what was called when, and who owned what at the end.
+/// Runs the scenario once and returns the timed hook calls and the final owners.
 async fn run(seed: u64) -> Run {
     let ring = TestRing::builder().seed(seed).store_delay(Duration::from_millis(20)).build();
     let history = History::timed(ring.clock());
@@ -332,7 +332,7 @@ async fn an_hour_of_a_quiet_ring_passes_in_a_moment() {
     assert_eq!(ring.owners().await, before);
 }
 
-#[allow(clippy::disallowed_methods)] // What a simulated hour costs is a matter of true time.
+#[allow(clippy::disallowed_methods)] // Measures the wall-clock cost of a simulated hour.
 fn std_now() -> std::time::Instant {
     std::time::Instant::now()
 }

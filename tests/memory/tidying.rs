@@ -1,4 +1,4 @@
-//! The ring's bucket stays as small as the ring: what nodes leave behind that ended long ago goes, and nothing else does.
+//! Garbage collection of the ring's bucket: the records of long-departed nodes are removed, and all other records stay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +74,7 @@ async fn the_lease_of_a_dead_owner_stays_for_as_long_as_a_claim_names_it() {
     let (ring, _) = ring_of(&["node-1", "node-2"]).await;
     ring.pause("node-1");
     ring.crash("node-2").await;
-    // Nobody is there to take over what it had.
+    // No node is running to take over the crashed node's partitions.
     ring.advance(10 * LEASE).await;
     ring.resume("node-1");
     ring.advance(LEASE + LEASE / 2).await;

@@ -1,7 +1,8 @@
-//! All nodes end and start again, in simulated time and with real files, while the store and their folders are what they were or not:
-//! what the newest files hold is there, nothing deleted is, and no version names two writes.
+//! Whole-ring restarts in simulated time with real files, with the store and data directories either intact, lost or
+//! rolled back. The ring must recover the entries in the newest files, never resurrect a deleted entry, and never reuse
+//! a version.
 //!
-//! `WARM_SEEDS=500` draws more than the checks do.
+//! Set `WARM_SEEDS=500` to run more seeds than the default 60.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const KEYS: usize = 40;
 const THREE: [&str; 3] = ["a", "b", "c"];
 
-/// How nodes end.
+/// How nodes are stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ending {
     Drained,
@@ -32,7 +33,7 @@ struct Site {
     ring: TestRing,
     folder: tempfile::TempDir,
     ending: Ending,
-    /// By key; `None` where it was deleted.
+    /// Expected value of each key; `None` if the key was deleted.
     values: BTreeMap<Bytes, Option<Bytes>>,
     versions: BTreeMap<Bytes, Version>,
     rounds: usize,
@@ -40,7 +41,7 @@ struct Site {
 
 impl Site {
     async fn new(seed: u64, ending: Ending, names: &[&str]) -> Self {
-        // Each simulated second syncs files.
+        // Prefer tmpfs, because files are synced every simulated second.
         let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let returning = Returning { keep: Some(folder.path().to_owned()), ..Returning::default() };
         let every = (ending == Ending::Killed).then_some(SECOND * 20);
@@ -72,7 +73,7 @@ impl Site {
         CacheClient::new(self.ring.caller(), Limits { max_value_bytes: 1024 })
     }
 
-    /// Deletes every other key and writes the rest; the next time the other way round.
+    /// Deletes every other key and writes the rest. The two halves swap on each call.
     async fn change(&mut self) {
         self.ring.settled().await;
         self.rounds += 1;
@@ -110,19 +111,21 @@ impl Site {
         written.unwrap()
     }
 
-    /// Those that have this in their name.
+    /// Returns the files whose name contains `part`.
     fn files(&self, part: &str) -> Vec<PathBuf> {
         let all = std::fs::read_dir(self.folder.path()).unwrap().map(|file| file.unwrap());
         all.filter(|file| file.file_name().to_str().unwrap().contains(part)).map(|file| file.path()).collect()
     }
 }
 
-/// Twice: perhaps one node ends early and misses changes, then all do; they come back in any order, perhaps behind newcomers.
+/// Runs two random restarts. In each, one node may stop early and miss changes, then the rest stop. The nodes restart
+/// in random order, possibly after new nodes have joined.
 async fn restart_as_drawn(seed: u64) {
     let ending = if seed.is_multiple_of(2) { Ending::Drained } else { Ending::Killed };
     let mut names = ["a", "b", "c", "d", "e"][..3 + seed as usize % 3].to_vec();
     let mut site = Site::new(seed, ending, &names).await;
-    // A store from before the first claims lets newcomers begin all partitions anew: a limit, see docs/internals/replication.md.
+    // Keep rollbacks from predating the first claims, which would let new nodes start every partition empty. This is a
+    // known limit; see docs/internals/replication.md.
     site.ring.advance(SECOND * 30).await;
     let chance = site.ring.chance();
     let draw = |below: usize| chance.number() as usize % below;
@@ -167,7 +170,7 @@ async fn four_folders_of_five_have_everything_where_the_store_is_lost() {
     site.assert_holds_all().await;
 }
 
-/// `a` has missed changes, and nobody runs.
+/// Stops all nodes, `a` first, so that `a` misses a round of changes.
 async fn with_one_ended_early(mut site: Site) -> Site {
     site.end(&["a"]).await;
     site.change().await;
@@ -224,7 +227,7 @@ async fn while_a_base_cannot_be_written_an_alert_says_so_and_its_logs_stay() {
     site.ring.node("a").monitor_by(|_| Default::default());
     site.ring.advance(SECOND * 25).await;
     site.change().await;
-    // As a disk that has room for changes, and none for a base.
+    // Simulate a disk with space for the write-ahead log but not for a checkpoint.
     let (base, aside) = (site.files(".base").remove(0), site.folder.path().join("aside"));
     std::fs::rename(&base, &aside).and_then(|()| std::fs::create_dir(&base)).unwrap();
     site.ring.advance(SECOND * 25).await;

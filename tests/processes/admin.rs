@@ -1,4 +1,4 @@
-//! The operators' control plane on real rings: what each command does to who owns what.
+//! The admin API on real rings: how each command affects partition ownership.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -33,7 +33,7 @@ fn ring_name(text: &str) -> RingName {
     RingName::new(text).unwrap()
 }
 
-/// A ring of nodes in this process, and an operator's handle on it.
+/// A ring of in-process nodes, with an `Admin` handle.
 struct World {
     server: NatsServer,
     embedded: Embedded,
@@ -45,7 +45,7 @@ impl World {
     async fn of(names: &[&str]) -> Self {
         let server = NatsServer::start();
         let mut embedded = Embedded::fast(server.connect_options());
-        // A lease that a busy machine keeps up with: this is not about suspension.
+        // A long lease, so that a busy machine does not suspend a node.
         embedded.timing =
             Timing { join_debounce: Duration::from_millis(200), ..Timing::for_lease(Duration::from_secs(6)) };
         let first = embedded.start(names[0], Recorder::new(names[0])).await;
@@ -84,7 +84,7 @@ impl World {
         self.admin.wait_at_rest(LIMIT).await.unwrap()
     }
 
-    /// What the nodes themselves say they own, once they agree with the bucket.
+    /// Returns the node's partitions, once its own view agrees with the bucket.
     async fn owned(&self, node: &str) -> Vec<PartitionId> {
         let seen = self.at_rest().await;
         let claimed = owned_by(&seen, node);
@@ -145,7 +145,7 @@ async fn a_node_that_joins_a_paused_ring_gets_nothing_until_it_is_resumed() {
     let joined = world.at_rest().await;
     assert_eq!(owners(&joined), owners(&before));
     assert!(joined.plan_current && joined.config.paused && joined.moves.is_empty());
-    // A node that leaves is still taken over from.
+    // A paused ring still reassigns the partitions of a node that leaves.
     world.nodes.remove("two").unwrap().shutdown().await.unwrap();
     let left = world.at_rest().await;
     assert_eq!(changed(&before, &left), owned_by(&before, "two"));
@@ -196,7 +196,7 @@ async fn a_pinned_partition_moves_and_stays_over_pause_resume_and_a_join() {
     let joined = world.at_rest().await;
     assert_eq!(joined.partitions[pinned.index()].owner, Some(name("two")));
     assert_eq!(joined.partitions[pinned.index()].pinned, Some(name("two")));
-    // While its node is away the pin is not in force.
+    // The pin has no effect while its node is offline.
     world.nodes.remove("two").unwrap().shutdown().await.unwrap();
     let away = world.at_rest().await;
     assert_ne!(away.partitions[pinned.index()].owner, Some(name("two")));
@@ -287,7 +287,7 @@ async fn changes_are_told_as_they_happen_each_with_its_type() {
     world.close().await;
 }
 
-/// A ring of processes, and an operator's handle on it.
+/// Starts a ring of node processes and returns them with an `Admin` handle.
 async fn processes(server: &NatsServer, names: &[&str]) -> (Vec<NodeProcess>, Admin) {
     let mut nodes = Vec::new();
     for node in names {
@@ -320,7 +320,7 @@ async fn a_drained_process_ends_with_code_0_and_nothing_is_lost() {
         let url = nodes[key % 2].url("/set").await;
         assert_eq!(http.post(&url, &set).await.unwrap().status, 200);
     }
-    // Another incarnation of the name is nobody.
+    // A drain request addressed to another incarnation of the node has no responder.
     let bus = NatsBus::new(server.connect().await);
     let other = format!("cache-platform.node.node-1.9-{}.drain", "0".repeat(32));
     let asked = bus.request(&other, Vec::new(), bytes::Bytes::new(), LIMIT).await;
@@ -370,7 +370,7 @@ async fn it_is_safe_to_stop_a_node_only_while_others_are_there_and_well() {
     admin.pause().await.unwrap();
     admin.wait_at_rest(LIMIT).await.unwrap();
     assert_eq!(codes("node-1").await, Vec::<&str>::new(), "a paused ring still takes over what a drain gives away");
-    // Observed for the length of a lease: as long as that, or until it is evicted, a frozen node shows.
+    // The check observes the ring for one lease, so a frozen node is detected as suspect or as already evicted.
     nodes[1].sigstop();
     let frozen = codes("node-1").await;
     assert!(frozen.contains(&"suspect") || frozen.contains(&"orphaned"), "{frozen:?}");

@@ -1,7 +1,7 @@
-//! The program and servers that ask who is there: every way to log in, encryption, contexts of the `nats` command line.
+//! Runs the binary against NATS servers that require authentication: every login method, TLS, and `nats` CLI contexts.
 //!
-//! What is accepted is shown by a node that becomes ready; what is refused by the exit code and the last line. Secrets
-//! are looked for in everything that was logged.
+//! An accepted configuration must produce a ready node. A rejected one is checked by its exit code and final error
+//! line. The logs are searched for leaked secrets.
 #![allow(clippy::unwrap_used)]
 
 use crate::cli as nats_programs;
@@ -28,11 +28,11 @@ fn host(server: &NatsServer) -> String {
     format!("127.0.0.1:{}", server.port())
 }
 
-/// The program with these arguments; contexts are those of `home`.
+/// Spawns the binary with these arguments. It reads `nats` contexts from `home`.
 fn program(home: &Path, arguments: &[&str]) -> NodeProcess {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--http", ":0"]).args(arguments);
-    // As much as anybody would ask for.
+    // Log verbosely, to expose any secret that could leak.
     command
         .env("XDG_CONFIG_HOME", home)
         .env("HOME", home)
@@ -47,7 +47,8 @@ async fn accepted(home: &Path, arguments: &[&str]) {
     no_secret(&node);
 }
 
-/// Asserts that the program ends with this code, and that its last line holds all of `says`; gives the line.
+/// Asserts that the process exits with `code` and that its error line contains every string in `says`. Returns that
+/// line.
 async fn refused(home: &Path, arguments: &[&str], code: i32, says: &[&str]) -> String {
     let node = program(home, arguments);
     let found = node.wait_exit(LIMIT).await.unwrap();
@@ -182,7 +183,7 @@ async fn a_client_certificate_is_shown_where_the_server_asks_for_one() {
         ["--nats", &url, "--nats-ca", ca, "--nats-cert", text(certificate), "--nats-key", text(key)].map(str::to_owned)
     };
     accepted(home.path(), &shows(&own).each_ref().map(String::as_str)).await;
-    // As some editors save them.
+    // Some editors save files with a byte order mark.
     let marked = authority.issue("node-2");
     for file in [&marked.certificate, &marked.key] {
         std::fs::write(file, format!("\u{feff}{}", std::fs::read_to_string(file).unwrap())).unwrap();
@@ -244,12 +245,12 @@ async fn a_context_of_the_nats_command_line_says_server_login_and_tls() {
     let all = ["--server", &url, "--user", "ring", "--password", SECRET, "--tlsca", ca, "--tlsfirst"];
     add_context(home.path(), &[&["prod", "--inbox-prefix", "_INBOX.ring"], &all[..]].concat());
     accepted(home.path(), &["--context", "prod"]).await;
-    // As a person might have edited it.
+    // A hand-edited context may use `~` in paths.
     let file = home.path().join("nats/context/prod.json");
     let edited = std::fs::read_to_string(&file).unwrap().replace(ca, "~/ca.pem");
     std::fs::write(&file, edited).unwrap();
     accepted(home.path(), &["--context", "prod"]).await;
-    // A flag wins over the context, and a login as a whole.
+    // Flags override the context. A login flag replaces all of the context's credentials.
     let arguments = ["--context", "prod", "--nats-token", "wrong"];
     refused(home.path(), &arguments, 4, &["rejected the credentials (token)"]).await;
     let arguments = ["--context", "prod", "--nats", "nats://127.0.0.1:9", "--wait", "0s"];

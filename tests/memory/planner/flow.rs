@@ -10,7 +10,7 @@ struct Arc {
     cost: i64,
 }
 
-/// A network; each arc is followed by its reverse.
+/// A flow network. Arcs are stored in pairs, so the reverse of arc `i` is `i ^ 1`.
 pub(crate) struct Network {
     arcs: Vec<Arc>,
     out: Vec<Vec<usize>>,
@@ -28,7 +28,7 @@ impl Network {
         self.arcs.push(Arc { to: from, room: 0, cost: -cost });
     }
 
-    /// The amount and cost of the cheapest of the largest flows.
+    /// Returns the amount and cost of the minimum-cost maximum flow.
     pub(crate) fn cheapest_flow(&mut self, source: usize, sink: usize) -> (i64, i64) {
         let (mut amount, mut cost) = (0, 0);
         while let Some((path, length)) = self.shortest_path(source, sink) {

@@ -1,7 +1,7 @@
-//! The planner against random member histories: every plan is compared with an optimum found by other means.
+//! Tests the planner on random membership histories, comparing every plan with an independently computed optimum.
 //!
-//! [`world`] makes histories from seeds, [`rules`] checks one plan against the rules, [`optimum`] finds the least cost
-//! as a minimum-cost flow ([`flow`]), which brute force confirms on tiny rings. A failure names its seed;
+//! [`world`] generates histories from seeds, [`rules`] checks one plan, and [`optimum`] computes the minimum cost as a
+//! minimum-cost flow ([`flow`]), which brute force confirms on tiny rings. A failure prints its seed;
 //! `PLANNER_SEED=<seed> cargo test --test memory planner::<test>` replays that history alone.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
@@ -143,7 +143,7 @@ fn a_new_node_is_filled_exactly_to_its_share_and_nothing_else_moves() {
 
 #[test]
 fn an_exclusion_is_met_by_a_chain_of_moves_and_not_by_imbalance() {
-    // `a` must give up partition 0, but `b` excludes it: `c` takes it, and passes one on to keep the balance.
+    // `a` must give up partition 0 and `b` excludes it, so `c` takes it and hands off another to stay balanced.
     let mut candidates = equal_candidates(&["a", "b", "c"]);
     let before = plan(&input(&candidates, &vec![CurrentRow::default(); 6], 1)).unwrap();
     let lost = PartitionId::new(u16::try_from(owned_by(&before, "a")[0]).unwrap());
@@ -334,7 +334,8 @@ fn a_drained_node_is_caught_in_a_plan() {
     assert!(caught.contains("must not own"), "{caught}");
 }
 
-/// Sizes at the limit: not a bound on time (debug builds and busy machines differ), but a plan that is right.
+/// Checks the plan at the maximum ring size. Timings are printed but not asserted, because they vary with the build
+/// profile and machine load.
 #[test]
 fn the_largest_ring_of_a_hundred_nodes_fills_a_new_node_exactly() {
     let names: Vec<String> = (0..100).map(|i| format!("node-{i:03}")).collect();

@@ -1,6 +1,7 @@
-//! The least cost any plan can have, by minimum-cost flow and, for tiny rings, by trying everything.
+//! Computes the minimum cost of any plan, by minimum-cost flow and, for tiny rings, by brute force.
 //!
-//! Costs are one number: imbalance, then moves, then copies, each outweighing all that follow.
+//! The cost is one number that encodes, in order of priority, imbalance, ownership moves and new replicas. Each term
+//! outweighs all later ones.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +10,17 @@ use nats_ring::types::PartitionId;
 
 use super::flow::Network;
 
-/// Makes `1 / weight` whole for the weights the histories use.
+/// Scales `1 / weight` to an integer for every weight that the histories use.
 const WEIGHTS_LCM: i64 = 12;
 
-/// A candidate that is not draining, and what the input says of it at each partition.
+/// The planner's input, with per-partition queries about the candidates that are not draining.
 pub(crate) struct View<'a> {
     pub(crate) input: PlanInput<'a>,
     pub(crate) eligible: Vec<&'a Candidate>,
-    /// Nothing but weights decides how many partitions a node gets.
+    /// Whether weights alone determine how many partitions each node gets.
     pub(crate) is_free: bool,
     total_weight: i64,
-    /// Whether any place is kept: then copies stay where they are.
+    /// Whether any assignment is reserved for an absent node. If so, in-sync replicas do not move.
     pub(crate) waits: bool,
 }
 
@@ -54,7 +55,7 @@ impl<'a> View<'a> {
         self.owns(p, node) || self.input.current[p].replicas.contains(&node.node)
     }
 
-    /// Whose places are kept in a partition of this owner.
+    /// Returns the absent nodes whose assignments in partition `p` stay reserved, given its planned `owner`.
     pub(crate) fn kept_places(&self, p: usize, owner: usize) -> Vec<&'a Absent> {
         let copies = |in_sync: &dyn Fn(&Candidate) -> bool| {
             self.eligible.iter().filter(|node| in_sync(node) && !self.excludes(p, node)).count()
@@ -72,7 +73,8 @@ impl<'a> View<'a> {
         if now < 2 || 2 * now <= self.input.replicas || !for_others { Vec::new() } else { had_one }
     }
 
-    /// The nodes that may own the partition: first the rules that leave one, then everybody who gets new ones.
+    /// Returns the nodes that may own the partition. Rules that force a single owner take priority; otherwise any node
+    /// that accepts new partitions qualifies.
     pub(crate) fn possible_owners(&self, p: usize) -> Vec<usize> {
         let id = PartitionId::new(u16::try_from(p).unwrap());
         let able: Vec<usize> = (0..self.eligible.len()).filter(|&n| !self.excludes(p, self.eligible[n])).collect();
@@ -89,7 +91,7 @@ impl<'a> View<'a> {
         tiers.into_iter().find(|tier| !tier.is_empty()).unwrap_or_default()
     }
 
-    /// Whether the node keeps its copy of the partition, if it has one, and gets no other.
+    /// Whether the node keeps its existing replicas and receives no new ones.
     pub(crate) fn is_bound(&self, node: &Candidate) -> bool {
         node.frozen || node.cordoned
     }
@@ -113,22 +115,23 @@ impl<'a> View<'a> {
         i64::from(moved) * self.move_unit() + i64::from(!self.in_sync(p, node))
     }
 
-    /// What it costs the balance that node `n` holds `count` of `places`.
+    /// Imbalance cost of node `n` holding `count` of the `places` assignments.
     pub(crate) fn imbalance(&self, n: usize, count: usize, places: usize) -> i64 {
         let (count, (low, high)) = (count as i64, self.quota(n, places));
         let distance = (low - count).max(count - high).max(0);
-        // Where the quota can be met any price for missing it will do; a straight one makes a smaller graph.
+        // If the quota is attainable, any penalty for missing it works, and a linear one gives a smaller graph.
         let penalty = if self.is_free && self.input.replicas == 1 { distance } else { distance * distance };
         penalty * (WEIGHTS_LCM / i64::from(self.eligible[n].weight)) * self.balance_unit()
     }
 
-    /// The quota of node `n` in `places`, rounded down and up.
+    /// Node `n`'s share of the `places` assignments, rounded down and up.
     pub(crate) fn quota(&self, n: usize, places: usize) -> (i64, i64) {
         let scaled = places as i64 * i64::from(self.eligible[n].weight);
         (scaled / self.total_weight, (scaled + self.total_weight - 1) / self.total_weight)
     }
 
-    /// The part of the graph from the nodes to the sink: one arc per stretch of equal marginal cost.
+    /// Adds the arcs from the nodes to the sink, one per run of equal marginal cost. Returns the imbalance cost when
+    /// every node holds nothing.
     fn node_arcs(&self, network: &mut Network, first_node: usize, sink: usize, places: usize) -> i64 {
         let mut nothing_held = 0;
         for n in 0..self.eligible.len() {
@@ -151,7 +154,7 @@ fn has_place(absent: &Absent, p: usize) -> bool {
     absent.places.contains(&PartitionId::new(u16::try_from(p).unwrap()))
 }
 
-/// The least cost of an assignment of owners. Partitions that are alike for every node are one vertex.
+/// Minimum cost of assigning owners. Partitions with identical options and costs share a vertex.
 pub(crate) fn owners_by_flow(input: &PlanInput<'_>) -> i64 {
     let view = View::new(*input);
     let mut kinds: BTreeMap<Vec<(usize, i64)>, i64> = BTreeMap::new();
@@ -177,7 +180,7 @@ pub(crate) fn owners_by_flow(input: &PlanInput<'_>) -> i64 {
     nothing_held + cost
 }
 
-/// The cost of given owners, by the same measure.
+/// Cost of the given owners, comparable with `owners_by_flow`.
 pub(crate) fn owners_cost(view: &View<'_>, owners: &[Option<usize>]) -> i64 {
     let held = |n: usize| owners.iter().filter(|&&owner| owner == Some(n)).count();
     let places = owners.iter().flatten().count();
@@ -185,7 +188,7 @@ pub(crate) fn owners_cost(view: &View<'_>, owners: &[Option<usize>]) -> i64 {
     balance + owners.iter().enumerate().filter_map(|(p, owner)| Some(view.owner_cost(p, (*owner)?))).sum::<i64>()
 }
 
-/// The least cost, by trying every assignment.
+/// Minimum cost of assigning owners, by exhaustive search.
 pub(crate) fn owners_by_brute_force(input: &PlanInput<'_>) -> i64 {
     let view = View::new(*input);
     let mut all: Vec<Vec<Option<usize>>> = vec![Vec::new()];
@@ -200,16 +203,17 @@ pub(crate) fn owners_by_brute_force(input: &PlanInput<'_>) -> i64 {
     all.iter().map(|owners| owners_cost(&view, owners)).min().unwrap()
 }
 
-/// A partition's places beside the owner's: those frozen nodes keep, and who may fill the others.
+/// A partition's follower slots: the nodes that must keep theirs, the number still open, and the candidates for those.
 pub(crate) struct Places {
     pub(crate) kept: Vec<usize>,
     pub(crate) open: usize,
     pub(crate) options: Vec<usize>,
-    /// The zones of places that are kept for who is away.
+    /// Zones of the slots reserved for absent nodes.
     pub(crate) vacant: Vec<Option<String>>,
 }
 
-/// The least cost of replicas where owners and kept places are given: zones lost, imbalance, copies.
+/// Minimum cost of assigning replicas, given the owners and retained slots. In order of priority: lost zones,
+/// imbalance, new replicas.
 pub(crate) fn replicas_by_flow(view: &View<'_>, owners: &[Option<usize>], places: &[Places]) -> i64 {
     let (source, sink, first_node) = (0, 1, 2);
     let nodes = view.eligible.len();
@@ -236,7 +240,7 @@ pub(crate) fn replicas_by_flow(view: &View<'_>, owners: &[Option<usize>], places
             }
         }
         for &n in &place.kept {
-            // Worth more than anything, so that the flow surely goes there.
+            // This reward outweighs every other cost, which forces the flow through the arc.
             network.arc(source, first_node + n, 1, -kept_unit(view));
             kept_cost += kept_unit(view);
         }
@@ -247,7 +251,7 @@ pub(crate) fn replicas_by_flow(view: &View<'_>, owners: &[Option<usize>], places
     nothing_held + cost + kept_cost
 }
 
-/// The cost of given replicas, by the same measure; each row begins with the owner.
+/// Cost of the given replicas, comparable with `replicas_by_flow`. Each row starts with the owner.
 pub(crate) fn replicas_cost(view: &View<'_>, rows: &[Vec<usize>], places: &[Places]) -> i64 {
     let total: usize = places.iter().map(|place| place.kept.len() + place.open).sum();
     let held = |n: usize| rows.iter().filter(|row| row.iter().skip(1).any(|&other| other == n)).count();
@@ -268,7 +272,7 @@ pub(crate) fn distinct_zones(view: &View<'_>, nodes: &[usize], vacant: &[Option<
     zones.len()
 }
 
-/// More than the balance can cost in all.
+/// Cost of losing one zone. Exceeds the largest possible total imbalance cost.
 fn zone_unit(view: &View<'_>) -> i64 {
     let worst = (4 * view.partitions()) as i64;
     worst * worst * WEIGHTS_LCM * view.balance_unit() * 16

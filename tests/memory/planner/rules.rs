@@ -1,4 +1,4 @@
-//! One plan against every rule: says which one it breaks.
+//! Checks one plan against every planner rule and reports the first violation.
 
 use std::collections::BTreeSet;
 
@@ -6,16 +6,17 @@ use nats_ring::ring::plan::{Absent, Assignment, PlanInput};
 
 use super::optimum::{self, Places, View};
 
-/// The flow for replicas has a vertex per partition and zone; larger rings are left to the other rules.
+/// The replica flow graph has a vertex per partition and zone, so larger rings skip that check and rely on the other
+/// rules.
 const REPLICA_FLOW_PARTITIONS_MAX: usize = 16;
 
-/// A plan and what it was made from.
+/// A plan and the input that produced it.
 pub(crate) struct Case<'a> {
     pub(crate) input: PlanInput<'a>,
     pub(crate) plan: &'a Assignment,
 }
 
-/// The rows with nodes as numbers of the view.
+/// A plan whose nodes are replaced by indices into `View::eligible`.
 struct Checked<'a> {
     view: View<'a>,
     rows: Vec<Vec<usize>>,
@@ -65,7 +66,8 @@ impl<'a> Case<'a> {
     }
 }
 
-/// In-sync nodes that are frozen, cordoned or in a paused ring keep their places, as far as there are any; others fill the rest.
+/// In-sync nodes that are frozen, cordoned or in a paused ring keep their slots, up to the number available. Other
+/// nodes fill the rest.
 fn places_of(view: &View<'_>, p: usize, row: &[usize], vacant: Vec<Option<String>>) -> Places {
     let Some(&owner) = row.first() else { return Places { kept: vec![], open: 0, options: vec![], vacant } };
     let usable = |&n: &usize| n != owner && !view.excludes(p, view.eligible[n]);
@@ -154,7 +156,7 @@ impl Checked<'_> {
         Ok(())
     }
 
-    /// Where zones and weights do not come into it, replicas are balanced within one.
+    /// Without zones, unequal weights or other constraints, replica counts must differ by at most one.
     fn replicas_are_balanced(&self) -> Result<(), String> {
         let nodes: Vec<usize> = (0..self.view.eligible.len()).collect();
         let equal_weights = self.view.eligible.windows(2).all(|pair| pair[0].weight == pair[1].weight);

@@ -1,4 +1,4 @@
-//! Random rings and what happens to them, all from one seed.
+//! Generates random rings and membership changes, deterministically from one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use nats_ring::types::{NodeName, PartitionCount, PartitionId};
 
 const NODES_MAX: usize = 12;
 
-/// Splitmix64: small, and the same everywhere.
+/// SplitMix64: small, and identical on every platform.
 #[derive(Debug)]
 pub(crate) struct Random(u64);
 
@@ -24,7 +24,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Both bounds included.
+    /// Returns a value in `low..=high`.
     pub(crate) fn between(&mut self, low: usize, high: usize) -> usize {
         low + usize::try_from(self.next() % (high - low + 1) as u64).unwrap()
     }
@@ -40,20 +40,20 @@ impl Random {
     }
 }
 
-/// What may happen in a history.
+/// The kinds of event that a history may contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Profile {
-    /// One copy; nodes of equal weight come, go, crash, drain; partitions lose their owner.
+    /// One replica and equal weights. Nodes join, leave, crash and drain, and partitions lose their owner.
     Equal,
-    /// And weights differ and change.
+    /// As `Equal`, with weights that differ and change.
     Weighted,
-    /// Weights or not; and partitions are excluded, nodes freeze.
+    /// Adds excluded partitions and frozen nodes, with or without weights.
     Constrained,
-    /// And two to four copies, in zones.
+    /// As `Operated`, with two to four replicas and zones.
     Replicated,
-    /// And two to five copies, of nodes that go and may come back.
+    /// As `Replicated`, with two to five replicas and nodes that leave and may return.
     Returning,
-    /// One copy; weights or not; operators cordon, pause and pin, partitions are excluded, nodes freeze.
+    /// As `Constrained`, and operators also cordon, pause and pin.
     Operated,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct World {
     names_used: usize,
 }
 
-/// The rows as they are once a plan has been carried out.
+/// Returns the rows that result from applying the whole plan.
 pub(crate) fn rows_of(plan: &Assignment) -> Vec<CurrentRow> {
     let row = |row: &Vec<NodeName>| CurrentRow {
         owner: row.first().cloned(),
@@ -91,7 +91,7 @@ impl World {
         Self::of_size(profile, partitions, NODES_MAX, random)
     }
 
-    /// Small enough to try every assignment.
+    /// A ring small enough for exhaustive search.
     pub(crate) fn tiny(random: &mut Random) -> Self {
         let partitions = random.between(1, 5);
         let mut world = Self::of_size(Profile::Replicated, partitions, 3, random);
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// The same in another order.
+    /// Returns the same candidates, rows and absent nodes in a different order.
     pub(crate) fn shuffled(&self, random: &mut Random) -> (Vec<Candidate>, Vec<CurrentRow>, Vec<Absent>) {
         let (mut candidates, mut current) = (self.candidates.clone(), self.current.clone());
         random.shuffle(&mut candidates);
@@ -156,7 +156,7 @@ impl World {
         (candidates, current, absent)
     }
 
-    /// One thing happens.
+    /// Applies one random event and returns its name.
     pub(crate) fn change(&mut self, random: &mut Random) -> &'static str {
         let kinds = match self.profile {
             Profile::Equal | Profile::Weighted => 7,
@@ -191,7 +191,7 @@ impl World {
         if self.paused { "pause" } else { "resume" }
     }
 
-    /// Some partitions to one node, which may be away by now, or one that never was.
+    /// Pins some partitions to one node, which may leave later, or to an unknown node if the ring is empty.
     fn pin(&mut self, random: &mut Random) -> &'static str {
         let node = match self.candidates.len() {
             0 => NodeName::new("nobody").unwrap(),
@@ -213,7 +213,7 @@ impl World {
         if self.candidates.len() == NODES_MAX {
             return self.remove(random, "crash");
         }
-        // Names neither in the order of age nor all of one length.
+        // Names vary in length and do not sort by age.
         self.names_used += 1;
         let node = NodeName::new(format!("n{}-{}", random.between(0, 20), self.names_used)).unwrap();
         let zone = random.between(0, self.zones);
@@ -247,7 +247,7 @@ impl World {
         "leave"
     }
 
-    /// Evicted, or left with what it had: its places may be kept.
+    /// A node is evicted or leaves with its data, so its assignments may be reserved.
     fn go_to_return(&mut self, random: &mut Random) -> &'static str {
         if self.candidates.is_empty() {
             return self.join(random);
@@ -258,7 +258,7 @@ impl World {
         "go to return"
     }
 
-    /// It is there yet, and its copies are in sync.
+    /// Drains a node that plans to return. It is still a member, and its replicas are in sync.
     fn drain_to_return(&mut self, random: &mut Random) -> &'static str {
         if self.candidates.is_empty() {
             return self.join(random);
@@ -277,7 +277,7 @@ impl World {
         self.absent.push(Absent { node: gone.node.clone(), zone: gone.zone.clone(), places });
     }
 
-    /// With nothing in sync yet.
+    /// An absent node rejoins, with no replica in sync yet.
     fn come_back(&mut self, random: &mut Random) -> &'static str {
         let away = |absent: &&Absent| !self.candidates.iter().any(|candidate| candidate.node == absent.node);
         let Some(absent) = self.absent.iter().find(away).cloned() else { return self.go_to_return(random) };
@@ -325,7 +325,7 @@ impl World {
         })
     }
 
-    /// Claims are given back, replicas fall out of sync.
+    /// Randomly releases claims and drops replicas from in-sync sets.
     fn release(&mut self, random: &mut Random) -> &'static str {
         for row in &mut self.current {
             row.owner = row.owner.take().filter(|_| random.percent(90));
@@ -334,7 +334,7 @@ impl World {
         "release"
     }
 
-    /// Carries the plan out, sometimes only in part before the next thing happens.
+    /// Applies the plan, sometimes only in part before the next event.
     pub(crate) fn apply(&mut self, plan: &Assignment, random: &mut Random) {
         let done = if random.percent(75) { 100 } else { 50 };
         for (row, planned) in self.current.iter_mut().zip(rows_of(plan)) {

@@ -1,6 +1,6 @@
-//! Many seeds: two threads, progress as it goes, kept on disk so that a campaign goes on where it stopped.
+//! Runs a range of seeds on two threads, saving progress to disk so that an interrupted campaign can resume.
 //!
-//! In: a range of seeds. Out: what failed, how often each fault fired, and what it all took.
+//! Reports the failed seeds, how often each fault fired, and the time taken.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,12 +15,12 @@ use crate::run::{Outcome, run_seed};
 
 const WORKERS: usize = 2;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// From so many seeds on, each kind of fault must have fired.
+/// A campaign of at least this many seeds must have fired every kind of fault.
 const ALL_FIRE_FROM: u64 = 200;
-/// What a campaign has done is written down so often, in seeds.
+/// Number of seeds between saves of the progress.
 const KEEP_EVERY: u64 = 100;
 
-/// What is known of a campaign so far.
+/// Progress and statistics of a campaign.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Campaign {
     from: u64,
@@ -54,7 +54,7 @@ impl Campaign {
         target.join("sim").join("campaign.json")
     }
 
-    /// The one that was run last, if it is not done.
+    /// Loads the last campaign, if it is unfinished.
     pub(crate) fn unfinished() -> Option<Self> {
         let text = fs::read(Self::file()).ok()?;
         serde_json::from_slice(&text).ok().filter(|campaign: &Self| campaign.next < campaign.to)
@@ -63,7 +63,7 @@ impl Campaign {
     fn keep(&self) {
         let file = Self::file();
         let made = file.parent().map_or(Ok(()), fs::create_dir_all);
-        // By a rename: stopped in the middle of it, the former one stays.
+        // Write and rename, so that an interruption leaves the previous file intact.
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
         let part = file.with_extension("part");
         if let Err(error) = made.and_then(|()| fs::write(&part, text)).and_then(|()| fs::rename(&part, &file)) {
@@ -97,8 +97,8 @@ impl Campaign {
         self.simulated_seconds += outcome.simulated.as_secs_f64();
     }
 
-    /// Runs what is left of it.
-    #[allow(clippy::disallowed_methods)] // How fast it is in true time is told, and decides nothing.
+    /// Runs the remaining seeds.
+    #[allow(clippy::disallowed_methods)] // Wall time is only reported and affects no result.
     pub(crate) fn run(mut self) -> Self {
         let (started, before) = (Instant::now(), self.wall_seconds);
         let (done_before, simulated_before) = (self.done, self.simulated_seconds);
@@ -130,7 +130,7 @@ impl Campaign {
                 }
                 let wall = started.elapsed().as_secs_f64();
                 self.wall_seconds = before + wall;
-                // Only what is done without a gap: a seed counted twice would be worse than none.
+                // Save only when the completed seeds are contiguous, or a resumed campaign would count some twice.
                 if ahead.is_empty() && self.done >= kept + KEEP_EVERY {
                     kept = self.done;
                     self.keep();
@@ -156,7 +156,6 @@ impl Campaign {
         );
     }
 
-    /// What it all was.
     pub(crate) fn summary(&self) {
         println!("seeds {}..{}: {} done, {} failed", self.from, self.to, self.done, self.failed.len());
         self.report(self.done, self.simulated_seconds, self.wall_seconds.max(0.001));
@@ -178,13 +177,13 @@ impl Campaign {
         }
     }
 
-    /// Kinds of faults that a campaign of this size must have seen and has not.
+    /// Fault kinds that a campaign of this size should have fired but did not.
     pub(crate) fn never_fired(&self) -> Vec<String> {
         if self.done < ALL_FIRE_FROM { Vec::new() } else { Fired(self.fired.clone()).missing() }
     }
 }
 
-/// A panic is a failure of its seed.
+/// Runs a seed, treating a panic as its failure.
 fn caught(seed: u64) -> Outcome {
     std::panic::catch_unwind(|| run_seed(seed)).unwrap_or_else(|panic| {
         let said = panic.downcast_ref::<String>().cloned();

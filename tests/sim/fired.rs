@@ -1,4 +1,4 @@
-//! How often each kind of fault fired: a campaign in which one never did has not tested it.
+//! Counts of fired faults by kind, to detect kinds that a campaign never tested.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use nats_ring::testing::FaultKind;
 
 macro_rules! kinds {
     ($($name:ident),* $(,)?) => {
-        /// What happens to a ring beside what its twins count.
+        /// Faults and events other than those that the in-memory fakes count.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum Kind { $($name),* }
 
@@ -30,7 +30,7 @@ impl Fired {
         *self.0.entry(format!("{kind:?}")).or_default() += count;
     }
 
-    /// What the ring's twins counted.
+    /// Adds the counts from the ring's in-memory fakes.
     pub(crate) fn add_ring(&mut self, fired: &BTreeMap<FaultKind, u64>) {
         for (kind, count) in fired {
             *self.0.entry(format!("{kind:?}")).or_default() += count;
@@ -43,7 +43,7 @@ impl Fired {
         }
     }
 
-    /// Those that never fired.
+    /// Kinds that never fired.
     pub(crate) fn missing(&self) -> Vec<String> {
         let own = KINDS.iter().map(|kind| format!("{kind:?}"));
         let all = own.chain(FaultKind::ALL.iter().map(|kind| format!("{kind:?}")));

@@ -1,7 +1,6 @@
-//! A seed's run, drawn before it begins: the ring, its timing, the work load, and what goes wrong when.
+//! Generates a [`Scenario`] from a seed: the ring, its timing, the workload and the fault schedule.
 //!
-//! In: a seed. Out: a [`Scenario`]. Nothing here looks at what happens in the run: who is hit is a number, taken modulo
-//! those who are there by then.
+//! Generation does not depend on the run. A fault's target is a number, taken modulo the nodes present when it fires.
 
 use std::time::Duration;
 
@@ -12,18 +11,18 @@ use rand::{RngExt, SeedableRng};
 
 use crate::schedule;
 
-/// What kind of trouble a seed has. All at once in every seed would hide what one alone breaks.
+/// The class of faults in a run. Injecting every class in every run would mask bugs that one class alone exposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Climate {
-    /// Joins, drains, operators: nothing may fail, nothing may be lost.
+    /// Joins, drains and operator actions. No request may fail and no data may be lost.
     Planned,
     /// Crashes, pauses, hooks that misbehave.
     Process,
-    /// Cuts, lost and delayed messages.
+    /// Network partitions, lost and delayed messages.
     Network,
-    /// Writes that fail or land late, watches that lag, a store that is away.
+    /// Failed or late store writes, lagging watches and store outages.
     Store,
-    /// The store loses what it had acknowledged, or all of it.
+    /// The store loses some or all acknowledged writes.
     Amnesia,
     /// All of these.
     Everything,
@@ -32,12 +31,12 @@ pub(crate) enum Climate {
 const CLIMATES: [Climate; 6] =
     [Climate::Planned, Climate::Process, Climate::Network, Climate::Store, Climate::Amnesia, Climate::Everything];
 
-/// As the program has it.
+/// The production limit on parked requests.
 const PARKED_USUAL: usize = 2048;
-/// Of a hundred seeds, so many have what most do not: see [`Rare`].
+/// Percentage of seeds that use the [`Rare`] options.
 const RARE_PERCENT: u32 = 20;
 
-/// A process to be.
+/// Parameters of a node to start.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSpec {
     pub(crate) zone: Option<u8>,
@@ -45,43 +44,43 @@ pub(crate) struct NodeSpec {
     pub(crate) clock_rate: f64,
 }
 
-/// What clients do.
+/// The client workload.
 #[derive(Debug, Clone)]
 pub(crate) struct Load {
     pub(crate) clients: usize,
     pub(crate) keys: usize,
-    /// Of a hundred requests, how many go to the first three keys.
+    /// Percentage of requests that go to the first three keys.
     pub(crate) hot_percent: u32,
-    /// Of a hundred requests, how many write.
+    /// Percentage of requests that are writes.
     pub(crate) write_percent: u32,
-    /// Of a hundred clients, how many are plain ones.
+    /// Percentage of clients that are plain NATS clients.
     pub(crate) plain_percent: u32,
-    /// About how many requests until everything heals.
+    /// Approximate number of requests before all faults heal.
     pub(crate) requests: u32,
-    /// How long an execution takes at the most; mostly nothing.
+    /// Maximum execution time of a request. Usually zero.
     pub(crate) execution_ms: u64,
-    /// How long it takes to drop what is not owned any more, at the most.
+    /// Maximum time to discard a partition that is no longer owned.
     pub(crate) discard_ms: u64,
-    /// Nodes are called as those of a service are that remembers no names of requests: what is not answered is not sent again.
+    /// Call nodes like a service without request deduplication: unanswered requests are not retried.
     pub(crate) nameless: bool,
 }
 
-/// Copies of partitions, in a run whose service keeps any.
+/// Replication settings, for runs with a replicated service.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Copying {
-    /// What operators ask for.
+    /// The rules that the operator configures.
     pub(crate) rules: CopyRules,
-    /// Of a hundred requests, how many name a level of consistency.
+    /// Percentage of requests that specify a consistency level.
     pub(crate) named_percent: u32,
-    /// The most that a chunk of a copy has.
+    /// Maximum size of a full sync chunk.
     pub(crate) chunk_bytes: usize,
 }
 
-/// What most runs do without. It is drawn apart, so that their other choices do not depend on it.
+/// Options that few runs use. They come from a separate RNG so that they do not affect a seed's other choices.
 #[derive(Debug, Clone, Copy)]
 struct Rare {
     nameless: bool,
-    /// Where faults happen too, changes are on their way to a watch for a while.
+    /// Watch lag that also applies in runs with faults.
     watch_lag: Duration,
 }
 
@@ -96,7 +95,7 @@ impl Rare {
     }
 }
 
-/// A run.
+/// The parameters of one run.
 #[derive(Debug, Clone)]
 pub(crate) struct Scenario {
     pub(crate) seed: u64,
@@ -104,25 +103,25 @@ pub(crate) struct Scenario {
     pub(crate) partitions: u16,
     pub(crate) timing: Timing,
     pub(crate) store_delay: Duration,
-    /// Longest way of a message where nothing is wrong.
+    /// Maximum message latency without faults.
     pub(crate) bus_delay: Duration,
-    /// Longest way of a subscription to the switch.
+    /// Maximum time for a subscription to reach the message switch.
     pub(crate) subscribe_delay: Duration,
-    /// Longest way of a change to a watch where nothing is wrong.
+    /// Maximum time for a change to reach a watch without faults.
     pub(crate) watch_lag: Duration,
-    /// Requests that a node holds back for a partition at the most.
+    /// Maximum number of requests that a node parks per partition.
     pub(crate) parked: usize,
-    /// Those there from the beginning, and those that may come later.
+    /// The initial nodes, followed by those that may join later.
     pub(crate) nodes: Vec<NodeSpec>,
     pub(crate) first_nodes: usize,
     pub(crate) load: Load,
-    /// When, and what.
+    /// Actions and their times.
     pub(crate) schedule: Vec<(Duration, schedule::Action)>,
-    /// When everything heals.
+    /// Time at which all faults heal.
     pub(crate) heals_at: Duration,
-    /// `None`: state is handed over by chunks.
+    /// `None` if the service is unreplicated and hands off its state in chunks.
     pub(crate) copying: Option<Copying>,
-    /// For how long the places of a node that was evicted are kept for it.
+    /// How long an evicted node's replica assignments stay reserved.
     pub(crate) evicted_delay: Duration,
 }
 
@@ -135,7 +134,7 @@ pub(crate) fn percent(rng: &mut SmallRng, chance: u32) -> bool {
 }
 
 impl Scenario {
-    /// How late an owner may know how large its recorded set is.
+    /// Maximum delay before an owner learns the size of its recorded in-sync set.
     pub(crate) fn sets_known_after(&self) -> Duration {
         let calm = Duration::from_millis(500) + 4 * (self.watch_lag + self.store_delay);
         if self.climate == Climate::Planned { calm } else { calm + self.timing.lease * 4 }
@@ -149,13 +148,14 @@ impl Scenario {
         let nodes = (0..9).map(|_| node(&mut rng)).collect();
         let heals_at = Duration::from_millis(rng.random_range(12_000..30_000));
         let schedule = schedule::draw(&mut rng, climate, &timing, heals_at);
-        // What a planned move could lose is on its way meanwhile; the other climates have delays of their own.
+        // Delays keep messages in flight during a planned move, which could lose them. Other climates inject their own
+        // delays.
         let calm = climate == Climate::Planned;
         let in_calm = |rng: &mut SmallRng, ms: &[u64]| Duration::from_millis(if calm { one_of(rng, ms) } else { 0 });
         let bus_delay = in_calm(&mut rng, &[0, 0, 0, 3, 10]);
         let rare = Rare::of(seed);
         let watch_lag = in_calm(&mut rng, &[0, 0, 20, 600]).max(rare.watch_lag);
-        // Where nothing may fail, nobody may be told that it is too much.
+        // No request may fail in a planned run, so the parking limit must not be reached.
         let parked = if calm { PARKED_USUAL } else { one_of(&mut rng, &[PARKED_USUAL, 4, 12]) };
         Self {
             seed,
@@ -186,20 +186,20 @@ fn timing(rng: &mut SmallRng, climate: Climate) -> Timing {
         join_debounce: Duration::from_millis(one_of(rng, &[0, 100, 500])),
         parallel_moves: one_of(rng, &[1, 4, 4, 16]),
         backoff_max: Duration::from_secs(5),
-        // Where nothing goes wrong a drain must end by itself.
+        // Without faults, a drain must finish before its timeout.
         drain_timeout: Duration::from_secs(if climate == Climate::Planned { 60 } else { one_of(rng, &[4, 60]) }),
         ..Timing::for_lease(lease)
     }
 }
 
-/// In two of three runs.
+/// Enables replication in two out of three runs.
 fn copying(rng: &mut SmallRng) -> Option<Copying> {
     let factor = one_of(rng, &[1, 2, 3, 3, 4, 5]);
     let copying = Copying {
         rules: CopyRules {
             replicas: Factor::new(factor).unwrap_or_default(),
             consistency: one_of(rng, &[Consistency::Eventual, Consistency::Eventual, Consistency::Quorum]),
-            // Where all of a set are gone: waits until everything heals.
+            // `Wait`: a partition that loses its whole in-sync set waits until all faults heal.
             on_loss: one_of(rng, &[OnLoss::Accept, OnLoss::Accept, OnLoss::Wait]),
         },
         named_percent: one_of(rng, &[20, 60]),
@@ -208,7 +208,7 @@ fn copying(rng: &mut SmallRng) -> Option<Copying> {
     percent(rng, 67).then_some(copying)
 }
 
-/// Drawn apart, so that all else of a seed stays as it was before there was one.
+/// Uses a separate RNG so that the seed's other choices are unaffected.
 fn evicted_delay(seed: u64) -> Duration {
     let mut rng = SmallRng::seed_from_u64(seed ^ 0x00e7_1c7e_dde1_a45e);
     Duration::from_secs(one_of(&mut rng, &[0, 0, 0, 0, 0, 4, 12]))

@@ -1,8 +1,10 @@
-//! The checker is not blind: without any one guard of the protocol the ordinary seeds break an ordinary invariant.
+//! Tests the checker: disabling any one protocol guard must make an ordinary seed violate an invariant.
 //!
-//! [`SHOWN`] has, for each guard, the seed that shows it. The plain test replays those; where one shows nothing any more,
-//! because the generator changed, it searches on and tells what to write down. `make sim-guards` searches from the first
-//! seed on: `SIM_GUARDS=all`, or `SIM_GUARDS=a,b+c` for a guard and for a pair; `SIM_GUARD_SEEDS=a..b` among these seeds.
+//! [`SHOWN`] lists that seed for each guard. The default test replays them. If a generator change has made a seed
+//! stale, the test searches for a replacement and prints it.
+//!
+//! `make sim-guards` searches from the first seed. Set `SIM_GUARDS=all`, or `SIM_GUARDS=a,b+c` for a guard and a pair.
+//! `SIM_GUARD_SEEDS=a..b` limits the range.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -15,34 +17,35 @@ use crate::generator::Scenario;
 use crate::run::run_seed;
 use crate::sampled;
 
-/// So many seeds may pass before a guard counts as not needed.
+/// Number of seeds to search before a guard is considered unnecessary.
 const SEEDS_MAX: u64 = 10_000;
 const THREADS: usize = 2;
 
-/// What shows that a guard is needed.
+/// Evidence that a guard is needed.
 #[derive(Debug, Clone, Copy)]
 enum Shown {
-    /// This seed breaks without it.
+    /// This seed fails without the guard.
     By(u64),
-    /// This seed breaks without it and those others, and not without those alone: they cover it, mostly.
+    /// This seed fails without the guard and the listed ones, but passes without only the listed ones, which mostly
+    /// mask it.
     With(&'static [Guard], u64),
-    /// A seed of the machine's own world does: see `CAUGHT` there.
+    /// A seed of the ring model: see its `CAUGHT`.
     ByMachine,
-    /// A seed of the world of copies does: see `CAUGHT` there.
+    /// A seed of the replica model: see its `CAUGHT`.
     ByCopies,
-    /// A test of the server alone does, for whole rings never come to it: see there why.
+    /// A server unit test, which explains why a whole ring never reaches the case.
     ByServer,
-    /// A test of its own does: no seed came to what it takes.
+    /// A dedicated test, because no seed reached the case.
     ByTest,
 }
 
 use Shown::{By, ByCopies, ByMachine, ByServer, ByTest, With};
 
-/// What the machine's own world shows.
+/// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
-/// What the world of copies shows.
+/// Source of the replica model's guard tests.
 const COPIES: &str = include_str!("../../src/replica/tests/guards.rs");
-/// What the server's own tests show.
+/// Source of the server's unit tests.
 const SERVERS: &str = include_str!("../../src/rpc/server/tests.rs");
 
 const SHOWN: &[(Guard, Shown)] = &[
@@ -119,15 +122,15 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::NearEpoch, ByTest),
 ];
 
-/// A seed that breaks something without guards, and nothing with them.
+/// A seed that fails without the guards and passes with them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Caught {
     seed: u64,
     broken: String,
 }
 
-/// Whether the seed shows what the guards prevent: broken without them, sound with them. That nothing happened in a run is
-/// no promise broken.
+/// Checks that the seed fails without the guards and passes with them. A run that merely had no ownership change does
+/// not count as failing.
 fn shows(guards: &[Guard], seed: u64) -> Option<Caught> {
     let broken = {
         let _off = without(guards);
@@ -136,7 +139,8 @@ fn shows(guards: &[Guard], seed: u64) -> Option<Caught> {
     run_seed(seed).broken.is_none().then_some(Caught { seed, broken })
 }
 
-/// The same, of a guard that others cover: broken without all of them, sound without those others, and without it alone.
+/// Like `shows`, for a guard masked by `others`. The seed must fail with all of them disabled, and pass with only
+/// `others` or only `guard` disabled.
 fn shows_with(guard: Guard, others: &[Guard], seed: u64) -> Option<Caught> {
     let sound_without = |guards: &[Guard]| {
         let _off = without(guards);
@@ -147,7 +151,7 @@ fn shows_with(guard: Guard, others: &[Guard], seed: u64) -> Option<Caught> {
     (others.is_empty() || (sound_without(others) && sound_without(&[guard]))).then_some(caught)
 }
 
-/// Runs `work` on two threads and answers what they found.
+/// Runs `work` on two threads and returns their results.
 fn on_threads<T: Send>(work: impl Fn() -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..THREADS).map(|_| scope.spawn(&work)).collect();
@@ -155,7 +159,7 @@ fn on_threads<T: Send>(work: impl Fn() -> T + Sync) -> Vec<T> {
     })
 }
 
-/// The lowest seed that shows what these guards prevent.
+/// Finds the lowest seed that needs these guards.
 fn search((guard, others): (Guard, &[Guard]), seeds: &Range<u64>) -> Option<Caught> {
     let (next, lowest) = (AtomicU64::new(seeds.start), AtomicU64::new(u64::MAX));
     let found = on_threads(|| {
@@ -176,8 +180,8 @@ fn search((guard, others): (Guard, &[Guard]), seeds: &Range<u64>) -> Option<Caug
     found.into_iter().flatten().min()
 }
 
-/// `SIM_GUARD_ONLY=a,b+c`: only seeds whose scenario, written out, has the one word, or both of the others, so that a search
-/// takes less time.
+/// Filters seeds to speed up a search. `SIM_GUARD_ONLY=a,b+c` selects scenarios whose debug output contains `a`, or
+/// both `b` and `c`.
 fn is_likely(seed: u64) -> bool {
     let Ok(words) = std::env::var("SIM_GUARD_ONLY") else { return true };
     let scenario = format!("{:?}", Scenario::of(seed));
@@ -264,9 +268,9 @@ fn seeds_asked() -> Range<u64> {
     first.parse().expect("a seed")..end.parse().expect("a seed")
 }
 
-/// Does nothing where `SIM_GUARDS` is not set.
+/// Does nothing unless `SIM_GUARDS` is set.
 #[test]
-#[allow(clippy::disallowed_methods)] // How long people wait for it, not what a ring sees.
+#[allow(clippy::disallowed_methods)] // Wall time is only reported; the ring never sees it.
 fn search_asked() {
     let seeds = seeds_asked();
     for guards in asked() {

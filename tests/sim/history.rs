@@ -1,7 +1,7 @@
-//! What was seen from outside, in true time: the history of a run.
+//! The externally observed history of a run, in true (undrifted) time.
 //!
-//! In: every call of a hook, execution, request, write to the store and fault. Out: the invariants judge each as it
-//! comes, and where the run is replayed to be read, a timeline of them all.
+//! Every hook call, execution, request, store write and fault is checked against the invariants as it happens. A
+//! replayed run also records them in a timeline.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -15,11 +15,11 @@ use tokio::sync::Notify;
 
 use crate::invariants::{Broken, Held, Judge};
 
-/// A process, counted over the run: a name that is started again is another one.
+/// Identifies a process within a run. A node restarted under the same name gets a new ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ProcessId(pub(crate) u16);
 
-/// What is judged of a fencing token beside the incarnation.
+/// The generation and epoch of a fencing token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Term {
     pub(crate) generation: Generation,
@@ -38,7 +38,7 @@ impl fmt::Display for Term {
     }
 }
 
-/// Which hook.
+/// A service hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hook {
     Own,
@@ -48,7 +48,7 @@ pub(crate) enum Hook {
     Discard,
 }
 
-/// What was done to a copy.
+/// An operation applied to a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyDone {
     Cleared,
@@ -58,16 +58,16 @@ pub(crate) enum CopyDone {
     Chunk(usize),
 }
 
-/// What a client did.
+/// A client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Asked {
-    /// A value that no other write has, and perhaps for how long.
+    /// A unique value and an optional TTL.
     Set(u64, Option<Duration>),
     Get,
     Delete,
 }
 
-/// How it ended for the client.
+/// A request's outcome as seen by the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answered {
     Stored(Version),
@@ -76,13 +76,13 @@ pub(crate) enum Answered {
     Deleted(Version),
     /// It may have been executed.
     Unknown,
-    /// Surely not executed.
+    /// Definitely not executed.
     Refused,
-    /// The same: there are too few copies for what was asked.
+    /// Not executed: too few replicas for the consistency level.
     TooFew,
 }
 
-/// Something that was seen.
+/// An observed event.
 #[derive(Debug, Clone)]
 pub(crate) enum What {
     Started { node: String },
@@ -152,10 +152,10 @@ impl Observer for Witness {
 }
 
 const STILL: &str = "nothing goes round at one moment";
-/// Far more than a node that leaves sends to have its subscriptions end.
+/// Livelock threshold: far more events than a leaving node causes by unsubscribing.
 const AT_ONCE_MAX: u32 = 200_000;
 
-/// For the timeline; requests and their answers are told by clients and services.
+/// Formats an event for the timeline. Clients and services report requests and responses themselves.
 fn describe(what: &Observed<'_>) -> String {
     match what {
         Observed::Sent(write) => {
@@ -178,12 +178,12 @@ fn describe(what: &Observed<'_>) -> String {
     }
 }
 
-/// Sees everything. Shared by all that can tell.
+/// Collects the events of a run. Shared by every component that reports them.
 pub(crate) struct Witness {
-    /// The ring's, once there is one.
+    /// The ring's clock and start time, once the ring exists.
     clock: OnceLock<(Arc<dyn Clock>, Time)>,
     seen: Mutex<Seen>,
-    /// So much happens at one moment that it will not end.
+    /// Signals a livelock: too many events at one instant.
     still: Notify,
 }
 
@@ -194,13 +194,13 @@ impl fmt::Display for Line {
     }
 }
 
-/// What becomes of a run's timeline.
+/// How a run's timeline is recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Timeline {
     None,
-    /// For comparing two.
+    /// Stored, for comparing two runs.
     Kept,
-    /// As it happens, so that a run that stands still shows where.
+    /// Printed immediately, to show where a stalled run stopped.
     Printed,
 }
 
@@ -223,7 +223,7 @@ struct Seen {
     judge: Judge,
     broken: Option<Broken>,
     kept: Option<Kept>,
-    /// When something happened last, and how much has in that moment.
+    /// Time of the latest event. `at_once` counts the events at that instant.
     moment: Duration,
     at_once: u32,
 }
@@ -249,7 +249,7 @@ impl Witness {
         Arc::new(Self { clock: OnceLock::new(), seen, still: Notify::new() })
     }
 
-    /// The ring was made in this moment, and this is its clock.
+    /// Starts timing on the clock of the newly created ring.
     pub(crate) fn begin(&self, clock: Arc<dyn Clock>) {
         let now = clock.now();
         let _ = self.clock.set((clock, now));
@@ -264,14 +264,14 @@ impl Witness {
         self.clock.get().map_or(Duration::ZERO, |(clock, began)| clock.now().since(*began))
     }
 
-    /// Only for the timeline; `what` is not made where there is none.
+    /// Adds an event to the timeline. `what` is not called if there is no timeline.
     pub(crate) fn note(&self, process: Option<ProcessId>, what: impl FnOnce() -> What) {
         if let Some(kept) = &mut self.seen().kept {
             kept.add(Line { at: self.now(), process, what: what() });
         }
     }
 
-    /// Lets the judge look at something; the first thing that is broken stays.
+    /// Runs a check. Only the first violation is retained.
     pub(crate) fn judge(&self, look: impl FnOnce(&mut Judge, Duration) -> Held) {
         let at = self.now();
         let mut seen = self.seen();
@@ -279,7 +279,7 @@ impl Witness {
         seen.keep_broken(held, at);
     }
 
-    /// Asks the judge something.
+    /// Queries the checker.
     pub(crate) fn ask<T>(&self, look: impl FnOnce(&mut Judge) -> T) -> T {
         look(&mut self.seen().judge)
     }
@@ -288,7 +288,7 @@ impl Witness {
         self.seen().broken.clone()
     }
 
-    /// Waits until the run stands still: its time does not pass any more.
+    /// Waits until the run livelocks, so that simulated time no longer advances.
     pub(crate) async fn stood_still(&self) -> Broken {
         loop {
             self.still.notified().await;

@@ -1,4 +1,4 @@
-//! The work load: clients that read and write through nodes, and as plain ones.
+//! The workload: clients that read and write through nodes or as plain NATS clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,19 +22,19 @@ use crate::told::expires;
 use crate::world::{Through, World};
 
 pub(crate) const LIMITS: Limits = Limits { max_value_bytes: 4096 };
-/// How long plain clients wait for their answer: what is parked in a move must be answered within it.
+/// Response timeout of plain clients. Requests parked during a move must be answered within it.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a client wants.
+/// A request to issue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wanted {
     pub(crate) key: usize,
     pub(crate) asked: Asked,
-    /// Of consistency; `None`: the ring's.
+    /// `None` uses the ring's consistency level.
     pub(crate) level: Option<Consistency>,
 }
 
-/// What became of requests.
+/// Request outcome counters and workload control flags.
 #[derive(Default)]
 pub(crate) struct Figures {
     pub(crate) ok: AtomicU64,
@@ -42,7 +42,7 @@ pub(crate) struct Figures {
     pub(crate) refused: AtomicU64,
     pub(crate) stop: AtomicBool,
     next_value: AtomicU64,
-    /// The first request that failed after [`Figures::must_succeed`] was set.
+    /// Once [`Figures::must_succeed`] is set, the first failed request is recorded in `first_failure`.
     pub(crate) must_succeed: AtomicBool,
     pub(crate) first_failure: std::sync::Mutex<Option<String>>,
 }
@@ -65,7 +65,7 @@ impl Figures {
     }
 }
 
-/// One client, until it is told to stop.
+/// Runs one client until the workload is stopped.
 pub(crate) async fn client(world: Arc<World>, number: usize, think: Duration) {
     let mut rng = SmallRng::seed_from_u64(world.scenario.seed ^ (number as u64 + 1).wrapping_mul(0x9e37_79b9));
     let plain = percent(&mut rng, world.scenario.load.plain_percent);
@@ -86,7 +86,7 @@ fn pick_key(rng: &mut SmallRng, load: &Load) -> usize {
 
 fn pick_operation(rng: &mut SmallRng, world: &World, (key, plain): (usize, bool)) -> Asked {
     if percent(rng, world.scenario.load.write_percent) {
-        // A plain answer to a delete has no version to be judged by.
+        // The plain response to a delete has no version to check.
         if !plain && percent(rng, 8) {
             return Asked::Delete;
         }
@@ -103,16 +103,16 @@ fn pick_level(rng: &mut SmallRng, world: &World) -> Option<Consistency> {
 }
 
 impl Figures {
-    /// A write whose value no other has.
+    /// Returns a write with a unique value.
     pub(crate) fn next_write(&self, ttl: Option<Duration>) -> Asked {
         Asked::Set(self.next_value.fetch_add(1, Ordering::Relaxed) + 1, ttl)
     }
 }
 
-/// The client that is to show that owners answer, perhaps while the load still goes on.
+/// ID of the client that checks that owners respond, possibly while the workload is still running.
 pub(crate) const PROBE: usize = usize::MAX;
 
-/// One request through a node, or without one as a plain client; judged. Answers how it ended.
+/// Sends one request through a node, or as a plain client if `who` is `None`. Checks and returns the outcome.
 pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: Option<usize>) -> Answered {
     let Wanted { key, asked, level } = wanted;
     let through = who.map(|who| world.some_node(who));
@@ -150,9 +150,9 @@ pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: O
             Consistency::Strong => Kind::WriteStrong,
         });
     }
-    // Nobody is promised quorum or strong while there are too few copies.
+    // `quorum` and `strong` need not succeed while there are too few replicas.
     let at_most = level.unwrap_or_else(|| world.asked_level());
-    // Whether it may be refused for that was judged above.
+    // A `TooFew` rejection was already checked above.
     let excused = answered == Answered::TooFew || witness.ask(|j| j.sizes.was_small(place_of, at_most, at));
     let must = must && !(at_most > Consistency::Eventual && excused);
     let place = if who.is_some() { "through a node" } else { "as a plain client" };
@@ -161,7 +161,7 @@ pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: O
     answered
 }
 
-/// Calls as a service's callers do that remembers no names: what is not answered is not sent again, and ends as unknown.
+/// A caller without request IDs: unanswered requests are not retried and end with an unknown outcome.
 struct Nameless(Ring);
 
 #[async_trait]
@@ -171,17 +171,17 @@ impl Caller for Nameless {
     }
 }
 
-/// Whether entries are tagged with their keys, and made gone by that instead of deleted. Not in the runs that show something already: they
-/// would be others.
+/// Whether entries are tagged with their key and invalidated instead of deleted. Excludes seeds recorded as evidence
+/// elsewhere, whose runs would change.
 fn invalidates(world: &World) -> bool {
     let seed = world.scenario.seed;
     seed >= 500 && matches!(seed % 9, 3 | 4 | 8) && !world.scenario.load.nameless
 }
 
-/// How a request ended, and why; where a copy answered, with how old its answer may be.
+/// A request's outcome and reason, plus its maximum staleness if a replica responded.
 type Ended = ((Answered, String), Option<Duration>);
 
-/// Through a node: its end, or its standing still, is its caller's.
+/// Sends a request through a node. The caller shares that node's crashes and pauses.
 async fn native(world: &World, client: usize, wanted: Wanted, through: Through) -> Ended {
     let Wanted { key, asked, level } = wanted;
     let caller: Arc<dyn Caller> = match world.scenario.load.nameless {
@@ -206,10 +206,10 @@ async fn native(world: &World, client: usize, wanted: Wanted, through: Through) 
                 let stored = cache.set(key, Bytes::from(value.to_string()), ttl).await?;
                 Ok(Answered::Stored(stored.version))
             }
-            // What is asked once the load is over is to show that owners answer.
+            // Reads after the workload has stopped must go to the owner, to check that it responds.
             Asked::Get if others_answer && !world.figures.stop.load(Ordering::Relaxed) => {
                 let (reply, of_other) = near.unwrap_or_else(|| cache.with_reads_from(from)).read(key).await?;
-                // Simulated time stands still while things happen: in that very moment the answer may be from before them.
+                // Several events can share one simulated instant, and the response may predate them.
                 age = of_other.map(|age| age + Duration::from_nanos(1));
                 Ok(match reply.found {
                     Some(entry) => Answered::Found(number(&entry.value), entry.version),
@@ -245,7 +245,7 @@ fn failed(error: &CallError) -> Answered {
     }
 }
 
-/// Of an error's code.
+/// Maps an error code to an outcome.
 fn refusal(code: &str) -> Answered {
     match code {
         NOT_ENOUGH_REPLICAS => Answered::TooFew,
@@ -269,7 +269,7 @@ async fn plain(world: &World, wanted: Wanted) -> Ended {
         }
         Asked::Get | Asked::Delete => ("get", format!(r#"{{"key":"{key}"{level}}}"#)),
     };
-    // Every other key at its partition's own subject, as a client that knows the hash asks for it.
+    // Odd partitions are addressed on their own subject, as a client that knows the hash would do.
     let operation = match world.partition_of(&key) {
         partition if partition.get() % 2 == 1 => format!("p.{partition}.{operation}"),
         _ => operation.to_owned(),

@@ -1,5 +1,5 @@
-//! Claims, by what is written of them: epochs only grow, and a partition changes hands only by an offer, a release, or
-//! because its owner is gone.
+//! Checks claim writes: epochs only increase, and ownership changes only after an offer, a release or the loss of the
+//! owner.
 
 use std::collections::HashSet;
 
@@ -15,22 +15,23 @@ const HANDS: &str = "a partition changes hands only where its owner gave it away
 const HEARD: &str = "a partition's subject is listened to while its owner is there";
 const NAMED: &str = "who executes is whom the store names";
 
-/// All claims as they stand in the store.
+/// The claims currently in the store.
 pub(crate) struct Claims {
     claims: Vec<Option<Claim>>,
     offered: HashSet<(PartitionId, Epoch, NodeId, NodeName)>,
-    /// For each partition the latest epoch whose owner had nobody alive to take it over from.
+    /// Per partition, the latest epoch that had no live previous owner to transfer state from.
     forsaken: Vec<Epoch>,
     pub(crate) written: u64,
-    /// The service keeps copies.
+    /// Whether the service is replicated.
     replicates: bool,
-    /// For each partition the write that its present epoch began with.
+    /// Per partition, the number of the write that began its current epoch.
     begun_by: Vec<u64>,
-    /// Every epoch that began, and whose. The store may forget it: its owner goes on in it until it hears of that.
+    /// Every epoch begun, with its owner. Survives metadata loss, because the owner continues in its epoch until it
+    /// notices the loss.
     begun: HashSet<(PartitionId, Epoch, NodeId)>,
-    /// The ring's, as far as the store said so since it last forgot.
+    /// The ring's generation, if written since the last metadata loss.
     generation: Option<Generation>,
-    /// The number of the ring that `meta` was last written for.
+    /// The ring ID in the last write of `meta`.
     ring: Option<Uuid>,
 }
 
@@ -42,7 +43,7 @@ impl Claims {
         Self { claims, offered, forsaken, written: 0, replicates, begun_by, begun, generation: None, ring: None }
     }
 
-    /// A claim is about to count: it may be the first of its epoch.
+    /// Records whether a claim that is about to be applied is the first of its epoch.
     pub(crate) fn note_begin(&mut self, partition: PartitionId, claim: &Claim, number: u64) {
         if self.begun.insert((partition, claim.epoch, claim.owner.clone())) {
             self.begun_by[partition.index()] = number;
@@ -54,7 +55,7 @@ impl Claims {
         self.begun_by[partition.index()] == number
     }
 
-    /// The store went back, or is another one.
+    /// Handles a rollback or recreation of the store.
     pub(crate) fn forget(&mut self) {
         self.claims.fill(None);
         self.forsaken.fill(Epoch::new(u64::MAX));
@@ -62,28 +63,30 @@ impl Claims {
         self.generation = None;
     }
 
-    /// Whether a record of this generation was written in a later one: what the store forgot is put back by whoever remembers it.
+    /// Whether a record of `generation` predates the current one, meaning that a node is restoring it after metadata
+    /// loss.
     pub(crate) fn is_put_back(&self, generation: Generation) -> bool {
         self.generation.is_some_and(|now| generation < now)
     }
 
-    /// The store holds this claim: what was forgotten is known again.
+    /// Relearns a claim that is still in the store after metadata loss.
     pub(crate) fn finds(&mut self, partition: PartitionId, claim: Claim) {
         self.claims[partition.index()].get_or_insert(claim);
     }
 
-    /// This ring goes on under this generation: whoever owned before is told that it is over.
+    /// Records the current ring and generation. Owners of earlier generations are notified to stop.
     pub(crate) fn goes_on(&mut self, ring: Uuid, generation: Generation) {
         (self.ring, self.generation) = (Some(ring), Some(generation));
     }
 
-    /// Whether it is of a ring that was in the store before this one. Who finds a bucket empty begins a ring of its own and waits
-    /// for nobody (0009): an owner of before that has not heard of it goes on beside it until its gate closes.
+    /// Whether the token belongs to an earlier ring in this store. A node that finds the bucket empty starts a new ring
+    /// without waiting, so an unaware former owner runs alongside it until its gate closes.
     pub(crate) fn is_of_another_ring(&self, token: &FencingToken) -> bool {
         self.ring.is_some_and(|ring| ring != token.ring)
     }
 
-    /// Whether of the set of some partition nobody is left, who may go on by itself as long as it is not known to have ended.
+    /// Whether some partition has lost its whole in-sync set. Its members might continue on their own until they are
+    /// known to have stopped.
     pub(crate) fn is_a_set_lost(&self, leases: &Leases) -> bool {
         self.claims.iter().flatten().any(|claim| {
             let several = claim.replicas.len() > 1 || claim.state == ClaimState::Recovering;
@@ -104,12 +107,12 @@ impl Claims {
         self.claims[partition.index()].as_ref().and_then(Claim::holder)
     }
 
-    /// Whether the owner of this epoch had nobody to get the state from.
+    /// Whether the owner of this epoch had no node to get the state from.
     pub(crate) fn was_forsaken(&self, partition: PartitionId, epoch: Epoch) -> bool {
         self.forsaken[partition.index()] >= epoch
     }
 
-    /// A claim was written.
+    /// Checks a claim write.
     pub(crate) fn wrote(&mut self, partition: PartitionId, claim: Claim, leases: &Leases) -> Held {
         self.written += 1;
         let before = self.claims[partition.index()].replace(claim.clone());
@@ -123,7 +126,7 @@ impl Claims {
             let own = before.holder() == Some(&claim.owner) && before.epoch == claim.epoch;
             return ensure(own, HANDS, || format!("partition {partition}: {before:?} is released as {claim:?}"));
         }
-        // Its owner records another set.
+        // The owner is recording a new in-sync set.
         if claim.epoch == before.epoch && before.holder() == Some(&claim.owner) && !claim.replicas.is_empty() {
             return ensure(self.replicates, GROW, || format!("partition {partition}: {claim:?} after {before:?}"));
         }
@@ -147,16 +150,16 @@ impl Claims {
         })
     }
 
-    /// Nobody listened to a partition's own subject as a client asked there. Who owns by a former generation ceases to as it
-    /// hears of the next one, its lease being live until somebody evicts it.
+    /// Checks a client request that found no subscriber on a partition's subject. Owners of an earlier generation are
+    /// exempt: they unsubscribe on learning of the next one, but their lease stays live until eviction.
     pub(crate) fn unheard(&self, partition: PartitionId, leases: &Leases) -> Held {
         let claim = self.claim(partition).filter(|claim| self.generation.is_none_or(|now| claim.generation >= now));
         let there = claim.and_then(Claim::holder).filter(|holder| leases.is_there(holder));
         ensure(there.is_none(), HEARD, || format!("partition {partition} is {there:?}'s, and nobody listens"))
     }
 
-    /// Whoever executes does so at the epoch and in the incarnation that the store names at this very moment. A claim says
-    /// nothing of another generation, nor of another ring.
+    /// An execution must match the epoch and incarnation currently in the store. A claim does not constrain other
+    /// generations or rings.
     pub(crate) fn executed(&self, partition: PartitionId, node: &NodeName, token: &FencingToken) -> Held {
         let Some(claim) = self.claims.get(partition.index()).and_then(Option::as_ref) else { return Ok(()) };
         let by = NodeId { node: node.clone(), incarnation: token.incarnation };

@@ -1,9 +1,9 @@
-//! Copies, judged by what the members of the recorded in-sync sets really hold: whoever is in a set has all that was committed, and
-//! a partition goes on from such a member for as long as one lives.
+//! Checks replica contents: every in-sync member holds all committed writes, and a partition continues from such a
+//! member while one is alive.
 //!
-//! In: claims as they are written, the owners' writes and what of them was told committed, and the caches themselves. A write counts as
-//! committed from the moment its owner's log says so. Where the store goes back everything is void until a later generation; what is
-//! left of it is known all the same: a claim applies to the one it was compared with.
+//! The inputs are claim writes, the owners' writes and commit notifications, and the caches themselves. A write is
+//! committed once its owner's log says so. After a store rollback nothing is guaranteed until a later generation, but
+//! each claim is still related to the one that its compare-and-set replaced.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,37 +23,36 @@ const HOLDS: &str = "who is in the in-sync set has everything that was committed
 const BY_MEMBER: &str = "a partition goes on from a member of its set while one lives";
 const WAITS: &str = "a partition that is lost waits for its operators where they said so";
 
-/// A write of an owner.
+/// A write by an owner.
 #[derive(Debug, Clone)]
 struct Wrote {
     version: Version,
     key: Bytes,
-    /// It deletes.
     deletes: bool,
 }
 
-/// What is known of a partition.
+/// The checker's state for one partition.
 #[derive(Debug, Default)]
 struct Place {
     claim: Option<Claim>,
     /// The newest committed write of each key, and whether it left an entry.
     committed: BTreeMap<Bytes, (Version, bool)>,
-    /// Writes that are not known to be committed, in their order.
+    /// Writes not yet known to be committed, in order.
     tail: VecDeque<Wrote>,
-    /// By key the newest write that may have taken its entry away.
+    /// Per key, the newest write that may have removed the entry.
     may_be_gone: HashMap<Bytes, Version>,
-    /// The latest epoch that began with nothing.
+    /// The latest epoch that began empty.
     empty_since: Epoch,
-    /// The latest epoch that a member took it over at, until it owns.
+    /// The epoch of the latest takeover, until the new owner starts serving.
     taken_over: Option<Epoch>,
-    /// The epoch of the last claim that was held. While somebody else only recovers the partition, the members follow that owner
-    /// until they have promised not to, and what it writes may reach them.
+    /// The epoch of the last `Held` claim. While another node is recovering the partition, members still accept that
+    /// owner's writes until they promise not to.
     held_last: Option<Epoch>,
-    /// The epoch of the first claim since the store went back.
+    /// The epoch of the first claim after a store rollback.
     first_since: Option<Epoch>,
 }
 
-/// A claim as it was written.
+/// A claim write.
 pub(crate) struct Written<'a> {
     pub(crate) claim: &'a Claim,
     /// The revision that it replaced, and its own.
@@ -61,12 +60,12 @@ pub(crate) struct Written<'a> {
     pub(crate) revision: Revision,
 }
 
-/// How an epoch of a partition began, for who judges what is read in it.
+/// How an epoch of a partition began, for checking reads in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Beginning {
-    /// With nothing.
+    /// The partition began empty.
     pub(crate) empty: bool,
-    /// What was told before counts for nothing: it may be there, or not.
+    /// Earlier acknowledged writes may or may not be present.
     pub(crate) anew: bool,
 }
 
@@ -75,28 +74,28 @@ pub(crate) struct Copies {
     places: Vec<Place>,
     caches: HashMap<NodeProcess, Arc<CacheService>>,
     processes: HashMap<NodeId, NodeProcess>,
-    /// By revision, of all that ever were taken: the store's own is the last one that was taken there.
+    /// Every accepted claim, by revision. If a revision is reused, the last write wins, as in the store.
     recorded: HashMap<(PartitionId, Revision), Claim>,
-    /// Claims of no later generation count for nothing.
+    /// Claims up to and including this generation carry no guarantees.
     void: Option<Generation>,
     newest: Generation,
     recalled: Recalled,
-    /// Takeovers by a member, and of what nobody had any more.
+    /// Number of takeovers by a member. `lost` counts those with no surviving member.
     pub(crate) takeovers: u32,
     pub(crate) lost: u32,
-    /// Chunks that copies were made of, and changes they followed.
+    /// Number of full sync chunks. `changes` counts applied batches of changes.
     pub(crate) chunks: u64,
     pub(crate) changes: u64,
 }
 
-/// How a new epoch came to its state.
+/// How an epoch obtained its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Came {
-    /// The same epoch goes on, or a switch: nothing is lost.
+    /// The same epoch continues, or a handoff: nothing is lost.
     Whole,
-    /// A takeover: what was not committed may be lost.
+    /// A takeover: uncommitted writes may be lost.
     TakenOver,
-    /// It begins with nothing.
+    /// The partition starts empty.
     Empty,
 }
 
@@ -121,12 +120,12 @@ impl Copies {
         u16::try_from(self.places.len()).unwrap_or(0)
     }
 
-    /// A process begins, which holds what it holds in there.
+    /// Registers a new process and its cache.
     pub(crate) fn started(&mut self, process: NodeProcess, cache: Arc<CacheService>) {
         self.caches.insert(process, cache);
     }
 
-    /// It ended, and what it held with it.
+    /// Forgets a stopped process, whose data is lost.
     pub(crate) fn ended(&mut self, process: &NodeProcess) {
         self.caches.remove(process);
         self.recalled.ended(process);
@@ -137,7 +136,7 @@ impl Copies {
         self.processes.entry(id).or_insert_with(|| process.clone());
     }
 
-    /// The store went back, or is another one.
+    /// Handles a rollback or recreation of the store.
     pub(crate) fn store_went_back(&mut self) {
         self.void = Some(self.newest);
         for (n, place) in self.places.iter_mut().enumerate() {
@@ -160,7 +159,7 @@ impl Copies {
         Beginning { empty, anew: empty || place.first_since == Some(epoch) }
     }
 
-    /// A claim was written; how its epoch came to the state.
+    /// Checks a claim write and returns how its epoch obtained the state.
     pub(crate) fn wrote(
         &mut self,
         partition: PartitionId,
@@ -181,7 +180,7 @@ impl Copies {
             place.held_last = Some(claim.epoch);
         }
         let Some(before) = before else {
-            // A later generation goes on from what the nodes hold.
+            // A later generation continues from the nodes' data.
             if self.void.is_some() {
                 place.first_since = Some(claim.epoch);
                 return Ok(Came::Whole);
@@ -209,7 +208,7 @@ impl Copies {
                     format!("partition {partition}: {} takes over, and was no member of {before:?}", claim.owner)
                 })?;
             }
-            // A switch: every member has the owner's last write.
+            // In a handoff, every member has the owner's last write.
             Came::Whole if before.epoch != claim.epoch && before.owner != claim.owner => place.commit(None),
             Came::Whole => {}
         }
@@ -219,7 +218,7 @@ impl Copies {
         Ok(came)
     }
 
-    /// The store went back, and nobody may have noticed: nothing is promised.
+    /// Records a claim after a rollback that may be undetected, when nothing is guaranteed.
     fn wrote_in_the_void(&mut self, partition: PartitionId, claim: &Claim, replaced: Option<Claim>) -> Came {
         let place = &mut self.places[partition.index()];
         let first = place.claim.replace(claim.clone()).is_none();
@@ -230,7 +229,7 @@ impl Copies {
         came
     }
 
-    /// A member holds every committed write, or a later one of its key.
+    /// Checks that a member holds every committed write, or a later write of the same key.
     fn has_all(&self, partition: PartitionId, id: &NodeId, claim: &Claim) -> Held {
         let Some(cache) = self.processes.get(id).and_then(|process| self.caches.get(process)) else { return Ok(()) };
         let place = &self.places[partition.index()];
@@ -246,9 +245,10 @@ impl Copies {
         })
     }
 
-    /// A process is the owner from now on: it holds all that was committed. Where it took the partition over, what else it holds
-    /// is at all members; answers up to where it has everything then. An owner that gave a move up goes on as before: what some
-    /// member lacked is still on its way there.
+    /// Checks that a new owner holds all committed writes.
+    ///
+    /// After a takeover, its other writes are on every member too, and the version up to which it is complete is
+    /// returned. An owner that aborted a move continues as before, with writes still in flight to some members.
     pub(crate) fn owned(
         &mut self,
         partition: PartitionId,
@@ -280,7 +280,7 @@ impl Copies {
         Ok(kept)
     }
 
-    /// The owner wrote: `may_end` where the entry has a time to live.
+    /// Records an owner's write. `may_end` is set if the entry has a TTL.
     pub(crate) fn appended(&mut self, partition: PartitionId, term: Term, version: Version, what: (Bytes, bool, bool)) {
         let (key, deletes, may_end) = what;
         if deletes || may_end {
@@ -297,7 +297,7 @@ impl Copies {
         place.tail.push_back(Wrote { version, key, deletes });
     }
 
-    /// The owner was told that every member has all up to this version.
+    /// Records that the owner learnt that every member has all writes up to `version`.
     pub(crate) fn committed(&mut self, partition: PartitionId, term: Term, version: Version) {
         let place = &mut self.places[partition.index()];
         if place.claim.as_ref().is_some_and(|claim| claim.is_of(term)) {
@@ -305,7 +305,7 @@ impl Copies {
         }
     }
 
-    /// Something is done to a copy.
+    /// Counts a replica operation.
     pub(crate) fn did(&mut self, done: CopyDone) {
         match done {
             CopyDone::Chunk(_) => self.chunks += 1,
@@ -314,7 +314,7 @@ impl Copies {
         }
     }
 
-    /// At rest: each claim's members hold what is committed.
+    /// Checks, once the ring has settled, that each claim's members hold all committed writes.
     pub(crate) fn all_hold(&self, leases: &Leases) -> Held {
         for (n, place) in self.places.iter().enumerate() {
             let Some(claim) = &place.claim else { continue };
@@ -326,7 +326,7 @@ impl Copies {
         Ok(())
     }
 
-    /// What this member holds of a key.
+    /// The member's version and value of a key.
     pub(crate) fn held(&self, id: &NodeId, partition: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
         self.caches.get(self.processes.get(id)?)?.held(partition, key)
     }
@@ -343,32 +343,33 @@ impl IsOf for Claim {
 }
 
 impl Place {
-    /// Nothing of before counts.
+    /// Discards all earlier writes.
     fn begins_empty(&mut self, epoch: Epoch) {
         *self = Self { claim: self.claim.take(), held_last: self.held_last, empty_since: epoch, ..Self::default() };
     }
 
-    /// Whether members may still take what is written in this term.
+    /// Whether members may still accept writes from this term.
     fn is_followed(&self, term: Term) -> bool {
         let held = |claim: &Claim| claim.generation == term.generation && self.held_last == Some(term.epoch);
         self.claim.as_ref().is_some_and(|claim| claim.is_of(term) || held(claim))
     }
 
-    /// Everything up to there is committed; `None`: everything.
+    /// Commits writes up to `upto`, or all of them if `None`.
     fn commit(&mut self, upto: Option<Version>) {
         while self.tail.front().is_some_and(|wrote| upto.is_none_or(|upto| wrote.version <= upto)) {
             self.tail.pop_front().into_iter().for_each(|wrote| self.note(wrote));
         }
     }
 
-    /// Up to where a copy has everything, going by what it holds of each key: copies are prefixes of what was written.
+    /// The version up to which a replica is complete. It can be inferred from the keys because a replica holds a prefix
+    /// of the log.
     fn kept(&self, held: impl Fn(&Bytes) -> Option<Version>) -> Version {
         let committed = self.committed.iter().flat_map(|(key, (version, _))| [Some(*version), held(key)]);
         let tail = self.tail.iter().map(|wrote| held(&wrote.key));
         committed.chain(tail).flatten().max().unwrap_or_default()
     }
 
-    /// What was committed and is there for good.
+    /// Committed entries that cannot have been deleted or expired.
     fn entries(&self) -> BTreeMap<Bytes, Version> {
         let stays = |(key, (version, there)): (&Bytes, &(Version, bool))| {
             let gone = self.may_be_gone.get(key).is_some_and(|gone| gone >= version);
@@ -382,7 +383,7 @@ impl Place {
     }
 }
 
-/// Whether the set has this node, or a life of it whose copies it goes on with.
+/// Whether the set contains this node, or an earlier incarnation whose replicas it resumed.
 fn has_member(claim: &Claim, id: &NodeId) -> bool {
     claim.replicas.iter().any(|member| member.node == id.node && id.incarnation.continues(&member.incarnation))
 }

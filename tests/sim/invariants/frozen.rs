@@ -1,15 +1,15 @@
-//! For how long a message may have waited with a process that was frozen: nobody who takes it in afterwards can tell.
+//! Bounds the time that a message may have waited at a frozen process, which its receiver cannot measure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nats_ring::testing::{NodeProcess, ProcessChange};
 
-/// The time in which any process was frozen.
+/// Total time during which any process was frozen.
 #[derive(Debug, Default)]
 pub(crate) struct Frozen {
     processes: BTreeSet<NodeProcess>,
-    /// Since when there are any.
+    /// When `processes` last changed.
     since: Duration,
     before: Duration,
 }
@@ -25,7 +25,7 @@ impl Frozen {
         }
     }
 
-    /// All of it up to this moment: what one message has waited, handed on from one to the next, is within it.
+    /// Total frozen time up to `at`. This bounds the wait of any message, even across forwarding.
     pub(super) fn until(&self, at: Duration) -> Duration {
         self.before + if self.processes.is_empty() { Duration::ZERO } else { at.saturating_sub(self.since) }
     }

@@ -1,6 +1,8 @@
-//! Nothing is executed, and nothing handed to the bus as a reply, through a closed gate: the gate as it must be, computed
-//! from the heartbeats that were applied, on each node's own clock. Where copies are kept an owner goes on for ten leases
-//! after its last heartbeat, but what it executed after a later owner did is never answered.
+//! Checks that no request is executed and no reply is published through a closed gate.
+//!
+//! The expected gate state is computed from applied heartbeats, on each node's own clock. With replication, an owner
+//! may continue for ten leases after its last heartbeat, but must never respond to a request that it executed after a
+//! later owner began executing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,37 +24,36 @@ const ANSWERS: &str = "nothing is handed to the bus as a reply through a closed 
 const REPLACED: &str = "what a suspended owner executed after a later one did is not answered";
 const ONCE: &str = "a request is answered by one execution at most";
 
-/// As what several requests in one message are sent.
+/// Operation name of a batch of requests.
 const TOGETHER: &str = "$together";
 
-/// What is known of a call.
 #[derive(Default)]
 struct Call {
     answered: bool,
-    /// Of a plain client, which only reads: where its owner seems to be gone, another one is asked as well.
+    /// A read by a plain client. It may also be sent to another node if the owner seems to be gone.
     is_plain_read: bool,
-    /// Several in one message. Each answer passes the gate by itself; that it then waits for the others is like a slow network.
+    /// A batch. Each response passes the gate individually; waiting for the rest is equivalent to network delay.
     is_together: bool,
-    /// The name of its request.
+    /// The request ID.
     named: Option<RequestId>,
-    /// By how often it had been passed on, the epoch that it was sent for.
+    /// The target epoch at each hop count.
     sent_for: BTreeMap<u8, Epoch>,
 }
 
 /// Gates of all processes, and the requests whose replies they must pass.
 pub(crate) struct Gates {
     act: Duration,
-    /// How long after its last heartbeat a node with copies goes on; nothing where none are kept.
+    /// How long a node may continue after its last heartbeat. Zero without replication.
     suspended: Duration,
-    /// When the last heartbeat was sent that the store took, by its sender's clock.
+    /// Send time of the last accepted heartbeat, on the sender's clock.
     beats: HashMap<NodeProcess, Time>,
-    /// By their reply subjects.
+    /// Keyed by reply subject.
     calls: HashMap<String, Call>,
-    /// Executed by who had been replaced, as they were first sent.
+    /// First attempts that were executed by an already replaced owner.
     replaced: HashSet<(NodeProcess, RequestId)>,
     /// Requests that were executed by suspended nodes.
     pub(crate) executed_suspended: u64,
-    /// Messages may come twice, and so may executions.
+    /// Whether messages, and therefore executions, may be duplicated.
     pub(crate) duplicates: bool,
 }
 
@@ -60,7 +61,7 @@ impl Gates {
     pub(crate) fn new(act: Duration, with_copies: bool) -> Self {
         Self {
             act,
-            // Ten leases, of which it may act for 3/4 of one.
+            // Ten leases: `act` is 3/4 of a lease.
             suspended: if with_copies { act * 40 / 3 } else { Duration::ZERO },
             beats: HashMap::default(),
             calls: HashMap::default(),
@@ -70,7 +71,7 @@ impl Gates {
         }
     }
 
-    /// A heartbeat of this process was taken by the store.
+    /// Records a heartbeat that the store accepted.
     pub(crate) fn beat(&mut self, by: &NodeProcess, sent: Time) {
         let last = self.beats.entry(by.clone()).or_default();
         *last = (*last).max(sent);
@@ -80,7 +81,7 @@ impl Gates {
         self.beats.get(of).is_some_and(|sent| local < *sent + self.act)
     }
 
-    /// Whether it goes on with its copies alone.
+    /// Whether the process is suspended and relies on its replicas alone.
     pub(crate) fn is_suspended(&self, of: &NodeProcess, local: Time) -> bool {
         !self.is_open(of, local) && self.may_go_on(of, local)
     }
@@ -89,8 +90,10 @@ impl Gates {
         self.is_open(of, local) || self.beats.get(of).is_some_and(|sent| local < *sent + self.suspended)
     }
 
-    /// A suspended node executes; `replaced`: after a later owner did. What is sent again has the same name and an answer of
-    /// its own: it says nothing of the first sending's, which may have been executed in time and be answered late.
+    /// Records an execution by a suspended node. `replaced` means that a later owner has already executed.
+    ///
+    /// Retries are ignored. They share the request ID but get their own response, and the first attempt may have
+    /// executed in time and been answered late.
     pub(crate) fn executes_suspended(&mut self, by: &NodeProcess, request: Option<Once>, replaced: bool) {
         self.executed_suspended += 1;
         if let Some(first) = request.filter(|once| replaced && !once.again) {
@@ -105,15 +108,15 @@ impl Gates {
         })
     }
 
-    /// A hook is called that only an owner's service is called by.
+    /// Checks that an owner-only hook is called with the gate open.
     pub(crate) fn calls(&self, by: &NodeProcess, local: Time, hook: Hook) -> Held {
         ensure(self.is_open(by, local), CALLS, || {
             format!("{hook:?} at {by}, {local:?} of its clock, its last heartbeat was sent at {:?}", self.beats.get(by))
         })
     }
 
-    /// It hears that its claim is in the store. Of the half lease that it was sent with, a third of one is left where the
-    /// answer took less than a tenth.
+    /// Checks a node that learns that its claim was written. It needed half a lease left to send the claim, so a third
+    /// must remain if the response took less than a tenth.
     pub(crate) fn claimed(&self, write: &Write, local: Time) -> Held {
         let lease = self.act * 4 / 3;
         let soon = local.since(write.sent_local) < lease / 10;
@@ -126,7 +129,7 @@ impl Gates {
         })
     }
 
-    /// Each time that a request is passed on, it is for an epoch that is not before the one known already.
+    /// Checks that forwarding never lowers a request's epoch or exceeds the hop limit.
     fn goes_onwards(&mut self, message: &Message) -> Held {
         let reply = message.reply.as_ref().filter(|_| message.subject.ends_with(".call"));
         let Some(call) = reply.and_then(|reply| self.calls.get_mut(reply)) else { return Ok(()) };
@@ -143,7 +146,7 @@ impl Gates {
         })
     }
 
-    /// Every result passes the gate before it is handed on; and it is given once.
+    /// Checks that every result passes the gate and is published only once.
     pub(crate) fn published(&mut self, by: Option<&NodeProcess>, local: Time, message: &Message) -> Held {
         if let Some(reply) = message.reply.as_ref().filter(|_| is_call(&message.subject)) {
             let is_plain_read = message.subject.ends_with(".get");
@@ -166,7 +169,7 @@ impl Gates {
     }
 }
 
-/// To a node, from another or a client; or from a plain client.
+/// Whether the subject carries a request, either to a specific node or from a plain client.
 fn is_call(subject: &str) -> bool {
     let mut tokens = subject.split('.').skip(1);
     match tokens.next() {
@@ -175,7 +178,7 @@ fn is_call(subject: &str) -> bool {
     }
 }
 
-/// A result, not a refusal.
+/// Whether the message is a result rather than a rejection.
 fn is_result(message: &Message) -> bool {
     match message.payload.first() {
         Some(b'{') => message.headers.is_empty(),
@@ -192,7 +195,7 @@ mod tests {
 
     const ACT: Duration = Duration::from_secs(3);
 
-    /// A replaced owner executes a request as it was first sent, or as it was sent `again`; then it answers the first sending.
+    /// A replaced owner executes a first attempt, or a retry if `again`, then responds to the first attempt.
     fn answers_the_first(again: bool) -> Held {
         let (by, epoch) = (NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 }, Epoch::new(2));
         let id = RequestId::draw(&Chance::seeded(1));

@@ -1,4 +1,5 @@
-//! Grants, asked as a service asks them that acts by itself: those of two processes never hold at once.
+//! Checks grants as a service with background work uses them: two processes never hold a valid grant for one partition
+//! at once.
 
 use nats_ring::service::Grant;
 use nats_ring::types::PartitionId;
@@ -8,27 +9,27 @@ use crate::history::ProcessId;
 
 const ONE_GRANT: &str = "one grant of a partition holds at a time";
 
-/// Grants that were given and may still hold.
+/// Issued grants that may still be valid.
 #[derive(Default)]
 pub(crate) struct Grants {
     given: HashMap<PartitionId, Vec<(ProcessId, Grant)>>,
-    /// The store forgot, so that there may be another ring in it than before.
+    /// Metadata was lost, so the store may now hold a different ring.
     forgot: bool,
 }
 
 impl Grants {
-    /// It runs no more: nobody is left to act by them.
+    /// Drops the grants of a stopped process, which can no longer act on them.
     pub(crate) fn ended(&mut self, process: ProcessId) {
         self.given.values_mut().for_each(|known| known.retain(|(by, _)| *by != process));
     }
 
-    /// The store went back, or is another one.
+    /// Handles a rollback or recreation of the store.
     pub(crate) fn store_went_back(&mut self) {
         self.forgot = true;
     }
 
-    /// A process was told that it is the owner. Who finds a bucket empty begins a ring of its own and cannot know of one that
-    /// was there before: it waits for nobody, and no sink admits the tokens of both (0009). In one ring nothing excuses.
+    /// Checks a new grant. Overlap is allowed only between different rings: a node that finds the bucket empty starts a
+    /// new ring without waiting for the old one, and no sink accepts tokens from both.
     pub(crate) fn given(&mut self, process: ProcessId, grant: &Grant) -> Held {
         let known = self.given.entry(grant.partition).or_default();
         known.retain(|(by, grant)| *by != process && grant.is_current());

@@ -1,4 +1,4 @@
-//! The hooks of a process: they alternate, never overlap per partition, and come in the order of epochs.
+//! Checks that a process's hooks alternate, never overlap per partition, and run in epoch order.
 
 use std::time::Duration;
 
@@ -29,21 +29,22 @@ enum Calls {
 #[derive(Debug, Clone, Copy, Default)]
 struct Place {
     calls: Calls,
-    /// The ring's number, by which terms are compared: a bucket made anew by who knew none before is another ring.
+    /// The ring ID, within which terms are comparable. A bucket recreated by a node that never saw the old one is a
+    /// different ring.
     ring: Option<Uuid>,
     running: Option<Hook>,
     /// When the last call ended.
     ended: Option<Duration>,
 }
 
-/// How the calls stand, for each process and partition.
+/// Hook call state per process and partition.
 #[derive(Default)]
 pub(crate) struct Hooks {
     places: HashMap<(ProcessId, PartitionId), Place>,
 }
 
 impl Hooks {
-    /// A hook is called.
+    /// Checks the start of a hook call.
     pub(crate) fn began(
         &mut self,
         (process, partition): (ProcessId, PartitionId),
@@ -51,8 +52,8 @@ impl Hooks {
         (ring, term): (Option<Uuid>, Term),
     ) -> Held {
         let place = self.places.entry((process, partition)).or_default();
-        // What was released in another ring counts no more, nor what failed to be owned there and was given back without a
-        // call; what is owned there must still be released.
+        // Forget another ring's releases, and its failed `on_own` calls, which are released without a hook. A partition
+        // still owned in that ring must be released first.
         if ring.is_some() && place.ring != ring && !matches!(place.calls, Calls::Owned { ok: true, .. }) {
             (place.ring, place.calls) = (ring, Calls::None);
         }
@@ -68,7 +69,7 @@ impl Hooks {
         Ok(())
     }
 
-    /// It answered, or was cancelled.
+    /// Records that a hook returned or was cancelled.
     pub(crate) fn ended(&mut self, process: ProcessId, partition: PartitionId, (success, at): (bool, Duration)) {
         let place = self.places.entry((process, partition)).or_default();
         if let (Some(Hook::Own), Calls::Owned { ok, .. }) = (place.running, &mut place.calls) {
@@ -77,7 +78,7 @@ impl Hooks {
         (place.running, place.ended) = (None, Some(at));
     }
 
-    /// Whether a call that begins now has waited for an earlier one, for any of these.
+    /// Whether a call starting now had to wait for an earlier call on any of these partitions.
     pub(crate) fn have_waited(&self, process: ProcessId, partitions: &[PartitionId], at: Duration) -> bool {
         let ended = |partition: &PartitionId| self.places.get(&(process, *partition)).and_then(|place| place.ended);
         partitions.iter().any(|partition| ended(partition) == Some(at))
@@ -95,7 +96,7 @@ fn alternates(calls: Calls, hook: Hook, term: Term) -> bool {
     match (hook, calls) {
         (Hook::Own | Hook::Restore, Calls::None) => true,
         (Hook::Own | Hook::Restore, Calls::Released { term: last }) => term > last,
-        // What failed may be tried again.
+        // A failed call may be retried.
         (Hook::Own | Hook::Restore, Calls::Owned { term: last, ok }) => !ok && term >= last,
         (Hook::Release(Release::Handoff), Calls::Owned { term: last, ok }) => ok && last == term,
         (Hook::Release(Release::Lost), Calls::Owned { term: last, .. }) => last == term,

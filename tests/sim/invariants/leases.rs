@@ -1,4 +1,4 @@
-//! Leases, by what is written of them: whose ends, whose ends another's, and that nobody healthy is evicted.
+//! Checks lease writes: which node may end a lease and when, and that no healthy node is evicted.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const FOLLOWS: &str = "a lease ends by its holder's word, or a lease after its l
 const REACHABLE: &str = "who cannot be reached does not renew its lease";
 const ENDED: &str = "nothing is executed by whose lease has ended";
 const HEALTHY: &str = "nobody healthy and connected is evicted";
-/// The fastest clock allowed is so much faster than a true one.
+/// Rate of the fastest permitted clock, relative to true time.
 const FASTEST: f64 = 1.05;
 
 #[derive(Debug, Clone)]
@@ -25,14 +25,14 @@ struct Written {
 }
 
 impl Written {
-    /// Whether `write` replaced it though it was sent before it was there: by who had not heard that the store went back, if
-    /// it had. Nobody chose to do that to this lease: a revision that came again is all they have in common.
+    /// Whether `write` replaced this lease only because a rollback reused its revision. The write was sent before this
+    /// lease existed, by a node unaware of the rollback.
     fn is_met_by_chance(&self, write: &Write) -> bool {
         write.expected == self.revision && write.sent_at < self.at
     }
 }
 
-/// How a process does, as far as heartbeats need it.
+/// The process state that affects heartbeats.
 #[derive(Debug, Clone, Copy, Default)]
 struct Health {
     number: u32,
@@ -40,13 +40,13 @@ struct Health {
     paused: bool,
     wedged: bool,
     cut: bool,
-    /// Since when its connection for all but heartbeats has been closed.
+    /// When its main (non-heartbeat) connection went down.
     unreachable: Option<Duration>,
-    /// When it was last stopped or wedged, or went on.
+    /// When it was last stopped, wedged or resumed.
     stopped: Duration,
-    /// It has said, or tried to, that it leaves.
+    /// Whether it has sent a leave notification, delivered or not.
     leaves: bool,
-    /// When it last was not well, or only just was again.
+    /// When it last became unhealthy or recovered.
     ill: Duration,
 }
 
@@ -56,31 +56,31 @@ impl Health {
     }
 }
 
-/// A read that was under way as the store fell silent takes its whole time-out, and until then its node may be blind.
+/// A read in flight when the store stops responding takes its full timeout, during which its node may see no updates.
 const BLIND: Duration = Duration::from_secs(5);
 
-/// All leases, and how their holders do.
+/// All leases and the health of their holders.
 #[derive(Default)]
 pub(crate) struct Leases {
     written: HashMap<NodeName, Written>,
     health: HashMap<NodeName, Health>,
-    /// The store itself does not do what it should; since when, or until when it did not.
+    /// Whether the store is faulty. `store_was_ill` is when it last failed or recovered.
     store_ill: bool,
     store_was_ill: Duration,
     pub(crate) outage: Outage,
-    /// Hooks that misbehave cost a node its lease, and the loop may wait for it.
+    /// Number of evictions. A misbehaving hook can cost a node its lease, and the loop may wait for that.
     pub(crate) evictions: u32,
 }
 
 impl Leases {
-    /// The store went back, or is another one: what was known of it counts no more.
+    /// Forgets all leases after a rollback or recreation of the store.
     pub(crate) fn forget(&mut self, at: Duration) {
         self.written.clear();
         self.store_was_ill = at;
     }
 
-    /// The ring goes on under another generation: whoever held a lease ends that life as it hears of it, and takes a new one
-    /// once its service has let go of what it held. Until then nobody renews the former one, and it is evicted.
+    /// Records a new generation. Each node ends its incarnation on learning of it, and takes a new lease once its
+    /// service has released its partitions. The old lease is not renewed meanwhile and may be evicted.
     pub(crate) fn begins_anew(&mut self, at: Duration) {
         self.store_was_ill = at;
     }
@@ -118,13 +118,13 @@ impl Leases {
         health.ill = at;
     }
 
-    /// A write is on its way: who gives its lease up stays no longer, whether anybody hears of it or not.
+    /// Records an in-flight lease write. A node that gives up its lease is leaving even if the write is lost.
     pub(crate) fn sent(&mut self, by: &NodeProcess, lease: &Lease) {
         let health = self.health.entry(by.node.clone()).or_default();
         health.leaves |= lease.state == LeaseState::Left && health.number == by.number;
     }
 
-    /// When this process was last stopped or wedged, or went on.
+    /// When this process was last stopped, wedged or resumed.
     pub(crate) fn stopped_at(&self, of: &NodeProcess) -> Duration {
         self.health.get(&of.node).map_or(Duration::ZERO, |health| health.stopped)
     }
@@ -136,14 +136,14 @@ impl Leases {
         self.is_live(id) == Some(true) && of_its_process && !health.is_ill() && !health.leaves
     }
 
-    /// Whoever executes has not given its lease up, and was not evicted.
+    /// Checks that an executing node has neither given up its lease nor been evicted.
     pub(crate) fn executed(&self, by: &NodeId) -> Held {
         ensure(self.is_live(by) != Some(false), ENDED, || {
             format!("{by}, its lease is {:?}", self.written.get(&by.node))
         })
     }
 
-    /// It ended by itself.
+    /// Records that the process exited by itself.
     pub(crate) fn ended(&mut self, node: &NodeName, at: Duration) {
         let health = self.health.entry(node.clone()).or_default();
         (health.runs, health.ill) = (false, at);
@@ -155,7 +155,7 @@ impl Leases {
         Some(written.lease.incarnation == id.incarnation && written.lease.state == LeaseState::Live)
     }
 
-    /// A lease was written, and has this revision.
+    /// Checks a lease write that was assigned `revision`.
     pub(crate) fn wrote(
         &mut self,
         node: &NodeName,
@@ -165,7 +165,7 @@ impl Leases {
     ) -> Held {
         let by = &write.by;
         let before = self.written.get(node).cloned();
-        // What follows from a write that met it by chance is judged all the same.
+        // A write that matched a reused revision is exempt, but later writes are checked against it.
         let meant = before.as_ref().filter(|before| !before.is_met_by_chance(write));
         let held = meant.filter(|before| !self.ended_by_its_parent(before, &lease, write)).map_or(Ok(()), |before| {
             follows(before, &lease, at)?;
@@ -182,7 +182,7 @@ impl Leases {
         held
     }
 
-    /// Whether this ends the lease of a process in its own name that has died: by who saw that.
+    /// Whether this write ends a dead process's lease on its behalf, sent by the parent that saw it die.
     fn ended_by_its_parent(&self, before: &Written, after: &Lease, write: &Write) -> bool {
         let health = self.health.get(&write.by.node).filter(|health| health.number <= write.by.number);
         let dead = health.is_none_or(|health| !health.runs || health.number != write.by.number);
@@ -190,7 +190,7 @@ impl Leases {
         dead && same && before.by == write.by && after.state == LeaseState::Evicted
     }
 
-    /// A node that nobody can reach gives way, though its heartbeats would get through.
+    /// Checks that an unreachable node stops renewing, even if its heartbeats would get through.
     fn is_reachable(&self, before: &Written, after: &Lease, write: &Write) -> Held {
         let renews = after.state == LeaseState::Live && after.incarnation == before.lease.incarnation;
         let health = self.health.get(&write.by.node).filter(|health| health.number == write.by.number);
@@ -203,7 +203,7 @@ impl Leases {
         })
     }
 
-    /// Who runs, is neither stopped nor wedged nor cut off, and whose store answers, keeps its lease.
+    /// A running, responsive and connected node keeps its lease while the store is healthy.
     fn is_not_evicted_in_health(&self, node: &NodeName, before: &Written, after: &Lease, at: Duration) -> Held {
         let evicted = before.lease.state == LeaseState::Live && after.state == LeaseState::Evicted;
         let health = self.health.get(node).copied().unwrap_or_default();
@@ -211,7 +211,7 @@ impl Leases {
         if !evicted || !lives || self.store_ill {
             return Ok(());
         }
-        // One whole lease of health, and time for the beat that was under way or waited to be tried again.
+        // Allow one full lease of health, plus time for a heartbeat in flight or awaiting retry.
         let lease = Duration::from_millis(before.lease.lease_ms);
         let well_since = health.ill.max(self.store_was_ill) + BLIND;
         ensure(at < well_since + lease.mul_f64(FASTEST) + lease / 2, HEALTHY, || {
@@ -242,7 +242,8 @@ mod tests {
 
     use super::*;
 
-    /// A life of `n1` writes its lease, sent and taken at these seconds, at the first revision; it gets the second.
+    /// Incarnation `life` of `n1` writes its lease. Times are in seconds; the write expects `expected` and is assigned
+    /// `revision`.
     fn writes(leases: &mut Leases, life: u128, [sent, taken]: [u64; 2], [expected, revision]: [u64; 2]) -> Held {
         let by = NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 };
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(life) };
@@ -260,8 +261,8 @@ mod tests {
         leases.wrote(&by.node, lease, (&write, Revision(revision)), Duration::from_secs(taken))
     }
 
-    /// The store loses a lease at revision 38, and the next life's lease has that revision again. Then a heartbeat of the
-    /// life before is taken, sent at this second and at this revision.
+    /// The store loses a lease at revision 38, and the next incarnation's lease reuses that revision. The store then
+    /// accepts a heartbeat of the previous incarnation, sent at second `sent` for revision `expected`.
     fn former_life_beats(sent: u64, expected: u64) -> Result<(), &'static str> {
         let mut leases = Leases::default();
         writes(&mut leases, 1, [1, 1], [0, 38]).unwrap();
@@ -274,7 +275,7 @@ mod tests {
     fn a_heartbeat_by_who_has_not_heard_that_the_store_went_back_may_meet_a_revision_that_came_again() {
         assert_eq!(former_life_beats(1, 38), Ok(()));
         assert_eq!(former_life_beats(3, 38), Ok(()));
-        // Sent once that lease was there, or taken at another revision than it was meant for.
+        // Sent after the new lease existed, or expecting a different revision.
         assert_eq!(former_life_beats(7, 38), Err(FOLLOWS));
         assert_eq!(former_life_beats(3, 37), Err(FOLLOWS));
     }

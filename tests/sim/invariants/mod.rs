@@ -1,5 +1,5 @@
-//! What must hold whatever happens, one function each, judged from outside: from what was executed and answered and what
-//! was written to the store, never from what a node says of itself.
+//! The invariants, one function each. They are checked externally, from executions, responses and store writes, never
+//! from a node's own reports. Start at `Judge::saw`.
 
 mod claims;
 mod copies;
@@ -40,11 +40,11 @@ pub(crate) use plans::is_best;
 use register::Register;
 use sizes::SetSizes;
 
-/// All keys are from the simulation: they need not be hashed with care.
+/// All keys come from the simulation, so a fast hasher is safe.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 type HashSet<T> = std::collections::HashSet<T, foldhash::fast::RandomState>;
 
-/// What was broken, and how.
+/// An invariant violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Broken {
     pub(crate) invariant: &'static str,
@@ -59,7 +59,7 @@ impl fmt::Display for Broken {
 
 pub(crate) type Held = Result<(), Broken>;
 
-/// `Ok` where it holds; else what it is called and how it was broken.
+/// Returns a violation of `invariant`, described by `how`, unless `holds`.
 pub(crate) fn ensure(holds: bool, invariant: &'static str, how: impl FnOnce() -> String) -> Held {
     if holds { Ok(()) } else { Err(Broken { invariant, how: how() }) }
 }
@@ -72,13 +72,13 @@ fn decoded(write: &Write) -> Option<(Key, Record)> {
     Some((key, record))
 }
 
-/// Of a subject `<ring>.p.<partition>.<operation>`.
+/// Parses the partition from a subject `<ring>.p.<partition>.<operation>`.
 fn partition_asked(subject: &str) -> Option<PartitionId> {
     let mut tokens = subject.split('.').skip(1);
     (tokens.next()? == "p").then(|| tokens.next()?.parse().ok().map(PartitionId::new))?
 }
 
-/// All that the invariants remember.
+/// The combined state of all invariant checkers.
 pub(crate) struct Judge {
     pub(crate) owners: Owners,
     pub(crate) hooks: Hooks,
@@ -88,16 +88,16 @@ pub(crate) struct Judge {
     pub(crate) gates: Gates,
     pub(crate) plans: Plans,
     pub(crate) grants: Grants,
-    /// Where the service keeps copies.
+    /// Present if the service is replicated.
     pub(crate) copies: Option<Copies>,
     pub(crate) sizes: SetSizes,
-    /// Requests that a node holds back for a partition at the most.
+    /// Maximum number of requests that a node parks per partition.
     parked: usize,
-    /// Nothing ever goes wrong in this run, and who plans sees renewals soon enough that nobody seems suspended.
+    /// The run has no faults, and the coordinator sees renewals soon enough that no node appears suspended.
     calm: bool,
 }
 
-/// An offer to a member of the set, as far as it is looked at.
+/// The leading fields of a handoff offer to an in-sync member.
 #[derive(serde::Deserialize)]
 struct SwitchHead {
     partition: PartitionId,
@@ -106,7 +106,7 @@ struct SwitchHead {
     from: NodeId,
 }
 
-/// An execution as it begins.
+/// The start of an execution.
 pub(crate) struct Execution<'a> {
     pub(crate) process: ProcessId,
     pub(crate) of: &'a NodeProcess,
@@ -114,17 +114,17 @@ pub(crate) struct Execution<'a> {
     pub(crate) token: &'a FencingToken,
     /// Now, on the node's own clock.
     pub(crate) local: Time,
-    /// The name of the request, if it has one, and whether it is sent again.
+    /// The request ID, if any, and whether this is a retry.
     pub(crate) request: Option<Once>,
 }
 
 impl Judge {
-    /// `partition_of` each key.
+    /// `partition_of` maps each key to its partition.
     pub(crate) fn new(scenario: &Scenario, partition_of: Vec<PartitionId>) -> Self {
         let (partitions, act) = (scenario.partitions, scenario.timing.act());
         let seen_in_time = scenario.watch_lag + scenario.timing.beat() < scenario.timing.lease / 2;
         Self {
-            // From 3/4 of a lease, by a slow clock, on.
+            // Gates close after 3/4 of a lease; the rest allows for slow clocks.
             owners: Owners::new(partitions, act * 4 / 3),
             hooks: Hooks::default(),
             register: Register::new(partition_of, partitions),
@@ -140,14 +140,14 @@ impl Judge {
         }
     }
 
-    /// The recorded sets, where there are any.
+    /// The recorded in-sync sets. Empty without replication.
     pub(crate) fn listed(&self) -> std::collections::BTreeMap<PartitionId, Vec<NodeId>> {
         let partitions = 0..self.copies.as_ref().map_or(0, Copies::partitions);
         let partitions = partitions.map(PartitionId::new);
         partitions.filter_map(|p| Some((p, self.claims.claim(p)?.replicas.clone()))).collect()
     }
 
-    /// The store holds this while the ring is at rest, or long after everything has healed: known from now on, where it was forgotten.
+    /// Relearns a record after metadata loss. Call only when the ring has settled, or long after all faults healed.
     pub(crate) fn finds(&mut self, key: &Key, record: Record) {
         match (key, record) {
             (Key::Own(partition), Record::Own(claim)) => self.claims.finds(*partition, claim),
@@ -158,12 +158,12 @@ impl Judge {
         }
     }
 
-    /// Whether a partition waits for a set of which nobody is left.
+    /// Whether a partition is waiting for an in-sync set with no surviving member.
     pub(crate) fn is_a_set_lost(&self) -> bool {
         self.copies.is_some() && self.claims.is_a_set_lost(&self.leases)
     }
 
-    /// A request begins to be executed.
+    /// Checks the start of an execution.
     pub(crate) fn executed(&mut self, execution: &Execution<'_>, at: Duration) -> Held {
         let Execution { process, of, partition, token, local, request } = *execution;
         if self.claims.is_of_another_ring(token) {
@@ -171,7 +171,7 @@ impl Judge {
         }
         self.register.executed(partition, Term::from(token));
         if self.gates.is_suspended(of, local) {
-            // What counts of it is its answer.
+            // For a suspended node, the gate is checked on the response.
             let replaced = self.owners.is_replaced(partition, token);
             self.gates.executes_suspended(of, request, replaced);
             return self.hooks.served(process, partition, Term::from(token));
@@ -183,7 +183,7 @@ impl Judge {
         self.claims.executed(partition, &of.node, token)
     }
 
-    /// Somebody begins to be the owner.
+    /// Checks a process that becomes the owner.
     pub(crate) fn owned(
         &mut self,
         (process, of): (ProcessId, &NodeProcess),
@@ -204,7 +204,7 @@ impl Judge {
         })
     }
 
-    /// Something was seen on the ring's connections.
+    /// Checks an event observed on the ring's connections.
     pub(crate) fn saw(&mut self, at: Duration, what: &Observed<'_>) -> Held {
         match what {
             Observed::Decided { write, outcome: Ok(revision) } => self.wrote(at, write, *revision),
@@ -244,7 +244,7 @@ impl Judge {
                 if let Some((Key::Own(partition), Record::Own(claim))) = self.decoded_own(write) {
                     self.sizes.seen(partition, &claim, (false, at));
                 }
-                // Of many heartbeats none says so.
+                // A cheap filter, to avoid decoding every heartbeat.
                 let leaves = write.key.starts_with("lease.") && write.value.windows(4).any(|part| part == b"left");
                 if leaves && let Some((Key::Lease(_), Record::Lease(lease))) = decoded(write) {
                     self.leases.sent(&write.by, &lease);
@@ -253,7 +253,7 @@ impl Judge {
             }
             Observed::Answered { write, outcome: Ok(_), local } if write.key.starts_with("own.") => {
                 let stopped = self.leases.stopped_at(&write.by) >= write.sent_at;
-                // Decoded last: most writes begin nothing.
+                // Decode last, because most writes do not begin an epoch.
                 let begins = || match Key::parse(&write.key) {
                     Some(Key::Own(partition)) if self.claims.has_begun(partition, write.number) => {
                         let record = Record::decode(&Key::Own(partition), &write.value);
@@ -272,7 +272,7 @@ impl Judge {
         }
     }
 
-    /// Where sets matter.
+    /// Decodes a claim write, only in replicated runs.
     fn decoded_own(&self, write: &Write) -> Option<(Key, Record)> {
         if self.copies.is_some() && write.key.starts_with("own.") { decoded(write) } else { None }
     }

@@ -9,17 +9,17 @@ use crate::history::Term;
 
 const ONE_OWNER: &str = "at most one effective owner per partition";
 
-/// For each partition the highest token executed under.
+/// Per partition, the highest token used for an execution.
 pub(crate) struct Owners {
     highest: Vec<Option<FencingToken>>,
-    /// The store forgot what it knew of it: where nobody alive knew it either, its terms begin again.
+    /// Per partition, whether its metadata was lost. Its terms restart if no live node knew them.
     forgotten: Vec<bool>,
-    /// How long after a store went back former owners may be at work: until all of their gates are closed.
+    /// How long former owners may act after a rollback, until all their gates have closed.
     grace: Duration,
     excused_until: Duration,
-    /// It was made anew, empty: no heartbeat of before is taken any more.
+    /// The store was recreated empty, so it accepts no heartbeat for an earlier lease.
     made_anew: bool,
-    /// Executions under a former token that were excused by that.
+    /// Executions under an old token that the grace period excused.
     pub(crate) excused: u32,
     pub(crate) changes: u32,
 }
@@ -31,20 +31,20 @@ impl Owners {
         Self { highest, forgotten, grace, excused_until: Duration::ZERO, made_anew: false, excused: 0, changes: 0 }
     }
 
-    /// The store lost what it had acknowledged: what follows is best effort until every gate of before is closed.
+    /// Handles metadata loss. Single ownership is best effort until every earlier gate has closed.
     pub(crate) fn store_went_back(&mut self, made_anew: bool, at: Duration) {
         self.made_anew = made_anew;
         self.excused_until = at + self.grace;
         self.forgotten.fill(true);
     }
 
-    /// For how long former owners are still excused: until then no change of ownership counts.
+    /// The remaining grace period, during which ownership changes are not counted.
     pub(crate) fn excused_for(&self, now: Duration) -> Duration {
         self.excused_until.saturating_sub(now)
     }
 
-    /// Whether somebody executed under a later token already. Tokens of two rings have no order: one that was begun in a bucket
-    /// made anew, by who never saw the ring before, waits for nobody of that (0011).
+    /// Whether a node has already executed under a later token. Tokens of different rings are unordered: a ring started
+    /// in a recreated bucket, by a node that never saw the old ring, does not wait for it.
     pub(crate) fn is_replaced(&self, partition: PartitionId, token: &FencingToken) -> bool {
         let highest = self.highest.get(partition.index()).and_then(Option::as_ref);
         highest.is_some_and(|highest| highest.ring == token.ring && highest != token && !highest.admits(token))
@@ -61,10 +61,11 @@ impl Owners {
         if before == token {
             return Ok(());
         }
-        // Whoever goes on in a ring made anew waits until nobody of before can act: no excuse for who does.
+        // A ring that continues in a recreated bucket waits until no former owner can act, so the grace period does not
+        // apply.
         let outlived = self.made_anew && before.ring == token.ring && token.generation < before.generation;
         let excused = at < self.excused_until && !outlived;
-        // Begun again once: whoever was at work before must not be seen from then on.
+        // Terms may restart only once. No former owner may execute after that.
         let forgotten = !excused && std::mem::take(&mut self.forgotten[partition.index()]);
         if before.admits(token) || forgotten {
             self.changes += u32::from(before.incarnation != token.incarnation);
@@ -110,7 +111,7 @@ mod tests {
             (owners.changes, owners.excused_for(at))
         };
         assert_eq!(changes(token(1, 2), Duration::ZERO), (0, SECOND * 4));
-        // A ring of its own, begun where the other was forgotten: its first change of owner is not seen.
+        // A new ring, started after the old one was lost. Its first ownership change is not counted.
         assert_eq!(changes(token(2, 1), SECOND * 2), (0, SECOND * 2));
         assert_eq!(changes(token(2, 2), SECOND * 3), (0, SECOND));
         assert_eq!(changes(token(2, 2), SECOND * 4), (1, Duration::ZERO));

@@ -1,12 +1,12 @@
-//! What was known at moments that are past: for answers that may be of then.
+//! A bounded history of values, for checking reads that may be stale.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// So much is kept.
+/// Maximum number of values retained.
 const KEPT: usize = 256;
 
-/// Something that was known, until when.
+/// Past values, each with the time at which it was superseded.
 pub(super) struct Past<T>(VecDeque<(Duration, T)>);
 
 impl<T> Default for Past<T> {
@@ -16,7 +16,7 @@ impl<T> Default for Past<T> {
 }
 
 impl<T: Copy> Past<T> {
-    /// This was so until then.
+    /// Records that `known` was current until `until`.
     pub(super) fn note(&mut self, until: Duration, known: T) {
         self.0.push_back((until, known));
         if self.0.len() > KEPT {
@@ -24,7 +24,7 @@ impl<T: Copy> Past<T> {
         }
     }
 
-    /// What was so at a moment; `None`: what is so now.
+    /// The value at `moment`, or `None` if the current value applies.
     pub(super) fn at(&self, moment: Duration) -> Option<T> {
         self.0.iter().find(|(until, _)| *until > moment).map(|(_, known)| *known)
     }

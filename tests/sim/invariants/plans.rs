@@ -1,4 +1,4 @@
-//! A plan is balanced and minimal: compared with an optimum that is computed in another way.
+//! Checks that each plan is balanced and minimal, against an independently computed optimum.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -15,14 +15,14 @@ const KEEPS: &str = "a plan drops nobody who holds its lease";
 const BALANCED: &str = "a plan is balanced and minimal";
 const SAFE: &str = "places are kept only where enough copies remain";
 
-/// When claims and wishes last changed, for whether the planner can have seen all of them.
+/// Tracks when the planner's inputs last changed, to decide whether it can have seen them all.
 #[derive(Default)]
 pub(crate) struct Plans {
     pub(crate) latest: Option<PlanRecord>,
     changed: Duration,
-    /// Those that have said that they leave.
+    /// Nodes that have announced that they are leaving.
     leaving: HashSet<NodeId>,
-    /// How late changes reach their watches where nothing is wrong.
+    /// Watch lag without faults.
     lag: Duration,
     pub(crate) judged: u32,
 }
@@ -32,14 +32,14 @@ impl Plans {
         Self { lag, ..Self::default() }
     }
 
-    /// A member said something of itself.
+    /// Records a write of a member record.
     pub(crate) fn announced(&mut self, node: &NodeName, member: &Member) {
         if member.state == MemberState::Left {
             self.leaving.insert(NodeId { node: node.clone(), incarnation: member.incarnation });
         }
     }
 
-    /// Members of the plan before stay in the next one as long as they hold their lease: only that it ended is evidence.
+    /// Checks that members of the previous plan stay in the next one while they hold a lease, unless they are leaving.
     pub(crate) fn keeps_who_lives(&self, plan: &PlanRecord, lives: impl Fn(&NodeId) -> bool) -> Held {
         let before = self.latest.iter().filter(|before| before.generation == plan.generation);
         let mut members = before.flat_map(|before| &before.members).map(|member| &member.id);
@@ -50,13 +50,13 @@ impl Plans {
         ensure(dropped.is_none(), KEEPS, || format!("plan {} by {} is without {dropped:?}", plan.version, plan.author))
     }
 
-    /// Something that plans depend on was written.
+    /// Records a write to one of the planner's inputs.
     pub(crate) fn input_changed(&mut self, at: Duration) {
         self.changed = at;
     }
 
-    /// A plan was written. It is judged where its author surely knew all that the store holds, and nothing is wrong that
-    /// would make it think some node suspended: `calm`.
+    /// Checks a plan write. Optimality is checked only if the author must have seen the whole store and the run is
+    /// `calm`, so that no node appears suspended.
     pub(crate) fn wrote<'a>(
         &mut self,
         plan: PlanRecord,
@@ -79,8 +79,8 @@ impl Plans {
     }
 }
 
-/// Where a place is vacant for somebody, a majority of the copies asked for, and two at the least, are planned; and nobody is planned
-/// in its stead.
+/// Checks rows with a reserved assignment: a majority of the replicas, and at least two, must be planned, and no other
+/// node may fill the vacancy.
 fn places_are_safe(plan: &PlanRecord) -> Held {
     let factor = plan.config.factor().get();
     let stays = |node: &NodeName| plan.members.iter().any(|member| member.id.node == *node && !member.draining);
@@ -95,7 +95,7 @@ fn places_are_safe(plan: &PlanRecord) -> Held {
     ensure(unsafe_row.is_none(), SAFE, || format!("{unsafe_row:?} of {factor}: {plan:?}"))
 }
 
-/// The rows cost as little as any can.
+/// Checks that the plan's owners have minimal cost.
 pub(crate) fn is_best<'a>(plan: &PlanRecord, holder: impl Fn(usize) -> Option<&'a NodeId>) -> Held {
     let candidate = |member: &nats_ring::coord::PlanMember| Candidate {
         node: member.id.node.clone(),

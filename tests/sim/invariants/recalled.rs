@@ -1,8 +1,8 @@
-//! What the nodes hold outlives the coordination store: where it went back or was replaced under members that live, whoever owns a
-//! partition in the next generation has all that was committed before.
+//! Checks that data survives metadata loss: if the in-sync members stay alive, a partition's owner in the next
+//! generation has every previously committed write.
 //!
-//! In: what was committed and who had it as the store forgot; what was deleted since, by owners that had not heard of it yet; who
-//! ended. Out: what a new owner must hold.
+//! The expected entries are those committed at the time of the loss, less any removed since by owners unaware of it.
+//! The expectation is dropped if a member stops.
 
 use std::collections::BTreeMap;
 
@@ -21,39 +21,39 @@ struct Expected {
     entries: BTreeMap<Bytes, Version>,
 }
 
-/// By partition, until somebody owns it again.
+/// The expected entries of each partition, until it has an owner again.
 #[derive(Debug, Default)]
 pub(super) struct Recalled {
     expected: BTreeMap<PartitionId, Expected>,
-    /// Partitions that went on from what their members held.
+    /// Number of partitions recovered from their members' data.
     pub(super) regained: u32,
 }
 
 impl Recalled {
-    /// The store forgot while these had all of these entries.
+    /// Records that `members` held `entries` when the metadata was lost.
     pub(super) fn expect(
         &mut self,
         partition: PartitionId,
         members: Vec<NodeProcess>,
         entries: BTreeMap<Bytes, Version>,
     ) {
-        // What an earlier loss of the store left is still to be regained.
+        // An expectation from an earlier loss still applies.
         self.expected.entry(partition).or_insert(Expected { members, entries });
     }
 
-    /// An owner that has not heard of it yet may have taken the entry away.
+    /// Exempts an entry that an owner unaware of the loss may have removed.
     pub(super) fn may_be_gone(&mut self, partition: PartitionId, key: &Bytes) {
         if let Some(expected) = self.expected.get_mut(&partition) {
             expected.entries.remove(key);
         }
     }
 
-    /// What a process held is gone: what its sets had may be lost with it.
+    /// Drops the expectations for a stopped process's sets, whose data may be lost with it.
     pub(super) fn ended(&mut self, process: &NodeProcess) {
         self.expected.retain(|_, expected| !expected.members.contains(process));
     }
 
-    /// Somebody owns the partition in a later generation.
+    /// Checks the partition's owner in a later generation.
     pub(super) fn owned(&mut self, partition: PartitionId, held: impl Fn(&Bytes) -> Option<Version>) -> Held {
         let Some(Expected { entries, members }) = self.expected.remove(&partition) else { return Ok(()) };
         self.regained += 1;

@@ -1,8 +1,8 @@
-//! Nothing acknowledged is lost in planned moves, and no read is stale: each key as a register, judged by versions.
+//! Checks each key as a versioned register: planned moves lose no acknowledged write, and no read is stale.
 //!
-//! Values are unique and versions order the writes of a key, so a request is judged by what was known to be done before it
-//! began: it may find a later state of the key, never an earlier one. What was acknowledged at quorum or strong is done for good;
-//! what was so at eventual is done until a member of the set takes over without the owner's copy.
+//! Values are unique and versions order a key's writes. A request may observe the state known when it began or a later
+//! one, never an earlier one. Writes acknowledged at `quorum` or `strong` survive takeovers; those at `eventual` are
+//! guaranteed only until a member takes over without the owner's replica.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,23 +21,23 @@ const NO_STALE: &str = "no read is stale, no write goes back";
 
 const IN_TIME: &str = "no entry outlives its time to live";
 
-/// Clocks are off by so much at the most, each.
+/// Maximum rate error of any one clock.
 const CLOCKS: f64 = 1.055;
-/// An entry handed over lives longer by the ways of the messages that it was in, two of each chunk.
+/// Allowance for message latency in a handoff (two messages per chunk), which extends an entry's TTL.
 const ON_THE_WAY: Duration = Duration::from_millis(300);
 
-/// The latest state of a key that is surely behind a request that begins now.
+/// The latest state of a key known to precede a request that begins now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Floor {
     version: Version,
     there: bool,
-    /// When the request that showed it began.
+    /// Start time of the request that observed this state.
     began: Duration,
-    /// Where it has an end: from when on it may be gone.
+    /// The earliest time at which the entry may expire, if it has a TTL.
     may_end: Option<Duration>,
 }
 
-/// What was known of a key.
+/// The known state of a key at some past time.
 #[derive(Debug, Clone, Copy)]
 struct Then {
     floor: Option<Floor>,
@@ -45,43 +45,43 @@ struct Then {
     takeovers: u32,
 }
 
-/// A value that is to live for a time.
+/// A value written with a TTL.
 #[derive(Debug, Clone, Copy)]
 struct Life {
     ttl: Duration,
-    /// When its write began, and as which version it was surely done by when.
+    /// When the write began. `done` is its version and the time by which it had completed.
     began: Duration,
     done: Option<(Version, Duration)>,
-    /// [`Frozen::until`] as it began.
+    /// [`Frozen::until`] when the write began.
     frozen: Duration,
 }
 
 #[derive(Default)]
 struct Key {
-    /// Of all that was answered, and of what outlives a takeover.
+    /// The floor over all responses. `firm` covers only those that survive a takeover.
     floor: Option<Floor>,
     firm: Option<Floor>,
     values: HashMap<Version, u64>,
     versions: HashMap<u64, BTreeSet<Version>>,
     lives: HashMap<u64, Life>,
-    /// Deletes that may still land, or have: when they began, and until when they may.
+    /// Deletes that may have taken effect or still may: start time and latest time of effect.
     deletes: Vec<(Duration, Duration)>,
-    /// For copies, which may answer what was so a while ago.
+    /// History for checking replica reads, which may be stale.
     then: Past<Then>,
 }
 
-/// What was known when a request began.
+/// The known state when a request began.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Began {
     at: Duration,
     floor: Option<Floor>,
     firm: Option<Floor>,
-    /// Its answer says what outlives a takeover.
+    /// Whether the response reflects state that survives a takeover.
     is_firm: bool,
     /// How often the key's partition had been taken over.
     takeovers: u32,
     empty_since: Epoch,
-    /// How often what was under way for the key's partition had come to show nothing.
+    /// How often the partition's in-flight requests had been exempted from checking.
     resets: u32,
 }
 
@@ -95,16 +95,16 @@ struct Own {
 struct Partition {
     owned: Option<Own>,
     restored: Option<Own>,
-    /// The latest epoch that began without what was there before.
+    /// The latest epoch that began empty.
     empty_since: Epoch,
-    /// The latest term that anybody was the owner in.
+    /// The latest term that had an owner.
     latest: Term,
     resets: u32,
-    /// Times that it went on from a copy that may not have had all that its owner had.
+    /// Number of takeovers from a replica that may have lagged its owner.
     takeovers: u32,
 }
 
-/// What an epoch of a partition began without: of the epochs before it all that is beyond a version.
+/// Writes lost at the start of epoch `since`: those of earlier epochs with a version above `beyond`.
 #[derive(Debug, Clone, Copy)]
 struct Lost {
     since: Epoch,
@@ -112,13 +112,13 @@ struct Lost {
 }
 
 impl Lost {
-    /// Whether it took the write at `before` away, so that the same one was executed anew at `after`.
+    /// Whether this loss removed the write at `before`, allowing its re-execution at `after`.
     fn is_between(&self, before: Version, after: Version) -> bool {
         before > self.beyond && before.epoch < self.since && self.since <= after.epoch
     }
 }
 
-/// Every key of the work load.
+/// The state of every key in the workload.
 pub(crate) struct Register {
     keys: Vec<Key>,
     partition_of: Vec<PartitionId>,
@@ -126,9 +126,9 @@ pub(crate) struct Register {
     lost: Vec<Vec<Lost>>,
     pub(super) frozen: Frozen,
     generation: u64,
-    /// Messages may come twice, and writes with them.
+    /// Whether messages, and therefore writes, may be duplicated.
     pub(crate) duplicates: bool,
-    /// The generation that the store last went back in: terms of partitions that nobody alive holds may begin again.
+    /// The generation of the last store rollback. Terms may restart for partitions that no live node holds.
     went_back: Option<u64>,
     /// Times that a partition began empty though it had had an owner.
     pub(crate) losses: u32,
@@ -144,18 +144,18 @@ impl Register {
         Self { keys, partition_of, partitions, lost, frozen, generation, went_back, duplicates, losses }
     }
 
-    /// State was handed over.
+    /// Records that a process received the partition's state in a handoff.
     pub(crate) fn restored(&mut self, process: ProcessId, partition: PartitionId, term: Term) {
         self.partitions[partition.index()].restored = Some(Own { process, term });
     }
 
-    /// What the owner held is gone.
+    /// Records that the owner dropped its data.
     pub(crate) fn dropped(&mut self, process: ProcessId, partition: PartitionId) {
         let known = &mut self.partitions[partition.index()];
         known.owned = known.owned.filter(|own| own.process != process);
     }
 
-    /// Somebody is the owner from now on: with what was there before, or with nothing, where the answer is `true`.
+    /// Records a new owner. Returns `true` if it starts empty after an earlier epoch.
     pub(super) fn owned(&mut self, process: ProcessId, partition: PartitionId, term: Term) -> bool {
         let known = self.partitions[partition.index()];
         let handed = known.restored.is_some_and(|own| own.process == process && own.term == term);
@@ -164,7 +164,7 @@ impl Register {
         self.begins((process, partition), term, Beginning { empty: begins_empty, anew: begins_empty })
     }
 
-    /// The same, where it is known how it begins.
+    /// Like `owned`, when the caller knows how the epoch begins.
     pub(super) fn begins(
         &mut self,
         (process, partition): (ProcessId, PartitionId),
@@ -188,7 +188,7 @@ impl Register {
         empty && term.epoch > Epoch::new(1)
     }
 
-    /// A member took the partition over: of what was answered at eventual, anything may be lost.
+    /// Records a takeover, which may lose any write acknowledged at `eventual`.
     pub(super) fn taken_over(&mut self, partition: PartitionId) {
         self.partitions[partition.index()].takeovers += 1;
         for (key, of) in self.keys.iter_mut().zip(&self.partition_of) {
@@ -198,18 +198,18 @@ impl Register {
         }
     }
 
-    /// This epoch goes on from a member's copy, which had everything up to there.
+    /// Records that `epoch` continues from a replica that was complete up to `upto`.
     pub(super) fn kept(&mut self, partition: PartitionId, epoch: Epoch, upto: Version) {
         self.lost[partition.index()].push(Lost { since: epoch, beyond: upto });
     }
 
-    /// The store went back, or was made anew.
+    /// Handles a rollback or recreation of the store.
     pub(crate) fn store_went_back(&mut self) {
         self.went_back = Some(self.generation);
     }
 
-    /// An owner executes. A store that went back may have lost that it was evicted and replaced: it may act again, and goes on
-    /// from what it had, until it hears of the next generation (0009). Terms of that one are judged as ever.
+    /// Records an execution. A rollback may have erased an owner's eviction and replacement, so it may serve its old
+    /// data until it learns of the next generation. Terms of that generation are checked as usual.
     pub(super) fn executed(&mut self, partition: PartitionId, term: Term) {
         let may_be_lost = self.went_back.is_some_and(|generation| term.generation.get() <= generation);
         if may_be_lost && term < self.partitions[partition.index()].latest {
@@ -217,29 +217,29 @@ impl Register {
         }
     }
 
-    /// An owner of what was there before executes, in another ring or replaced in this one: what it answers shows nothing of
-    /// what is kept here, and which of the requests under way it answers is not known.
+    /// Exempts the partition's in-flight requests from checking. A former owner, of another ring or replaced in this
+    /// one, is serving unrelated state, and any of them may get its response.
     pub(super) fn executed_elsewhere(&mut self, partition: PartitionId) {
         self.partitions[partition.index()].resets += 1;
     }
 
-    /// What is known of a partition's keys counts no more.
+    /// Resets the known state of a partition's keys.
     fn begin_again(&mut self, partition: usize) {
         let known = &mut self.partitions[partition];
         self.lost[partition].clear();
         *known = Partition { resets: known.resets + 1, takeovers: known.takeovers, ..Partition::default() };
         for (key, of) in self.keys.iter_mut().zip(&self.partition_of) {
             if of.index() == partition {
-                // What was asked for stays known: it may have landed after what made all else void.
+                // Retain issued requests, which may have taken effect after the reset.
                 let (mut lives, deletes) = (std::mem::take(&mut key.lives), std::mem::take(&mut key.deletes));
-                // Versions begin again too: whatever one a write is found as from now on, it was executed anew.
+                // Versions restart too, so any version observed from now on is a re-execution.
                 lives.values_mut().filter_map(|life| life.done.as_mut()).for_each(|done| done.0 = Version::default());
                 *key = Key { lives, deletes, ..Key::default() };
             }
         }
     }
 
-    /// A request begins; `is_firm` at quorum and strong.
+    /// Records the start of a request. `is_firm` is set for `quorum` and `strong`.
     pub(crate) fn began(&mut self, key: usize, asked: Asked, (is_firm, at): (bool, Duration)) -> Began {
         let Partition { empty_since, resets, takeovers, .. } = self.partitions[self.partition_of[key].index()];
         let known = &mut self.keys[key];
@@ -254,7 +254,7 @@ impl Register {
         Began { at, floor: known.floor, firm: known.firm, is_firm, takeovers, empty_since, resets }
     }
 
-    /// It was answered, or given up by its client.
+    /// Checks a request that was answered or abandoned by its client.
     pub(crate) fn ended(
         &mut self,
         key: usize,
@@ -308,7 +308,7 @@ impl Register {
         }
     }
 
-    /// A copy answered: what it has may be of `age` ago, and nothing that was done before that is missing.
+    /// Checks a replica read. It may be stale by `age`, but must reflect every write completed before then.
     pub(crate) fn ended_at_copy(&mut self, key: usize, began: Began, answer: (Answered, Duration, Duration)) -> Held {
         let (answered, at, age) = answer;
         let Partition { takeovers, resets, .. } = self.partitions[self.partition_of[key].index()];
@@ -330,7 +330,7 @@ impl Register {
     }
 
     fn raise(&mut self, key: usize, began: Began, floor: Floor) {
-        // Answered across a takeover, it may be what was lost in it.
+        // A response that spans a takeover may reflect a write lost in it.
         let stands = began.takeovers == self.partitions[self.partition_of[key].index()].takeovers;
         let known = &mut self.keys[key];
         for (known, raised) in [(&mut known.floor, stands || began.is_firm), (&mut known.firm, began.is_firm)] {
@@ -340,7 +340,7 @@ impl Register {
         }
     }
 
-    /// What is found, or written, is not older than what was done before it began.
+    /// Checks that the version read or written is no older than the state known when the request began.
     fn not_before(&self, key: usize, began: Began, version: Version, write: bool) -> Held {
         let ahead = began
             .floor
@@ -351,9 +351,10 @@ impl Register {
         })
     }
 
-    /// One version, one value; and one write, one version. But a write and its name are lost together (docs/internals/decisions/0012): where
-    /// the owner's copy was, and the one it goes on from did not have it yet, or none is left, a write that was not answered is
-    /// executed when it is sent again, though others may have read it meanwhile.
+    /// Checks that each version has one value, and each write one version.
+    ///
+    /// The exception: a write and its request ID are lost together if the owner's replica is lost and no surviving
+    /// replica has the write. A retry then executes it again, even if other clients have already read it.
     fn is_of(&mut self, key: usize, version: Version, value: u64) -> Held {
         let first = *self.keys[key].values.entry(version).or_insert(value);
         ensure(first == value, NO_STALE, || format!("key {key}: {version} is {first} and {value}"))?;
@@ -368,18 +369,18 @@ impl Register {
         })
     }
 
-    /// The write of this value is done; answers from when on it may be gone by its time to live.
+    /// Records that the write of `value` completed. Returns the earliest time at which it may expire.
     fn done(&mut self, key: usize, value: u64, by: (Version, Duration)) -> Option<Duration> {
         let life = self.keys[key].lives.get_mut(&value)?;
-        // Executed anew, it begins to live then.
+        // A re-execution restarts the TTL.
         if life.done.is_none_or(|(version, _)| version < by.0) {
             life.done = Some(by);
         }
         Some(life.began + life.ttl.div_f64(CLOCKS))
     }
 
-    /// No entry outlives its time, whatever became of it: handed over, its time runs on. Who takes in what came while its process
-    /// was frozen cannot tell how long it waited (docs/internals/protocol.md, what is not promised): it lives longer by that.
+    /// Checks that no entry outlives its TTL, which keeps running across handoffs. Time spent queued at a frozen
+    /// process extends it, because the receiver cannot measure that wait (see docs/internals/protocol.md).
     fn is_in_time(&self, key: usize, value: u64, began: Began) -> Held {
         let Some(life) = self.keys[key].lives.get(&value).copied() else { return Ok(()) };
         let Life { ttl, done: Some((_, done)), frozen, .. } = life else { return Ok(()) };
@@ -390,12 +391,12 @@ impl Register {
         })
     }
 
-    /// What was acknowledged is there, unless it was deleted since, or lost with its holder, or its time is over.
+    /// An acknowledged entry must be present unless it was deleted, was lost with its holder, or expired.
     fn may_be_missing(&self, key: usize, began: Began, at: Duration) -> Held {
         let Some(floor) = began.floor.filter(|floor| floor.there) else { return Ok(()) };
         let lost = self.partitions[self.partition_of[key].index()].empty_since > floor.version.epoch;
         let deleted = self.keys[key].deletes.iter().any(|(_, until)| *until >= floor.began);
-        // A later write that nobody heard of may have given it an end.
+        // A later, unacknowledged write may have set a TTL.
         let later = self.keys[key].lives.values().filter(|life| life.done.is_none_or(|(_, done)| done >= floor.began));
         let replaced = later.into_iter().any(|life| at >= life.began + life.ttl.div_f64(CLOCKS));
         let over = replaced || floor.may_end.is_some_and(|end| at >= end);
@@ -420,7 +421,7 @@ mod tests {
         register.ended(0, asked, began, (answer, Duration::ZERO))
     }
 
-    /// What others have read as 1.5 is 2.1 to who wrote it, after a takeover that kept everything up to `kept`.
+    /// A write is read as version 1.5, then acknowledged as 2.1 after a takeover that retained everything up to `kept`.
     fn executed_anew(kept: Option<Version>) -> Held {
         let mut register = Register::new(vec![P], 1);
         answered(&mut register, Asked::Get, Answered::Found(7, v(1, 5)))?;
@@ -439,7 +440,7 @@ mod tests {
         assert_eq!(once(executed_anew(Some(v(1, 4)))), Ok(()));
     }
 
-    /// Another owner began with nothing, and the one before it answers; `lost`: the store went back in between.
+    /// A new owner starts empty, then the former owner responds. If `lost`, the store rolled back in between.
     fn answered_by_the_former(register: &mut Register, generation: u64, lost: bool) -> Held {
         let generation = Generation::new(generation);
         let [former, latter] = [2, 3].map(|epoch| Term { generation, epoch: Epoch::new(epoch) });
@@ -461,7 +462,7 @@ mod tests {
         };
         assert_eq!(answered(1, false), Err(NO_STALE));
         assert_eq!(answered(1, true), Ok(()));
-        // What the next generation does is judged as before.
+        // The next generation is checked as usual.
         assert_eq!(answered(2, false), Err(NO_STALE));
     }
 
@@ -477,7 +478,7 @@ mod tests {
         };
         assert_eq!(found(&mut register, v(3, 5), 0), Ok(()));
         register.owned(ProcessId(1), P, Term { generation: Generation::new(2), epoch: Epoch::new(1) });
-        // Its first version there is lower than the one that it had.
+        // Its first version in the new generation is lower than its previous one.
         assert_eq!(found(&mut register, v(2, 1), 10), Ok(()));
         assert_eq!(found(&mut register, v(2, 1), 14), Err(IN_TIME));
     }
@@ -489,7 +490,7 @@ mod tests {
         let began = register.began(0, Asked::Get, (false, Duration::ZERO));
         register.executed_elsewhere(P);
         register.ended(0, Asked::Get, began, (Answered::Found(7, v(2, 5)), Duration::ZERO)).unwrap();
-        // What is known of this ring is judged as before.
+        // The current ring's state is still checked.
         answered(&mut register, Asked::Get, Answered::Found(8, v(1, 1))).unwrap();
         let lost = answered(&mut register, Asked::Get, Answered::Missing);
         assert_eq!(lost.map_err(|broken| broken.invariant), Err(NO_LOSS));

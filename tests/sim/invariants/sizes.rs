@@ -1,5 +1,5 @@
-//! `not_enough_replicas` only where the in-sync set was really too small, or its ring not at rest: by the sizes of the sets that were
-//! written, and of those that were about to be: on their way to the store, or wanted by the plan.
+//! Checks that `not_enough_replicas` is returned only if the in-sync set was too small or the ring was unsettled.
+//! Recorded, in-flight and planned sets all count.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ const SIZES: usize = 8;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Sizes {
-    /// In the set that is recorded, or planned.
+    /// Current size of the recorded or planned set.
     now: usize,
-    /// For each size: when the set, or one on its way to be recorded, was last smaller than that.
+    /// For each size, when the set (recorded or in flight) was last smaller.
     smaller_at: [Duration; SIZES],
 }
 
@@ -30,24 +30,24 @@ impl Sizes {
         self.smaller_at.iter_mut().skip(size + 1).for_each(|smaller| *smaller = at);
     }
 
-    /// Whether it was smaller than that, at a time that counts.
+    /// Whether the set is smaller than `needed`, or was at a time that `counts` accepts.
     fn was_below(&self, needed: usize, counts: impl Fn(Duration) -> bool) -> bool {
         self.now < needed || counts(self.smaller_at[needed.min(SIZES - 1)])
     }
 }
 
-/// Sets of all partitions, as far as their sizes go.
+/// In-sync set sizes of all partitions.
 pub(crate) struct SetSizes {
     sizes: Vec<Sizes>,
-    /// Of the sets that the plan wants.
+    /// Sizes of the planned sets.
     planned: Vec<Sizes>,
     factor: usize,
-    /// When the factor, or all that was known, was another one last.
+    /// When the replication factor or the store's state last changed.
     other_at: Duration,
-    /// How late an owner may know what is in the store.
+    /// Maximum delay before an owner learns the store's contents.
     late: Duration,
     forgotten: bool,
-    /// What an owner is about to record cannot be seen on its way there.
+    /// The store is faulty, so an owner's pending claim writes cannot be observed.
     ill: bool,
 }
 
@@ -58,7 +58,7 @@ impl SetSizes {
         Self { sizes, planned, factor: 0, other_at: Duration::ZERO, late, forgotten: false, ill: false }
     }
 
-    /// A claim was written, or is on its way to the store: its set counts from then on, or might.
+    /// Records the set size of a claim that was written or is in flight.
     pub(crate) fn seen(&mut self, partition: PartitionId, claim: &Claim, (written, at): (bool, Duration)) {
         let sizes = &mut self.sizes[partition.index()];
         let size = if claim.holder().is_some() { claim.replicas.len() } else { 0 };
@@ -73,24 +73,24 @@ impl SetSizes {
         self.rows(plan.rows.iter().map(Vec::len), at);
     }
 
-    /// Where nobody is planned, owners keep the set there is.
+    /// Skips empty rows, for which owners keep their current set.
     fn rows(&mut self, sizes: impl Iterator<Item = usize>, at: Duration) {
         let rows = self.planned.iter_mut().zip(sizes).filter(|(_, size)| *size > 0);
         rows.for_each(|(planned, size)| planned.becomes(size, at));
     }
 
-    /// All that was known counts for nothing.
+    /// Resets all sizes after metadata loss.
     pub(crate) fn forget(&mut self, at: Duration) {
         (self.other_at, self.forgotten) = (at, true);
         self.sizes.iter_mut().chain(&mut self.planned).for_each(|sizes| sizes.now = 0);
     }
 
-    /// The store falls ill, or is well again.
+    /// Records that the store became faulty or recovered.
     pub(crate) fn store(&mut self, ill: bool, at: Duration) {
         (self.ill, self.other_at) = (ill, at);
     }
 
-    /// Whether the store ever forgot what it had been told.
+    /// Whether the store has ever lost metadata.
     pub(crate) fn is_forgotten(&self) -> bool {
         self.forgotten
     }
@@ -105,8 +105,8 @@ impl SetSizes {
         level.copies_needed(self.factor.max(1))
     }
 
-    /// A request since that time was refused because there were too few copies. An owner that is to have a smaller set executes
-    /// nothing more that this is too small for while it waits for who is added: only then is the set on its way to the store.
+    /// Checks a rejection for too few replicas, of a request begun at `since`. The planned size counts too: an owner
+    /// enforces a smaller set while it waits for added members, before sending that set to the store.
     pub(crate) fn refused(&self, partition: PartitionId, level: Consistency, since: Duration) -> Held {
         let planned = &self.planned[partition.index()];
         let about_to_be = planned.was_below(self.needed(level), |at| at + self.late >= since);

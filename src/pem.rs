@@ -1,33 +1,35 @@
-//! Certificates and private keys as their files have them, for TLS with NATS and over HTTP.
+//! Reads PEM certificates and private keys for NATS and HTTP TLS.
 
 use std::path::Path;
 
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Some editors begin a file with it, and no reader of PEM knows it.
+/// The UTF-8 byte order mark, which some editors add and PEM parsers do not accept.
 const MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// All certificates of a file: one at least.
+/// Reads all certificates in a file.
 ///
 /// # Errors
-/// What is wrong with the file, by name.
+///
+/// Fails, naming the file, if it is unreadable, malformed or has no certificate.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(file)?).collect();
     let chain = chain.ok().filter(|chain| !chain.is_empty());
     chain.ok_or_else(|| format!("'{}' contains no certificate in PEM format", file.display()))
 }
 
-/// The private key of a file.
+/// Reads the private key in a file.
 ///
 /// # Errors
-/// What is wrong with the file, by name.
+///
+/// Fails, naming the file, if it is unreadable or has no private key.
 pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(&read(file)?)
         .map_err(|_| format!("'{}' contains no private key in PEM format", file.display()))
 }
 
-/// Whether only [`certificates`] and [`private_key`] can read it.
+/// Whether the file starts with a byte order mark, so that only [`certificates`] and [`private_key`] can parse it.
 pub(crate) fn is_marked(file: &Path) -> bool {
     std::fs::read(file).is_ok_and(|bytes| bytes.starts_with(MARK))
 }

@@ -1,7 +1,6 @@
-//! What a ring is created with and operators may change while it runs: written to `config` by the node that creates the
-//! ring, and never by another one.
+//! Initialises the ring-wide settings that operators can change at run time.
 //!
-//! In: the node's settings. Out: a first `config`, or one line in the log where the ring keeps to something else.
+//! Only the node that creates the ring writes them to `config`. Other nodes log a warning if their own settings differ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +20,12 @@ fn first(given: CreatedWith) -> RingConfig {
     config
 }
 
-/// Writes the first `config`: what the ring is `known` to have had, where the store forgot it, else where anything was given. Before `meta`: a ring that is there has what it was created with.
+/// Writes the initial `config`: `known` after metadata loss, and otherwise this node's settings, if it has any. Must
+/// precede the write of `meta`, so that a ring never exists without its settings.
 ///
 /// # Errors
-/// Where it is not known to be there.
+///
+/// Fails if the record is not known to exist afterwards.
 pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout: Duration) -> Result<(), CasError> {
     let config = match known {
         Some(known) => known,
@@ -33,13 +34,13 @@ pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout:
     };
     let value = Record::Config(Ok(config)).encode();
     match parts.store.cas(&Key::Config.text(), Revision::NONE, value, timeout).await {
-        // Somebody else was first: theirs holds.
+        // On a conflict, another node wrote first and its settings apply.
         Ok(_) | Err(CasError::Conflict) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Says where the ring keeps to something else than this node was started with, once that is known.
+/// Waits for the ring's settings, and warns about any that differ from this node's.
 pub(super) async fn compare(parts: Arc<NodeParts>, mut shown: watch::Receiver<Shown>) {
     let Ok(known) = shown.wait_for(|shown| shown.report().table_seen).await.map(|shown| shown.report().rules) else {
         return;
@@ -52,7 +53,7 @@ pub(super) async fn compare(parts: Arc<NodeParts>, mut shown: watch::Receiver<Sh
     }
 }
 
-/// One setting in which a node and its ring differ.
+/// A setting that differs between this node and the ring.
 #[derive(Debug, PartialEq, Eq)]
 struct Difference {
     /// The command that changes it.

@@ -1,6 +1,6 @@
-//! Voids the plan and the claims of a ring that gives way to the one that was there before it.
+//! Voids the plan and claims of a ring that is being replaced by the restored earlier ring.
 //!
-//! Records do not name their ring. Left as they are, they would pass for later ones than those which the nodes put back.
+//! Records do not name their ring. If left unchanged, they would appear newer than the records that the nodes restore.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::types::{Epoch, Generation};
 const AT_ONCE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// To be read before `meta` is replaced: so nothing is among them that was put back.
+/// Reads the records to void. Call this before replacing `meta`, so that no restored record is included.
 pub(super) async fn records(store: &dyn Store) -> Result<Vec<Update>, ReadMetaError> {
     read_records(store, WatchScope::Ring).await
 }
 
-/// Makes each older than any that a node remembers, unless it was written since.
+/// Rewrites each record to be older than any that a node remembers, unless it has changed since it was read.
 pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
     let (generation, state) = (Generation::new(1), ClaimState::Released);
     let void_one = |Update { key, revision, record }| async move {

@@ -1,6 +1,7 @@
-//! Where requests come in from NATS: the ring's plain subjects, a partition's own subject, this node's subject.
+//! Ingress for NATS messages on the ring's plain subjects, the partition subjects and this node's own subject.
 //!
-//! Each subject has one reader; what it reads is handed to the server at once.
+//! Each subject has one reader, which dispatches each message immediately. Start at `Entrance::read_plain` and
+//! `Entrance::own`.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -35,67 +36,60 @@ use crate::service::{Form, Request, Service, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{Clock, Epoch, ErrorCode, KeyHash, NodeId, Once, PartitionCount, RequestId, Throttle, Time};
 
-/// Marks messages that only count: sent by a leaving member to reach the number at which its subscription ends.
+/// Marks no-op messages, which a leaving member sends to reach the message count at which its subscription ends.
 pub(super) const NOP_HEADER: &str = "Nats-Ring-Nop";
-/// How long a plain client is expected to wait where it does not say; header, in milliseconds.
+/// Header in which a plain client gives its timeout, in milliseconds.
 pub(super) const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a leaving node waits to be forgotten.
+/// How long a leaving node waits for its leave notification to be acknowledged.
 const FAREWELL_LIMIT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// Questions that take a while, at a time.
+/// Maximum number of concurrent asynchronous queries.
 pub(super) const ANSWERING_MAX: usize = 64;
-/// How often messages that cannot be read are reported.
+/// Minimum interval between log lines about malformed messages.
 pub(super) const GARBLED_EVERY: Duration = Duration::from_secs(10);
 
-/// What readers need.
+/// State shared by the subject readers.
 pub(super) struct Entrance {
-    /// Executes or passes on.
+    /// Executes or forwards requests.
     pub(super) server: Arc<Server>,
-    /// Knows the key of a plain request.
+    /// Extracts the key from a plain request.
     pub(super) service: Arc<dyn Service>,
-    /// For refusals.
     pub(super) bus: Arc<dyn Bus>,
-    /// For deadlines.
     pub(super) clock: Arc<dyn Clock>,
-    /// Key to partition.
     pub(super) key_hash: KeyHash,
-    /// Key to partition.
     pub(super) partitions: PartitionCount,
-    /// State on its way here.
+    /// Incoming state transfers.
     pub(super) staging: Arc<Staging>,
-    /// Copies of partitions.
     pub(super) copies: Arc<Copies>,
-    /// Answers from them where owners do not.
+    /// Serves reads from local replicas.
     pub(super) reads: Arc<CopyReads>,
     pub(super) plain_reads: Arc<PlainReads>,
-    /// The machine's inputs.
+    /// Inputs to the ring state machine.
     pub(super) inputs: mpsc::Sender<Input>,
-    /// Offers not answered yet.
+    /// Handoff offers awaiting a response.
     pub(super) offers: Offers,
-    /// Answers what any node can answer by itself.
+    /// Handles the queries that any node can answer locally.
     pub(super) queries: QueryBoard,
-    /// Bounds those that are answered once they are.
+    /// Limits concurrent asynchronous queries.
     pub(super) answering: Arc<Semaphore>,
-    /// Which questions those are.
+    /// The operations handled by `queries`.
     pub(super) query_names: Vec<&'static str>,
-    /// What else plain clients may ask for.
+    /// The service operations available to plain clients.
     pub(super) operations: Vec<&'static str>,
-    /// Who owns what.
     pub(super) table: RouteTable,
-    /// Who this node is, for whoever asks it to leave.
     pub(super) me: NodeId,
-    /// Said once an operator asks it to leave.
+    /// Triggered by an operator's drain request.
     pub(super) leave: Leave,
-    /// For what must wait.
+    /// Runs work that must not block a reader.
     pub(super) tasks: Supervisor,
-    /// Tells the world which plain subjects there are, and how often they were asked.
+    /// Advertises the plain subjects and their request statistics.
     pub(super) micro: Arc<MicroService>,
-    /// For log lines about messages that cannot be read.
+    /// Throttles log lines about malformed messages.
     pub(super) garbled: Throttle,
 }
 
-/// The node that is asked, and whoever answers plain questions: each put here once.
+/// The node handle and its query handler, each set once.
 pub(super) type QueryBoard = Arc<Board>;
 
 #[derive(Default)]
@@ -130,7 +124,7 @@ impl Entrance {
         }
     }
 
-    /// A message on this node's own subject.
+    /// Handles a message on this node's own subject.
     pub(super) async fn own(&self, message: Message) {
         match Intent::parse(subject::last_token(&message.subject)) {
             Some(Intent::Call) => self.call(message, false).await,
@@ -146,7 +140,7 @@ impl Entrance {
         }
     }
 
-    /// An owner's answer to a client that asked here.
+    /// Relays an owner's response to a client whose request arrived at this node.
     async fn give_back(&self, message: Message) {
         match way_back::client(subject::last_token(&message.subject)) {
             Some((partition, client)) => {
@@ -169,12 +163,13 @@ impl Entrance {
         let asked = subject::asked(&message.subject);
         let (operation, key) = (asked.operation.to_owned(), asked.key.map(str::to_owned));
         let refused = self.plain_request(&operation, key.as_deref(), message).await;
-        // Requests passed on or still executing count with the time they took here.
+        // For forwarded or still running requests, only the time spent here is recorded.
         let elapsed = self.clock.now().since(began);
         self.micro.record(&operation, elapsed, refused.as_ref().map(|error| error.message.as_str()));
     }
 
-    /// Answers why it was refused right here, if it was. `key` is what the subject has of it.
+    /// Dispatches a plain request, and returns the error if it was rejected here. `key` is the key in the subject, if
+    /// any.
     async fn plain_request(&self, operation: &str, key: Option<&str>, message: Message) -> Option<ServiceError> {
         if self.query_names.contains(&operation) {
             self.answer_query(operation, key, message).await;
@@ -204,8 +199,8 @@ impl Entrance {
         }
     }
 
-    /// Key and payload, as the service handles them. Which partition the subject names does not matter: the key says
-    /// where a request belongs, and a mapping or a client may have put another key's hash, or an older count, into it.
+    /// Returns the key and payload in the form that the service expects. The partition in the subject is ignored,
+    /// because a subject mapping or client may have derived it from another key or an old partition count.
     fn plain_parts(
         &self,
         operation: &str,
@@ -234,7 +229,7 @@ impl Entrance {
         }
     }
 
-    /// A question about a key of the subject is asked as one about a key of the payload.
+    /// Handles a query. A key in the subject is passed to the handler as a key in the payload.
     async fn answer_query(&self, query: &str, key: Option<&str>, message: Message) {
         let Some(reply) = message.reply.clone() else { return };
         let asked = self.ring().and_then(|ring| Some((ring, self.queries.answers.get()?)));
@@ -257,7 +252,7 @@ impl Entrance {
         self.answer(plain_message(reply, result)).await;
     }
 
-    /// Some at a time: each may be large.
+    /// Responds from a separate task when the query completes. Concurrency is limited because responses may be large.
     async fn answer_once_there(&self, reply: String, later: LaterAnswer) {
         let Ok(permit) = Arc::clone(&self.answering).try_acquire_owned() else {
             let reason = format!("the node is already handling its limit of {ANSWERING_MAX} requests of this kind");
@@ -274,12 +269,12 @@ impl Entrance {
         });
     }
 
-    /// This node, unless it has just started, or is about to leave.
+    /// The node handle, or `None` while the node is starting or leaving.
     fn ring(&self) -> Option<Ring> {
         self.queries.ring.get()?.upgrade()
     }
 
-    /// How this very node is, for whoever asks it and no other.
+    /// Responds with this node's own status, or to a liveness probe.
     async fn status(&self, message: Message) {
         if message.payload == IS_ANYBODY_THERE {
             if let Some(subject) = message.reply {
@@ -317,7 +312,7 @@ impl Entrance {
         }
     }
 
-    /// To a plain client.
+    /// Sends a response to a plain client.
     async fn answer(&self, message: Message) {
         if let Err(error) = self.bus.answer(message).await {
             tracing::debug!(%error, "failed to send a response");
@@ -339,14 +334,14 @@ impl Entrance {
         self.send(Message { subject: reply, payload: seal_verdict(&verdict), ..Message::default() }).await;
     }
 
-    /// Another copy of a partition, of its owner's mostly. What it asks is done when it is answered.
+    /// Handles a replication request, usually from the owner. The request is applied before the response is sent.
     async fn copy(&self, message: Message) {
         let _spans = spans_at_copy(&message);
         let Some(subject) = message.reply else { return };
         let now = self.clock.now();
         let (partition, ask) = match open_ask(&message.payload, now) {
             Ok(opened) => opened,
-            // Unanswered, as from a silent one: it leaves the set, or is never taken in.
+            // Send no response. The owner treats this replica as silent, and keeps it out of the in-sync set.
             Err(error) => return self.report_garbled(&error),
         };
         let begins = matches!(ask, Ask::CopyBegin { .. });
@@ -360,7 +355,7 @@ impl Entrance {
         }
     }
 
-    /// Everything is here already, or else it is no offer to take.
+    /// Handles a handoff offer to an in-sync replica. Rejects it unless the replica is at the owner's last write.
     async fn switch(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<SwitchHead>(&message.payload).map_err(|error| error.to_string());
@@ -381,12 +376,13 @@ impl Entrance {
         }
     }
 
-    /// Answered once the owners it names, or later ones, are known here; by then nothing is sent to the leaving node.
+    /// Acknowledges a leave notification once the routing table has the listed epochs or later ones. From then on, this
+    /// node sends nothing to the leaving node.
     fn farewell(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let head = match open::<FarewellHead>(&message.payload) {
             Ok((head, _)) => head,
-            // Unanswered: who leaves then waits its longest, and what is in flight arrives meanwhile.
+            // Send no response. The leaving node then waits for its full timeout, which lets in-flight messages arrive.
             Err(error) => return self.report_garbled(&error),
         };
         let (table, bus) = (self.table.clone(), Arc::clone(&self.bus));
@@ -398,7 +394,8 @@ impl Entrance {
         });
     }
 
-    /// Answered at once, also where it was asked before: the drain itself shows in the store.
+    /// Handles a drain request and responds immediately, even to a duplicate. The drain's progress is visible in the
+    /// store.
     async fn drain(&self, message: Message) {
         let for_good = DrainRequest::decode(&message.payload).for_good;
         tracing::info!(node = %self.me.node, for_good, "drain requested over NATS");
@@ -408,7 +405,7 @@ impl Entrance {
         self.send(Message { subject: reply, payload, ..Message::default() }).await;
     }
 
-    /// Checked here for completeness; whether this node may take the partition is for the machine to say.
+    /// Checks that the offered state is complete. The state machine decides whether to accept the partition.
     async fn offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
@@ -438,7 +435,7 @@ fn door_span(operation: &str, message: &Message) -> Span {
     )
 }
 
-/// A message that makes the service panic must not take the reader of its subject with it.
+/// Catches panics, so that a message that panics the service does not kill its subject's reader.
 fn guarded<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Result<T, ServiceError> {
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
     outcome.unwrap_or_else(|_| {
@@ -449,7 +446,7 @@ fn guarded<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Result<T, Servi
     })
 }
 
-/// How long a plain client waits for its answer.
+/// The plain client's timeout, capped at `MAX_TIMEOUT`.
 fn patience(message: &Message) -> Result<Duration, ServiceError> {
     let Some(text) = header(message, TIMEOUT_HEADER) else { return Ok(DEFAULT_TIMEOUT) };
     let refused = |_| {
@@ -461,7 +458,7 @@ fn patience(message: &Message) -> Result<Duration, ServiceError> {
     text.trim().parse().map(Duration::from_millis).map(|asked| asked.min(MAX_TIMEOUT)).map_err(refused)
 }
 
-/// The request's name, where its client gave it one.
+/// The request ID, if the client supplied one.
 fn request_id(operation: &str, key: &[u8], message: &Message) -> Result<Option<RequestId>, ServiceError> {
     let Some(name) = header(message, REQUEST_ID_HEADER) else { return Ok(None) };
     RequestId::named(name.trim().as_bytes(), operation, key)
@@ -473,7 +470,7 @@ fn header<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
     message.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }
 
-/// Messages that only count, to one subject: what a leaving member sends until its subscription has ended.
+/// Publishes no-op messages, which a leaving member sends until its subscription ends.
 pub(super) async fn send_nops(bus: &dyn Bus, subject: &str, count: u64) {
     for _ in 0..count {
         let headers = vec![(NOP_HEADER.to_owned(), "1".to_owned())];
@@ -484,7 +481,7 @@ pub(super) async fn send_nops(bus: &dyn Bus, subject: &str, count: u64) {
     }
 }
 
-/// The subject of everything between nodes that is for this one.
+/// The wildcard subject for all node-to-node messages addressed to this node.
 pub(super) fn own_subject(ring: &crate::types::RingName, me: &NodeId) -> String {
     format!("{}.*", subject::node(ring, me))
 }

@@ -1,4 +1,4 @@
-//! Events out of the node: one log line each, and a bounded broadcast for whoever listens.
+//! Publishes the node's events to the log and to a bounded broadcast channel.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,14 +8,13 @@ use tokio::sync::broadcast;
 use crate::ring::{Event, MemberChange, PlacesEnd};
 use crate::types::NodeName;
 
-/// Events kept for a listener that is slow; a slower one misses the oldest and is told how many.
+/// Events buffered per subscriber. A subscriber that falls further behind loses the oldest, and is told how many.
 const CAPACITY: usize = 1024;
 
-/// Copies below both are debug lines: they come by the dozen when a node joins.
+/// Full syncs below both thresholds are logged at debug level, because dozens run when a node joins.
 const LARGE_COPY_BYTES: u64 = 1_000_000;
 const LONG_COPY: Duration = Duration::from_secs(1);
 
-/// Takes events.
 #[derive(Clone)]
 pub(super) struct EventSender {
     node: NodeName,
@@ -23,25 +22,24 @@ pub(super) struct EventSender {
 }
 
 impl EventSender {
-    /// Events of this node.
     pub(super) fn new(node: NodeName) -> Self {
         Self { node, sender: broadcast::channel(CAPACITY).0 }
     }
 
-    /// Logs the event and tells all listeners.
+    /// Logs the event and sends it to all subscribers.
     pub(super) fn emit(&self, event: Event) {
         log(&self.node, &event);
-        // Nobody needs to listen.
+        // Having no subscribers is not an error.
         let _ = self.sender.send(Arc::new(event));
     }
 
-    /// Listens from now on.
+    /// Subscribes to future events.
     pub(super) fn subscribe(&self) -> broadcast::Receiver<Arc<Event>> {
         self.sender.subscribe()
     }
 }
 
-/// One line per event that an operator would want; per-partition ones only at debug, they come 64 at a time.
+/// Logs one line per event. Routine per-partition events use debug level because they come in bursts.
 fn log(node: &NodeName, event: &Event) {
     match event {
         Event::LeaseAcquired { incarnation } => tracing::info!(%node, %incarnation, "lease acquired"),

@@ -1,5 +1,7 @@
-//! Carries out the machine's actions: none of them waits here; what takes time becomes a task whose outcome goes back
-//! as an input.
+//! Executes the ring state machine's actions.
+//!
+//! No action blocks. Slow work is spawned as a task, and its outcome returns to the machine as an input. Start at
+//! `Executor::carry_out`.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -26,22 +28,22 @@ use crate::service::{Gate, Grant, NotCommitted, Release, Validity};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, FencingToken, NodeId, PartitionId};
 
-/// How long a target may take to answer an offer. (Its claim shows in the watch, answered or not.)
+/// Timeout for the response to an offer. The target's claim appears in the watch even if the response is lost.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long requests that run may take when the incarnation ends.
+/// Grace period for running requests when the incarnation ends.
 const SERVER_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A stream of state to the target of a move.
+/// A state transfer to the target of a move.
 pub(super) struct Outgoing {
     stop: CancellationToken,
     sent: Arc<Mutex<Option<Sent>>>,
 }
 
-/// Hands and tools of one incarnation.
+/// Executes actions for one incarnation.
 pub(super) struct Executor {
     pub(super) parts: Arc<NodeParts>,
     pub(super) shape: RingShape,
-    /// What this incarnation has seen of the store.
+    /// The highest store revision that this incarnation has seen.
     pub(super) position: Position,
     pub(super) me: NodeId,
     pub(super) hooks: Arc<Hooks>,
@@ -52,13 +54,13 @@ pub(super) struct Executor {
     pub(super) table: RouteTable,
     pub(super) routes: Vec<(PartitionId, Option<(NodeId, Epoch)>)>,
     pub(super) grants: HashMap<PartitionId, (Grant, Arc<Validity>)>,
-    /// State that came with an accepted offer, for the epoch it is claimed at.
+    /// State received with an accepted offer, and the epoch at which it will be claimed.
     pub(super) handed: HashMap<PartitionId, (Epoch, Handed)>,
     pub(super) transfers: HashMap<PartitionId, Outgoing>,
     pub(super) copies: Arc<Copies>,
-    /// Copies that belong here no more, whose owner is asked.
+    /// Cancels the tasks that are asking an owner for permission to drop a replica.
     pub(super) leaving: HashMap<PartitionId, CancellationToken>,
-    /// Whether discovery is to be told of other partitions at the end of this turn.
+    /// Whether the partition list in service discovery needs updating.
     pub(super) partitions_changed: bool,
 }
 
@@ -101,7 +103,7 @@ impl Executor {
         }
     }
 
-    /// Routes seen in this turn, all at once, and whatever waited for them.
+    /// Publishes the buffered route changes as one batch, and wakes the requests waiting for them.
     pub(super) fn publish_routes(&mut self) {
         if self.routes.is_empty() {
             return;
@@ -112,10 +114,10 @@ impl Executor {
         self.entrance.server.routes_changed(&partitions);
     }
 
-    /// The turn of the loop ends: what is told once for all of its actions.
+    /// Publishes the changes batched during one iteration of the session loop.
     pub(super) fn end_turn(&mut self, more_to_come: bool) {
         self.publish_routes();
-        // All of them are told at once: of a burst once, at its end.
+        // Each update lists all partitions, so publish once at the end of a burst.
         if !more_to_come && std::mem::take(&mut self.partitions_changed) {
             self.tell_partitions();
         }
@@ -142,7 +144,7 @@ impl Executor {
             if let Some(partition) = subscribe.filter(|_| guard::holds(Guard::SubscribeFirst))
                 && let Err(error) = readers.open_partition(&parts.ring, partition).await
             {
-                // Nothing was written; tried again as any write without an outcome.
+                // Nothing was written. The machine retries, as for any write with an unknown outcome.
                 return Input::Cas { op: write.op, result: Err(CasError::Unknown(error.to_string())) };
             }
             let result = store.cas(&write.key.text(), write.expected, write.record.encode(), write.timeout).await;
@@ -192,7 +194,7 @@ impl Executor {
         }
     }
 
-    /// What `nats micro stats` shows beside the figures of each endpoint.
+    /// Publishes the owned partitions, which `nats micro stats` shows with each endpoint's statistics.
     fn tell_partitions(&self) {
         let mut partitions: Vec<PartitionId> = self.grants.keys().copied().collect();
         partitions.sort_unstable();
@@ -218,12 +220,12 @@ impl Executor {
         self.later(async move { Input::Hook { op, result: call.await } });
     }
 
-    /// The grant that the service is given, with a log where copies are kept.
+    /// Creates the service's grant, with a change log if the service replicates.
     fn begin_grant(&mut self, partition: PartitionId, epoch: Epoch, origin: Origin) -> Result<Grant, String> {
         if !self.parts.service.replicates() {
             return Ok(self.new_grant(partition, epoch));
         }
-        // Taken over, it was brought together under this epoch already.
+        // After a takeover, recovery has already created the leader for this epoch.
         let led = match self.copies.led(partition, epoch) {
             Some(led) => led,
             None => self.lead(partition, epoch, origin)?,
@@ -246,7 +248,7 @@ impl Executor {
         self.copies.lead(&grant, heritage)
     }
 
-    /// Gathers what the surviving copies of a partition have.
+    /// Recovers a partition from its surviving replicas.
     fn recover(&mut self, partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId>) {
         let grant = self.new_grant(partition, epoch);
         let copies = Arc::clone(&self.copies);
@@ -256,7 +258,7 @@ impl Executor {
         });
     }
 
-    /// Every member has what there is: the target of a switch among them.
+    /// Waits until every in-sync replica, including the handoff target, has all writes.
     fn settle(&mut self, partition: PartitionId, epoch: Epoch) {
         let stop = CancellationToken::new();
         self.transfers.insert(partition, Outgoing { stop: stop.clone(), sent: Arc::default() });
@@ -271,9 +273,9 @@ impl Executor {
         });
     }
 
-    /// The partition is another node's. What was owned here, or copied, stays as a copy or goes.
+    /// Keeps the local data as a replica, or drops it, now that another node owns the partition.
     fn keep_copy(&mut self, partition: PartitionId, epoch: Epoch, wanted: bool) {
-        // What was ordered before counts no more.
+        // This action supersedes any earlier drop.
         if let Some(leaving) = self.leaving.remove(&partition) {
             leaving.cancel();
         }
@@ -291,7 +293,7 @@ impl Executor {
     }
 
     fn ask_to_leave(&mut self, partition: PartitionId, epoch: Epoch) {
-        // The claim that says so may be one of this turn's.
+        // The route to the owner may still be buffered from this iteration.
         self.publish_routes();
         let (table, copies, stop) = (self.table.clone(), Arc::clone(&self.copies), CancellationToken::new());
         self.leaving.insert(partition, stop.clone());
@@ -301,7 +303,7 @@ impl Executor {
         });
     }
 
-    /// Ends the right to act for a partition, and what was under way for it.
+    /// Revokes the partition's grant and cancels its transfers.
     fn end_grant(&mut self, partition: PartitionId) {
         self.handed.remove(&partition);
         if let Some(outgoing) = self.transfers.remove(&partition) {
@@ -313,18 +315,18 @@ impl Executor {
         }
     }
 
-    /// What came with the offers of these. A partition taken over by a switch is never started without it.
+    /// The state received with the offers for these partitions. A handoff never starts a partition without its state.
     fn handed_for(&self, owned: &[(PartitionId, Epoch)]) -> Result<Vec<(PartitionId, Handed)>, String> {
         let find = |(partition, epoch): &(PartitionId, Epoch)| match self.handed.get(partition) {
             Some((handed_at, handed)) if handed_at == epoch => Ok((*partition, handed.clone())),
-            // Without chunks: the copy that is here is the state.
+            // No chunks were sent, because the local replica is the state.
             _ if self.parts.service.replicates() => {
                 Ok((*partition, Handed { chunks: Vec::new(), made: self.parts.clock.now() }))
             }
             _ => Err(format!("this node does not have the state of partition {partition} for epoch {epoch}")),
         };
         let handed: Result<Vec<_>, String> = owned.iter().map(find).collect();
-        // No chunks: a service without state.
+        // With no chunks, there is nothing to restore.
         handed.map(|all| all.into_iter().filter(|(_, handed)| !handed.chunks.is_empty()).collect())
     }
 
@@ -409,12 +411,12 @@ impl Executor {
         let bus = Arc::clone(&self.parts.bus);
         self.supervisor.once(async move {
             let message = Message { subject, payload: seal_verdict(&result), ..Message::default() };
-            // Unanswered, the offer is settled by the claim or by its deadline.
+            // If the response is lost, the claim or the offer's deadline settles the offer.
             let _ = bus.publish(message).await;
         });
     }
 
-    /// What is held of the partition goes, whose owner is known up to this epoch.
+    /// Drops the partition's local data. `known` is the latest known owner epoch.
     fn discard(&mut self, partition: PartitionId, known: Epoch) {
         self.end_grant(partition);
         if !guard::holds(Guard::DiscardAfterLoss) {
@@ -439,13 +441,13 @@ impl Executor {
         });
     }
 
-    /// Ends: what is still held back is refused, what runs may finish, nobody listens any more.
+    /// Stops the subscriptions, rejects parked requests, and lets running requests finish.
     pub(super) async fn close(mut self) {
         self.publish_routes();
         self.gate.close();
         self.readers.stop().await;
         self.entrance.server.close(SERVER_CLOSE_TIMEOUT).await;
-        // What was answered last is with the server before the connection goes.
+        // Make sure that the last responses reach the server before the connection closes.
         let _ = self.parts.bus.flush().await;
     }
 }

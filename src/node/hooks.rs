@@ -1,5 +1,7 @@
-//! Calls the service's hooks: per partition one after the other, in the order they were asked for, whatever the timing
-//! of tasks. Outcomes go back to the machine, which watches over their time.
+//! Calls the service's hooks.
+//!
+//! Calls for one partition run one at a time in the order enqueued, regardless of task scheduling. Outcomes return to
+//! the state machine, which enforces the timeouts.
 
 use std::any::Any;
 use std::future::Future;
@@ -19,11 +21,11 @@ use crate::types::{Clock, PartitionCount, PartitionId, Process};
 
 type Tail = Shared<oneshot::Receiver<()>>;
 
-/// The chain of hook calls of each partition, through all incarnations of a node.
+/// Per-partition queues of hook calls, shared by all incarnations of a node.
 pub(super) struct Hooks {
     service: Arc<dyn Service>,
     tails: Mutex<Vec<Option<Tail>>>,
-    /// The node has ended, and what was to be discarded with it.
+    /// Cancelled when the node ends, which aborts pending discards.
     over: CancellationToken,
 }
 
@@ -34,19 +36,17 @@ impl Drop for Hooks {
 }
 
 impl Hooks {
-    /// Nothing was called yet.
     pub(super) fn new(service: Arc<dyn Service>, partitions: PartitionCount) -> Arc<Self> {
         let tails = Mutex::new(vec![None; usize::from(partitions.get())]);
         Arc::new(Self { service, tails, over: CancellationToken::new() })
     }
 
-    /// The service.
     pub(super) fn service(&self) -> &Arc<dyn Service> {
         &self.service
     }
 
-    /// A place in the chains of these partitions: the answered future runs `work` once all earlier calls for any of
-    /// them are done. Dropping it gives the place up.
+    /// Enqueues `work` for these partitions. The returned future runs it after all earlier calls for any of them.
+    /// Dropping the future releases its place in the queues.
     pub(super) fn enqueue<T: Send, F: Future<Output = T> + Send>(
         &self,
         partitions: &[PartitionId],
@@ -59,7 +59,7 @@ impl Hooks {
             partitions.iter().filter_map(|partition| tails.get_mut(partition.index())?.replace(tail.clone())).collect();
         drop(tails);
         async move {
-            // Dropped unfinished counts as done.
+            // A call that was dropped counts as finished.
             if guard::holds(Guard::HookOrder) {
                 join_all(earlier).await;
             }
@@ -69,15 +69,15 @@ impl Hooks {
         }
     }
 
-    /// Has the service let go of a partition. That does not end with the incarnation: the next one knows nothing of it, and what it
-    /// calls for the partition waits its turn.
+    /// Discards a partition's data. The task outlives the incarnation, because the next one would not repeat it. Later
+    /// calls for the partition queue behind it.
     pub(super) fn discard(&self, process: &Process, partition: PartitionId) {
         let service = Arc::clone(&self.service);
         let call = self.enqueue(&[partition], async move { service.discard(partition).await });
         process.spawn(self.over.clone().run_until_cancelled_owned(call));
     }
 
-    /// Restores what was handed over, if anything, then calls `on_own`.
+    /// Restores any transferred state, then calls `on_own`.
     pub(super) async fn own(
         &self,
         grants: Vec<Grant>,
@@ -100,17 +100,17 @@ impl Hooks {
     }
 }
 
-/// A panicking hook is one that failed.
+/// Runs a hook, treating a panic as a failure.
 async fn guarded(hook: impl Future<Output = Result<(), BoxError>> + Send) -> Result<(), String> {
     caught(hook).await?.map_err(|error| error.to_string())
 }
 
-/// What came of it; a panic is an error that says so.
+/// Runs `work`, converting a panic into an error message.
 pub(super) async fn caught<T>(work: impl Future<Output = T> + Send) -> Result<T, String> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| panicked(&*panic))
 }
 
-/// As [`caught`], for what the service does at once.
+/// Synchronous version of [`caught`].
 pub(super) fn caught_now<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panicked(&*panic))
 }

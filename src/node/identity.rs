@@ -1,10 +1,10 @@
-//! Which ring this is, asked of its nodes: for whoever starts where the coordination store has no record of it.
+//! Lets a starting node learn the ring's identity from running nodes when the store has no record of it.
 //!
-//! In: a request on `<ring>.node.identity`. Out: `meta` as this node knows it. Each node answers from its first agreement on: also
-//! while it holds no lease, for then it is asked most.
+//! A request on `<ring>.node.identity` returns the responder's `meta`. A node responds as soon as it has first agreed
+//! on `meta`, even without a lease, which is when such requests are most likely.
 //!
-//! A node that starts says by itself which ring it is of. Who hears of another one by the same name, as over a leaf connection between two
-//! sites, warns, and says the same.
+//! A starting node also announces its identity. A node that detects another ring with the same name, for example over a
+//! leaf connection, logs a warning and announces its own.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,21 +17,21 @@ use crate::coord::{Key, Meta, Record};
 use crate::rpc::{Bus, Headers, Message, RequestError, subject};
 use crate::types::{BootClock, Clock, RingName, Throttle};
 
-/// The JetStream domain of who asks or says something.
+/// Header with the sender's JetStream domain.
 const DOMAIN: &str = "Nats-Ring-Domain";
 const WARN_EVERY: Duration = Duration::from_secs(600);
 const ANOTHER: &str = "another ring with the same name is reachable, for example over a leaf node or gateway \
          connection, so clients may get responses from the wrong ring; rename one ring (--platform), or \
          stop its subjects from crossing that connection";
-/// How long the first of the ring's nodes may take to answer, and how often they are asked at least.
+/// Timeout per request, and the minimum number of attempts.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const TRIES: u128 = 2;
-/// Questions that may wait unread.
+/// Subscription buffer size.
 const CAPACITY: usize = 64;
-/// Pause before a subscription that ended is made anew.
+/// Delay before resubscribing.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// The ring as this node knows it now. Clones are the same.
+/// This node's current view of the ring's identity. Clones share the value.
 #[derive(Debug, Clone)]
 pub(super) struct RingIdentity(Arc<Mutex<RingShape>>);
 
@@ -53,10 +53,10 @@ impl RingIdentity {
         Record::Meta(Meta { nonce, generation, partitions, key_hash }).encode()
     }
 
-    /// Says to all that can be reached under this ring's name which one it is.
+    /// Announces the identity to every reachable node that uses this ring's name.
     pub(super) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
         let (subject, headers, payload) = (subject::identity(ring), from_domain(bus), self.text());
-        // Who is not reached now is no danger yet, and says so itself as it comes.
+        // An unreachable ring does no harm yet, and its nodes announce themselves when they start.
         let _ = bus.publish(Message { subject, headers, payload, ..Message::default() }).await;
     }
 
@@ -65,7 +65,7 @@ impl RingIdentity {
         matches!(other, Ok(Record::Meta(meta)) if meta.nonce != self.shape().nonce)
     }
 
-    /// Answers whoever asks, until it is dropped.
+    /// Serves identity requests until the future is dropped.
     pub(super) async fn answer(self, bus: Arc<dyn Bus>, ring: RingName) {
         let (warned, told) = (Throttle::new(WARN_EVERY), Throttle::new(WARN_EVERY));
         loop {
@@ -76,15 +76,16 @@ impl RingIdentity {
                         if warned.pass(BootClock.now()).is_some() {
                             tracing::warn!(%ring, "{ANOTHER}");
                         }
-                        // Who only asks does not listen yet.
+                        // An empty payload is a request, whose sender is not subscribed yet.
                         if !question.payload.is_empty() && told.pass(BootClock.now()).is_some() {
                             self.announce(&*bus, &ring).await;
                         }
                     }
                     let Some(subject) = question.reply else { continue };
-                    // Its ring has a bucket of its own; but silence would be waited for.
+                    // A node in another domain has its own bucket. Send an empty reply, because it would wait on
+                    // silence.
                     let payload = if elsewhere { Bytes::new() } else { self.text() };
-                    // Who asks does so again.
+                    // The requester retries if the reply is lost.
                     let _ = bus.publish(Message { subject, payload, ..Message::default() }).await;
                 }
             }
@@ -97,15 +98,15 @@ fn from_domain(bus: &dyn Bus) -> Headers {
     bus.domain().map(|domain| (DOMAIN.to_owned(), domain)).into_iter().collect()
 }
 
-/// Whether it is from another JetStream domain. Releases before do not say where they are, nor do servers of the same cluster that have no
-/// JetStream.
+/// Whether the message is from another JetStream domain. Earlier releases send no domain, nor do nodes connected to a
+/// server of the same cluster that lacks JetStream.
 fn is_elsewhere(bus: &dyn Bus, message: &Message) -> bool {
     let from = message.headers.iter().find(|(name, _)| name == DOMAIN).map(|(_, domain)| domain);
     from.zip(bus.domain().as_ref()).is_some_and(|(from, own)| from != own)
 }
 
-/// What the first node of the ring answers; `None` where there is none. Nodes that listen and are silent are waited for with this
-/// `patience`: they may stand still, and serve again as they wake up.
+/// Returns the identity from the first node that responds, or `None` if there is none. Waits up to `patience` for nodes
+/// that are subscribed but silent, because they may be paused and resume serving later.
 pub(super) async fn ask(bus: &dyn Bus, ring: &RingName, patience: Duration) -> Option<RingShape> {
     let subject = subject::identity(ring);
     for tried in 1..=TRIES.max(patience.as_millis().div_ceil(ANSWER_TIMEOUT.as_millis())) {
@@ -134,7 +135,7 @@ pub(super) async fn ask(bus: &dyn Bus, ring: &RingName, patience: Duration) -> O
     None
 }
 
-/// Who listens by a wildcard, as `nats sub '>'` does, also hears the subject beside this one, where no node listens.
+/// Detects wildcard subscribers such as `nats sub '>'` by probing a sibling subject that no node subscribes to.
 async fn do_only_nodes_listen(bus: &dyn Bus, subject: &str) -> bool {
     let beside = bus.request(&format!("{subject}-probe"), Headers::new(), Bytes::new(), ANSWER_TIMEOUT).await;
     matches!(beside, Err(RequestError::NoResponders(_)))

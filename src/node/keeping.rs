@@ -1,4 +1,5 @@
-//! Keeps a node's folder (`--keep`) in step with its lives: read before the first, written beside each, and after the last.
+//! Maintains the data directory (`--keep`): loads it before the first incarnation, updates it during each, and saves
+//! after the last.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use super::shown::Shown;
 use crate::coord::{Meta, WatchScope, read_leases};
 use crate::ring::{Former, Machine, Remembered};
 
-/// By so much the folder of a node that is killed may be behind on claims.
+/// Polling interval, which bounds how stale the saved claims are if the node is killed.
 const NOTED_EVERY: Duration = Duration::from_millis(200);
 
-/// Does nothing for a node that has no folder.
+/// A node's persistence. Does nothing without a data directory.
 pub(super) struct Keeping {
     parts: Arc<NodeParts>,
-    /// How often copies are written down whole, and all that changes at once; `None`: only as the node drains.
+    /// Checkpoint interval; also enables the write-ahead log. With `None`, replicas are saved only on drain.
     every: Option<Duration>,
     disk_log: Option<Arc<DiskLog>>,
     trouble: KeepTrouble,
@@ -35,7 +36,7 @@ impl Keeping {
         self.disk_log.clone().zip(self.every)
     }
 
-    /// The copies that the last process left, which was this in the ring.
+    /// Loads the replicas saved by the previous process. `former` is that process's identity in the ring.
     pub(super) async fn load(&mut self, shape: &RingShape, former: Option<&Former>) -> Kept {
         let parts = &self.parts;
         let Some(path) = RingFile::path(parts) else { return Kept::default() };
@@ -47,15 +48,15 @@ impl Keeping {
         let opening = Opening { logs: self.every.is_some(), last, trouble: self.trouble.clone() };
         let (kept, disk_log) = folder::load(parts, shape, opening).await;
         self.disk_log = disk_log.map(Arc::new);
-        // Logs that are still there are of a process that runs.
+        // Any logs that remain belong to a running process.
         if self.every.is_none() && !self.has_logs() {
-            // As the copies beside it: from now on the ring knows better.
+            // Like the snapshots, the ring file becomes stale once the node runs.
             let _ = parts.process.run_blocking(move || std::fs::remove_file(path)).await;
         }
         kept
     }
 
-    /// Runs an incarnation, and notes meanwhile what the next process needs should this one be killed.
+    /// Runs an incarnation while recording the state that the next process needs if this one is killed.
     pub(super) async fn beside<T>(
         &self,
         life: impl Future<Output = T>,
@@ -68,7 +69,7 @@ impl Keeping {
             let _over = looks.over.drop_guard_ref();
             life.await
         };
-        // Apart, so that renewals are noted while the other waits for the disk.
+        // Separate futures, so that renewals are recorded while the ring file waits for the disk.
         tokio::join!(life, self.note_renewals(disk_log, &looks), self.note_ring(agreed, &looks)).0
     }
 
@@ -83,7 +84,7 @@ impl Keeping {
         let mut noted = None;
         loop {
             let news = |machine: &Machine| {
-                // Now and then in any case: somebody may have emptied the folder.
+                // Rewrite periodically even without changes, in case the directory was emptied.
                 let round = self.parts.clock.now().as_nanos() / self.every?.as_nanos().max(1) as u64;
                 let version = Some((machine.id()?, machine.remembered_version(), round));
                 (version != noted).then(|| (version, machine.former(), machine.remembered()))
@@ -97,7 +98,7 @@ impl Keeping {
         self.parts.returning.keep.as_ref().is_some_and(|folder| DiskLog::is_there(&self.parts, folder))
     }
 
-    /// The node has left for good: no later process is to go on from anything.
+    /// Removes the persisted state after a permanent leave, so that no later process resumes from it.
     pub(super) fn forget(&self) {
         if let Some((disk_log, path)) = self.disk_log.as_ref().zip(RingFile::path(&self.parts)) {
             disk_log.remove();
@@ -105,7 +106,7 @@ impl Keeping {
         }
     }
 
-    /// Whether it is written.
+    /// Writes the ring file, and returns whether that succeeded.
     async fn write_ring(&self, agreed: &Agreed, (former, remembered): (Option<Former>, Remembered)) -> bool {
         let (Some(path), trouble) = (RingFile::path(&self.parts), self.trouble.clone()) else { return false };
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
@@ -115,7 +116,7 @@ impl Keeping {
         self.parts.process.run_blocking(write).await.unwrap_or(false)
     }
 
-    /// Leaves for the next process what this `life` held and knew in the end.
+    /// Saves the last incarnation's replicas and ring state for the next process.
     pub(super) async fn save(
         &self,
         agreed: &Agreed,
@@ -127,7 +128,7 @@ impl Keeping {
                 let (disk_log, parts, shape) = (Arc::clone(disk_log), Arc::clone(&self.parts), agreed.shape.clone());
                 let _ = self.parts.process.run_blocking(move || disk_log.finish(&parts, &shape, &kept)).await;
             }
-            // Beside logs that another process writes, or that could not be read, files would contradict them.
+            // The logs belong to another process or could not be opened. Snapshots would contradict them.
             None if self.every.is_some() => return,
             _ => folder::save(&self.parts, &agreed.shape, kept, life.unwrap_or_default()).await,
         }
@@ -137,14 +138,14 @@ impl Keeping {
     }
 }
 
-/// Looks at the machine now and then, for as long as its incarnation lasts.
+/// Polls the state machine until its incarnation ends.
 struct Looks {
     shown: watch::Receiver<Shown>,
     over: CancellationToken,
 }
 
 impl Looks {
-    /// The next that `look` finds.
+    /// Polls until `look` returns a value. Returns `None` once the incarnation ends.
     async fn next<T>(&self, look: impl Fn(&Machine) -> Option<T>) -> Option<T> {
         loop {
             self.over.run_until_cancelled(tokio::time::sleep(NOTED_EVERY)).await?;

@@ -1,8 +1,8 @@
-//! An operator's wish that the node leaves, from the subject where it is said to whoever runs the node.
+//! Passes an operator's drain request from the NATS subject to the code that runs the node.
 
 use tokio_util::sync::CancellationToken;
 
-/// Said once; the first wish counts.
+/// A one-shot signal. Only the first request counts.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Leave {
     pub(super) asked: CancellationToken,
@@ -10,7 +10,7 @@ pub(super) struct Leave {
 }
 
 impl Leave {
-    /// The node is to leave, to come back or not.
+    /// Requests that the node leave, permanently or not.
     pub(super) fn ask(&self, for_good: bool) {
         if for_good && !self.asked.is_cancelled() {
             self.for_good.cancel();
@@ -18,7 +18,6 @@ impl Leave {
         self.asked.cancel();
     }
 
-    /// Whether it is not to come back.
     pub(super) fn is_for_good(&self) -> bool {
         self.for_good.is_cancelled()
     }

@@ -1,7 +1,7 @@
-//! Tells the table of routes which partitions nobody can serve, because every copy of them is lost: so callers are told at once, and why. And
-//! the copies, what they go by of the ring at large.
+//! Periodically publishes state from the ring state machine.
 //!
-//! In: the machine's view, looked at now and then. Out: partitions, who had their copies, and when they start empty.
+//! The routing table learns which partitions have lost every replica, so that requests for them fail fast with a
+//! reason. The replica manager receives the ring-wide settings.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::types::{NodeName, Time};
 
-/// The first that knows tags and invalidations.
+/// The first release that supports tags and invalidation.
 const THIS_RELEASE: (u32, u32) = (0, 2);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// When to look again, and whether some are lost for all that the table knows: from the incarnation before, perhaps.
+/// Polling state. The routing table may list losses from the previous incarnation, so the first poll always updates it.
 #[derive(Debug)]
 pub(super) struct Losses {
     next: Time,

@@ -1,4 +1,4 @@
-//! `meta`: creating it, agreeing with it, and starting a new generation after the store was found to be another one.
+//! Creates or validates the ring's `meta` record, and starts a new generation after metadata loss. Start at `agree`.
 
 use std::time::Duration;
 
@@ -14,37 +14,37 @@ use crate::types::{Generation, Time};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What a node goes by from then on.
+/// The ring and store that a node has agreed to join.
 pub(super) struct Agreed {
     pub(super) shape: RingShape,
-    /// In which life of the store.
+    /// Identifies this instance of the store.
     pub(super) identity: StoreIdentity,
-    /// How far that had come: a store that ends before it went back since.
+    /// The highest revision seen. A store that ends before it was rolled back.
     pub(super) position: Position,
 }
 
-/// Why a node cannot be part of the ring.
+/// Why a node cannot join the ring.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
-    /// The ring was created with another value.
+    /// The ring was created with a different setting.
     #[error("this ring was created with {what} = {ring}, this node is set to {what} = {node}: {hint}")]
     Disagrees {
         /// `partitions` or `key hash`.
         what: &'static str,
         /// The ring's value.
         ring: String,
-        /// This node's.
+        /// This node's value.
         node: String,
-        /// What to do.
+        /// How to fix the mismatch.
         hint: &'static str,
     },
     /// `meta` cannot be read by this release.
     #[error("{0}")]
     Unreadable(String),
-    /// The store does not answer: worth another try.
+    /// The store did not respond. A retry may succeed.
     #[error("cannot use the ring's bucket: {0}")]
     Store(String),
-    /// The store refuses for good.
+    /// The store rejected the operation permanently.
     #[error("cannot use the ring's bucket: {0}")]
     Refused(String),
 }
@@ -58,19 +58,19 @@ impl From<ReadMetaError> for MetaError {
     }
 }
 
-/// What a node knows of its ring while the store may have forgotten it.
+/// A node's own record of its ring, used to recover from metadata loss.
 #[derive(Debug, Clone)]
 pub(super) struct KnownRing {
     pub(super) shape: RingShape,
-    /// What operators wanted, if that was seen.
+    /// The last ring configuration seen, if any.
     pub(super) config: Option<RingConfig>,
-    /// How many nodes it had.
+    /// Number of members.
     pub(super) members: usize,
-    /// When this node's lease was last acknowledged; `None` where all this is from a former process's files.
+    /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
     pub(super) heard_at: Option<Time>,
 }
 
-/// Agrees as a process starts, whose folder may have this.
+/// Agrees on `meta` at process start, taking the saved ring file into account.
 pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFile>) -> Result<Agreed, MetaError> {
     let Some(file) = file else { return agree(parts, None).await };
     let config = file.remembered.config.clone();
@@ -79,7 +79,8 @@ pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFil
     if agreed.shape != known.shape {
         return Ok(agreed);
     }
-    // The store may have gone back while no node ran. Watches find that by its revisions, unless newcomers have written as much since.
+    // The store may have been rolled back while no node was running. Watches detect that from revisions, but not if
+    // joining nodes have since written as many.
     if file.remembered.is_beyond(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
         tracing::warn!(
             "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
@@ -90,8 +91,8 @@ pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFil
     Ok(agreed)
 }
 
-/// Reads `meta`, or creates it; agrees with it, or says what differs. With `known`, what this process knew before the store was
-/// found rolled back or another one, the answered generation is a later one.
+/// Reads or creates `meta`, and checks it against this node's settings. `known` is the ring as it was before metadata
+/// loss; if that ring is restored, it gets a later generation.
 pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<Agreed, MetaError> {
     loop {
         let store = &*parts.store;
@@ -129,7 +130,7 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
         let expected = found.map_or(Revision::NONE, |(revision, _)| revision);
         let written = store.cas(&Key::Meta.text(), expected, Record::Meta(wanted).encode(), TIMEOUT).await;
         match written {
-            // Read back in any case: somebody else may have been first.
+            // Always read `meta` back, because another node may have written first.
             Ok(_) => displaced::void(store, foreign).await,
             Err(CasError::Conflict) => {}
             Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
@@ -141,9 +142,10 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
     }
 }
 
-/// Whether the ring that this node knows goes on in a store that has this `meta`: it is of a generation before, or of a ring that
-/// somebody began who found the store empty and nobody to ask. A node that was away for long finds a ring that others have begun
-/// for good: that one is larger, and stays.
+/// Whether the known ring should replace the `meta` in the store.
+///
+/// That is so if the store was rolled back, or holds a new ring started by a node that found it empty and reached no
+/// peer. After a long absence, the known ring replaces another only if it had more members.
 async fn goes_on_over(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
         return Ok(false);
@@ -157,7 +159,8 @@ async fn goes_on_over(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Resu
     Ok(leases.iter().filter(|lease| lease.state == LeaseState::Live).count() < known.members)
 }
 
-/// The same for a ring that only files know. They may be of any age, so another ring gives way only if it has just begun.
+/// The same decision for a ring known only from files. Files can be of any age, so they replace only a ring that has
+/// just started.
 async fn files_go_on_over(parts: &NodeParts, known: &RingShape, meta: &Meta) -> Result<bool, MetaError> {
     if meta.nonce == known.nonce {
         return Ok(meta.generation < known.generation);
@@ -175,7 +178,8 @@ fn next_of(shape: &RingShape) -> Meta {
     Meta { nonce, generation: generation.next(), partitions, key_hash }
 }
 
-/// Of a ring that nobody knows, a first generation; else the next one of the ring whose nodes answer, or that this node wrote down.
+/// Chooses `meta` for an empty store: the next generation of the ring known to running nodes or to this node's files,
+/// or else a new ring.
 async fn first(parts: &NodeParts, in_files: Option<RingShape>) -> Result<Meta, MetaError> {
     if let Some(shape) = identity::ask(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
         tracing::warn!(

@@ -1,9 +1,13 @@
-//! A node: the loop that drives the ring's machine, and the handle that services and front ends hold.
+//! A node: the loop that drives the ring state machine, and the handle used by services and front ends.
 //!
-//! `run` is a node's life over incarnations, `session` the loop of one of them, `executor` its hands; `entrance` and
-//! `readers` where requests come in, `hooks` and `transfer` what happens as ownership moves, `watches` what the store
-//! says, `created` what a ring begins with, `lost` what nobody can serve, `supervise` what keeps tasks running, `copies` the copies of partitions that are kept in sync, `ring` the handle;
-//! `report` its status, `monitor` its health, `journal` what it writes down.
+//! - `run` runs successive incarnations, `session` is the loop of one, and `executor` executes its actions. Start here.
+//! - `ring` is the public handle.
+//! - `entrance` and `readers` receive requests.
+//! - `hooks` and `transfer` handle changes of ownership.
+//! - `copies` replicates partitions, and `lost` publishes those that have no replica left.
+//! - `watches` follows the store, and `created` writes a new ring's settings.
+//! - `supervise` keeps background tasks running.
+//! - `report`, `monitor` and `journal` provide status, health and event history.
 
 mod backlog;
 mod builder;

@@ -1,6 +1,6 @@
-//! Looks at the node once a second, raises and resolves its alerts, and exchanges reports of health with the other nodes.
+//! Checks the node's health every second, raises and resolves alerts, and exchanges health reports with other nodes.
 //!
-//! Reports go over core NATS and run out by themselves: they steer where work goes, and decide nothing about who may act.
+//! Reports travel over core NATS and expire. They influence where work is placed, but never who may act as an owner.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,27 +23,28 @@ use crate::types::Time;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const FIGURES_EVERY: Duration = Duration::from_secs(60);
-/// Each report reaches every node. Between two there is so long for each member, so that a node hears of two a second in a ring of any size.
+/// Every report reaches every node, so the interval grows by this much per member. A node then receives about two
+/// reports per second in a ring of any size.
 const REPORT_PAUSE_PER_NODE: Duration = Duration::from_millis(500);
-/// So many reports in a row may be lost.
+/// Number of consecutive lost reports that is tolerated.
 const REPORTS_LOST_MAX: u32 = 2;
 const UNREAD_MAX: usize = 1024;
-/// More than all alerts of a node take.
+/// Large enough for all of a node's alerts.
 const REPORT_MAX_BYTES: usize = 32 * 1024;
 
 impl Ring {
-    /// Alerts and load of all nodes, as far as this one has heard: some seconds old.
+    /// The alerts and load of all nodes, as last reported to this one. The data may be a few seconds old.
     pub fn health(&self) -> Health {
         self.inner.router.health().health(self.inner.parts.clock.now())
     }
 
-    /// Has a node of a ring in memory look after its health as real ones do, by this meter.
+    /// Starts health monitoring for an in-memory node, using `meter` to measure resource usage.
     #[cfg(feature = "testing")]
     pub fn monitor_by(&self, meter: impl FnMut(Time) -> Usage + Send + 'static) {
         self.monitor(meter, Some(crate::health::DEGRADED_ABOVE));
     }
 
-    /// Has a node of a ring in memory take these for degraded, whatever they say.
+    /// Makes an in-memory node treat `nodes` as degraded, regardless of their reports.
     #[cfg(feature = "testing")]
     pub fn take_for_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
         if let Some(driven) = self.driven() {
@@ -51,7 +52,7 @@ impl Ring {
         }
     }
 
-    /// From now on, until the node has ended.
+    /// Starts health monitoring, which runs until the node ends.
     pub(super) fn monitor(&self, mut meter: impl FnMut(Time) -> Usage + Send + 'static, degraded_above: Option<f64>) {
         let (weak, parts) = (self.downgrade(), &self.inner.parts);
         let mut monitor = Monitor::new(self, degraded_above);
@@ -64,7 +65,7 @@ impl Ring {
                 let (message, bus) = (monitor.look(&ring, now, meter(now)), ring.bus());
                 drop(ring);
                 if let Some(message) = message {
-                    // It is said again soon.
+                    // A lost report is soon replaced by the next.
                     let _ = bus.publish(message).await;
                 }
             }
@@ -72,7 +73,7 @@ impl Ring {
     }
 }
 
-/// Puts what others report on the board.
+/// Stores other nodes' reports on the health board.
 async fn listen(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
     loop {
         if let Ok(mut reports) = bus.subscribe(&subject, None, UNREAD_MAX).await {
@@ -112,7 +113,7 @@ impl Monitor {
         }
     }
 
-    /// Answers what the others are to be told, if it is time for that.
+    /// Runs one health check, and returns the report to publish if one is due.
     fn look(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
         let (signs, vitals, error) = (signs(ring), ring.inner.parts.service.vitals(), self.last_error());
         let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.judge(now, usage, error.as_deref()));
@@ -140,13 +141,14 @@ impl Monitor {
             return None;
         }
         self.report_at = now + pause;
-        // Each node has its own view of the ring.
+        // Omit ring-wide alerts, which each node derives itself.
         report.alerts.retain(|alert| alert.node.is_some());
         let payload = serde_json::to_vec(&report).ok()?.into();
         Some(Message { subject: subject::health(&ring.inner.parts.ring), payload, ..Message::default() })
     }
 
-    /// Since the last look. Only faults of this very node count: what NATS or a database does hits all alike.
+    /// The latest error since the previous check. Only local faults count, because NATS or database failures affect all
+    /// nodes alike.
     fn last_error(&mut self) -> Option<String> {
         let mut last = None;
         loop {
@@ -162,7 +164,8 @@ impl Monitor {
     }
 }
 
-/// Not from its status: with thousands of partitions that takes milliseconds.
+/// Collects the inputs for the alert rules. Avoids `Ring::status`, which takes milliseconds with thousands of
+/// partitions.
 fn signs(ring: &Ring) -> RingSigns {
     let (shown, margin) = (ring.inner.shown.borrow().clone(), ring.inner.gates.borrow().margin());
     let machine = shown.driven.as_ref().map(|driven| driven.machine());

@@ -1,4 +1,4 @@
-//! Offers of peers that the machine has not answered yet.
+//! Tracks handoff offers that the state machine has not yet responded to.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,30 +8,30 @@ use bytes::Bytes;
 use crate::ring::OpId;
 use crate::types::{Epoch, PartitionId, Time};
 
-/// The machine counts its own operations up from zero; offers count from here.
+/// First operation ID for offers, far above the machine's own IDs, which start at zero.
 const FIRST: u64 = 1 << 62;
-/// More unanswered offers than this cannot be: each is answered in the step it enters. The oldest goes.
+/// Safety limit, beyond which the oldest offer is dropped. Not normally reached, because each offer is resolved in the
+/// step that receives it.
 const MAX: usize = 8192;
 
-/// An offer, and the state that came before it.
+/// An offer, with the state that was transferred before it.
 #[derive(Debug)]
 pub(super) struct Pending {
-    /// Where to answer.
+    /// Reply subject.
     pub(super) reply: String,
-    /// What is offered.
     pub(super) partition: PartitionId,
-    /// The giving owner's epoch.
+    /// The current owner's epoch.
     pub(super) epoch: Epoch,
-    /// The state, whole; `None` where the copy that is here has it.
+    /// The complete state, or `None` if the local replica already has it.
     pub(super) handed: Option<Handed>,
 }
 
-/// State handed over.
+/// State received from the previous owner.
 #[derive(Debug, Clone)]
 pub(super) struct Handed {
     /// In order.
     pub(super) chunks: Vec<Bytes>,
-    /// When its last chunk was made, on this node's clock.
+    /// When the last chunk was created, on this node's clock.
     pub(super) made: Time,
 }
 
@@ -41,14 +41,14 @@ struct All {
     pending: BTreeMap<OpId, Pending>,
 }
 
-/// Offers by the operation that answers them.
+/// Pending offers by operation ID.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Offers {
     all: Arc<Mutex<All>>,
 }
 
 impl Offers {
-    /// An offer came in.
+    /// Registers an offer and returns its operation ID.
     pub(super) fn add(&self, offer: Pending) -> OpId {
         let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         all.count += 1;
@@ -60,7 +60,7 @@ impl Offers {
         op
     }
 
-    /// Takes it out, to be answered.
+    /// Removes an offer in order to respond to it.
     pub(super) fn take(&self, op: OpId) -> Option<Pending> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner).pending.remove(&op)
     }

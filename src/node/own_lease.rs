@@ -1,12 +1,12 @@
-//! What the store has of this node's own lease, looked up where a renewal of it was refused.
+//! Reads this node's own lease from the store after a renewal fails with a conflict.
 //!
-//! In: the renewal. Out: the record as the store has it, as an input like those of the watch. A renewal is refused where an
-//! earlier one landed and its acknowledgement was lost, as in any outage. The watch tells of that too; but after an
-//! outage a cluster answers writes seconds before it lets a watch be opened, which is longer than a lease: others
-//! would evict a node that is well and only does not know its own revision.
+//! A conflict occurs when an earlier renewal succeeded but its acknowledgement was lost, which is common in an outage.
+//! The watch would reveal that too, but a recovering cluster accepts writes seconds before it accepts watches. That is
+//! longer than a lease, so a healthy node would be evicted only for not knowing its revision.
 //!
-//! Where it is older than what the node has seen of it, the store went back: nothing that the node renews would ever be right there.
-//! Where the record is gone, the node had been evicted long ago, or an operator removed it: it counts as evicted.
+//! The record is sent to the state machine like a watch update. A record older than one already seen means that the
+//! store was rolled back. A missing record means that the node was evicted long ago or removed by an operator, and
+//! counts as an eviction.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use crate::coord::{
 };
 use crate::ring::Input;
 
-/// What it may take to tell a record that was removed from a store that went back, or is another one.
+/// Time allowed to distinguish a deleted record from a store that was rolled back or replaced.
 const DOUBT_MAX: Duration = Duration::from_secs(5);
 
-/// How often, and how far apart, an older record has to be found.
+/// Number of reads that must confirm an older record, and the interval between them.
 const LOOKS: u32 = 3;
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
-/// Sends what there is to the loop. What is stale changes nothing there: per key later revisions win, and the next renewal is
-/// a compare-and-set.
+/// Reads the lease and sends it to the session loop. A stale result is harmless: the later revision wins, and the next
+/// renewal is a compare-and-set.
 pub(super) async fn look_up(
     store: &dyn Store,
     (key, renewed, expected): (&Key, &Record, Revision),
@@ -53,13 +53,15 @@ pub(super) async fn look_up(
         }
     };
     if let Some(input) = input {
-        // Closed only once the incarnation is over.
+        // The channel closes only after the incarnation has ended.
         let _ = inputs.send(input).await;
     }
 }
 
-/// Whether the store has, and goes on having, an older record than there was: then it went back. Watches notice that as well, but not one that was
-/// opened since, where as much was written again as was lost. A server that has just taken over may say so for a moment.
+/// Whether the record stays below the expected revision, which indicates a rollback.
+///
+/// Reads repeatedly because a newly elected server may briefly return stale data. A watch opened after a rollback
+/// misses it if enough has been written since.
 async fn stays_before(store: &dyn Store, key: &str, (expected, timeout): (Revision, Duration)) -> bool {
     for _ in 0..LOOKS {
         tokio::time::sleep(LOOK_AGAIN).await;
@@ -71,7 +73,8 @@ async fn stays_before(store: &dyn Store, key: &str, (expected, timeout): (Revisi
     true
 }
 
-/// The store has no record where this node's was: what to make of it, unless there is one after all.
+/// Interprets a missing lease as an eviction or a store reset. Returns `None` if the record exists after all, or if the
+/// check fails.
 async fn removed(store: &dyn Store, (key, renewed): (&Key, &Record), position: &Position) -> Option<Input> {
     let (Key::Lease(node), Record::Lease(lease)) = (key, renewed) else { return None };
     let scope = WatchScope::Leases(vec![node.clone()]);
@@ -79,7 +82,7 @@ async fn removed(store: &dyn Store, (key, renewed): (&Key, &Record), position: &
         WatchItem::Snapshot(there) if there.is_empty() => {
             tracing::warn!(%node, "this node's lease is missing from the ring's bucket; rejoining");
             let lease = Lease { state: LeaseState::Evicted, ..lease.clone() };
-            // Later than anything that was seen of it.
+            // Must supersede every revision seen so far.
             let revision = Revision(position.get().0 + 1);
             Some(Input::LeaseChange(Update { key: key.clone(), revision, record: Record::Lease(lease) }))
         }

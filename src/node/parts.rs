@@ -1,4 +1,4 @@
-//! What a node is made of: handed in by whoever starts it, so that tests hand in twins.
+//! A node's settings and dependencies. The caller supplies them, so tests can inject in-memory fakes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::types::{
     Chance, Clock, Consistency, Factor, Generation, KeyHash, NodeName, OnLoss, PartitionCount, Process, RingName,
 };
 
-/// Everything around the ring's machine.
+/// The settings and dependencies of a node.
 #[derive(Clone)]
 pub struct NodeParts {
     /// Name of the ring.
@@ -30,21 +30,21 @@ pub struct NodeParts {
     pub zone: Option<String>,
     /// Share relative to other nodes.
     pub weight: u32,
-    /// Where its HTTP listens, if it does.
+    /// The node's HTTP address, if it serves HTTP.
     pub http: Option<String>,
-    /// Partitions of the ring, if this node creates it; must agree with the ring's if not.
+    /// Number of partitions. Used if this node creates the ring; otherwise it must match the ring's.
     pub partitions: PartitionCount,
-    /// Key hash of the ring, likewise.
+    /// Key hash. Used if this node creates the ring; otherwise it must match the ring's.
     pub key_hash: KeyHash,
-    /// What the ring keeps to with its copies, if this node creates it.
+    /// Replication settings, used only if this node creates the ring.
     pub created_with: CreatedWith,
-    /// How long things may take.
+    /// Lease duration and timeouts.
     pub timing: Timing,
-    /// What runs on the ring.
+    /// The service that runs on the ring.
     pub service: Arc<dyn Service>,
     /// The coordination store, on the data connection.
     pub store: Arc<dyn Store>,
-    /// The same on a connection of its own, so that bulk data does not delay heartbeats.
+    /// The same store on a separate connection, so that bulk data does not delay heartbeats.
     pub heartbeat_store: Arc<dyn Store>,
     /// Core NATS, on the data connection.
     pub bus: Arc<dyn Bus>,
@@ -52,41 +52,41 @@ pub struct NodeParts {
     pub connected: watch::Receiver<bool>,
     /// Monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// What its tasks run under.
+    /// Spawns the node's tasks.
     pub process: Process,
-    /// Where identifiers and jitter come from.
+    /// Source of randomness for identifiers and jitter.
     pub chance: Chance,
-    /// Bounds of request execution.
+    /// Limits on request execution.
     pub limits: ServerLimits,
-    /// Told of every request that was answered here.
+    /// Notified of every request that this node responds to.
     pub observer: Arc<dyn RequestObserver>,
-    /// Most bytes of state on their way here at once.
+    /// Maximum bytes buffered for incoming state transfers.
     pub staging_bytes: usize,
-    /// Bounds of the copies that this node makes for others.
+    /// Limits on outgoing full syncs.
     pub copying: Copying,
-    /// What is done for nodes that come back soon.
+    /// Settings for nodes that return after a short absence.
     pub returning: Returning,
-    /// Plain subjects that any node answers by itself, once [`super::Ring::answer_queries`] was called.
+    /// Plain subjects that any node answers locally, once [`super::Ring::answer_queries`] has been called.
     pub queries: Vec<&'static str>,
 }
 
-/// What a ring is created with that operators may change while it runs. What is not given has its default.
+/// Initial values of the ring-wide settings that operators can change later. `None` selects the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CreatedWith {
-    /// Copies of each partition, the owner's included.
+    /// Replicas of each partition, including the owner's.
     pub replicas: Option<Factor>,
-    /// What has to have a write before it is answered, where the request does not say.
+    /// Consistency level for requests that do not specify one.
     pub consistency: Option<Consistency>,
-    /// What becomes of a partition whose copies are all gone.
+    /// What happens to a partition that has lost all its replicas.
     pub on_loss: Option<OnLoss>,
 }
 
-/// What making copies of partitions for other nodes may take.
+/// Limits on the full syncs that a node sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copying {
-    /// Copies made at once.
+    /// Maximum number of concurrent full syncs.
     pub parallel: usize,
-    /// Bytes sent a second, by all of them together.
+    /// Maximum combined rate of all full syncs.
     pub bytes_per_second: u64,
 }
 
@@ -96,18 +96,18 @@ impl Default for Copying {
     }
 }
 
-/// What is done so that a node that comes back soon is brought up to date by what it missed.
+/// Settings that let a returning node catch up from the writes it missed, without a full sync.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Returning {
-    /// For so long an owner keeps the writes that a node missed which left one of its sets, and a node that comes back keeps
-    /// what nobody wants there yet. Zero: nothing is kept, and every copy begins anew.
+    /// How long an owner retains writes for a node that left an in-sync set, and how long a returning node keeps
+    /// replicas that are not yet assigned to it. With zero, nothing is retained and every replica needs a full sync.
     pub delay: Duration,
-    /// What an owner keeps for such nodes of all its partitions together, in bytes; what was kept for longest goes first.
+    /// Maximum bytes that an owner retains for offline nodes across all partitions. The oldest are dropped first.
     pub max_bytes: usize,
-    /// Where a node that drains leaves its copies for the next process of its name; `None`: it leaves none.
+    /// Directory in which a draining node saves its replicas for its next process. `None` disables this.
     pub keep: Option<PathBuf>,
-    /// For so long nobody else gets this node's places among the copies once it was evicted: frozen or cut off, it comes back
-    /// with what it had. Those of a node that left with `keep` set wait for [`Returning::delay`].
+    /// How long this node's replica assignments stay reserved after it is evicted, since a paused or partitioned node
+    /// returns with its data. After a drain with `keep` set, [`Returning::delay`] applies instead.
     pub evicted_delay: Duration,
 }
 
@@ -117,28 +117,33 @@ impl Default for Returning {
     }
 }
 
-/// Answers plain questions that any node can answer by itself: `<ring>.<query>`.
+/// Handles plain queries on `<ring>.<query>`, which any node can answer locally.
 pub trait Queries: Send + Sync + 'static {
-    /// The answer to one of [`NodeParts::queries`], as text. `ring` is the node that was asked: whoever answers need not
-    /// hold it, and must not, for a node drains when its last handle is dropped.
+    /// Returns the text response to one of [`NodeParts::queries`].
+    ///
+    /// `ring` is the node that received the query. Do not store it: a node drains only when its last handle is dropped.
     ///
     /// # Errors
-    /// [`ServiceError`] where the question is malformed, or cannot be answered now.
+    ///
+    /// [`ServiceError`] if the query is malformed or cannot be answered now.
     fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<Bytes, ServiceError>;
 
-    /// The answer to one that takes a while; `None` where [`Queries::answer`] has it at once. Whoever makes it may hold the node meanwhile.
-    /// `asked` came on `<ring>.<query>` itself: who may ask for keys in subjects may not ask for these.
+    /// Returns a future for a slow query, or `None` if [`Queries::answer`] handles it. The future may hold a handle to
+    /// the node.
+    ///
+    /// Called only for messages on `<ring>.<query>` itself, so permission to use keyed subjects does not grant access
+    /// to these queries.
     fn answer_later(&self, _ring: &Ring, _query: &str, _asked: &Message) -> Option<LaterAnswer> {
         None
     }
 
-    /// Whether a plain read asks to be answered by whoever is nearest, though that may be old. No, by default.
+    /// Whether a plain read asks for the nearest replica, even if that is stale. Defaults to `false`.
     fn is_for_nearest(&self, _request: &Request) -> bool {
         false
     }
 
-    /// A plain read of a key that another node owns, answered by whoever keeps what the node reads; with how old that may be, where it may be
-    /// old. `None`, by default: its owner is to answer it.
+    /// Serves a plain read of another node's key through the near cache, with a staleness bound if the result may be
+    /// stale. The default, `None`, sends the read to the owner.
     fn read_through(&self, _request: &Request) -> Option<ReadThrough> {
         None
     }
@@ -147,15 +152,15 @@ pub trait Queries: Send + Sync + 'static {
 /// See [`Queries::answer_later`].
 pub type LaterAnswer = BoxFuture<'static, Result<Bytes, ServiceError>>;
 
-/// What the ring's `meta` says.
+/// The content of the ring's `meta` record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingShape {
-    /// The ring's random number.
+    /// Random identifier of the ring.
     pub nonce: Uuid,
     /// Store generation.
     pub generation: Generation,
-    /// How many partitions.
+    /// Number of partitions.
     pub partitions: PartitionCount,
-    /// How keys map to them.
+    /// How keys map to partitions.
     pub key_hash: KeyHash,
 }

@@ -1,8 +1,9 @@
-//! Plain clients' reads that were handed on to owners which may be gone.
+//! Fails over plain clients' reads when the owner that they were forwarded to is down.
 //!
-//! A node hands a plain request on and hears no more of it: the owner answers the client. So of a dead owner nobody would tell, and its
-//! clients would wait in vain. While reads are handed on to an owner, it is therefore asked every so often whether it is there. Where it
-//! is not, copies answer what it was given since it was asked last, and what comes next, for a moment.
+//! The owner replies directly to the client, so the forwarding node would not notice a dead owner and the client would
+//! time out. While it forwards reads, the node therefore probes the owner periodically. If a probe fails, replicas
+//! serve the reads forwarded since the previous probe, and new reads for a short time. Start at
+//! `Entrance::dispatch_read`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,25 +19,25 @@ use crate::rpc::{Bus, RequestError, Route, Router, stale_seconds, with_stale};
 use crate::service::{Request, ServiceError};
 use crate::types::{Clock, Epoch, NodeId, PartitionId, ReadFrom, Time};
 
-/// How often an owner is asked that reads are handed on to.
+/// Interval between probes of an owner.
 const ASKED_EVERY: Duration = Duration::from_millis(100);
-/// How long it has to answer, twice: one that sends copies on a busy machine may take half a second.
+/// Timeout for each of two probe attempts. An owner sending full syncs on a busy machine may take half a second.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long it is taken to be gone before it is given reads again.
+/// How long an owner is presumed down before reads are forwarded to it again.
 const GONE_FOR: Duration = Duration::from_millis(500);
-/// Reads that are remembered for one owner; those beyond are handed on as well, and looked after by nobody.
+/// Maximum reads tracked per owner. Further reads are forwarded without failover.
 const REMEMBERED_MAX: usize = 4096;
-/// Reads that copies are asked for at a time.
+/// Maximum concurrent replica reads.
 const AT_ONCE: usize = 256;
-/// Reads that go through the near cache at a time; those beyond are handed on.
+/// Maximum concurrent reads through the near cache. Further reads are forwarded.
 const THROUGH_AT_ONCE: usize = 1024;
-/// Says that an answer is a copy's, and how many seconds older than the owner's it may be.
+/// Marks a response that may be stale, and gives the bound in seconds.
 const STALE_HEADER: &str = "Nats-Ring-Stale";
 
-/// Asks a node for an answer, and nothing in it. Nodes of the first release tell all they know.
+/// Payload of a status request that asks only for an empty reply. Nodes on the first release reply with their full
+/// status.
 pub(super) const IS_ANYBODY_THERE: &[u8] = b"?";
 
-/// A read that was handed on.
 struct HandedOn {
     partition: PartitionId,
     request: Request,
@@ -46,9 +47,9 @@ struct HandedOn {
 
 #[derive(Default)]
 struct HandedTo {
-    /// Since it answered last.
+    /// Reads forwarded since the last probe.
     given: Vec<HandedOn>,
-    /// Whether somebody asks it every so often.
+    /// Whether a probe task is running.
     is_asked: bool,
     gone_until: Time,
 }
@@ -59,20 +60,20 @@ pub(super) struct PlainReads {
     clock: Arc<dyn Clock>,
     owners: Mutex<BTreeMap<NodeId, HandedTo>>,
     under_way: Semaphore,
-    /// Reads that this node's near cache answers, or asks owners for.
+    /// Limits concurrent reads through the near cache.
     through: Arc<Semaphore>,
 }
 
-/// What is done with a read.
+/// How to route a read.
 enum Way {
     HandOn,
-    /// And somebody has to ask its owner every so often from now on.
+    /// Forward the read, and start a probe task for its owner.
     HandOnAndAsk,
     AskCopies(Box<HandedOn>),
 }
 
 impl Entrance {
-    /// Hands a plain read on, and sees to it that somebody answers.
+    /// Dispatches a plain read to the near cache, a replica or the owner, with failover if the owner is down.
     pub(super) async fn dispatch_read(&self, job: Job) {
         let from = self.table.reads_from();
         let route = self.table.route(job.partition).filter(|route| route.owner != self.me && from != ReadFrom::Owner);
@@ -105,7 +106,7 @@ impl Entrance {
                     let server = Arc::clone(&self.server);
                     return self.tasks.once(async move {
                         if !reads.ask_copies(&read).await {
-                            // It waits for the next owner like any other request.
+                            // No replica responded, so wait for the next owner like any other request.
                             server.dispatch(job).await;
                         }
                     });
@@ -144,7 +145,7 @@ impl PlainReads {
         if std::mem::replace(&mut owner.is_asked, true) { Way::HandOn } else { Way::HandOnAndAsk }
     }
 
-    /// Asks an owner whether it is there for as long as it is given reads.
+    /// Probes an owner for as long as reads are forwarded to it.
     async fn look_after(&self, route: Route, server: Arc<Server>) {
         loop {
             tokio::time::sleep(ASKED_EVERY).await;
@@ -160,8 +161,7 @@ impl PlainReads {
         }
     }
 
-    /// A read that was handed on to an owner which is gone. Where there is another one by now, whether the one before left or died, that one
-    /// is asked: nobody is told anything old who need not be.
+    /// Retries a read whose owner is down. Prefers a new owner, if there is one, to avoid a needlessly stale response.
     async fn ask_others(&self, read: HandedOn, gone: &Route, server: &Arc<Server>) {
         let owner = self.router.table().route(read.partition).map(|route| route.owner);
         if owner.is_none_or(|owner| owner == gone.owner) && self.ask_copies(&read).await {
@@ -172,7 +172,7 @@ impl PlainReads {
         server.dispatch(Job { partition, epoch: Epoch::ZERO, hops: 0, request, trace: None, deadline, answer }).await;
     }
 
-    /// Silence counts once it comes twice: a busy node may be late.
+    /// Probes the owner. Only a second timeout counts as failure, because a busy node may respond late.
     async fn is_there(&self, route: &Route) -> bool {
         let subject = Intent::Status.at(&route.subject);
         for _ in 0..2 {
@@ -186,7 +186,7 @@ impl PlainReads {
         false
     }
 
-    /// What an owner was given since this was asked last; `None` where it is not to be asked any more.
+    /// Takes the reads forwarded since the last call. Returns `None` if there were none, which ends the probing.
     fn take_given(&self, id: &NodeId) -> Option<Vec<HandedOn>> {
         let now = self.clock.now();
         let mut owners = self.owners();
@@ -195,12 +195,12 @@ impl PlainReads {
             return Some(std::mem::take(&mut owner.given));
         }
         owner.is_asked = false;
-        // Of former nodes nobody asks any more.
+        // Remove idle entries, or those of departed nodes would stay forever.
         owners.retain(|_, owner| owner.is_asked || now < owner.gone_until);
         None
     }
 
-    /// Whether a copy answered.
+    /// Serves a read from a replica, and returns whether one responded.
     async fn ask_copies(&self, read: &HandedOn) -> bool {
         let Ok(_permit) = self.under_way.acquire().await else { return false };
         let answer = self.router.read_copies(read.partition, &read.request, read.deadline).await;
@@ -210,7 +210,7 @@ impl PlainReads {
     }
 }
 
-/// Answers a plain client, and says where the answer may be old.
+/// Responds to a plain client, marking the response if it may be stale.
 async fn answer(bus: &dyn Bus, client: String, answer: Result<(Bytes, Option<Duration>), ServiceError>) {
     let message = match answer {
         Ok((payload, Some(age))) => {

@@ -1,4 +1,4 @@
-//! How a subscription's reader is told to let go of it without a loss: once more messages have come than can be in flight.
+//! Lossless unsubscription: a subscription ends only after more messages have arrived than could have been in flight.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +7,13 @@ use tokio::sync::Notify;
 
 use crate::types::Time;
 
-/// A subscription's reader, from outside: tells it to let go.
+/// Handle that tells a subscription's reader to unsubscribe.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reader {
     let_go: Arc<Notify>,
 }
 
-/// How many messages come, to tell how many can be in flight.
+/// Measures the message rate, to estimate how many messages can be in flight.
 pub(super) struct ArrivalRate {
     since: Time,
     counted: u64,
@@ -21,9 +21,10 @@ pub(super) struct ArrivalRate {
 }
 
 impl ArrivalRate {
-    /// Length of the window that is counted in.
+    /// Length of the counting window.
     const WINDOW: Duration = Duration::from_millis(500);
-    /// In flight for less than half a window; and some, however few there were.
+    /// Minimum estimate, added to half a window's messages. A message is assumed to be in flight for less than half a
+    /// window.
     const AT_LEAST: u64 = 128;
 
     pub(super) fn new(now: Time) -> Self {
@@ -43,12 +44,12 @@ impl ArrivalRate {
 }
 
 impl Reader {
-    /// Ends the subscription once more messages have come than can be in flight, none of them lost.
+    /// Ends the subscription once more messages have arrived than could be in flight, so that none is lost.
     pub(super) fn let_go(&self) {
         self.let_go.notify_one();
     }
 
-    /// Once it is told to.
+    /// Waits for an unsubscribe request.
     pub(super) async fn asked(&self) {
         self.let_go.notified().await;
     }

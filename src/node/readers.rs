@@ -1,4 +1,6 @@
-//! The subscriptions that plain clients reach this node by, and letting go of them without losing a message.
+//! Manages the subscriptions for plain clients, and ends them without losing messages.
+//!
+//! A subscription ends after a set number of further messages. On a quiet subject, no-op messages make up that number.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,26 +16,25 @@ use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::rpc::{BusError, subject};
 use crate::types::{PartitionId, Process, RingName};
 
-/// How long letting go of everything may take altogether.
+/// Time limit for ending all subscriptions.
 const LET_GO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Counting messages sent at once for a subject, and the pause after them: a longer one each time, so that a link which takes
-/// long is not flooded meanwhile.
+/// No-op messages per subject and round. The pause between rounds grows, so that a slow link is not flooded.
 const NOPS_A_ROUND: u64 = 128;
 const NOP_PAUSE: Duration = Duration::from_millis(1);
 const NOP_PAUSE_MAX: Duration = Duration::from_millis(32);
-/// Rounds for one partition's subject, whose subscription may have many members.
+/// Maximum rounds for a partition's subject, whose queue group may have many members.
 const NOP_ROUNDS_MAX: usize = 64;
-/// How long a partition's former owner reads its subject before it helps the count along.
+/// How long a former owner keeps reading a partition's subject before it sends no-ops.
 const PARTITION_GRACE: Duration = Duration::from_secs(2);
-/// Pause before a subject is subscribed to again after that failed.
+/// Delay before retrying a failed subscription.
 const SUBSCRIBE_RETRY: Duration = Duration::from_millis(200);
 
-/// Subscriptions in queue groups.
+/// The node's queue group subscriptions.
 pub(super) struct Readers {
     entrance: Arc<Entrance>,
     plain: Mutex<Vec<Reader>>,
     partitions: Mutex<BTreeMap<PartitionId, Reader>>,
-    /// How many subscriptions of each subject are still read, those let go of included.
+    /// Number of active subscriptions per subject, including those that are ending.
     open: Mutex<BTreeMap<String, usize>>,
     tracker: TaskTracker,
     process: Process,
@@ -70,7 +71,6 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Readers {
-    /// None yet.
     pub(super) fn new(entrance: Arc<Entrance>, process: Process) -> Arc<Self> {
         Arc::new(Self {
             entrance,
@@ -83,8 +83,8 @@ impl Readers {
         })
     }
 
-    /// Listens on the ring's plain subjects: one for each operation of the service, one for each query, and one for all
-    /// requests that have their key in the subject.
+    /// Subscribes to the ring's plain subjects: one per service operation, one per query, and one for all requests with
+    /// the key in the subject.
     pub(super) fn open_plain(self: &Arc<Self>, ring: &RingName) {
         let entrance = &self.entrance;
         let operations = entrance.operations.iter().chain(&entrance.query_names);
@@ -104,7 +104,7 @@ impl Readers {
     }
 
     fn spawn(self: &Arc<Self>, reader: impl Future<Output = ()> + Send + 'static) {
-        // Boxed, as by the supervisor.
+        // Boxed for the same reason as in the supervisor.
         let (stop, reader) = (self.stop.clone(), Box::pin(reader));
         self.process.spawn_on(&self.tracker, async move {
             stop.run_until_cancelled(reader).await;
@@ -117,8 +117,8 @@ impl Readers {
         Ok(())
     }
 
-    /// Listens on a partition's subject, unless it does. On return the server knows, or will before it acknowledges what is asked
-    /// of it later.
+    /// Subscribes to a partition's subject, if not yet subscribed. The server registers the subscription before it
+    /// acknowledges any later request.
     pub(super) async fn open_partition(
         self: &Arc<Self>,
         ring: &RingName,
@@ -150,8 +150,8 @@ impl Readers {
         }
     }
 
-    /// Lets go of a partition's subject: it is read, and passed on, until enough more messages have come. After a while
-    /// in which the new owner's subscription is known to all, counting messages help along, so that none stays for ever.
+    /// Unsubscribes from a partition's subject. Messages are still read and forwarded until the subscription ends.
+    /// After a grace period for the new owner's subscription to propagate, no-ops ensure that it does end.
     pub(super) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
         let Some(reader) = locked(&self.partitions).remove(&partition) else { return };
         reader.let_go();
@@ -159,7 +159,7 @@ impl Readers {
         self.spawn(async move {
             tokio::time::sleep(PARTITION_GRACE).await;
             let mut pause = NOP_PAUSE;
-            // This node's newer subscription of the same subject, where there is one, gets its share.
+            // If this node has resubscribed, the newer subscription takes a share of the no-ops.
             for _ in 0..NOP_ROUNDS_MAX {
                 let mine = usize::from(locked(&readers.partitions).contains_key(&partition));
                 if locked(&readers.open).get(&subject).is_none_or(|count| *count <= mine) {
@@ -172,21 +172,21 @@ impl Readers {
 
     async fn count_along(&self, subjects: &[String], pause: &mut Duration) {
         for subject in subjects {
-            // What they ask for does not matter: they are known by their header.
+            // The exact subject does not matter, because no-ops are recognised by their header.
             send_nops(&*self.entrance.bus, &subject::any_of(subject), NOPS_A_ROUND).await;
         }
-        // Also where nothing can be sent: others must get their turn.
+        // Sleep even if nothing could be sent, so that other tasks can run.
         tokio::time::sleep(*pause).await;
         *pause = (*pause * 2).min(NOP_PAUSE_MAX);
     }
 
-    /// Lets go of everything, helping the count along with messages that only count.
+    /// Ends all subscriptions, sending no-ops to speed that up.
     pub(super) async fn let_go(&self) {
         locked(&self.plain).drain(..).for_each(|reader| reader.let_go());
         std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|reader| reader.let_go());
         let counting = async {
             let mut pause = NOP_PAUSE;
-            // Some may need no help.
+            // Busy subscriptions may end without no-ops.
             tokio::time::sleep(pause).await;
             loop {
                 let subjects: Vec<String> = locked(&self.open).keys().cloned().collect();
@@ -201,7 +201,7 @@ impl Readers {
         }
     }
 
-    /// Ends whatever is still read.
+    /// Cancels all remaining readers.
     pub(super) async fn stop(&self) {
         self.stop.cancel();
         self.tracker.close();

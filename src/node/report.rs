@@ -1,4 +1,4 @@
-//! Turns the machine's report into the node's [`Status`].
+//! Converts the state machine's report into the node's [`Status`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +13,13 @@ use crate::ring::{CopiesReport, PlacesReport, Report, Standing, Wait, WaitReport
 use crate::types::{Epoch, NodeName, PartitionId};
 
 impl Ring {
-    /// Whether that node's lease was ended for it, by another node or by its supervisor; the node that plans knows it of all.
+    /// Whether the node's lease was ended by another node or by its supervisor. Only the coordinator knows this for all
+    /// nodes.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
         self.driven().is_some_and(|driven| driven.machine().was_evicted(node))
     }
 
-    /// What the partition waits for, where every copy of it is lost.
+    /// What the partition is waiting for, if all its replicas are lost.
     pub fn waits(&self, partition: PartitionId) -> Option<Waits> {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
@@ -27,20 +28,20 @@ impl Ring {
         driven.and_then(|driven| driven.machine().waits(partition)).map(|report| waits_status(&report))
     }
 
-    /// What this node does while its lease has run out for now; `None` where it has not.
+    /// The node's suspension state, or `None` if it is not suspended.
     pub fn suspended(&self) -> Option<Suspended> {
         let margin = self.inner.gates.borrow().margin();
         let report = margin.is_zero().then(|| self.inner.shown.borrow().report())?;
         (phase(&report, margin) == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()))
     }
 
-    /// For how much longer copies may confirm what the lease does not; zero where they cannot be reached.
+    /// How much longer replica confirmations may substitute for the lease. Zero while disconnected.
     fn suspension_margin(&self) -> Duration {
         let connected = self.inner.parts.bus.is_connected();
         if connected { self.inner.gates.borrow().suspension_margin() } else { Duration::ZERO }
     }
 
-    /// What this node knows right now.
+    /// A snapshot of this node's current view of the ring.
     pub fn status(&self) -> Status {
         let inner = &self.inner;
         let shown = inner.shown.borrow().clone();
@@ -71,14 +72,14 @@ impl Ring {
     }
 }
 
-/// Where nobody has a copy of anything there is nothing to go on with, however long it might.
+/// A suspended node can serve only if some partition has a follower, however much time remains.
 fn suspended(report: &Report, left: Duration) -> Suspended {
     let copied = report.copies.iter().any(|copies| copies.in_sync.len() > 1);
     let left = if copied && report.joined && !report.draining { left } else { Duration::ZERO };
     Suspended { serves_with_copies: !left.is_zero(), remaining_seconds: tenths(left) }
 }
 
-/// As seconds, to a tenth.
+/// Converts to seconds, rounded to a tenth.
 fn tenths(span: Duration) -> f64 {
     (span.as_secs_f64() * 10.0).round() / 10.0
 }
@@ -94,7 +95,8 @@ pub(super) fn phase(report: &Report, margin: Duration) -> Phase {
     }
 }
 
-/// A suspended node that goes on with its copies is ready: whatever it has no copies for is refused, as not executed.
+/// Why the node is not ready, if it is not. A suspended node that serves through its replicas is ready: it rejects
+/// requests for partitions without followers as not executed.
 fn not_ready(report: &Report, phase: Phase, suspended: Option<Suspended>, connected: bool) -> Option<String> {
     let reason = match phase {
         Phase::Suspended if suspended.is_some_and(|suspended| suspended.serves_with_copies) => return None,
@@ -130,7 +132,7 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
 }
 
 fn places_kept(report: &PlacesReport) -> PlacesKept {
-    // To the millisecond.
+    // Rounded to milliseconds.
     let remaining_seconds = (report.remaining.as_secs_f64() * 1000.0).round() / 1000.0;
     PlacesKept { node: report.node.clone(), places: report.places, remaining_seconds }
 }

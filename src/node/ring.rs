@@ -1,4 +1,4 @@
-//! The handle of a running node: what services and front ends hold.
+//! The handle to a running node, used by services and front ends. Start at `Ring::start`.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock, Weak};
@@ -43,7 +43,7 @@ pub struct WeakRing {
 }
 
 impl WeakRing {
-    /// The handle, while somebody else holds one.
+    /// Returns a strong handle, if one still exists.
     pub fn upgrade(&self) -> Option<Ring> {
         self.inner.upgrade().map(|inner| Ring { inner })
     }
@@ -65,15 +65,16 @@ pub(super) struct Inner {
 }
 
 impl Ring {
-    /// Agrees with the ring on its shape and starts the node. It serves once [`Ring::status`] says so.
+    /// Creates or validates the ring's metadata and starts the node. [`Ring::status`] reports when it is serving.
     ///
     /// # Errors
-    /// [`NodeError::Meta`] where the ring was created with other values, or its bucket cannot be used.
+    ///
+    /// [`NodeError::Meta`] if the ring was created with different settings, or its bucket cannot be used.
     pub async fn start(parts: NodeParts) -> Result<Self, NodeError> {
         Self::start_keeping(parts, None).await
     }
 
-    /// The same, with copies written down every so often.
+    /// Like `start`, with a write-ahead log and checkpoints every `keep_every`, if set.
     pub(crate) async fn start_keeping(parts: NodeParts, keep_every: Option<Duration>) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
         let (file, keep_trouble) = (RingFile::read(&parts), KeepTrouble::default());
@@ -145,16 +146,17 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Waits until the node takes part: it holds its lease, is in the plan, and knows who owns what. Calls need not wait for
-    /// that: they wait for the key's owner by themselves.
+    /// Waits until the node holds its lease, is in the plan, and has loaded the routing table. Calls need not wait for
+    /// this, because they wait for the key's owner themselves.
     ///
     /// # Errors
-    /// [`NodeError`] where the node ended instead: its name is taken, say.
+    ///
+    /// [`NodeError`] if the node ended first, for example because its name is in use.
     pub async fn ready(&self) -> Result<(), NodeError> {
         let mut turns = self.inner.shown.clone();
         loop {
             turns.mark_unchanged();
-            // A status costs more than the question whether it can be ready at all.
+            // Check `has_joined` first, because building a status is expensive.
             let driven = self.driven();
             let joined = driven.is_some_and(|driven| driven.machine().has_joined());
             if joined && self.status().not_ready.is_none() {
@@ -165,13 +167,13 @@ impl Ring {
                 ended = self.wait() => {
                     return ended.and_then(|()| Err(NodeError::GaveUp("the node has left the ring".to_owned())));
                 }
-                // The loop turns several times a second, and ends with the node.
+                // The session loop publishes several times a second, until the node ends.
                 _ = turns.changed() => {}
             }
         }
     }
 
-    /// Asks the node to give everything away and leave; returns at once. See [`Ring::wait`].
+    /// Asks the node to hand off its partitions and leave. Returns immediately; see [`Ring::wait`].
     pub fn drain(&self) {
         self.inner.commands.send_replace(Command::Drain);
     }
@@ -179,7 +181,8 @@ impl Ring {
     /// Waits until the node has ended.
     ///
     /// # Errors
-    /// [`NodeError`]: why it ended other than by leaving.
+    ///
+    /// [`NodeError`] if it ended for any reason other than a clean leave.
     pub async fn wait(&self) -> Result<(), NodeError> {
         let mut ended = self.inner.ended.clone();
         match ended.wait_for(Option::is_some).await {
@@ -199,40 +202,40 @@ impl Ring {
         ended
     }
 
-    /// From now on plain questions are answered by this; only the first call counts.
+    /// Installs the handler for plain queries. Only the first call has an effect.
     pub fn answer_queries(&self, queries: Arc<dyn Queries>) {
         let _ = self.inner.queries.answers.set(queries);
     }
 
-    /// A handle that keeps nothing alive: for services, and for whatever else the node itself holds.
+    /// Returns a handle that does not keep the node alive. Use it in services and anything else that the node owns.
     pub fn downgrade(&self) -> WeakRing {
         WeakRing { inner: Arc::downgrade(&self.inner) }
     }
 
-    /// Whether there is another member that does not drain: `false` where all end at the same time, or this node is the only one.
+    /// Whether any other member is active or joining. `false` if this is the only node, or all are draining.
     pub(crate) fn others_stay(&self) -> bool {
         let status = self.status();
         status.members.iter().any(|member| member.node != status.node && matches!(member.state, "active" | "joining"))
     }
 
-    /// Events from now on. A listener that is slow misses the oldest and is told how many.
+    /// Subscribes to future events. A slow subscriber loses the oldest events and is told how many.
     pub fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.inner.events.subscribe()
     }
 
-    /// Says to all that can be reached under the ring's name which one this is.
+    /// Announces the ring's identity to every reachable node that uses its name.
     pub(super) async fn announce(&self) {
         let Inner { parts, shape, .. } = &*self.inner;
         RingIdentity::new(shape.clone()).announce(&*parts.bus, &parts.ring).await;
     }
 
-    /// The life it is in, or was in last; `None` before it has had a lease. Who notes it can end its lease for it once its process has
-    /// died: see [`end_lease`](crate::coord::end_lease).
+    /// The node's current or last incarnation, or `None` before its first lease. A supervisor can use it to end the
+    /// lease after the process dies: see [`end_lease`](crate::coord::end_lease).
     pub fn life(&self) -> Option<NodeId> {
         self.inner.shown.borrow().driven.as_ref()?.machine().id()
     }
 
-    /// Core NATS, as this node uses it.
+    /// The node's core NATS connection.
     pub fn bus(&self) -> Arc<dyn Bus> {
         Arc::clone(&self.inner.parts.bus)
     }
@@ -247,12 +250,12 @@ impl Ring {
         self.inner.router.partition(key.as_ref())
     }
 
-    /// The owner of a key's partition, as far as is known here.
+    /// The owner of a key's partition, according to the local routing table.
     pub fn node_for(&self, key: impl AsRef<[u8]>) -> Option<NodeId> {
         self.inner.router.table().route(self.partition_for(key)).map(|route| route.owner)
     }
 
-    /// Whether this node owns the key right now, as far as it can know by itself.
+    /// Whether this node currently owns the key, according to its local state.
     pub fn owns_key(&self, key: impl AsRef<[u8]>) -> bool {
         self.inner.router.serves(self.partition_for(key))
     }
@@ -263,8 +266,7 @@ impl Ring {
         status.partitions.iter().filter(|p| p.owner.as_ref() == Some(&status.node)).map(|p| p.partition).collect()
     }
 
-    /// Calls the key's owner, here or at another node, in the service's native form. See [`RoutedCall`] for how long it
-    /// waits.
+    /// Calls the key's owner, local or remote, in the service's native form. See [`RoutedCall`] for timeouts.
     ///
     /// ```no_run
     /// # async fn example(ring: nats_ring::node::Ring) -> Result<(), nats_ring::rpc::CallError> {
@@ -281,7 +283,7 @@ impl Ring {
         self.inner.router.table().route(partition)
     }
 
-    /// Who has a copy of the partition in sync, as far as is known here: the owner first.
+    /// The partition's in-sync set as known to this node, with the owner first.
     pub fn replicas(&self, partition: PartitionId) -> Vec<NodeName> {
         if !self.inner.shape.partitions.contains(partition) {
             return Vec::new();
@@ -295,7 +297,7 @@ impl Ring {
         self.inner.parts.bus.dropped()
     }
 
-    /// How often this node has sent a request again because no answer came.
+    /// Number of requests that this node has resent because no response arrived.
     pub fn resends(&self) -> u64 {
         self.inner.router.resends()
     }
@@ -305,8 +307,8 @@ impl Ring {
         &self.inner.shape
     }
 
-    /// Whether what this node asks of itself over NATS comes back in time. Of a link that stands half open nothing else tells at
-    /// once: no answer comes, and no error.
+    /// Whether a request from this node to itself over NATS completes in time. This is the only quick way to detect a
+    /// half-open connection, which gives neither responses nor errors.
     pub async fn reaches_itself(&self, within: Duration) -> bool {
         let driven = self.driven();
         let Some(me) = driven.and_then(|driven| driven.machine().id()) else { return false };
@@ -315,25 +317,25 @@ impl Ring {
         parts.bus.request(&subject, Vec::new(), Bytes::new(), within).await.is_ok()
     }
 
-    /// What this node would remove from the ring's bucket now, were records kept for so long only.
+    /// The records that this node would now remove from the ring's bucket if retention were `kept`.
     #[cfg(feature = "testing")]
     pub(crate) fn take_stale(&self, kept: Duration) -> Vec<crate::ring::Stale> {
         let driven = self.driven();
         driven.map(|driven| driven.machine().take_stale(kept)).unwrap_or_default()
     }
 
-    /// The machine of the life it is in, or was in last.
+    /// The state machine of the current or last incarnation.
     pub(super) fn driven(&self) -> Option<Driven> {
         self.inner.shown.borrow().driven.clone()
     }
 
-    /// Ready once the node has ended; does not keep it alive.
+    /// Resolves when the node has ended. Does not keep the node alive.
     pub(super) fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut ended = self.inner.ended.clone();
         async move { drop(ended.wait_for(Option::is_some).await) }
     }
 
-    /// Runs until the node has ended, over all its lives.
+    /// Spawns a task that spans incarnations and runs until the node ends.
     pub(super) fn spawn_beside(&self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let ended = self.ended();
         self.inner.parts.process.spawn(async move {
@@ -346,7 +348,7 @@ impl Ring {
     }
 }
 
-/// For what only looks at the node: that serves on without it.
+/// Runs a non-essential task, logging a panic instead of stopping the node.
 pub(super) async fn reporting_panic(task: &'static str, work: impl Future<Output = ()>) {
     if AssertUnwindSafe(work).catch_unwind().await.is_err() {
         tracing::error!(

@@ -1,4 +1,4 @@
-//! A node's life: agree with the ring, run an incarnation, and start over as a new one where that is safe.
+//! A node's main task: runs successive incarnations, and rejoins after eviction or metadata loss. Start at `Life::run`.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -22,14 +22,14 @@ use crate::rpc::Router;
 use crate::service::Gate;
 use crate::types::{Incarnation, NodeId, Time};
 
-/// Pauses between looks at a store that cannot be used.
+/// Backoff range for retrying an unusable store.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LAST_PAUSE: Duration = Duration::from_secs(2);
 
-/// Why a node ended other than by leaving.
+/// Why a node ended without leaving cleanly.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
-    /// The ring's `meta` does not fit.
+    /// The ring's `meta` is incompatible or cannot be accessed.
     #[error(transparent)]
     Meta(#[from] MetaError),
     /// Another process holds the name.
@@ -39,16 +39,16 @@ pub enum NodeError {
         holder.node, holder.incarnation.start
     )]
     NameLive {
-        /// Which incarnation.
+        /// The incarnation that holds the name.
         holder: NodeId,
     },
-    /// The drain did not finish; what was still owned is taken over by others.
+    /// The drain did not finish. Other nodes take over the remaining partitions.
     #[error(
         "the drain did not finish in time; other nodes take over the remaining partitions, and data that only this \
          node held is lost unless it was saved with --data-dir"
     )]
     DrainIncomplete,
-    /// A hook met its limit.
+    /// A service hook timed out.
     #[error("a service hook timed out; the node gave up its lease")]
     HookHung,
     /// A background task kept failing.
@@ -56,7 +56,7 @@ pub enum NodeError {
     GaveUp(String),
 }
 
-/// What the node's task works with.
+/// The state of a node's main task.
 pub(super) struct Life {
     pub(super) parts: Arc<NodeParts>,
     pub(super) router: Arc<Router>,
@@ -66,33 +66,33 @@ pub(super) struct Life {
     pub(super) commands: watch::Receiver<Command>,
     pub(super) queries: QueryBoard,
     pub(super) leave: Leave,
-    /// Which ring this is, for whoever asks.
+    /// The ring identity served to other nodes.
     pub(super) identity: RingIdentity,
-    /// What of the node's copies outlives its incarnations.
+    /// Replicas retained between incarnations.
     pub(super) kept: KeptCell,
     pub(super) keeping: Keeping,
 }
 
-/// What an incarnation goes on from.
+/// State passed from one incarnation to the next.
 #[derive(Default)]
 struct Before {
-    /// The `id` of the one whose copies are still here.
+    /// ID of the incarnation whose replicas are retained.
     id: Option<Uuid>,
     former: Option<Former>,
     remembered: Remembered,
-    /// When its lease was last acknowledged.
+    /// When the lease was last acknowledged.
     heard_at: Time,
 }
 
 impl Life {
-    /// Runs incarnations until the node is meant to end.
+    /// Runs incarnations until the node leaves or fails.
     pub(super) async fn run(mut self, mut agreed: Agreed, file: Option<RingFile>) -> Result<(), NodeError> {
         let file = file.filter(|file| file.meta.nonce == agreed.shape.nonce);
         let (former, remembered) = file.map(|file| (file.former, file.remembered)).unwrap_or_default();
         let loaded = self.keeping.load(&agreed.shape, former.as_ref()).await;
         let mut before = Before { id: loaded.life(), former, remembered, heard_at: Time::ZERO };
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
-        // Their number is fixed: another generation has as many partitions.
+        // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         let ended = loop {
             let life = Box::pin(self.incarnation(&agreed, &before, &hooks).run());
@@ -106,17 +106,17 @@ impl Life {
                 Outcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
                 Outcome::Evicted if self.is_to_leave() => break Ok(()),
                 Outcome::Evicted => {}
-                // Who is to leave says so in the next generation, which would wait for it else.
+                // Even a leaving node joins the next generation to announce that, or the ring would wait for it.
                 Outcome::StoreReset(reason) => {
                     tracing::warn!(reason, "ring metadata was lost or rolled back; resuming under a new generation");
-                    // The others act by what the store has forgotten until they hear of it: that does not wait for the
-                    // service, which may take its time to let go of what it holds.
+                    // Other nodes act on the lost metadata until they see the new generation, so do not wait for the
+                    // service to free its data first.
                     let freed = Kept::free_rest(&self.kept, &*self.parts.service);
                     let (said, ()) = tokio::join!(self.agree_again(&agreed.shape, &before), freed);
                     if said?.is_none() {
                         break Ok(());
                     }
-                    // By then it may be yet another store, which nobody watched meanwhile.
+                    // Agree again: the store may have been replaced again while no watch was open.
                     let Some(again) = self.agree_again(&agreed.shape, &before).await? else { break Ok(()) };
                     if again.shape.nonce != agreed.shape.nonce {
                         tracing::warn!(
@@ -144,8 +144,8 @@ impl Life {
         *self.commands.borrow() == Command::Drain || self.leave.asked.is_cancelled()
     }
 
-    /// Agrees on the next generation, for as long as it takes the store to be there again: no reason to end. `None`
-    /// where the node is to leave meanwhile: it owns nothing.
+    /// Agrees on the next generation, retrying for as long as the store is unavailable. Returns `None` if the node is
+    /// asked to leave meanwhile, which is safe because it owns nothing.
     async fn agree_again(&self, shape: &RingShape, before: &Before) -> Result<Option<Agreed>, MetaError> {
         let known = KnownRing {
             shape: shape.clone(),
@@ -173,7 +173,7 @@ impl Life {
         }
     }
 
-    /// With how long the others are to reckon with this node.
+    /// The node's timing, including how long other nodes should wait for its return.
     fn timing(&self) -> Timing {
         let returning = &self.parts.returning;
         let keeps_copies = self.parts.service.replicates();
@@ -185,7 +185,7 @@ impl Life {
         }
     }
 
-    /// What the incarnation that has ended leaves to the next one.
+    /// Collects the state that the ended incarnation passes to the next.
     fn before_the_next(&self, shape: &RingShape, before: &Before) -> Before {
         let driven = self.shown.borrow().driven.clone();
         let Some(driven) = driven else { return Before::default() };
@@ -207,7 +207,7 @@ impl Life {
             parts: Arc::clone(parts),
             shape: shape.clone(),
             identity: identity.clone(),
-            // Over all incarnations since: between two of them nobody watches.
+            // Shared across incarnations, to detect a rollback while no watch is open.
             position: position.clone(),
             who: Identity {
                 node: parts.node.clone(),

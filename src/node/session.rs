@@ -1,8 +1,8 @@
-//! One incarnation of a node, driven: the only loop that feeds the machine and carries out what it answers.
+//! The event loop of one incarnation: feeds inputs to the ring state machine and executes its actions.
 //!
-//! In: inputs from watches, compare-and-set tasks, hooks, peers and commands, all through one bounded channel; notices
-//! of the server; time. Out: tasks, and the server told what to do with each partition. The loop itself waits for
-//! nothing but its inputs: a node whose loop does not turn renews no lease.
+//! Watches, compare-and-set tasks, hooks and peers send inputs through one bounded channel. Commands, server notices
+//! and timers also wake the loop. The loop must never wait for anything else, because a stalled loop does not renew the
+//! lease. Start at `Drive::turn_until_over`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError};
@@ -38,24 +38,24 @@ use crate::rpc::{Router, subject};
 use crate::service::Gate;
 use crate::types::{NodeId, Throttle, Time};
 
-/// Inputs waiting for the loop; whoever has one more waits.
+/// Capacity of the input channel. Senders wait when it is full.
 const INPUTS: usize = 4096;
-/// Inputs taken in one turn of the loop before others get their turn.
+/// Maximum inputs handled per loop iteration.
 const BATCH: usize = 64;
-/// How often requests held back, if any, are looked through for those past their deadline.
+/// Interval between deadline checks while requests are parked.
 const EXPIRY_TICK: Duration = Duration::from_millis(50);
-/// How long tasks may take to end.
+/// Time allowed for tasks to stop.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What an incarnation is given.
+/// The inputs and dependencies of one incarnation.
 pub(super) struct Session {
     pub(super) parts: Arc<NodeParts>,
     pub(super) shape: RingShape,
     pub(super) identity: StoreIdentity,
-    /// What this incarnation has seen of the store.
+    /// The highest store revision seen.
     pub(super) position: Position,
     pub(super) who: Identity,
-    /// What the lives before it knew of the ring.
+    /// What earlier incarnations knew about the ring.
     pub(super) remembered: Remembered,
     pub(super) timing: Timing,
     pub(super) router: Arc<Router>,
@@ -64,22 +64,21 @@ pub(super) struct Session {
     pub(super) gates: watch::Sender<Arc<Gate>>,
     pub(super) commands: watch::Receiver<Command>,
     pub(super) queries: QueryBoard,
-    /// Said once an operator asks the node to leave, over its subject.
+    /// Triggered by an operator's drain request over NATS.
     pub(super) leave: Leave,
     pub(super) hooks: Arc<Hooks>,
-    /// The copies that it begins with, and those that it leaves.
+    /// Supplies the initial replicas, and receives those retained at the end.
     pub(super) kept: KeptCell,
-    /// Where they are written down, and how often as a whole.
+    /// The write-ahead log and its checkpoint interval.
     pub(super) disk_log: Option<(Arc<DiskLog>, Duration)>,
 }
 
-/// What the node is asked to do from outside.
+/// A command from the node's handle.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) enum Command {
-    /// Go on.
     #[default]
     Run,
-    /// Give everything away and leave.
+    /// Hand off all partitions and leave.
     Drain,
 }
 
@@ -136,7 +135,7 @@ impl Session {
             let watching = Arc::clone(&watching);
             async move {
                 watching.run().await;
-                // Its end is meant: the incarnation is over.
+                // The incarnation is ending, so stay pending to avoid a restart by the supervisor.
                 std::future::pending().await
             }
         });
@@ -156,13 +155,13 @@ impl Session {
 }
 
 impl Session {
-    /// What is left of an incarnation's copies is for the next one, or for the next process.
+    /// Retains the replicas for the next incarnation or process, depending on the outcome.
     async fn keep(&self, copies: &Copies, outcome: &Outcome) {
         let returning = &self.parts.returning;
         let wanted = match outcome {
             Outcome::Evicted => !returning.delay.is_zero(),
             Outcome::Left | Outcome::DrainIncomplete => returning.keep.is_some() && !self.leave.is_for_good(),
-            // What the store forgot goes on from what the nodes hold.
+            // After metadata loss, the ring recovers from the data that the nodes hold.
             Outcome::StoreReset(_) => true,
             _ => false,
         };
@@ -175,7 +174,7 @@ impl Session {
         }
         match outcome {
             Outcome::Evicted => copies::discard(&*self.parts.service, rest).await,
-            // Freed while the next generation is agreed on.
+            // Freed later, concurrently with agreeing on the next generation.
             Outcome::StoreReset(_) => kept = kept.with_rest(rest),
             _ => {}
         }
@@ -186,7 +185,7 @@ impl Session {
 struct Drive {
     session: Session,
     machine: Driven,
-    /// From the lease on; before it there is nothing to execute.
+    /// `None` until the lease is acquired.
     executor: Option<Executor>,
     lease_watch: Place,
     receiver: mpsc::Receiver<Input>,
@@ -207,11 +206,11 @@ impl Drive {
         loop {
             let sleep = self.sleep();
             tokio::select! {
-                // In this order, not at random, so that a simulated run is the same each time. None starves another:
-                // a command comes once, and notices end with the moves they are about.
+                // Biased, to keep simulations deterministic. No branch starves another: a command arrives once, and
+                // notices stop when their moves end.
                 biased;
                 changed = self.commands.changed(), if !self.drained => {
-                    // The handle is gone: nobody can want this node any more.
+                    // A dropped handle also drains the node.
                     self.drained = changed.is_err() || *self.commands.borrow() == Command::Drain;
                     if self.drained {
                         self.hold_on();
@@ -231,7 +230,7 @@ impl Drive {
                 _ = self.receiver.recv_many(&mut batch, BATCH) => {}
                 () = tokio::time::sleep(sleep) => {}
             }
-            // Every step looks at everything that is due: one is enough.
+            // Every step handles all due timers, so `Wake` is needed only without other input.
             if batch.is_empty() {
                 batch.push(Input::Wake);
             }
@@ -249,13 +248,13 @@ impl Drive {
             self.tidy();
             let copies = self.executor.as_ref().map(|executor| &*executor.copies);
             self.losses.look(self.session.parts.clock.now(), &self.machine, (self.session.router.table(), copies));
-            // Whoever waits for the node to be ready looks again.
+            // Wake the tasks waiting for readiness.
             self.session.shown.send_modify(|_| {});
         }
     }
 
-    /// What is looked after now and then: streams that answer in place of nodes are told of; and where this node plans, the records of
-    /// nodes that ended long ago go.
+    /// Periodic maintenance: reports streams that capture the ring's subjects and, on the coordinator, removes the
+    /// records of long-stopped nodes.
     fn tidy(&mut self) {
         let Some(kept) = self.tidying.due(self.session.parts.clock.now()) else { return };
         let parts = &self.session.parts;
@@ -267,7 +266,7 @@ impl Drive {
         }
     }
 
-    /// Where copies are kept for the next process, none is let go from now on.
+    /// Stops dropping replicas if they will be saved for the next process.
     fn hold_on(&self) {
         if let Some(executor) = self.executor.as_ref().filter(|_| self.session.parts.returning.keep.is_some()) {
             executor.copies.hold_on();
@@ -301,8 +300,8 @@ impl Drive {
         None
     }
 
-    /// Before there is a lease, only the lease itself is written. The state of the ring is seen before it: routes known
-    /// now are told once.
+    /// Executes an action before the lease is held. Only the lease itself is written. Routes must be applied now,
+    /// because the machine emits each only once.
     fn before_the_lease(&self, action: Action) {
         match action {
             Action::Route { partition, owner } => self.session.router.table().update([(partition, owner)]),
@@ -324,7 +323,7 @@ impl Drive {
         self.session.follow(&self.supervisor, scope, self.lease_watch.clone(), &self.inputs);
     }
 
-    /// The lease is held: this node can be spoken to.
+    /// Starts the server, replication and subscriptions once the lease is held.
     fn enter(&mut self, me: NodeId) -> Executor {
         let session = &self.session;
         let parts = &session.parts;
@@ -420,7 +419,7 @@ impl Drive {
         executor
     }
 
-    /// One micro service a node: what plain clients can ask for, found by `nats micro ls`.
+    /// Describes this node's plain endpoints as a micro service, listed by `nats micro ls`.
     fn micro(&self, me: &NodeId) -> Arc<MicroService> {
         let parts = &self.session.parts;
         let operations = parts.service.operations();
@@ -458,7 +457,7 @@ impl Drive {
         let (bus, micro) = (Arc::clone(&self.session.parts.bus), Arc::clone(&entrance.micro));
         self.supervisor.keep("discovery", move || {
             let (bus, micro) = (Arc::clone(&bus), Arc::clone(&micro));
-            // Ended with the others of this incarnation: it needs no sign of its own.
+            // The supervisor cancels this task, so its own token is unused.
             async move { micro.run(bus, CancellationToken::new()).await.map_err(|error| error.to_string()) }
         });
         let server = Arc::clone(&entrance.server);
@@ -474,7 +473,7 @@ impl Drive {
         });
     }
 
-    /// Ends what the incarnation started.
+    /// Stops everything that the incarnation started.
     async fn close(self, outcome: &Outcome) {
         self.session.router.set_server(None);
         self.session.router.set_copies_here(None);

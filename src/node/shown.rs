@@ -1,12 +1,12 @@
-//! What the handle of a node looks at: the machine itself, shared with the loop that drives it. A report is made when
-//! somebody asks for one, not at each turn of the loop.
+//! Shares the state machine between the session loop and the node's handle, so that reports are built on demand rather
+//! than on every iteration.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::copies::Copies;
 use crate::ring::{Machine, Report};
 
-/// The machine of one incarnation; clones are the same.
+/// The state machine of one incarnation. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Driven(Arc<Mutex<Machine>>);
 
@@ -15,17 +15,17 @@ impl Driven {
         Self(Arc::new(Mutex::new(machine)))
     }
 
-    /// Held for one step, or for one report: neither waits for anything.
+    /// Locks the machine. Hold the lock only for one step or report, and never while waiting.
     pub(super) fn machine(&self) -> MutexGuard<'_, Machine> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The incarnation there is, or was last; none before the first.
+/// The state of the current or last incarnation. Empty before the first.
 #[derive(Clone, Default)]
 pub(super) struct Shown {
     pub(super) driven: Option<Driven>,
-    /// Once it has its lease.
+    /// Set once the lease is acquired.
     pub(super) copies: Option<Arc<Copies>>,
 }
 

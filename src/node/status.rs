@@ -1,4 +1,4 @@
-//! What a node knows of itself and of the ring, as one snapshot: the source of `/stats`, `/ring`, `/ready`, `/health`.
+//! A snapshot of a node's view of itself and the ring. Backs `/stats`, `/ring`, `/ready` and `/health`.
 
 use std::time::Duration;
 
@@ -8,25 +8,25 @@ pub use crate::rpc::status::{CopiesUnderWay, CopyStatus, LearnerStatus, Suspende
 use crate::rpc::status::{LISTED_MAX, StatusAnswer, Waiting};
 use crate::types::{CopyRules, Epoch, NodeName, PartitionId, RingName};
 
-/// Where a node stands in its life.
+/// A node's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Getting its lease, or not yet in the plan.
+    /// Acquiring its lease, or not yet in the plan.
     Joining,
-    /// Takes part.
+    /// Participating normally.
     Active,
-    /// Its lease ran out without anybody having evicted it: until a heartbeat gets through, only what all
-    /// copies of a partition confirm is answered.
+    /// Its lease has expired, but it has not been evicted. Until a heartbeat succeeds, it serves only requests that all
+    /// in-sync replicas confirm.
     Suspended,
-    /// Gives everything away.
+    /// Handing off its partitions before leaving.
     Draining,
-    /// Out of the ring.
+    /// No longer in the ring.
     Left,
 }
 
 impl Phase {
-    /// As in JSON.
+    /// The name used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Joining => "joining",
@@ -42,22 +42,22 @@ impl Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PartitionState {
-    /// Nobody owns it.
+    /// The partition has no owner.
     Unowned,
-    /// Claimed, its owner not ready to serve yet (known for this node's own partitions only).
+    /// Claimed, but not yet served (known for this node's own partitions only).
     Starting,
     /// Owned and, as far as known here, served.
     Serving,
-    /// On its way to another owner (known for this node's own partitions only).
+    /// Being handed off (known for this node's own partitions only).
     Moving,
-    /// Its owner is not a live member; waits to be taken over.
+    /// The owner is not a live member, and a takeover is pending.
     Orphaned,
 }
 
-/// One partition.
+/// The status of one partition.
 #[derive(Debug, Clone, Serialize)]
 pub struct PartitionStatus {
-    /// Which.
+    /// The partition's ID.
     pub partition: PartitionId,
     /// Its owner; `None` while there is none.
     pub owner: Option<NodeName>,
@@ -65,43 +65,43 @@ pub struct PartitionStatus {
     pub epoch: Epoch,
     /// Its state.
     pub state: PartitionState,
-    /// Who has a copy in sync, by its claim: the owner first.
+    /// The in-sync set according to the claim, with the owner first.
     pub replicas: Vec<NodeName>,
-    /// Who is brought up to date (known for this node's own partitions only).
+    /// Replicas that are catching up (known for this node's own partitions only).
     pub learners: Vec<LearnerStatus>,
-    /// Where live entries had to make room for its copy (known for this node's own partitions only).
+    /// Nodes that evicted live entries during a full sync of it (known for this node's own partitions only).
     pub short_of_memory: Vec<ShortOfMemory>,
-    /// Whether it has fewer live copies in sync than are asked for, and than there are nodes for.
+    /// Whether it has fewer live in-sync replicas than configured, and than the number of nodes allows.
     pub under_replicated: bool,
-    /// What it waits for where every copy of it is lost; `None` where it waits for nothing of the kind.
+    /// What it is waiting for, if all its replicas are lost.
     pub waits: Option<Waits>,
 }
 
-/// A node whose memory is too small for the copy it was given: live entries had to make room, of this partition or others.
+/// A node that evicted live entries, of any partition, to make room for a full sync.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ShortOfMemory {
-    /// Which.
+    /// The node's name.
     pub node: NodeName,
-    /// How many entries, while the copy arrived.
+    /// Number of entries evicted during the full sync.
     pub evicted: u64,
-    /// What the owner holds of the partition.
+    /// The partition's size on the owner.
     pub wanted_bytes: u64,
-    /// What all that the node holds may take.
+    /// The node's memory limit.
     pub bound_bytes: u64,
 }
 
-/// A node that is away and may come back: nobody else gets its places among the copies for now.
+/// An offline node whose replica assignments are reserved for its return.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct PlacesKept {
-    /// Which.
+    /// The node's name.
     pub node: NodeName,
-    /// How many partitions have one copy less meanwhile.
+    /// Number of partitions that have one replica fewer meanwhile.
     pub places: usize,
-    /// For how long yet, as the node that was asked reckons.
+    /// Time until the reservation ends, as estimated by the reporting node.
     pub remaining_seconds: f64,
 }
 
-/// One member.
+/// The status of one member.
 #[derive(Debug, Clone, Serialize)]
 pub struct MemberStatus {
     /// Its name.
@@ -112,7 +112,7 @@ pub struct MemberStatus {
     pub zone: Option<String>,
     /// Its weight.
     pub weight: u32,
-    /// Where its HTTP listens.
+    /// Its HTTP address.
     pub http: Option<String>,
     /// Its program version.
     pub version: String,
@@ -122,53 +122,53 @@ pub struct MemberStatus {
     pub coordinator: bool,
 }
 
-/// A move this node has under way as the giving side.
+/// A move from this node that is in progress.
 #[derive(Debug, Clone, Serialize)]
 pub struct MoveStatus {
-    /// What moves.
+    /// The partition being moved.
     pub partition: PartitionId,
-    /// Where to.
+    /// The target node.
     pub to: NodeName,
     /// `parking`, `releasing`, `transferring`, `switching`.
     pub step: &'static str,
-    /// For how long.
+    /// Time elapsed so far.
     pub elapsed: Duration,
 }
 
-/// The snapshot.
+/// A snapshot of a node's view of itself and the ring.
 #[derive(Debug, Clone, Serialize)]
 pub struct Status {
     /// The ring.
     pub ring: RingName,
     /// This node.
     pub node: NodeName,
-    /// Which of its lives: its start number.
+    /// The start number of this incarnation.
     pub start: u64,
     /// This node's zone.
     pub zone: Option<String>,
-    /// Where this node stands.
+    /// This node's lifecycle phase.
     pub phase: Phase,
-    /// Since the process started.
+    /// Time since the process started.
     pub uptime: Duration,
     /// The plan's version; zero before the first.
     pub plan_version: u64,
-    /// All members known, also those that are gone; by name.
+    /// All known members, including departed ones, sorted by name.
     pub members: Vec<MemberStatus>,
     /// All partitions, by number.
     pub partitions: Vec<PartitionStatus>,
-    /// Moves this node has under way.
+    /// Moves from this node that are in progress.
     pub moves: Vec<MoveStatus>,
-    /// What is asked for of copies.
+    /// The ring's replication settings.
     pub rules: CopyRules,
-    /// For whom places among the copies are kept.
+    /// Offline nodes whose replica assignments are reserved.
     pub places_kept: Vec<PlacesKept>,
-    /// Bytes of copies that this node has made for others, since it took its lease.
+    /// Full-sync bytes sent to other nodes since this node acquired its lease.
     pub copied_bytes: u64,
-    /// Bytes of writes sent to nodes that had missed them, since then.
+    /// Bytes of missed writes sent to other nodes since this node acquired its lease.
     pub difference_bytes: u64,
     /// How long this node may act without a further heartbeat.
     pub lease_margin: Duration,
-    /// What this node does while it is suspended; `None` where it is not.
+    /// The suspension state, or `None` if this node is not suspended.
     pub suspended: Option<Suspended>,
     /// Why this node is not ready; `None` when it is.
     pub not_ready: Option<String>,
@@ -185,38 +185,38 @@ impl Status {
         self.partitions.iter().filter(|p| p.owner.as_ref() == Some(&self.node))
     }
 
-    /// How many partitions have fewer copies than are asked for, and than there are nodes for.
+    /// Number of under-replicated partitions.
     pub fn under_replicated(&self) -> usize {
         self.partitions.iter().filter(|p| p.under_replicated).count()
     }
 
-    /// How many of these this node owns.
+    /// Number of under-replicated partitions that this node owns.
     pub fn under_replicated_here(&self) -> usize {
         self.owned_here().filter(|p| p.under_replicated).count()
     }
 
-    /// How many copies this node brings up to date.
+    /// Number of learners that this node is catching up.
     pub fn learners(&self) -> usize {
         self.partitions.iter().map(|p| p.learners.len()).sum()
     }
 
-    /// Whether this node answers for its partition: nobody but its owner knows.
+    /// Whether the partition is being served. Only its owner knows for certain.
     pub fn is_served(&self, partition: &PartitionStatus) -> bool {
         let served = matches!(partition.state, PartitionState::Serving | PartitionState::Moving);
         let here = partition.owner.as_ref() == Some(&self.node);
         match self.suspended.filter(|_| here) {
-            // What all copies confirm is answered: where there is none but this node's, nothing is.
+            // A suspended node needs confirmations, so it cannot serve a partition without followers.
             Some(suspended) => served && suspended.serves_with_copies && partition.replicas.len() > 1,
             None => served,
         }
     }
 
-    /// The partitions that wait, all copies of which are lost.
+    /// The partitions that are waiting because all their replicas are lost.
     pub fn waiting(&self) -> impl Iterator<Item = (PartitionId, &Waits)> {
         self.partitions.iter().filter_map(|p| Some((p.partition, p.waits.as_ref()?)))
     }
 
-    /// What operators are told who ask this very node.
+    /// The response to a status request sent to this node.
     pub fn answer(&self) -> StatusAnswer {
         let copies = self.partitions.iter().flat_map(|p| {
             let from = self.node.clone();

@@ -1,7 +1,7 @@
-//! Whether a JetStream stream stores what is sent to the ring: it answers each request before the nodes do, with a number of its own.
-//! Clients take that for the ring's answer, and no copies are made.
+//! Detects a JetStream stream that captures the ring's subjects.
 //!
-//! At the start such a stream is a reason not to join; one that comes later is told of.
+//! Such a stream acknowledges each request before the nodes respond. Clients mistake that for the ring's response, and
+//! replication fails. A node refuses to start if there is one, and logs an error if one appears later.
 
 use std::sync::Arc;
 
@@ -11,8 +11,11 @@ use crate::coord::nats::answering_stream;
 use crate::rpc::subject;
 use crate::types::RingName;
 
+/// Checks at startup that no stream captures the ring's subjects.
+///
 /// # Errors
-/// Where there is one, with what to do about it.
+///
+/// Fails if one does, with advice on how to fix it.
 pub(super) async fn refuse(nats: &Connection, ring: &RingName, operations: &[&str]) -> Result<(), ConnectError> {
     match answering_stream(nats, &subject::all(ring, operations)).await {
         Ok(None) => Ok(()),
@@ -24,7 +27,7 @@ pub(super) async fn refuse(nats: &Connection, ring: &RingName, operations: &[&st
     }
 }
 
-/// Says where there is one now.
+/// Logs an error if a stream captures the ring's subjects.
 pub(super) async fn tell(store: Arc<dyn Store>, ring: RingName, operations: Vec<&'static str>) {
     match store.answering_stream(&subject::all(&ring, &operations)).await {
         Ok(None) => {}

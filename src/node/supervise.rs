@@ -1,5 +1,5 @@
-//! Keeps background tasks running: a task that ends or panics is started again with exponential backoff; past a limit
-//! of restarts within a window the node leaves cleanly.
+//! Keeps background tasks running. A task that exits or panics is restarted with exponential backoff. After too many
+//! restarts, the node leaves cleanly.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -15,13 +15,13 @@ use tokio_util::task::TaskTracker;
 use crate::ring::{Event, Input};
 use crate::types::{Clock, Process, Time};
 
-/// More restarts than this within [`WINDOW`] and the node leaves.
+/// The node leaves if a task needs more restarts than this within [`WINDOW`].
 pub(super) const MAX_RESTARTS: usize = 3;
 /// See [`MAX_RESTARTS`].
 pub(super) const WINDOW: Duration = Duration::from_secs(60);
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Starts tasks and keeps them.
+/// Spawns, restarts and stops an incarnation's tasks.
 #[derive(Clone)]
 pub(super) struct Supervisor {
     tracker: TaskTracker,
@@ -44,7 +44,7 @@ impl Supervisor {
         Self { tracker: TaskTracker::new(), process, stop, clock, inputs, events }
     }
 
-    /// Keeps the task that `start` makes running. It is meant to run until the end; its `Err` or return says why not.
+    /// Spawns the task created by `start`, and restarts it whenever it returns or panics.
     pub(super) fn keep<F, Fut>(&self, name: &'static str, start: F)
     where
         F: Fn() -> Fut + Send + 'static,
@@ -53,7 +53,7 @@ impl Supervisor {
         self.once(self.clone().run(name, start));
     }
 
-    /// As [`Supervisor::keep`], for what is over before the others: once `ended` is cancelled, nothing of it is left.
+    /// Like [`Supervisor::keep`], but drops the task when `ended` is cancelled.
     pub(super) fn keep_until<F, Fut>(&self, ended: CancellationToken, name: &'static str, start: F)
     where
         F: Fn() -> Fut + Send + 'static,
@@ -65,9 +65,9 @@ impl Supervisor {
         });
     }
 
-    /// A task that ends by itself; ended with the others where it does not.
+    /// Spawns a task that is not restarted. It is cancelled if still running when the supervisor closes.
     pub(super) fn once(&self, task: impl Future<Output = ()> + Send + 'static) {
-        // Boxed: else there would be room for it in each future around it, and all of that is moved as it is spawned.
+        // Boxed, or each enclosing future would reserve space for the task, and all of it would be moved on spawn.
         let (stop, task) = (self.stop.clone(), Box::pin(task));
         self.process.spawn_on(&self.tracker, async move {
             stop.run_until_cancelled(task).await;
@@ -101,7 +101,7 @@ impl Supervisor {
         }
     }
 
-    /// Ends all tasks and waits for them, at most so long.
+    /// Cancels all tasks, and waits up to `at_most` for them to stop.
     pub(super) async fn close(self, at_most: Duration) {
         self.stop.cancel();
         self.tracker.close();

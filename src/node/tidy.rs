@@ -1,8 +1,8 @@
-//! Removes what nobody needs any more from the ring's bucket: records of nodes that ended long ago. So it stays as small as the
-//! ring is, however many names its nodes had.
+//! Removes the records of long-stopped nodes from the ring's bucket, so that its size does not grow with every node
+//! name ever used.
 //!
-//! In: what the machine of whoever plans says can go. Out: requests to the store, one after the other. What cannot be removed
-//! is found again later.
+//! The coordinator's state machine selects the records, which are removed one at a time. Any that cannot be removed are
+//! retried in a later round.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,10 @@ use crate::coord::{Key, Store, StoreError};
 use crate::ring::Stale;
 use crate::types::Time;
 
-/// For so long a record stays once its node has ended: longer than anything that was sent before can be on its way.
+/// How long records stay after their node has ended. Longer than any earlier message can be in flight.
 const KEPT: Duration = Duration::from_secs(3600);
 const LOOK_EVERY: Duration = Duration::from_secs(300);
 
-/// When to look for such records.
 #[derive(Debug)]
 pub(super) struct Tidying {
     next: Time,
@@ -26,7 +25,7 @@ impl Tidying {
         Self { next: now + LOOK_EVERY }
     }
 
-    /// For how long what is to be removed now must have stood unchanged, if it is time to look.
+    /// If a round is due, returns how long a record must have been unchanged to be removed.
     pub(super) fn due(&mut self, now: Time) -> Option<Duration> {
         (now >= self.next).then(|| {
             self.next = now + LOOK_EVERY;
@@ -35,7 +34,7 @@ impl Tidying {
     }
 }
 
-/// Removes them, and says so where it may not.
+/// Removes the records. Logs a warning and stops at the first failure.
 pub(super) async fn remove(store: Arc<dyn Store>, stale: Vec<Stale>) {
     for record in stale {
         match remove_one(&*store, &record).await {
@@ -53,6 +52,6 @@ async fn remove_one(store: &dyn Store, Stale { node, lease, member }: &Stale) ->
     if let Some(member) = member {
         store.remove(&Key::Member(node.clone()).text(), *member).await?;
     }
-    // The last, for by it the others are found.
+    // Remove the lease last, because the other records are found through it.
     store.remove(&Key::Lease(node.clone()).text(), *lease).await
 }

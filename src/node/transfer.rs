@@ -1,7 +1,7 @@
-//! A partition's state on its way from the old owner to the new one.
+//! Transfers a partition's state from the old owner to the new one.
 //!
-//! The giving side streams chunks in an acknowledged window and counts them; the taking side keeps them until the offer
-//! that names their stream and number arrives, or until they are of no use any more.
+//! The sender (`send`) streams numbered chunks within a window. The receiver (`Staging`) buffers them until an offer
+//! names their stream and count, or until they are replaced or time out.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,31 +21,31 @@ use crate::rpc::{Bus, RequestError};
 use crate::service::{Grant, Service};
 use crate::types::{Clock, Epoch, PartitionId, Time};
 
-/// Chunks under way at once.
+/// Maximum chunks in flight.
 const WINDOW: usize = 8;
-/// How long one chunk may take to be acknowledged, and how often it is sent.
+/// Acknowledgement timeout and number of attempts per chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_TRIES: u32 = 3;
-/// How long a peer may take to learn of owners it does not know yet.
+/// Time allowed for a peer to learn the new owners.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The most a chunk's head takes of a message.
+/// Upper bound on the size of a chunk's header.
 const HEAD_BYTES: usize = 1024;
-/// Largest chunk, whatever the server would take: room for the largest entry of the cache, and larger ones are not
+/// Maximum chunk size, even if the server accepts more. It fits the largest cache entry, and larger chunks are no
 /// faster.
 const MAX_CHUNK_BYTES: usize = 1024 * 1024;
 /// Streams without a new chunk for this long are dropped.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// What was streamed.
+/// Summary of a completed transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sent {
-    /// Names the stream.
+    /// Stream ID.
     pub(super) stream: u64,
-    /// How many chunks.
+    /// Number of chunks.
     pub(super) chunks: u32,
-    /// How many bytes of state.
+    /// Total payload size.
     pub(super) bytes: u64,
-    /// When the last chunk was made.
+    /// When the last chunk was created.
     pub(super) made: Time,
 }
 
@@ -72,7 +72,7 @@ pub(super) async fn send(
     Ok(Sent { stream, chunks: count, bytes: sizes.iter().sum(), made: Time::from_nanos(made.load(Ordering::Relaxed)) })
 }
 
-/// Sends one chunk; answers its size once the target has it.
+/// Sends one chunk, and returns its size once it is acknowledged.
 async fn acknowledge(
     bus: &dyn Bus,
     subject: &str,
@@ -90,7 +90,7 @@ async fn send_chunk(bus: &dyn Bus, subject: &str, message: Bytes) -> Result<(), 
     for _ in 0..CHUNK_TRIES {
         match bus.request(subject, Vec::new(), message.clone(), CHUNK_TIMEOUT).await {
             Ok(answer) => return verdict(&answer.payload),
-            // Sent again: the receiver keeps one of each sequence number.
+            // Safe to retry: the receiver deduplicates by sequence number.
             Err(error @ RequestError::Timeout(..)) => last = error.to_string(),
             Err(error) => return Err(error.to_string()),
         }
@@ -98,7 +98,7 @@ async fn send_chunk(bus: &dyn Bus, subject: &str, message: Bytes) -> Result<(), 
     Err(last)
 }
 
-/// Tells the target that the state is whole and that it may claim. No answer is no refusal: the claim will show.
+/// Tells the target that the state is complete and that it may claim the partition. A timeout is not a rejection.
 pub(super) async fn offer<T: Serialize>(
     bus: &dyn Bus,
     subject: &str,
@@ -110,15 +110,16 @@ pub(super) async fn offer<T: Serialize>(
     let subject = intent.at(subject);
     match bus.request(&subject, Vec::new(), message, timeout).await {
         Ok(answer) => verdict(&answer.payload),
-        // It may have arrived: only the claim, or the deadline of the move, tells.
+        // The offer may have arrived. The target's claim or the move's deadline decides.
         Err(RequestError::Timeout(..)) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Waits until the peer knows these owners. One that does not answer is gone, or will be told "no responders".
+/// Sends a leave notification, and waits until the peer knows the owners at `epochs`. A peer that does not respond is
+/// either gone or will get "no responders".
 pub(super) async fn farewell(bus: &dyn Bus, subject: String, epochs: &[(PartitionId, Epoch)]) {
-    // 4096 partitions with small epochs take 16 KiB: it fits.
+    // The message always fits: 4096 partitions with small epochs take 16 KiB.
     let Ok(message) = seal(&FarewellHead { epochs: epochs.to_vec() }, &[]) else { return };
     let subject = Intent::Farewell.at(&subject);
     let _ = bus.request(&subject, Vec::new(), message, FAREWELL_TIMEOUT).await;
@@ -128,9 +129,9 @@ fn verdict(payload: &Bytes) -> Verdict {
     open::<Verdict>(payload).map_err(|error| error.to_string())?.0
 }
 
-/// An answer to a chunk or an offer.
+/// Encodes the response to a chunk or an offer.
 pub(super) fn seal_verdict(verdict: &Verdict) -> Bytes {
-    // A reason of a few words always fits.
+    // Cannot fail, because reasons are short.
     seal(verdict, &[]).unwrap_or_default()
 }
 
@@ -145,11 +146,11 @@ struct Stream {
 #[derive(Debug)]
 struct Chunk {
     payload: Bytes,
-    /// When it was here first.
+    /// When the chunk first arrived.
     arrived: Time,
 }
 
-/// What has arrived and is not installed yet, within a bound.
+/// A bounded buffer for received chunks that are not yet installed.
 pub(super) struct Staging {
     clock: Arc<dyn Clock>,
     max_bytes: usize,
@@ -157,7 +158,6 @@ pub(super) struct Staging {
 }
 
 impl Staging {
-    /// Nothing has arrived; at most `max_bytes` will be kept.
     pub(super) fn new(clock: Arc<dyn Clock>, max_bytes: usize) -> Self {
         Self { clock, max_bytes, streams: Mutex::new(HashMap::new()) }
     }
@@ -166,7 +166,7 @@ impl Staging {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a chunk. A new stream of the same partition replaces the one before.
+    /// Buffers a chunk. A new stream replaces the partition's previous one.
     pub(super) fn take(&self, head: &ChunkHead, payload: Bytes) -> Verdict {
         if xxh3_64(&payload) != head.checksum {
             return Err(format!("chunk {} of partition {} is corrupt", head.sequence, head.partition));
@@ -174,11 +174,11 @@ impl Staging {
         let now = self.clock.now();
         let mut streams = self.streams();
         streams.retain(|_, stream| now.since(stream.touched) < STALE_AFTER);
-        // What a new stream replaces makes room for it.
+        // Remove a replaced stream before checking the limit.
         if streams.get(&head.partition).is_some_and(|stream| stream.stream != head.stream) {
             streams.remove(&head.partition);
         }
-        // Sent twice, it is the same chunk: see its checksum. It is here already, and takes no room.
+        // A duplicate needs no more space.
         if let Some(stream) = streams.get_mut(&head.partition)
             && stream.chunks.contains_key(&head.sequence)
         {
@@ -200,10 +200,10 @@ impl Staging {
         Ok(())
     }
 
-    /// Takes out everything the offer speaks of, in order; where something is missing, what and how much.
+    /// Removes and returns the offer's chunks in order. Fails if any are missing.
     ///
-    /// The last chunk was made before the offer's age, and before it arrived here itself: whichever of the two messages
-    /// was the quicker one tells its age best.
+    /// Both the offer's age and the last chunk's arrival time bound when that chunk was created. The earlier bound is
+    /// the more accurate.
     pub(super) fn take_whole(&self, head: &OfferHead) -> Result<Handed, String> {
         let by_offer = self.clock.now() - Duration::from_millis(u64::from(head.age_ms));
         let mut streams = self.streams();
@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(staging.take_whole(&offer(2, 1)).unwrap().chunks, [Bytes::from_static(b"wxyz")]);
     }
 
-    /// An entry of the cache lives on by what is left out of this.
+    /// Any age that is not accounted for extends the TTL of cache entries.
     #[test]
     fn the_last_chunk_is_as_old_as_the_quicker_of_the_two_messages_says() {
         let millis = Duration::from_millis;
@@ -283,7 +283,7 @@ mod tests {
             clock.advance(millis(1000));
             staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
             clock.advance(millis(offer_took_ms));
-            // Sent again, because its acknowledgement was lost.
+            // A retry after a lost acknowledgement.
             staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
             let handed = staging.take_whole(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();
             assert_eq!(clock.now().since(handed.made), millis(expected_ms));

@@ -1,4 +1,4 @@
-//! Turns what the store says into inputs of the machine.
+//! Converts store watch updates into state machine inputs.
 
 use std::sync::Arc;
 
@@ -9,13 +9,14 @@ use crate::coord::{Followed, Follower, Position, Store, StoreIdentity, Update, W
 use crate::ring::Input;
 use crate::types::Chance;
 
-/// Changes that one input of the machine may have, and from how many that wait they are put into one.
+/// Maximum pending changes collected into one batch, and the minimum at which they are batched.
 const TOGETHER_MAX: usize = 256;
 const TOGETHER_MIN: usize = 16;
 
-/// The place of a watch among those of one kind, of which each takes the place of the one before. That one goes on until
-/// the new one has told its first state: opening it takes seconds while JetStream is silent, and a node that does not see
-/// its own lease meanwhile renews it at an old revision, for nothing.
+/// Coordinates the replacement of one watch by the next.
+///
+/// The old watch runs until the new one has delivered its snapshot. Opening a watch takes seconds while JetStream is
+/// unresponsive, and a node that cannot see its own lease meanwhile would keep renewing at a stale revision.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Place {
     /// Ends this watch.
@@ -25,12 +26,12 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// The place of the watch that comes after this one.
+    /// The slot for the watch that replaces this one.
     pub(super) fn next(&self) -> Self {
         let former = if self.told.is_cancelled() {
             self.stop.clone()
         } else {
-            // It has told nothing yet, so what it was to take the place of is what goes on.
+            // This watch has delivered nothing, so stop it and keep its predecessor running.
             self.stop.cancel();
             self.former.clone()
         };
@@ -43,26 +44,22 @@ impl Place {
     }
 }
 
-/// One watch, for as long as the incarnation lasts.
+/// One watch on the store.
 pub(super) struct Watching {
-    /// Where.
     pub(super) store: Arc<dyn Store>,
-    /// What.
     pub(super) scope: WatchScope,
-    /// Among the watches of its kind.
     pub(super) place: Place,
-    /// Which life of the store this incarnation belongs to.
+    /// The store instance that this incarnation belongs to.
     pub(super) identity: StoreIdentity,
-    /// What this incarnation has seen of it.
+    /// The highest store revision seen.
     pub(super) position: Position,
     /// For jitter.
     pub(super) chance: Chance,
-    /// The machine's inputs.
     pub(super) inputs: mpsc::Sender<Input>,
 }
 
 impl Watching {
-    /// Runs until the store turns out to be another one, or nobody takes inputs any more.
+    /// Runs until the store is reset or the input channel closes.
     pub(super) async fn run(&self) {
         let mut follower = Follower::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
             .with_position(self.position.clone())
@@ -95,8 +92,8 @@ impl Watching {
     }
 }
 
-/// Many changes become one input. After each input the machine looks at all members: one by one, a node of a large ring would
-/// stay behind for as long as partitions find their owners, and all others with it that compute beside it.
+/// Batches many changes into one input. The machine scans all members after each input, so in a large ring single
+/// changes would make a node lag, and starve others on its host, while partitions are being claimed.
 fn together(first: Input, waiting: Vec<Update>) -> Vec<Input> {
     match first {
         Input::RingChange(first) if waiting.len() >= TOGETHER_MIN => {

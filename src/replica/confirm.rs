@@ -1,57 +1,59 @@
-//! Everybody confirms the owner's epoch: what an owner asks whose lease nobody renews for the moment.
+//! Epoch confirmation, which lets a suspended owner serve requests without a valid lease.
 //!
-//! In: a [`Ticket`], drawn once a request was executed. Out: whether every member of the set, and of the one it is being
-//! changed to, has said since that it follows this epoch and has all that was written by then. Whoever takes the partition
-//! over is such a member, and refuses this epoch before it serves: so nobody had begun to when the request was executed.
-//! One round of messages serves all who have asked before it.
+//! The owner takes a [`Ticket`] after executing a request. The ticket is confirmed once every member of the current and
+//! pending sets has since responded at this epoch and has all writes up to the ticket. Any successor is such a member,
+//! and rejects this epoch before it serves, so no successor was serving when the request was executed. One round of
+//! messages confirms all earlier tickets.
 
 use super::Leader;
 use super::peer::Peer;
 use crate::types::Version;
 use crate::types::guard::{Guard, holds};
 
-/// A question to all members.
+/// A request for confirmation by all members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
-    /// The last message that was sent before it was drawn.
+    /// Number of the last message sent before the ticket was taken.
     number: u64,
-    /// The owner's last write then.
+    /// The owner's last write at that time.
     tail: Version,
 }
 
-/// What all members have confirmed.
+/// The latest state that all members have confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Confirmed {
-    /// Each has answered this message or a later one.
+    /// Every member has responded to this message or a later one.
     number: u64,
     committed: Version,
     replaced: bool,
 }
 
 impl Confirmed {
-    /// Whether that answers the question.
+    /// Whether the ticket is confirmed.
     pub fn covers(&self, ticket: Ticket) -> bool {
         self.number > ticket.number && self.committed >= ticket.tail
     }
 
-    /// A later epoch is known to a member: no question is answered any more.
+    /// Whether a member knows a later epoch, in which case no further ticket is confirmed.
     pub fn is_replaced(&self) -> bool {
         self.replaced
     }
 }
 
-/// What an owner remembers of it.
+/// The owner's confirmation state.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Confirming {
-    /// The number of the newest ticket.
+    /// Message number of the newest ticket.
     pub(super) asked: Option<u64>,
-    /// There are two sets.
+    /// Whether a set change is pending.
     pub(super) is_changing: bool,
 }
 
 impl Leader {
-    /// A question to all members. `None` where there is nobody to ask: a set of the owner alone may have been recorded, and
-    /// then others may take the partition without any of those who could answer.
+    /// Requests confirmation by all members.
+    ///
+    /// Returns `None` if this owner was replaced, or if the recorded set may contain only the owner. In that case
+    /// another node could take the partition without involving any replica that could confirm.
     pub fn ticket(&mut self) -> Option<Ticket> {
         if self.replaced || self.is_alone() {
             return None;
@@ -60,7 +62,7 @@ impl Leader {
         Some(Ticket { number: self.last_number, tail: self.log.tail() })
     }
 
-    /// What has been confirmed by now.
+    /// The current confirmation state.
     pub fn confirmed(&self) -> Confirmed {
         let counted = self.peers.values().filter(|peer| peer.counts()).map(|peer| peer.answered);
         let (number, committed) = match holds(Guard::ConfirmByAll) {
@@ -71,7 +73,7 @@ impl Leader {
         Confirmed { number: number.filter(|_| answers).unwrap_or_default(), committed, replaced: self.replaced }
     }
 
-    /// Whether one of the sets that may be recorded has no member but the owner.
+    /// Whether the current or the pending set contains only the owner.
     fn is_alone(&self) -> bool {
         let nobody = |of: fn(&Peer) -> bool| !self.peers.values().any(of);
         nobody(|peer| peer.in_sync) || (self.confirming.is_changing && nobody(|peer| peer.pending))

@@ -1,4 +1,7 @@
-//! A follower: which epoch it follows, where its copy stands, and what it answers to what it is asked.
+//! The follower's side of replication, as a pure state machine. Start at `Follower::ask`.
+//!
+//! A follower rejects epochs below its promise, and superseded messages from its owner. A replica that is not yet
+//! consistent is discarded when the owner changes.
 
 use std::time::Duration;
 
@@ -11,77 +14,83 @@ use super::{Ask, Bounds, Change, Leader, Log, Told};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, Time, Version};
 
-/// What the service does before the answer is given. Where it cannot: [`Follower::failed`], and its answer instead.
+/// An operation that the service must apply before the response is sent. If it fails, call [`Follower::failed`] and
+/// send that response instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Apply {
-    /// Forget what is held of the partition.
+    /// Drop the partition's data.
     Clear,
-    /// Writes, in their order. One that is older than what its entry has is passed over.
+    /// Apply writes in order, skipping any that is older than its entry.
     Changes(Vec<Change>),
-    /// A part of a copy. What is there and newer stays.
+    /// Apply a full-sync chunk, keeping any newer existing entries.
     Chunk {
         /// In the service's own encoding.
         body: Bytes,
-        /// How long ago it was made.
+        /// Time since the chunk was created.
         age: Duration,
     },
 }
 
-/// What there is of the partition.
+/// The state of the local replica.
 #[derive(Debug, Clone)]
 enum Holding {
-    /// Nothing that could be built on.
+    /// No usable data.
     Nothing,
-    /// A copy under way.
+    /// A full sync is in progress.
     Arriving(Incoming),
-    /// Everything up to the log's tail.
+    /// All writes up to the log's tail.
     Whole(Whole),
 }
 
 #[derive(Debug, Clone)]
 struct Whole {
     log: Log,
-    /// Its copy was made while writes went on: before this version it may hold parts of later writes.
+    /// The full sync overlapped with writes. Until the replica reaches this version, it may contain parts of later
+    /// writes.
     blurred_until: Option<Version>,
-    /// The copy of the present owner that it came from.
+    /// ID of the current owner's full sync that produced this replica.
     stream: Option<u64>,
 }
 
 impl Whole {
-    /// Whether it holds exactly what was written up to its place.
+    /// Whether the replica holds exactly the writes up to its position.
     fn is_sharp(&self) -> bool {
         self.blurred_until.is_none_or(|until| self.log.tail() >= until)
     }
 }
 
-/// The copy of one partition at a node that does not own it. Its answers go out once the service has done what comes with
-/// them; it is asked one thing at a time.
+/// One partition's replica on a node that does not own it.
+///
+/// Requests must be handled one at a time, and each response sent only after the service has applied the accompanying
+/// operations.
 #[derive(Debug, Clone)]
 pub struct Follower {
     bounds: Bounds,
-    /// No lower epoch is listened to.
+    /// Lower epochs are rejected.
     promised: Epoch,
-    /// The highest number that its owner gave what it sent: lower ones come late.
+    /// Highest message number received from the current owner. Lower numbers are late.
     newest: u64,
     holding: Holding,
-    /// When it was last sent writes, and how old the newest of them was by then.
+    /// When writes were last received, and the age of the newest at that time.
     sent: Option<(Time, Duration)>,
 }
 
 impl Follower {
-    /// One that holds nothing; owners below the `promised` epoch are refused.
+    /// Creates an empty follower that rejects epochs below `promised`.
     pub fn new(promised: Epoch, bounds: Bounds) -> Self {
         Self { bounds, promised, newest: 0, holding: Holding::Nothing, sent: None }
     }
 
-    /// What is left once its copy is let go, where the owner of `known` is known: owners before that one, which may not have heard
-    /// of it yet, are refused. What they brought would stay, for nobody asks for it any more.
+    /// Returns the empty follower that remains when the replica is dropped.
+    ///
+    /// It rejects epochs below `known`. An earlier owner may not know that it was replaced, and any data it sent would
+    /// never be dropped.
     #[must_use]
     pub fn let_go(&self, known: Epoch) -> Self {
         Self::new(self.promised.max(known), self.bounds)
     }
 
-    /// The copy of a former owner, which follows the owner of `promised`.
+    /// Converts a former owner into a follower of the owner at `promised`.
     pub fn from_leader(promised: Epoch, leader: Leader) -> Self {
         let committed = leader.committed();
         let (mut log, bounds) = leader.into_log();
@@ -90,14 +99,14 @@ impl Follower {
         Self { bounds, promised, newest: 0, holding: Holding::Whole(whole), sent: None }
     }
 
-    /// One whose service has everything up to there, from a copy that was kept.
+    /// Creates a follower for retained data that contains all writes up to `at`.
     pub fn kept(promised: Epoch, at: Version, bounds: Bounds) -> Self {
         let whole = Whole { log: Log::starting_at(at, bounds.log_bytes), blurred_until: None, stream: None };
         Self { bounds, promised, newest: 0, holding: Holding::Whole(whole), sent: None }
     }
 
-    /// Goes on in the next incarnation of its node, to which nothing comes that was sent to this one. `None` where it does not
-    /// hold exactly what was written up to its place: that would be worth nothing to another owner.
+    /// Carries the replica into the node's next incarnation, which cannot receive messages sent to this one. Returns
+    /// `None` unless the replica is consistent, because no other owner could resume from it.
     pub fn into_next(self) -> Option<Self> {
         match self.holding {
             Holding::Whole(whole) if whole.is_sharp() => {
@@ -108,7 +117,8 @@ impl Follower {
         }
     }
 
-    /// Goes on as the owner of `epoch`, from its own copy. `None` where it holds none, or has promised a later one.
+    /// Becomes the owner at `epoch`, starting from this replica. Returns `None` if the replica is incomplete or has
+    /// promised a later epoch.
     pub fn into_leader(mut self, epoch: Epoch) -> Option<Leader> {
         self.follow(epoch);
         match self.holding {
@@ -117,7 +127,7 @@ impl Follower {
         }
     }
 
-    /// Where it stands; `None` where it holds no whole copy.
+    /// The replica's position, or `None` if it is incomplete.
     pub fn at(&self) -> Option<Version> {
         match &self.holding {
             Holding::Whole(whole) => Some(whole.log.tail()),
@@ -125,7 +135,7 @@ impl Follower {
         }
     }
 
-    /// The memory that it takes beside the service's: writes that it keeps, and parts of a copy that wait for their turn.
+    /// Memory used in addition to the service's: the log, or buffered out-of-order chunks.
     pub fn memory_bytes(&self) -> usize {
         match &self.holding {
             Holding::Nothing => 0,
@@ -134,19 +144,19 @@ impl Follower {
         }
     }
 
-    /// Whether it holds exactly what was written up to [`Follower::at`]: a copy made under writes does only once it has
-    /// all that was written meanwhile.
+    /// Whether the replica holds exactly the writes up to [`Follower::at`]. After a full sync, this requires all writes
+    /// made during the sync.
     pub fn is_sharp(&self) -> bool {
         matches!(&self.holding, Holding::Whole(whole) if whole.is_sharp())
     }
 
-    /// The number of what its owner sent last: it grows with whatever comes.
+    /// The highest message number received from the current owner.
     pub fn heard(&self) -> u64 {
         self.newest
     }
 
-    /// How much older than its owner's writes the newest one here may be, where it answers but is slow. One that was sent nothing for
-    /// `silent_after` has all there is: else it would be out of the set.
+    /// How far a responsive but slow replica may lag. One that has received no writes for `silent_after` is up to date,
+    /// or it would have been removed from the in-sync set.
     pub(crate) fn behind(&self, now: Time, silent_after: Duration) -> Duration {
         match self.sent {
             Some((at, age)) if now.since(at) < silent_after => age + now.since(at),
@@ -154,12 +164,12 @@ impl Follower {
         }
     }
 
-    /// The lowest epoch it listens to.
+    /// The lowest epoch that is accepted.
     pub fn promised(&self) -> Epoch {
         self.promised
     }
 
-    /// Refuses every lower epoch from now on; where it stands. `None` where it holds no whole copy.
+    /// Rejects all lower epochs from now on. Returns the replica's position, or `None` if it is incomplete.
     pub fn promise(&mut self, epoch: Epoch) -> Option<Version> {
         if holds(Guard::ReplicaPromise) {
             self.follow(epoch);
@@ -167,18 +177,19 @@ impl Follower {
         self.at()
     }
 
-    /// The service could not do what it was to: there is no whole copy any more. Answer with this.
+    /// Marks the replica as empty after the service failed to apply an operation, and returns the response to send.
     pub fn failed(&mut self) -> Told {
         self.holding = Holding::Nothing;
         Told::Elsewhere { at: None }
     }
 
-    /// Takeover: writes right after `after`, fetched from a survivor. What the service is to do.
+    /// During a takeover, appends the writes following `after` that were fetched from a survivor. Returns the
+    /// operations to apply.
     pub fn fetched(&mut self, after: Version, changes: Vec<Change>) -> Vec<Apply> {
         self.append(self.promised, after, changes).0
     }
 
-    /// What the service is to do, and what is answered once it has.
+    /// Handles a request. Returns the operations to apply, and the response to send afterwards.
     pub fn ask(&mut self, now: Time, ask: Ask) -> (Vec<Apply>, Told) {
         let epoch = ask.epoch();
         if epoch < self.promised && holds(Guard::ReplicaEpoch) {
@@ -221,8 +232,8 @@ impl Follower {
         }
     }
 
-    /// Follows the owner of this epoch, where it is a later one. What a former owner left half done is worth nothing: a
-    /// copy that is not sharp may hold writes of that owner which the new one does not have.
+    /// Advances to a later epoch. Discards an inconsistent replica, because it may contain writes from the previous
+    /// owner that the new one lacks.
     fn follow(&mut self, epoch: Epoch) {
         if epoch <= self.promised {
             return;
@@ -236,8 +247,8 @@ impl Follower {
         }
     }
 
-    /// What an owner numbers comes in the order of the numbers, or late: then nobody waits for the answer any more, and
-    /// what it says may be wrong by now. Above all it may not clear a copy that has been finished since.
+    /// Rejects a message older than the newest one received. Its sender no longer awaits the response and its content
+    /// may be outdated. Above all, it must not clear a replica that has since been completed.
     fn number(&mut self, number: u64) -> Result<(), Told> {
         if number < self.newest && holds(Guard::ReplicaLate) {
             return Err(refused("superseded by a later message from the same owner; no action needed"));
@@ -260,7 +271,8 @@ impl Follower {
         let already = match versions().position(|version| version == at) {
             Some(already) => already,
             None if !holds(Guard::ReplicaPrev) => changes.iter().filter(|change| change.version <= at).count(),
-            // Either all of it is there, for this owner's writes are one row, or the copy is of another history.
+            // One owner's writes form a single sequence, so at this epoch the replica has them all already. Otherwise
+            // its history has diverged.
             None if at.epoch == epoch && prev < at => return nothing(Told::At(at)),
             None => return nothing(Told::Elsewhere { at: Some(at) }),
         };
@@ -330,7 +342,7 @@ impl Follower {
     }
 }
 
-/// What is not committed may be here and at no other survivor: it stays in the log, beyond the log's own bound.
+/// Retains uncommitted writes beyond the log's normal limit, because no other survivor may have them.
 fn keep_after(log: &mut Log, committed: Version, bounds: &Bounds) {
     log.pin((committed > Version::default()).then_some(committed), bounds.pinned_max_bytes);
 }

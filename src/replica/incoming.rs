@@ -1,4 +1,4 @@
-//! A copy that is arriving: its chunks, put back into their order within a window.
+//! Reorders the chunks of an incoming full sync within a bounded window.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,27 +8,27 @@ use bytes::Bytes;
 use super::CHUNK_WINDOW;
 use crate::types::{Time, Version};
 
-/// One chunk, as it goes to the service.
+/// A chunk to pass to the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chunk {
     pub(super) body: Bytes,
-    /// How long ago it was made.
+    /// Time since the chunk was created.
     pub(super) age: Duration,
 }
 
-/// A chunk that waits for those before it.
+/// A chunk that arrived before its predecessors.
 #[derive(Debug, Clone)]
 struct Held {
     chunk: Chunk,
     arrived: Time,
 }
 
-/// A copy under way.
+/// A full sync in progress.
 #[derive(Debug, Clone)]
 pub(super) struct Incoming {
     pub(super) stream: u64,
     pub(super) since: Version,
-    /// The first number that was not handed to the service.
+    /// Number of the next chunk to pass to the service.
     next: u32,
     held: BTreeMap<u32, Held>,
     held_bytes: usize,
@@ -40,7 +40,7 @@ impl Incoming {
         Self { stream, since, next: 0, held: BTreeMap::new(), held_bytes: 0, held_max_bytes }
     }
 
-    /// The chunks whose turn has come with this one.
+    /// Accepts a chunk, and returns those now ready to apply, in order. Duplicates are ignored.
     pub(super) fn take(&mut self, now: Time, number: u32, chunk: Chunk) -> Result<Vec<Chunk>, String> {
         if number < self.next || self.held.contains_key(&number) {
             return Ok(Vec::new());
@@ -69,18 +69,17 @@ impl Incoming {
         Ok(())
     }
 
-    /// Bytes of the chunks that wait for those before them.
     pub(super) fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// Chunks that wait for those before them, and their bytes.
+    /// Number and total size of the buffered chunks.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
         (self.held.len(), self.held_bytes)
     }
 
-    /// Whether the service has all of so many chunks.
+    /// Checks that all `chunks` chunks have been passed to the service.
     pub(super) fn is_whole(&self, chunks: u32) -> Result<(), String> {
         if self.next == chunks {
             return Ok(());

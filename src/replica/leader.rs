@@ -1,4 +1,7 @@
-//! The owner of a partition: its log, and bringing its followers up to date from it.
+//! The owner's side of replication, as a pure state machine: keeps the log and brings followers up to date from it.
+//!
+//! A write is committed once every member of the current and pending sets has it. The committed version never
+//! decreases. Start at `Leader::append`, `Leader::due` and `Leader::told`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,76 +11,76 @@ use super::peer::{Flight, Peer, Place};
 use super::{Ask, Bounds, Change, Log, Progress, Told};
 use crate::types::{Epoch, NodeId, Time, Version};
 
-/// Who follows, without the owner itself.
+/// The partition's replicas, excluding the owner.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// The set as it was last settled.
+    /// The last settled in-sync set.
     pub in_sync: BTreeSet<NodeId>,
-    /// The set it is being changed to, until that is settled: both count.
+    /// The proposed in-sync set. Until the change settles, both sets count.
     pub pending: Option<BTreeSet<NodeId>>,
-    /// Those that are being brought up to date.
+    /// Replicas that are catching up.
     pub learners: BTreeSet<NodeId>,
 }
 
-/// Something for a follower. Its outcome is handed back with the number: [`Leader::told`], [`Leader::copied`].
+/// Work for one follower. Report its outcome, with its number, to [`Leader::told`] or [`Leader::copied`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Due {
-    /// For whom.
+    /// The recipient.
     pub to: NodeId,
-    /// Of what this owner sends; it only grows.
+    /// Message number, which increases with everything that this owner sends.
     pub number: u64,
-    /// What.
+    /// The work to do.
     pub send: Send,
 }
 
-/// What a follower is sent.
+/// What to send to a follower.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Send {
-    /// A message that is answered.
+    /// A single request.
     Append(Ask),
-    /// A copy, whose stream is the number: [`Leader::copy_begins`] as the snapshot begins, [`Leader::copy_tail`] as it
-    /// goes on, and for the [`Ask::CopyEnd`].
+    /// A full sync, whose stream ID is the message number. Call [`Leader::copy_begins`] when the snapshot starts, and
+    /// [`Leader::copy_tail`] while it runs and for the [`Ask::CopyEnd`].
     Copy,
 }
 
-/// Why there is no answer that says where the follower stands.
+/// Why a request did not yield the follower's position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// None in time: it may have been done.
+    /// No response arrived in time. The request may have been applied.
     Timeout,
-    /// Nobody listens there.
+    /// No subscriber is listening.
     NoResponders,
-    /// A copy: a message of it was answered with this, or its snapshot failed.
+    /// A full-sync message got this response, or the snapshot failed.
     Told(Told),
 }
 
-/// What the ring is to know.
+/// A notification for the ring state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
-    /// A learner has everything that is committed, and counts from now on. It does so until it is not listed as a
-    /// learner any more: hand this on before the next [`Leader::set_members`].
+    /// A learner has every committed write, and commits wait for it for as long as it is listed as a learner. Deliver
+    /// this before the next [`Leader::set_members`].
     CaughtUp(NodeId),
-    /// A member, or a learner reported as caught up, does not acknowledge what it is sent, or has lost its copy.
+    /// A member or caught-up learner is not acknowledging messages, or has lost its replica.
     Silent(NodeId),
-    /// A member that was reported as silent has acknowledged what it was sent.
+    /// A member that was reported as silent is acknowledging messages again.
     Heard(NodeId),
-    /// A later epoch is known to a follower: this owner has been replaced.
+    /// A follower knows a later epoch, so this owner has been replaced.
     Stale(Epoch),
 }
 
-/// A write that is not the next one.
+/// A write was appended out of sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("cannot log write {given}: it is not the owner's next write after {tail} at epoch {epoch}")]
 pub struct OutOfOrder {
-    /// What was to be logged.
+    /// Version of the rejected write.
     pub given: Version,
-    /// The owner's.
+    /// The owner's epoch.
     pub epoch: Epoch,
-    /// The newest write there is.
+    /// Version of the last write in the log.
     pub tail: Version,
 }
 
-/// The owner's side of a partition's copies. At most one thing is under way to each follower.
+/// Replicates one partition to its followers, with at most one request or full sync in flight to each.
 #[derive(Debug)]
 pub struct Leader {
     epoch: Epoch,
@@ -93,11 +96,11 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// The owner of `epoch`, whose copy stands at the log's tail. Nothing counts as committed before the set is known.
+    /// Creates the leader for `epoch`, whose data is at the log's tail. Nothing is committed until the set is known.
     pub fn new(epoch: Epoch, log: Log, bounds: Bounds) -> Self {
         let mut away = Away::default();
         if !bounds.return_delay.is_zero() {
-            // Where the former owner stood, unless it had writes that nobody else got.
+            // This is the previous owner's position, unless it had unreplicated writes.
             away.left(None, log.tail());
         }
         Self {
@@ -114,28 +117,28 @@ impl Leader {
         }
     }
 
-    /// Its epoch.
+    /// The owner's epoch.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The newest write.
+    /// Version of the last write.
     pub fn tail(&self) -> Version {
         self.log.tail()
     }
 
-    /// The version that the next write has.
+    /// The version for the next write.
     pub fn next_version(&self) -> Version {
         let tail = self.log.tail();
         if tail.epoch == self.epoch { tail.next() } else { Version::first_of(self.epoch) }
     }
 
-    /// What is left of an owner: its log.
+    /// Consumes the leader, returning its log and limits.
     pub fn into_log(self) -> (Log, Bounds) {
         (self.log, self.bounds)
     }
 
-    /// Who follows, as a whole. What is said twice changes nothing.
+    /// Replaces the whole membership. Idempotent.
     pub fn set_members(&mut self, members: &Members) {
         let tail = self.log.tail();
         let in_pending = |node: &NodeId| members.pending.as_ref().is_some_and(|pending| pending.contains(node));
@@ -155,12 +158,13 @@ impl Leader {
             peer.named_after = (peer.pending && !peer.in_sync).then(|| peer.named_after.unwrap_or(self.last_number));
             if peer.is_member() {
                 peer.joining = false;
-                // Nobody in the set is cleared: the copy is not wanted any more.
+                // A member must never be cleared, so cancel its full sync.
                 if matches!(peer.flight, Some(Flight::Copy { .. })) {
                     (peer.flight, peer.place) = (None, Place::Unknown);
                 }
             } else if was_member {
-                // It had all that is committed, and goes on to: its addition was not written down, or is to be again.
+                // A member is now a learner because its addition was not recorded or must be redone. If it has every
+                // committed write, it still counts as caught up.
                 peer.joining = !peer.silent && peer.acknowledged().is_some_and(|at| at >= self.committed);
                 if peer.joining {
                     self.reports.push(Report::CaughtUp(node.clone()));
@@ -171,10 +175,11 @@ impl Leader {
         self.settle();
     }
 
-    /// The owner's next write, which its service has executed: in the order of versions.
+    /// Logs a write that the service has executed. Writes must be appended in version order.
     ///
     /// # Errors
-    /// [`OutOfOrder`] where it is not [`Leader::next_version`].
+    ///
+    /// [`OutOfOrder`] if its version is not [`Leader::next_version`].
     pub fn append(&mut self, change: Change) -> Result<(), OutOfOrder> {
         if change.version != self.next_version() {
             return Err(OutOfOrder { given: change.version, epoch: self.epoch, tail: self.log.tail() });
@@ -184,7 +189,7 @@ impl Leader {
         Ok(())
     }
 
-    /// What is to be sent now.
+    /// Returns the work to send now.
     pub fn due(&mut self, now: Time) -> Vec<Due> {
         if self.replaced {
             return Vec::new();
@@ -224,13 +229,13 @@ impl Leader {
         peer.flight = Some(Flight::Append { number });
         peer.unanswered_since.get_or_insert(now);
         self.last_number = number;
-        // Before the set is known: what this node does not have itself nobody needs any more.
+        // Until the set is known, report the log's base: followers need not retain writes that this node no longer has.
         let committed = if self.committed == Version::default() { self.log.base() } else { self.committed };
         let ask = Ask::Append { epoch: self.epoch, number, prev, changes, committed };
         Some(Due { to, number, send: Send::Append(ask) })
     }
 
-    /// What came of [`Send::Append`]. An answer that is not waited for any more changes nothing.
+    /// Handles the outcome of a [`Send::Append`]. Ignores a response that is no longer awaited.
     pub fn told(&mut self, now: Time, from: &NodeId, number: u64, answer: Result<Told, Failure>) {
         let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.flight == Some(Flight::Append { number })) else {
             return;
@@ -255,9 +260,10 @@ impl Leader {
         self.settle();
     }
 
-    /// A copy's snapshot begins: the version to send as `since`. `None`: the copy is not wanted any more.
+    /// Starts a full sync, and returns the version to send as `since`, or `None` if it was cancelled.
     ///
-    /// To be called before the first entry of the snapshot is read, so that every write up to it is seen there.
+    /// Call this before reading the snapshot's first entry, so that the snapshot includes every write up to that
+    /// version.
     pub fn copy_begins(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
         let tail = self.copy_tail(to, stream)?;
         self.peers.get_mut(to)?.flight = Some(Flight::Copy { stream, since: Some(tail) });
@@ -265,8 +271,8 @@ impl Leader {
         Some(tail)
     }
 
-    /// The owner's tail, for a copy that goes on. `None`: it is not wanted any more, or worth nothing, for the log does not
-    /// go back to its beginning.
+    /// The owner's tail, for a running full sync. Returns `None` if it was cancelled, or if the log no longer reaches
+    /// back to its start.
     pub fn copy_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
         match self.peers.get(to)?.flight {
             Some(Flight::Copy { stream: current, since })
@@ -278,8 +284,8 @@ impl Leader {
         }
     }
 
-    /// Bytes of writes that were kept for this copy since it began, where that was too little: it has come to nothing, for the
-    /// log does not go back to its beginning any more.
+    /// If the log no longer reaches back to the start of this full sync, returns the retention limit in bytes that was
+    /// exceeded.
     pub fn outpaced(&self, to: &NodeId, stream: u64) -> Option<usize> {
         match self.peers.get(to)?.flight {
             Some(Flight::Copy { stream: current, since: Some(since) }) if current == stream => {
@@ -289,7 +295,8 @@ impl Leader {
         }
     }
 
-    /// What came of [`Send::Copy`], also of one that was not wanted any more: `Ok` where its end was answered with `At`.
+    /// Handles the outcome of a [`Send::Copy`], even a cancelled one. `Ok` means that its final message was answered
+    /// with `At`.
     pub fn copied(&mut self, now: Time, to: &NodeId, stream: u64, result: Result<(), Failure>) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(to) else { return };
@@ -309,17 +316,17 @@ impl Leader {
         self.settle();
     }
 
-    /// Everything up to it is with every member: of the set, and of the one it is being changed to.
+    /// The version up to which every member of the current and pending sets has all writes.
     pub fn committed(&self) -> Version {
         self.committed
     }
 
-    /// What the ring is to know; each once, until it changes.
+    /// Takes the pending reports. Each state change is reported once.
     pub fn reports(&mut self) -> Vec<Report> {
         std::mem::take(&mut self.reports)
     }
 
-    /// When [`Leader::due`] has something to do that no answer brings about.
+    /// The next time at which [`Leader::due`] has work even if no response arrives.
     pub fn next_wake(&self) -> Option<Time> {
         let (tail, asked) = (self.log.tail(), self.confirming.asked);
         let of =
@@ -328,7 +335,7 @@ impl Leader {
         if self.replaced { None } else { wakes.min() }
     }
 
-    /// How far each follower is.
+    /// The progress of each follower and learner.
     pub fn progress(&self) -> Vec<Progress> {
         let of = |(node, peer): (&NodeId, &Peer)| Progress {
             node: node.clone(),
@@ -340,7 +347,7 @@ impl Leader {
         self.peers.iter().map(of).collect()
     }
 
-    /// What an owner answers to who takes it for a follower.
+    /// Responds to a request that treats this owner as a follower.
     pub fn answer(&self, ask: &Ask) -> Told {
         if ask.epoch() < self.epoch {
             return Told::Stale { promised: self.epoch };
@@ -351,54 +358,53 @@ impl Leader {
         ))
     }
 
-    /// Whether nobody is on the way into the set.
+    /// Whether every peer is in the settled in-sync set.
     pub(crate) fn has_only_in_sync(&self) -> bool {
         self.peers.values().all(|peer| peer.in_sync)
     }
 
-    /// Whether a node is in the set, or in the one it is being changed to.
+    /// Whether the node is in the current or the pending set.
     pub fn is_member(&self, node: &NodeId) -> bool {
         self.peers.get(node).is_some_and(Peer::is_member)
     }
 
-    /// Who is added by a change of the set that is not settled, has all that is committed, and has said so since the change named
-    /// it. Before, its copy may have gone since it was asked last.
+    /// The nodes added by the pending set that have every committed write, and have responded since the set named them.
+    /// An earlier response does not count, because the replica may have been dropped since.
     pub fn joined(&self) -> impl Iterator<Item = &NodeId> {
         let has_all = |peer: &Peer| peer.acknowledged().is_some_and(|at| at >= self.committed);
         let since = |peer: &Peer| peer.named_after.is_some_and(|named_after| peer.answered > named_after);
         self.peers.iter().filter(move |(_, peer)| since(peer) && has_all(peer)).map(|(node, _)| node)
     }
 
-    /// Bytes of writes that are kept for nobody but those that left and may come back, and until when the first of them is
-    /// waited for.
+    /// The earliest return deadline of an offline node, and the bytes of writes retained only for offline nodes.
     pub fn kept_for_absent(&self) -> Option<(Time, usize)> {
         let until = self.away.next_end()?;
         Some((until, self.log.bytes().saturating_sub(self.lacking_bytes().max(self.bounds.log_bytes))))
     }
 
-    /// Who left is not waited for any more.
+    /// Stops retaining writes for offline nodes.
     pub fn forget_absent(&mut self) {
         self.away.forget();
         self.pin();
     }
 
-    /// The memory that the writes kept take.
+    /// Memory used by the log.
     pub fn memory_bytes(&self) -> usize {
         self.log.memory_bytes()
     }
 
-    /// Bytes of writes that those which follow still lack.
+    /// Bytes of writes that some follower or learner still lacks.
     pub fn lacking_bytes(&self) -> usize {
         self.needed_after().and_then(|after| self.log.bytes_after(after)).unwrap_or_default()
     }
 
-    /// Bytes of writes that are kept.
+    /// Bytes of writes in the log.
     pub fn log_bytes(&self) -> usize {
         self.log.bytes()
     }
 
-    /// A follower says where it stands. Only what this owner's log contains counts, and nobody goes back: whoever says
-    /// anything else has another history, or lost its own.
+    /// Records a follower's position. It must be in this owner's log and must not move backwards. Otherwise the
+    /// follower has diverged or lost data.
     fn placed(&mut self, node: &NodeId, at: Version) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(node) else { return };
@@ -416,10 +422,10 @@ impl Leader {
         (peer.place, peer.unanswered_since, peer.silent) = (Place::At(at), None, false);
     }
 
-    /// A follower holds nothing that this owner's log goes on from.
+    /// Marks a follower as needing a full sync, because it cannot resume from this owner's log.
     fn lost(&mut self, node: &NodeId) {
         let Some(peer) = self.peers.get_mut(node) else { return };
-        // It has answered, or is not asked any more: what it owes is a copy, which nobody waits for.
+        // No response is outstanding any more, and a full sync has no silence timeout.
         (peer.place, peer.unanswered_since) = (Place::NoCopy, None);
         if !peer.may_be_cleared() && !peer.silent {
             peer.silent = true;
@@ -443,7 +449,7 @@ impl Leader {
         }
     }
 
-    /// After any change: what is committed by now, who has caught up, and from where on the log is needed.
+    /// Recomputes the committed version, the caught-up learners and the log's retention. Called after every change.
     fn settle(&mut self) {
         let counted = self.peers.values().filter(|peer| peer.counts());
         let all_have =
@@ -468,7 +474,7 @@ impl Leader {
         self.log.pin(needed, self.bounds.pinned_max_bytes);
     }
 
-    /// After which version those that follow need the log.
+    /// The version after which followers and learners need the log.
     fn needed_after(&self) -> Option<Version> {
         self.peers.values().filter_map(|peer| peer.needs_after(&self.log)).min()
     }

@@ -1,4 +1,4 @@
-//! Has the service, and the log on the disk, take in what a copy was sent.
+//! Applies replicated data to the service and the write-ahead log.
 
 use std::sync::PoisonError;
 
@@ -9,7 +9,7 @@ use crate::service::BoxError;
 use crate::types::PartitionId;
 
 impl Copies {
-    /// What the service is to do. One that panics could not: nothing of it is acknowledged, as after an error.
+    /// Applies the operations in order. A panic in the service is treated as an error, so nothing is acknowledged.
     pub(super) fn apply(&self, partition: PartitionId, apply: Vec<Apply>) -> Result<(), BoxError> {
         caught_now(|| self.applied(partition, apply))?
     }

@@ -1,4 +1,7 @@
-//! Drives the copies of one partition that this node owns: sends what is due, hands back what comes of it.
+//! The replication task of one owned partition: sends the messages that are due and feeds the results back to the
+//! leader.
+//!
+//! Start at `drive`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +26,7 @@ use crate::rpc::{Bus, Headers, RequestError};
 use crate::service::Service;
 use crate::types::{Clock, NodeId, PartitionId, RingName};
 
-/// What every driving task works with.
+/// State shared by all replication tasks of a node.
 pub(super) struct Tools {
     pub(super) ring: RingName,
     pub(super) bus: Arc<dyn Bus>,
@@ -31,24 +34,23 @@ pub(super) struct Tools {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) events: EventSender,
-    /// How long a message may be unanswered.
     pub(super) answer_timeout: Duration,
-    /// How long a part of a copy may be, which waits for those before it: sent again too early it makes a slow node slower.
+    /// Timeout for a full-sync chunk, which queues behind earlier chunks. Retrying too early makes a slow node slower.
     pub(super) part_timeout: Duration,
-    /// So many copies are made at once.
+    /// Limits the number of concurrent full syncs.
     pub(super) copying: Semaphore,
     pub(super) pace: Pace,
-    /// Bytes of copies that others have acknowledged.
+    /// Full-sync bytes that other nodes have acknowledged.
     pub(super) copied_bytes: AtomicU64,
     /// Bytes of writes sent to nodes that missed them.
     pub(super) difference_bytes: AtomicU64,
-    /// What is kept for nodes that are away.
+    /// Writes retained for offline nodes.
     pub(super) absent: Absent,
     pub(super) write_rate: WriteRate,
 }
 
 impl Tools {
-    /// Asks a copy of the partition at another node.
+    /// Sends a request to the partition's replica on another node.
     pub(super) async fn ask(&self, partition: PartitionId, to: &NodeId, ask: &Ask) -> Result<Told, Failure> {
         self.ask_within(partition, to, (ask, Headers::new()), self.answer_timeout).await.map(|heard| heard.told)
     }
@@ -62,7 +64,7 @@ impl Tools {
     ) -> Result<Heard, Failure> {
         let Ok(message) = seal_ask(partition, ask, self.clock.now()) else { return Err(Failure::Timeout) };
         let subject = Intent::Copy.at(&subject::node(&self.ring, to));
-        // No write stays behind for its trace.
+        // Drop the trace headers if they could make the message too large to send.
         if !headers.is_empty() && message.len() + HEADERS_MAX_BYTES > self.bus.max_payload() {
             headers.clear();
         }
@@ -76,7 +78,7 @@ impl Tools {
     }
 }
 
-/// Until this node's turn is over.
+/// Replicates the partition until this node's ownership ends.
 pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
     let (partition, epoch) = (led.partition(), led.epoch());
     let mut under_way = FuturesUnordered::new();
@@ -90,7 +92,8 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
                 (Report::CaughtUp(node), Some(op)) => Input::CaughtUp { partition, epoch, node, op },
                 (Report::Silent(node), Some(_)) => Input::Silent { partition, epoch, node },
                 (Report::Heard(node), Some(_)) => Input::Heard { partition, epoch, node },
-                // A takeover is looked after by itself; the claim that replaced this one is on its way here.
+                // A takeover handles its own reports. After `Stale`, the newer claim will arrive without any action
+                // here.
                 (_, None) | (Report::Stale(_), _) => continue,
             };
             if tools.inputs.send(input).await.is_err() {
@@ -109,7 +112,7 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
             () = &mut ended => break,
             Some(outcome) = under_way.next() => {
                 led.came(tools.clock.now(), outcome);
-                // Copies mostly answer together: one turn does for all.
+                // Replicas tend to respond at the same time, so handle all ready responses in one step.
                 while let Some(Some(outcome)) = under_way.next().now_or_never() {
                     led.came(tools.clock.now(), outcome);
                 }
@@ -119,7 +122,7 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
                     gather(&led, &tools, &mut under_way).await;
                 }
             }
-            // Where nothing is due, nothing depends on time.
+            // Without a deadline, no timer is needed.
             () = tokio::time::sleep(sleep), if wake.is_some() => {}
         }
     }
@@ -129,7 +132,7 @@ pub(super) async fn drive(led: Arc<Led>, tools: Arc<Tools>) {
     }
 }
 
-/// Sends what is due and takes its answers, while further writes wait for the next turn.
+/// Drives the in-flight requests while new writes accumulate for the next step.
 async fn gather(led: &Led, tools: &Tools, under_way: &mut FuturesUnordered<impl Future<Output = Outcome>>) {
     let mut gathering = std::pin::pin!(led.urgency.gather(tools.clock.now()));
     loop {

@@ -1,4 +1,4 @@
-//! What owned partitions go by of the ring at large, as this node sees it: told by the machine's side now and then, read with each write.
+//! Ring-wide settings and state that owned partitions read on each write. Updated from the ring state machine.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -8,12 +8,12 @@ use crate::types::{Consistency, NodeName};
 
 #[derive(Debug, Default)]
 pub(in crate::node) struct Facts {
-    /// A member of an earlier release, if there is one.
+    /// A member that runs an earlier release, if any.
     outdated: Mutex<Option<NodeName>>,
-    /// In milliseconds; 0 is none.
+    /// In milliseconds; 0 means no default TTL.
     default_ttl: AtomicU64,
     is_sliding: AtomicBool,
-    /// Of requests that do not say it.
+    /// Default for requests that specify no consistency level.
     consistency: Mutex<Consistency>,
 }
 
@@ -24,7 +24,7 @@ impl Facts {
         (default_ttl, is_sliding): (Option<Duration>, bool),
         usual: Consistency,
     ) {
-        // What slides is told by a tag, which a member of an earlier release would refuse.
+        // A sliding TTL is marked by a tag that members on an earlier release would reject.
         self.is_sliding.store(is_sliding && outdated.is_none(), Ordering::Relaxed);
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = usual;
         *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = outdated;

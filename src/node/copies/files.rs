@@ -1,12 +1,17 @@
-//! Copies in files, from a node that drained to the next process of its name.
+//! Snapshot files, which carry replicas from a drained node to its next process.
 //!
-//! In: what an incarnation left ([`Kept`]), and the service's chunks. Out: one file a partition, written beside its name, synced and
-//! renamed; read, checked and removed at the next start. A file that is damaged, or of another ring, is refused: the copy is made anew.
+//! Each replica in [`Kept`] is written to a temporary file, synced and renamed. The next start reads, verifies and
+//! removes the files. A file that is corrupt or belongs to another ring is rejected, and the replica needs a full sync.
+//! Start at `Place::write_all` and `Place::read_all`.
 //!
 //! # Format 1
-//! `NRCP`, `1`; length (4 bytes) and postcard of the [`Head`], then of the [`LeftBy`], which releases before overlook and do not
-//! write; length and bytes of each chunk; length 0; XXH3-64 of all before. Numbers are little-endian. How long it was away is what
-//! this machine's clocks say, compared with none of another: the one that counts since its start, while it is the same start.
+//!
+//! `NRCP`, `1`; a length (4 bytes) and the postcard-encoded [`Head`] followed by [`LeftBy`], which earlier releases
+//! ignore and do not write; the length and bytes of each chunk; a zero length; the XXH3-64 of everything before.
+//! Numbers are little-endian.
+//!
+//! A file's age is measured with this machine's clocks only: the boot clock within one boot, and otherwise the wall
+//! clock.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -28,53 +33,52 @@ use crate::types::{BootClock, Clock, Epoch, Generation, PartitionId, Time, Versi
 
 const MAGIC: [u8; 5] = *b"NRCP\x01";
 const CHUNK_BYTES: usize = 1024 * 1024;
-/// No chunk, for an entry may be larger than it should, has more.
+/// Hard limit on a chunk's size. Generous, because a large entry can exceed the nominal chunk size.
 const CHUNK_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// What is left for the next process, at the most, and how long writing it may take: a process that is asked to end has not long.
+/// Limits on the total size of the snapshots and the time to write them, because shutdown must be quick.
 const KEPT_BYTES_MAX: u64 = 4_000_000_000;
 const KEEPING_LIMIT: Duration = Duration::from_secs(20);
 
-/// What a file says of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Head {
     ring: Uuid,
     generation: Generation,
     partition: PartitionId,
-    /// The owner it followed.
+    /// Epoch of the owner that the replica followed.
     promised: Epoch,
-    /// It has everything up to here, and nothing else.
+    /// The replica has exactly the writes up to this version.
     at: Version,
     /// Milliseconds since 1970, on this machine's wall clock.
     written_ms: u64,
 }
 
-/// Who left it, and when by the clock that nobody sets.
+/// The writer of a snapshot, and the time of writing on the boot clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct LeftBy {
-    /// The last life of the process, whose copies its next one goes on with.
+    /// The last incarnation of the process. The next process resumes its replicas.
     life: Uuid,
-    /// Which start of the machine, and how long after it; empty where it does not say.
+    /// Boot ID, or empty if the platform has none.
     boot: String,
     since_boot_ms: u64,
 }
 
-/// A copy as it is written: whom it followed, and what it has everything up to.
+/// The replication state stored with a snapshot.
 pub(super) struct Copy {
     pub(super) promised: Epoch,
     pub(super) at: Version,
-    /// From where on the logs have what came later.
+    /// For a checkpoint, the log position from which to replay.
     pub(super) since: Option<Mark>,
 }
 
-/// A copy that was read.
+/// A replica loaded from a snapshot.
 pub(super) struct Read {
     pub(super) follower: Follower,
-    /// Who left it.
+    /// The incarnation that wrote the file.
     pub(super) life: Option<Uuid>,
     pub(super) since: Option<Mark>,
 }
 
-/// Why a file cannot be used, or not be written.
+/// An error reading or writing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FileError {
     #[error("{0}")]
@@ -91,7 +95,7 @@ pub(super) enum FileError {
     Beyond,
 }
 
-/// Writes what goes through it, and remembers it as a checksum.
+/// A reader or writer that hashes the bytes passing through it.
 struct Hashed<T> {
     inner: T,
     hash: Xxh3,
@@ -135,9 +139,9 @@ impl<T: io::Read> Hashed<T> {
     }
 }
 
-/// Where and what.
+/// A node's data directory, with the context needed to read and write its snapshots.
 pub(super) struct Place<'a> {
-    /// Who writes.
+    /// The incarnation recorded as the writer.
     pub(super) life: Uuid,
     pub(super) folder: &'a Path,
     pub(super) parts: &'a NodeParts,
@@ -149,7 +153,7 @@ impl Place<'_> {
         self.folder.join(format!("{}.{}.{partition}.copy", self.parts.ring, self.parts.node))
     }
 
-    /// What is held while writes go on, which the logs have: as much as there is, for as long as it takes.
+    /// Writes a checkpoint, without a size or time limit. Concurrent writes are covered by the log.
     pub(super) fn write_base(&self, partition: PartitionId, copy: Copy) -> Result<u64, FileError> {
         let path = self.folder.join(format!("{}.{}.{partition}.base", self.parts.ring, self.parts.node));
         let never = Time::from_nanos(u64::MAX);
@@ -174,7 +178,7 @@ impl Place<'_> {
             None => Ok(head),
         });
         let head = written.map_err(|_| FileError::Damaged("cannot encode the header"))?;
-        // Of this user alone: entries stand in it as they are.
+        // A temporary file is readable only by this user, which matters because entries are stored unencrypted.
         let begins = unfinished(&format!("{}.{}", self.parts.ring, self.parts.node));
         let mut file = tempfile::Builder::new().prefix(&begins).tempfile_in(self.folder)?;
         let mut out = Hashed::new(BufWriter::new(file.as_file_mut()));
@@ -213,7 +217,7 @@ impl Place<'_> {
                 ),
             }
         }
-        // The names too are to outlast a loss of power; without them copies are made anew.
+        // Sync the directory so that the file names survive a power failure. If this fails, the cost is a full sync.
         let _ = File::open(self.folder).and_then(|folder| folder.sync_all());
         let took = self.parts.clock.now().since(begun);
         tracing::info!(copies, bytes, ?took, folder = %self.folder.display(), "saved replicas to disk");
@@ -271,7 +275,7 @@ impl Place<'_> {
                     refused.push(partition);
                 }
             }
-            // Used or useless: from now on the ring knows better.
+            // Remove the file whether or not it loaded: it becomes stale once the node runs.
             if let Err(error) = std::fs::remove_file(&path) {
                 tracing::warn!(%error, file = %path.display(), "cannot remove a snapshot file");
             }
@@ -280,7 +284,7 @@ impl Place<'_> {
     }
 }
 
-/// How long ago the file was written. A wall clock may have been put right meanwhile, by any amount.
+/// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
 fn time_away(head: &Head, source: Option<&LeftBy>) -> Duration {
     let boot = boot_id();
     let same_start = source.filter(|source| !boot.is_empty() && source.boot == boot);
@@ -290,7 +294,7 @@ fn time_away(head: &Head, source: Option<&LeftBy>) -> Duration {
     })
 }
 
-/// Linux names each start of the machine; elsewhere it is empty.
+/// The Linux boot ID, or an empty string on other platforms.
 pub(super) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
 }
@@ -299,7 +303,7 @@ pub(super) fn since_boot_ms() -> u64 {
     BootClock.now().as_nanos() / 1_000_000
 }
 
-#[allow(clippy::disallowed_methods)] // Two starts of this machine share no other clock; what it decides is what is left of times to live.
+#[allow(clippy::disallowed_methods)] // No other clock spans a reboot. The value only affects remaining TTLs.
 pub(super) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -1,4 +1,5 @@
-//! Takes over the folder of `--keep` as a process starts, and leaves copies there as it ends.
+//! Loads replicas from the data directory (`--keep`) at startup, and saves them at shutdown. Start at `load` and
+//! `save`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +15,7 @@ use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::Follower;
 use crate::types::PartitionId;
 
-/// Why the folder takes no copies, for an alert. Clones are the same.
+/// The current persistence error, reported as an alert. Clones share the value.
 #[derive(Debug, Clone, Default)]
 pub(in crate::node) struct KeepTrouble(Arc<Mutex<Option<String>>>);
 
@@ -36,31 +37,31 @@ impl KeepTrouble {
     }
 }
 
-/// How the folder is taken over.
+/// Options for opening the data directory.
 pub(in crate::node) struct Opening {
-    /// Changes are written down from now on.
+    /// Whether to enable the write-ahead log.
     pub(in crate::node) logs: bool,
     pub(in crate::node) last: LastLife,
     pub(in crate::node) trouble: KeepTrouble,
 }
 
-/// What was read.
+/// The data recovered from the directory.
 #[derive(Default)]
 pub(super) struct FolderContent {
-    /// Where the last log ended, as far as it could be read.
+    /// End of the readable part of the last log.
     pub(super) ended: Option<Mark>,
     pub(super) kept: BTreeMap<PartitionId, Follower>,
-    /// Partitions of which something may have been read that is worth nothing.
+    /// Partitions that may have been partly loaded and must be discarded.
     pub(super) refused: Vec<PartitionId>,
-    /// Who left it.
+    /// The incarnation that wrote the files.
     pub(super) life: Option<Uuid>,
-    /// How often that life had renewed its lease by then.
+    /// That incarnation's last recorded lease renewal count.
     pub(super) beat: Option<u64>,
     pub(super) freshness: Freshness,
 }
 
 impl FolderContent {
-    /// What counts of it.
+    /// Checks the content's freshness against the last lease, and rejects all replicas if it is outdated.
     fn judged(mut self, last: &LastLife, folder: &Path) -> Self {
         let (copies, folder) = (self.kept.len(), folder.display());
         let life = self.life.or_else(|| last.drained().filter(|_| copies > 0));
@@ -90,7 +91,7 @@ impl FolderContent {
     }
 }
 
-/// What was written down while the last process ran has it all; else what it left as it drained.
+/// Recovers from the write-ahead log if there is one, and otherwise from the snapshots saved by a drain.
 fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (FolderContent, Option<DiskLog>) {
     let Place { parts, folder, shape, .. } = *place;
     let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
@@ -98,12 +99,12 @@ fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (F
     if !has_log {
         prepare(place, trouble);
     }
-    // Without its lock another process may be writing there.
+    // Without the lock, leave the log alone: another process may be writing to it.
     let Some(disk_log) = has_log.then(|| DiskLog::open(parts, folder, trouble)).flatten() else {
         return (place.read_all(bounds).judged(last, folder), None);
     };
     let found = match replay(place, bounds, disk_log.stamp()).map(|found| found.judged(last, folder)) {
-        // A release that knows no logs may have run since, and left copies.
+        // A release without write-ahead logs may have run since, and saved snapshots.
         Some(outdated) if outdated.freshness == Freshness::Outdated => {
             disk_log.remove();
             let mut found = place.read_all(bounds).judged(last, folder);
@@ -117,14 +118,14 @@ fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (F
         }
         None => place.read_all(bounds).judged(last, folder),
     };
-    // By the next start they would be out of date.
+    // With logging disabled, the files would be stale by the next start.
     if !logs {
         disk_log.remove();
     }
     (found, logs.then_some(disk_log))
 }
 
-/// Finds out now what would else be found as the node drains.
+/// Checks that the directory is writable now, rather than failing during the drain.
 fn prepare(Place { parts, folder, .. }: &Place<'_>, trouble: &KeepTrouble) {
     remove_unfinished(folder, &format!("{}.{}", parts.ring, parts.node));
     if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)) {
@@ -136,7 +137,7 @@ fn prepare(Place { parts, folder, .. }: &Place<'_>, trouble: &KeepTrouble) {
     }
 }
 
-/// Leaves these copies for the next process, where that is asked for.
+/// Saves the replicas for the next process, if persistence is enabled.
 pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kept: Kept, life: Uuid) {
     let Some(folder) = parts.returning.keep.clone() else { return };
     let (parts, shape) = (Arc::clone(parts), shape.clone());
@@ -153,7 +154,7 @@ pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kep
     }
 }
 
-/// The copies that the last process of this name left, and where they are written down from now on, if they are to be.
+/// Loads the replicas saved by this node's previous process, and opens the write-ahead log if it is enabled.
 pub(in crate::node) async fn load(
     parts: &Arc<NodeParts>,
     shape: &RingShape,

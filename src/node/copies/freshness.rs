@@ -1,4 +1,4 @@
-//! Decides whether a folder has all that its node held in the end, by the lease that the store has of that node.
+//! Decides whether a data directory holds the node's final state, by comparing it with the node's lease in the store.
 
 use std::time::Duration;
 
@@ -6,39 +6,40 @@ use uuid::Uuid;
 
 use crate::coord::{Lease, LeaseState};
 
-/// For so long a node may have lived on beyond its files: the last second of a power cut, and a disk that was slow then.
+/// How long a node may have outlived its files. Allows for the last second before a power failure, and a slow disk.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(2);
 const OUTDATED_AFTER: Duration = Duration::from_secs(15);
-/// One may have been on its way, and one more gives the lease up.
+/// Heartbeats that may go unrecorded: one in flight, and one that releases the lease.
 const UNNOTED_BEATS: u64 = 2;
 
-/// What files are good for; the best first.
+/// How far the files can be trusted, ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Freshness {
-    /// The node goes on as the member of sets that it was.
+    /// The node resumes its membership of in-sync sets.
     #[default]
     Complete,
-    /// Others may count on more than there is, and go first.
+    /// Other nodes may expect more than the files hold, so their replicas take precedence.
     Incomplete,
-    /// Writes are missing: they would bring back what was deleted.
+    /// Writes are missing. Using the files could resurrect deleted entries.
     Outdated,
 }
 
-/// What is known of the last process of a name, apart from its copies.
+/// Information about this node's previous process.
 #[derive(Debug, Default)]
 pub(in crate::node) struct LastLife {
-    /// As the store has it.
+    /// Its lease, as read from the store.
     pub(in crate::node) lease: Option<Lease>,
-    /// Its start number, as its folder has it.
+    /// Its start number, as read from the data directory.
     pub(in crate::node) start: Option<u64>,
 }
 
 impl LastLife {
-    /// Of files that this life wrote, until that renewal of its lease if they say so.
+    /// Rates the files written by the given incarnation, whose last recorded heartbeat, if any, is also given.
     pub(super) fn freshness(&self, life: Uuid, beat: Option<u64>) -> Freshness {
         let Some(lease) = &self.lease else { return Freshness::Complete };
         if lease.incarnation.id != life {
-            // An earlier one is of a store that went back; one that was never renewed may have ended before it wrote anything.
+            // An older lease means that the store was rolled back. A newer incarnation that never renewed its lease may
+            // have ended before writing anything.
             let ran_since = self.start.is_some_and(|start| start < lease.incarnation.start) && lease.beat > 0;
             return if ran_since { Freshness::Outdated } else { Freshness::Complete };
         }
@@ -49,7 +50,8 @@ impl LastLife {
         }
     }
 
-    /// Who left files that name nobody, as those of the first release: it wrote them only once it had given up its lease.
+    /// The presumed writer of files that name none. The first release wrote such files, and only after releasing its
+    /// lease.
     pub(super) fn drained(&self) -> Option<Uuid> {
         self.lease.as_ref().filter(|lease| lease.state == LeaseState::Left).map(|lease| lease.incarnation.id)
     }

@@ -1,6 +1,7 @@
-//! Decides when a partition's writes wait a moment for more, so that one message to each copy carries several.
+//! Decides when a partition's writes linger briefly, so that one message to each replica carries a batch.
 //!
-//! Only at a node that is busy with writes, and only while nobody waits for the copies: elsewhere each write goes at once.
+//! Writes linger only while the node has a high write rate and no request is waiting for the replicas. Otherwise each
+//! write is sent immediately.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -10,15 +11,15 @@ use tokio::sync::Notify;
 
 use crate::types::Time;
 
-/// The longest that a write waits.
+/// Maximum time a write lingers.
 const GATHER_FOR: Duration = Duration::from_millis(10);
-/// So much is a message that is worth sending.
+/// A batch of this size is sent without further delay.
 pub(super) const ENOUGH_BYTES: usize = 16 * 1024;
-/// A node is busy from 2,500 writes a second on.
+/// A node counts as busy from 2,500 writes per second.
 const WINDOW: Duration = Duration::from_millis(100);
 const BUSY_WRITES: u64 = 250;
 
-/// Of all partitions that a node owns.
+/// Write rate across all partitions that a node owns.
 #[derive(Default)]
 pub(super) struct WriteRate(Mutex<WriteWindow>);
 
@@ -30,7 +31,7 @@ struct WriteWindow {
 }
 
 impl WriteRate {
-    /// Counts writes; whether the window before was a busy one.
+    /// Counts `writes`, and returns whether the previous window was busy.
     pub(super) fn is_busy_with(&self, writes: u64, now: Time) -> bool {
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let lasted = now.since(window.began);
@@ -43,14 +44,14 @@ impl WriteRate {
     }
 }
 
-/// Who waits for the copies of one partition.
+/// Counts the requests waiting for the replicas of one partition.
 #[derive(Default)]
 pub(super) struct Urgency {
     waiting: AtomicUsize,
     begins: Notify,
 }
 
-/// Nothing is gathered while this is held.
+/// Disables lingering while held.
 pub(super) struct Urging<'a>(&'a Urgency);
 
 impl Urgency {
@@ -64,10 +65,11 @@ impl Urgency {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 
-    /// Until the time is over, or somebody waits. It is over for all partitions at once, so their messages share bundles.
+    /// Waits until the linger period ends or a waiter registers. Periods are aligned across partitions so that their
+    /// messages share bundles.
     pub(super) async fn gather(&self, now: Time) {
         let left = GATHER_FOR - Duration::from_nanos(now.as_nanos() % GATHER_FOR.as_nanos() as u64);
-        // Made before it is looked at: who comes right after that is not missed.
+        // Created before the check, so that a waiter registering just after it is not missed.
         let urged = self.begins.notified();
         if !self.is_urged() {
             let _ = tokio::time::timeout(left, urged).await;

@@ -1,7 +1,6 @@
-//! A value that grows, and those who wait for it to. They are woken in the order in which they began to wait: whoever replays a
-//! simulated run sees the same one. (A `watch` of tokio wakes in an order drawn at random.)
+//! A monotonic value that tasks can wait on, such as a leader's committed or confirmed position.
 //!
-//! In: what a leader has committed, or was confirmed. Out: requests that waited for it go on.
+//! Waiters are woken in FIFO order, which keeps simulations deterministic. Tokio's `watch` wakes them in random order.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -21,17 +20,17 @@ impl<T: Copy + PartialEq> Growing<T> {
         self.value.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes all who wait, where it is another one.
+    /// Sets the value, and wakes all waiters if it changed.
     pub(super) fn set(&self, value: T) {
         if std::mem::replace(&mut *self.value(), value) != value {
             self.changed.notify_waiters();
         }
     }
 
-    /// The first value of which that is so, of those seen.
+    /// Returns the first observed value that satisfies the predicate.
     pub(super) async fn wait_for(&self, is_so: impl Fn(&T) -> bool) -> T {
         loop {
-            // Made before it is looked at: a change right after that is not missed.
+            // Created before the check, so that a change just after it is not missed.
             let changed = self.changed.notified();
             let value = *self.value();
             if is_so(&value) {

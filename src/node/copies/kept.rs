@@ -1,8 +1,10 @@
-//! Copies that outlive an incarnation: a node that was evicted while it was frozen or cut off, or whose ring was joined anew, still has
-//! what it had. Its next incarnation says so, and who owns a partition sends what it missed.
+//! Replicas that outlive an incarnation.
 //!
-//! A copy is named by its place in the history of one ring, over all its generations: a later one begins above all epochs of those
-//! before. What belongs to another ring is dropped.
+//! A node that rejoins, for example after being evicted while paused or partitioned, still has its data. Its next
+//! incarnation reports this, and each owner sends only the missed writes.
+//!
+//! A replica's position is meaningful across all generations of one ring, because each generation starts above all
+//! earlier epochs. Replicas from another ring are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -18,20 +20,20 @@ use crate::ring::Machine;
 use crate::service::Service;
 use crate::types::{Epoch, PartitionId};
 
-/// What a node holds between two incarnations, or brings from its former process.
+/// Replicas retained between two incarnations, or loaded from the previous process's files.
 #[derive(Default)]
 pub(in crate::node) struct Kept {
     /// The ring's nonce.
     of: Option<Uuid>,
     pub(super) followers: BTreeMap<PartitionId, Follower>,
-    /// What is held of these goes on from nowhere.
+    /// Partitions without a resumable replica, whose data must be freed.
     rest: Vec<PartitionId>,
-    /// The life that left it, where that was another process.
+    /// The incarnation that saved the replicas, if they came from another process.
     life: Option<Uuid>,
     from_files: bool,
 }
 
-/// Where it is from the end of one incarnation to the beginning of the next.
+/// Holds the replicas from the end of one incarnation to the start of the next.
 pub(in crate::node) type KeptCell = Arc<Mutex<Kept>>;
 
 impl Kept {
@@ -39,7 +41,7 @@ impl Kept {
         Self { of: Some(shape.nonce), followers, rest: Vec::new(), life: None, from_files: false }
     }
 
-    /// The last life of the process that left it in files.
+    /// Marks the replicas as loaded from files written by the given incarnation.
     pub(super) fn left_by(self, life: Option<Uuid>) -> Self {
         Self { life, from_files: true, ..self }
     }
@@ -48,44 +50,44 @@ impl Kept {
         self.from_files
     }
 
-    /// Which life's copies the first one of this process goes on with.
+    /// The incarnation whose replicas this process resumes.
     pub(in crate::node) fn life(&self) -> Option<Uuid> {
         self.life
     }
 
-    /// Of which there are copies.
+    /// The partitions that have a replica.
     pub(in crate::node) fn partitions(&self) -> BTreeSet<PartitionId> {
         self.followers.keys().copied().collect()
     }
 
-    /// What is held of these partitions goes on from nowhere, and is to be freed.
+    /// Sets the partitions whose data cannot be resumed and must be freed.
     pub(in crate::node) fn with_rest(self, rest: Vec<PartitionId>) -> Self {
         Self { rest, ..self }
     }
 
-    /// Whether there are copies of this ring, in which the next life goes on.
+    /// Whether the cell holds replicas of this ring.
     pub(in crate::node) fn is_of(cell: &KeptCell, shape: &RingShape) -> bool {
         cell.lock().unwrap_or_else(PoisonError::into_inner).of == Some(shape.nonce)
     }
 
-    /// Takes it out for an incarnation of this ring: what is another's is none.
+    /// Empties the cell, and returns its replicas if they belong to this ring.
     pub(in crate::node) fn take(cell: &KeptCell, shape: &RingShape) -> Self {
         let kept = Self::take_all(cell);
         if kept.of == Some(shape.nonce) { kept } else { Self::default() }
     }
 
-    /// What there is, out of the cell.
+    /// Empties the cell and returns its content.
     pub(in crate::node) fn take_all(cell: &KeptCell) -> Self {
         std::mem::take(&mut *cell.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Frees what goes on from nowhere.
+    /// Frees the data that cannot be resumed.
     pub(in crate::node) async fn free_rest(cell: &KeptCell, service: &dyn Service) {
         let rest = std::mem::take(&mut cell.lock().unwrap_or_else(PoisonError::into_inner).rest);
         discard(service, rest).await;
     }
 
-    /// Frees it all.
+    /// Frees all retained data.
     pub(in crate::node) async fn drop_all(cell: &KeptCell, service: &dyn Service) {
         let kept = Self::take_all(cell);
         discard(service, kept.followers.into_keys().chain(kept.rest).collect()).await;
@@ -97,29 +99,28 @@ impl Copies {
         self.left.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether what a former process left of it is all that this node knows of, and a whole copy.
+    /// Whether the slot holds a consistent replica that was restored from disk and has not been superseded.
     pub(super) fn is_left(&self, partition: PartitionId, slot: &Slot) -> bool {
         self.left().contains(&partition) && matches!(slot, Slot::Follows(follower) if follower.is_sharp())
     }
 
-    /// Files of a partition that went on without this node would bring back what was deleted: an owner can bring them up to date, but
-    /// nobody begins with them.
+    /// Stops using restored replicas as a fallback for partitions that moved on without this node, as they could
+    /// resurrect deleted entries. An owner can still bring them up to date.
     pub(in crate::node) fn outdate_files(&self, machine: &Machine) {
         self.left().retain(|partition| !machine.went_on_without_me(*partition));
     }
 
-    /// This node leaves, and its copies are for the next process of its name: none is let go any more.
+    /// Stops dropping replicas, because the node is leaving and will save them for its next process.
     pub(in crate::node) fn hold_on(&self) {
         self.holds_on.store(true, Ordering::SeqCst);
     }
 
-    /// Whether it does.
     pub(in crate::node) fn holds_on(&self) -> bool {
         self.holds_on.load(Ordering::SeqCst)
     }
 
-    /// The incarnation is over, and nothing is done here any more: what holds exactly what was written up to its place, and the
-    /// partitions of which something else is held, or nothing.
+    /// Ends the incarnation's replication. Returns the replicas that hold exactly the writes up to their position, and
+    /// the remaining partitions.
     pub(in crate::node) fn close(&self) -> (BTreeMap<PartitionId, Follower>, Vec<PartitionId>) {
         self.over.store(true, Ordering::SeqCst);
         let (mut kept, mut rest) = (BTreeMap::new(), Vec::new());
@@ -140,11 +141,11 @@ impl Copies {
     }
 }
 
-/// Of so many partitions a service frees what it holds at the same time: enough that a slow one does not hold up the node, and
-/// few enough that thousands do not take all threads.
+/// Number of partitions freed concurrently: enough that a slow one does not stall the node, and few enough that
+/// thousands do not occupy all threads.
 const FREED_AT_ONCE: usize = 64;
 
-/// Frees what is held of these. The node's next incarnation waits for it, and until then nobody renews its lease.
+/// Frees the partitions' data. The next incarnation waits for this, and the lease is not renewed meanwhile.
 pub(in crate::node) async fn discard(service: &dyn Service, partitions: Vec<PartitionId>) {
     if service.replicates() {
         let partitions = futures::stream::iter(partitions);

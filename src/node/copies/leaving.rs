@@ -1,6 +1,7 @@
-//! Copies that belong here no more: what nobody counts on goes, what the owner may count on goes once it says that it does not.
+//! Drops replicas that are no longer assigned to this node.
 //!
-//! In: the order to let a copy go. Out: a copy less, in the end.
+//! A replica that the current owner may rely on is dropped only after that owner agrees. Start at
+//! `Copies::drop_unwanted`.
 
 use std::cmp::Ordering;
 use std::sync::MutexGuard;
@@ -11,29 +12,31 @@ use crate::replica::{Ask, Told};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, NodeId, PartitionId};
 
-/// In what pace an owner is asked whether a copy that belongs here no more may go: at first, for so often, and later.
+/// Retry schedule for asking the owner: the initial interval, the number of attempts at that interval, and the later
+/// interval.
 const LEAVE_PAUSE: Duration = Duration::from_secs(1);
 const LEAVE_SOON: u32 = 20;
 const LEAVE_PAUSE_LATER: Duration = Duration::from_secs(30);
 
-/// What becomes of a copy that does not belong here.
+/// What to do with a replica that is no longer assigned to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) enum Unwanted {
-    /// It goes.
     Drop,
-    /// A later owner feeds it.
+    /// A newer owner is replicating to it.
     Keep,
-    /// The owner is to be asked first.
+    /// The owner must agree first.
     Ask {
-        /// The last that was heard of it.
+        /// The follower's message count, used to detect later messages from the owner.
         heard: u64,
     },
 }
 
 impl Copies {
-    /// Another node owns the partition at this epoch, and no copy belongs here: it goes, if it can go right now. One that this
-    /// owner feeds may become a member at any moment: the owner has to say that it will not. Judged and dropped under one
-    /// lock: in between the owner would begin to count on it.
+    /// Drops a replica that is no longer assigned here, if that is safe now. Another node owns the partition at
+    /// `epoch`.
+    ///
+    /// A replica that this owner replicates to could join the in-sync set at any moment, so the owner must agree first.
+    /// The check and the drop happen under one lock, or the owner could start relying on the replica in between.
     pub(in crate::node) fn drop_unwanted(&self, partition: PartitionId, epoch: Epoch) -> Unwanted {
         let Some(mut slot) = self.slot(partition) else { return Unwanted::Keep };
         let becomes = unwanted(&slot, epoch);
@@ -47,8 +50,8 @@ impl Copies {
         self.slot(partition).map_or(Unwanted::Keep, |slot| unwanted(&slot, epoch))
     }
 
-    /// Asks the owner, if it is known by then, until the copy that is here is gone or something comes from a later one. For as long
-    /// as that takes: what is held in vain takes memory from what is not.
+    /// Asks the owner, once known, until the replica is dropped or a newer owner contacts it. Never gives up, because
+    /// an unneeded replica takes memory from needed ones.
     pub(in crate::node) async fn leave(
         &self,
         partition: PartitionId,
@@ -65,8 +68,8 @@ impl Copies {
         }
     }
 
-    /// Asks the owner whether the copy that is here may go; drops it if so, and if nothing came from the owner meanwhile. Says
-    /// whether that is settled.
+    /// Asks the owner whether the replica may be dropped, and drops it if the owner agrees and has sent nothing
+    /// meanwhile. Returns `false` if a retry is needed.
     async fn ask_to_leave(&self, partition: PartitionId, epoch: Epoch, owner: &NodeId) -> bool {
         let Unwanted::Ask { heard } = self.unwanted(partition, epoch) else { return true };
         let ask = Ask::Leave { epoch, node: self.me.clone() };

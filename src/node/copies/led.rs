@@ -1,4 +1,7 @@
-//! A partition that this node owns, as its service and the tasks around it see it: the pure leader behind a lock.
+//! Shares the pure `Leader` of an owned partition between the service and the replication task.
+//!
+//! The service appends writes and waits for commits through `LedLog`. The replication task calls `Led::turn` and
+//! `Led::came`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,78 +25,78 @@ use crate::ring::{CopySet, OpId};
 use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
-/// What came of something sent to a follower.
+/// The result of a message sent to a follower.
 pub(super) struct Outcome {
     pub(super) to: NodeId,
     pub(super) number: u64,
     pub(super) came: Came,
 }
 
-/// See [`Outcome`].
 pub(super) enum Came {
     Answer(Result<Told, Failure>),
     Copied(Result<(), Failure>),
 }
 
-/// What one turn of the driving task has to do.
+/// The work for one step of the replication task.
 pub(super) struct DriveStep {
     pub(super) due: Vec<Due>,
-    /// With the set that they are about.
+    /// Each report with the ID of the replica set that it refers to.
     pub(super) reports: Vec<(Report, Option<OpId>)>,
     pub(super) wake: Option<Time>,
-    /// Of the writes in it for those that are not in the set.
+    /// Bytes of writes in `due` for replicas outside the in-sync set.
     pub(super) difference_bytes: u64,
-    /// Made since the turn before.
+    /// Number of writes since the previous step.
     pub(super) writes: u64,
 }
 
-/// What the log of a partition takes.
+/// Memory used by a partition's replication log.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Kept {
-    /// In all.
+    /// Total size.
     pub(super) log_bytes: usize,
-    /// Of writes that copies still lack.
+    /// Size of the writes that some replica still lacks.
     pub(super) lacking_bytes: usize,
-    /// For those only that left, and until when the first of them is waited for.
+    /// For writes retained only for offline nodes: the earliest return deadline, and their size.
     pub(super) absent: Option<(Time, usize)>,
 }
 
 struct Inside {
-    /// `None` once this node's turn is over.
+    /// `None` once ownership has ended.
     leader: Option<Leader>,
-    /// Of the smaller set, while it changes: what a request that begins now may count on.
+    /// Replica counts that a new request may rely on. During a set change, those of the smaller set.
     copies: Copies,
-    /// In the set as it was last settled. While it changes to a smaller one, these have all that is committed.
+    /// Size of the last settled in-sync set. While the set shrinks, all its members still have every committed write.
     settled: usize,
-    /// The last set that was told.
+    /// ID of the current replica set.
     set: Option<OpId>,
-    /// What was to be told when the set became another one.
+    /// Reports that were pending when the set changed.
     reported: Vec<(Report, Option<OpId>)>,
-    /// Those it adds: the ring waits to hear once more that they have everything, now that both sets count.
+    /// Nodes that the pending set adds. The ring waits for them to be reported as caught up again, now that both sets
+    /// apply.
     to_confirm: BTreeSet<NodeId>,
-    /// Since the last turn.
+    /// Number of writes since the last step.
     writes: u64,
 }
 
-/// A partition led by this node.
+/// Shared handle to a partition that this node owns.
 pub(in crate::node) struct Led {
-    /// This node's right, without the log: for the service's snapshots.
+    /// The grant without its change log, for the service's snapshots.
     pub(super) grant: Grant,
     inside: Mutex<Inside>,
-    /// Something is to be sent.
+    /// Wakes the replication task.
     pub(super) woken: Notify,
-    /// Grows with what is committed; ends with the grant.
+    /// The committed version. Waiters must also watch `ended`.
     committed: Growing<Version>,
-    /// What all members have confirmed.
+    /// The latest confirmation by all members.
     confirmed: Growing<Confirmed>,
     pub(super) ended: CancellationToken,
-    /// How far the copies made for its learners are, or came last.
+    /// Progress of the current or last full sync to each learner.
     copied: Mutex<BTreeMap<NodeId, Copied>>,
-    /// Why no copy can follow any more.
+    /// The error that made further replication impossible.
     broken: OnceLock<String>,
-    /// What copies lack takes too much memory.
+    /// Whether unreplicated writes use too much memory.
     is_far_ahead: AtomicBool,
-    /// Where each write is written down before it is acknowledged.
+    /// Receives each write before it is acknowledged.
     disk_log: OnceLock<Arc<DiskLog>>,
     facts: OnceLock<Arc<Facts>>,
     pub(super) traces: WriteTraces,
@@ -136,12 +139,11 @@ impl Led {
         })
     }
 
-    /// What holds for all partitions.
     pub(super) fn go_by(&self, facts: Arc<Facts>) {
         let _ = self.facts.set(facts);
     }
 
-    /// From the first write on.
+    /// Must be called before the first write.
     pub(super) fn write_down_in(&self, disk_log: Arc<DiskLog>) {
         let _ = self.disk_log.set(disk_log);
     }
@@ -158,13 +160,13 @@ impl Led {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends this node's turn; what is left of it. `None` where that was done before.
+    /// Ends ownership and returns the leader, or `None` if it had already ended.
     pub(super) fn end(&self) -> Option<Leader> {
         self.ended.cancel();
         self.inside().leader.take()
     }
 
-    /// Who holds copies from now on.
+    /// Sets the partition's replica set.
     pub(super) fn set(&self, op: OpId, set: &CopySet, me: &NodeId) {
         let others = |nodes: &[NodeId]| nodes.iter().filter(|node| *node != me).cloned().collect::<BTreeSet<NodeId>>();
         let members = Members {
@@ -177,7 +179,7 @@ impl Led {
         self.set_members(Some(op), &members, copies);
     }
 
-    /// Of a takeover: no request is executed yet.
+    /// Sets the in-sync set during a takeover, before any request is executed.
     pub(super) fn set_survivors(&self, in_sync: BTreeSet<NodeId>) {
         self.set_members(None, &Members { in_sync, ..Members::default() }, Copies::ONE);
     }
@@ -190,7 +192,8 @@ impl Led {
         inside.to_confirm =
             members.pending.iter().flatten().filter(|node| !members.in_sync.contains(node)).cloned().collect();
         if let Some(leader) = &mut inside.leader {
-            // Who caught up did so as a learner of the set before: of this one it says nothing. Who is silent is so in any set.
+            // `CaughtUp` was earned as a learner of the previous set and says nothing about the new one. Silence
+            // applies to any set.
             for report in leader.reports() {
                 let of = if matches!(report, Report::CaughtUp(_)) { before } else { op };
                 inside.reported.push((report, of));
@@ -202,7 +205,7 @@ impl Led {
         self.woken.notify_one();
     }
 
-    /// What is to be done now; `None` at the end.
+    /// Returns the work that is due, or `None` once ownership has ended.
     pub(super) fn turn(&self, now: Time) -> Option<DriveStep> {
         let mut inside = self.inside();
         let Inside { leader, set, to_confirm, reported, writes, .. } = &mut *inside;
@@ -251,14 +254,14 @@ impl Led {
         self.inside().leader.as_ref()?.outpaced(to, stream)
     }
 
-    /// A copy begins anew.
+    /// Starts tracking a full sync, replacing any earlier one to a node of that name.
     pub(super) fn copying_begins(&self, to: &NodeId, copied: Copied) {
         let mut copies = self.made();
         copies.retain(|id, _| id.node != to.node);
         copies.insert(to.clone(), copied);
     }
 
-    /// So much more of it has been acknowledged.
+    /// Records acknowledged full-sync bytes.
     pub(super) fn copied_bytes(&self, to: &NodeId, now: Time, bytes: usize) -> Option<Copied> {
         let mut copies = self.made();
         let copied = copies.get_mut(to)?;
@@ -266,24 +269,24 @@ impl Led {
         Some(*copied)
     }
 
-    /// All of it is there.
+    /// Records that a full sync has completed.
     pub(super) fn copied_all(&self, to: &NodeId, now: Time, short: Option<Shortage>) {
         if let Some(copied) = self.made().get_mut(to) {
             copied.ends(now, short);
         }
     }
 
-    /// How far the last copy made for it is.
+    /// Progress of the last full sync to this incarnation.
     pub(super) fn copied(&self, to: &NodeId) -> Option<Copied> {
         self.made().get(to).copied()
     }
 
-    /// How far the last copy made for a node is.
+    /// Progress of the last full sync to the node with this name.
     pub(super) fn copied_to(&self, to: &NodeName) -> Option<Copied> {
         self.made().iter().find(|(id, _)| id.node == *to).map(|(_, copied)| *copied)
     }
 
-    /// The nodes that had to make room for their copies, of those that still have one.
+    /// The current followers and learners that evicted entries during their full sync.
     pub(super) fn short(&self) -> Vec<(NodeName, Copied)> {
         if self.made().values().all(|copied| copied.short.is_none()) {
             return Vec::new();
@@ -298,7 +301,8 @@ impl Led {
         self.copied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the next message can wait: nobody waits for it, all who follow are in the set, and lack little.
+    /// Whether the next message may linger: no request is waiting, all replicas are in sync, and the batch is still
+    /// small.
     pub(super) fn may_gather(&self) -> bool {
         !self.urgency.is_urged()
             && self
@@ -308,7 +312,6 @@ impl Led {
                 .is_some_and(|leader| leader.has_only_in_sync() && leader.lacking_bytes() < ENOUGH_BYTES)
     }
 
-    /// What its log takes.
     pub(super) fn kept(&self) -> Kept {
         let of = |leader: &Leader| Kept {
             log_bytes: leader.memory_bytes(),
@@ -318,7 +321,7 @@ impl Led {
         self.inside().leader.as_ref().map(of).unwrap_or_default()
     }
 
-    /// Whether what copies lack takes too much memory.
+    /// Sets whether unreplicated writes use too much memory.
     pub(super) fn set_far_ahead(&self, is_so: bool) {
         self.is_far_ahead.store(is_so, Ordering::Relaxed);
     }
@@ -333,12 +336,12 @@ impl Led {
         }
     }
 
-    /// Why no copy can follow any more, if that is so.
+    /// The error that made further replication impossible, if any.
     pub(super) fn broken(&self) -> Option<&str> {
         self.broken.get().map(String::as_str)
     }
 
-    /// The last write; `None` at the end.
+    /// Version of the last write, or `None` once ownership has ended.
     pub(in crate::node) fn tail(&self) -> Option<Version> {
         self.inside().leader.as_ref().map(Leader::tail)
     }
@@ -347,7 +350,7 @@ impl Led {
         self.inside().leader.as_ref().map(Leader::progress).unwrap_or_default()
     }
 
-    /// Whether a node has no part in it: neither in a set, nor on its way into one.
+    /// Whether the node is neither a member of the in-sync set nor a learner.
     pub(super) fn is_without(&self, node: &NodeId) -> bool {
         !self.progress().iter().any(|follower| follower.node == *node)
     }
@@ -356,13 +359,14 @@ impl Led {
         self.inside().leader.as_ref().map(|leader| leader.answer(ask))
     }
 
-    /// Waits until all members have everything there is now. `Err` where the turn ended first.
+    /// Waits until all members have every write so far. Fails if ownership ends first.
     pub(in crate::node) async fn settled(&self) -> Result<Version, NotCommitted> {
         let tail = self.tail().ok_or(NotCommitted)?;
         self.reaches(tail).await.map(|()| tail)
     }
 
-    /// How many copies have what is committed. Those that a change under way takes out do: it is committed once they do as well.
+    /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
+    /// still wait for them.
     fn reached(&self) -> Copies {
         let inside = self.inside();
         Copies { in_sync: inside.settled, ..inside.copies }
@@ -374,7 +378,7 @@ impl Led {
         self.ended.run_until_cancelled(reached).await.map(|_| ()).ok_or(NotCommitted)
     }
 
-    /// Draws a ticket now; its answer.
+    /// Takes a confirmation ticket immediately, and returns a future for its result.
     fn confirm(self: Arc<Self>) -> BoxFuture<'static, Result<(), NotCommitted>> {
         let ticket = self.inside().leader.as_mut().and_then(Leader::ticket);
         self.woken.notify_one();
@@ -396,7 +400,7 @@ fn written_bytes(send: &Send) -> u64 {
     }
 }
 
-/// The service's side of a [`Led`].
+/// The service's view of a [`Led`].
 #[derive(Debug)]
 pub(in crate::node) struct LedLog(pub(in crate::node) Arc<Led>);
 
@@ -404,11 +408,11 @@ impl ChangeLog for LedLog {
     fn append(&self, change: Change) {
         self.0.traces.note(change.version);
         let mut inside = self.0.inside();
-        // After the end: a request that still runs has lost its grant, and its answer is held back.
+        // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
         let Some(leader) = &mut inside.leader else { return };
         let disk_log = self.0.disk_log.get().map(|disk_log| (disk_log, change.clone()));
         if let Err(error) = leader.append(change) {
-            // A gap would be one in every copy: nobody leads a partition like that.
+            // A gap would propagate to every replica, so stop leading.
             let _ = self.0.broken.set(format!("partition {}: {error}", self.0.partition()));
             self.0.ended.cancel();
             return;
@@ -417,7 +421,7 @@ impl ChangeLog for LedLog {
         self.0.publish(&inside);
         drop(inside);
         self.0.woken.notify_one();
-        // The service writes one at a time to a partition: they stand there in their order.
+        // The service serialises writes to a partition, so the log order is correct even outside the lock.
         if let Some((disk_log, change)) = disk_log {
             disk_log.changes(self.0.partition(), &[change]);
         }

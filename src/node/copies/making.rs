@@ -1,7 +1,7 @@
-//! A copy made for a node that has none to go on from: the service's snapshot, streamed in a window of acknowledged chunks.
+//! Full sync: streams the service's snapshot to a replica, with a window of unacknowledged chunks.
 //!
-//! It outlives a connection that breaks: a part without an answer is sent again, once something answers there at all, and the
-//! snapshot goes on where it was. It fails where it is not wanted any more, is refused, or makes no progress for too long.
+//! A full sync survives a broken connection: an unacknowledged message is retried once the peer responds again, and the
+//! snapshot continues from there. It fails if it is cancelled, is rejected, or stalls. Start at `copy`.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
@@ -19,14 +19,14 @@ use crate::replica::{Ask, CHUNK_WINDOW, Failure, Told};
 use crate::ring::{Event, SNAPSHOT_FAILED};
 use crate::types::{NodeId, Throttle, Time, Version};
 
-/// The most that goes around a chunk in its message.
+/// Upper bound on the message overhead of a chunk.
 const AROUND_CHUNK_BYTES: usize = 1024;
-/// A copy of which nothing was acknowledged for so long has failed.
+/// A full sync fails after this long without an acknowledgement.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// Pauses before it is asked again whether anybody is there.
+/// Backoff range for probing an unresponsive peer.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
-/// How often a copy that runs says how far it is.
+/// Interval between progress events.
 const TOLD_EVERY: Duration = Duration::from_secs(5);
 
 struct Making<'a> {
@@ -35,7 +35,6 @@ struct Making<'a> {
     to: &'a NodeId,
     stream: u64,
     since: Version,
-    /// When a part was acknowledged last.
     heard: Mutex<Time>,
     told: Throttle,
 }
@@ -45,7 +44,7 @@ impl Making<'_> {
         self.tools.clock.now()
     }
 
-    /// The owner's tail; fails where the copy is not wanted any more.
+    /// The owner's last version. Fails if the full sync was cancelled.
     fn tail(&self) -> Result<Version, Failure> {
         self.led.copy_tail(self.to, self.stream).ok_or_else(|| match self.led.outpaced(self.to, self.stream) {
             Some(bytes) => Failure::Told(Told::Refused(format!(
@@ -60,7 +59,7 @@ impl Making<'_> {
         Ask::CopyBegin { epoch: self.led.epoch(), stream: self.stream, since: self.since }
     }
 
-    /// The answer, if there is one.
+    /// Sends one request. Returns `None` if there was no response.
     async fn ask(&self, ask: &Ask) -> Result<Option<Heard>, Failure> {
         self.tail()?;
         let tools = self.tools;
@@ -71,7 +70,8 @@ impl Making<'_> {
         }
     }
 
-    /// Sends a part until it is answered: the receiver takes each once. `part` is made anew each time: how old it is has changed.
+    /// Sends a message until it gets a response; the receiver ignores duplicates. `part` is called for each attempt so
+    /// that its age is current.
     async fn send(&self, part: impl Fn() -> Ask) -> Result<Heard, Failure> {
         let begun = self.now();
         loop {
@@ -83,7 +83,7 @@ impl Making<'_> {
         }
     }
 
-    /// Asks with what says little, instead of the part itself: the copy begins, which it has long since.
+    /// Probes the peer with a duplicate `CopyBegin`, which is much cheaper than resending the chunk.
     async fn wait_for_anybody(&self, begun: Time) -> Result<(), Failure> {
         let mut pause = FIRST_PAUSE;
         loop {
@@ -124,7 +124,7 @@ impl Making<'_> {
         });
     }
 
-    /// Every chunk of the snapshot, in the window; how many there were.
+    /// Sends all chunks of the snapshot within the window, and returns their number.
     async fn send_all(&self) -> Result<u32, Failure> {
         let tools = self.tools;
         let max_bytes = tools.bus.max_payload().saturating_sub(AROUND_CHUNK_BYTES);
@@ -177,7 +177,7 @@ impl Making<'_> {
     }
 }
 
-/// Streams what there is to a node that has no copy to go on from.
+/// Runs a full sync of the partition to `to`.
 pub(super) async fn copy(led: &Led, tools: &Tools, to: &NodeId, stream: u64) -> Result<(), Failure> {
     let Ok(_permit) = tools.copying.acquire().await else { return Err(Failure::Timeout) };
     let since = led.copy_begins(to, stream).ok_or(Failure::Timeout)?;
@@ -186,7 +186,7 @@ pub(super) async fn copy(led: &Led, tools: &Tools, to: &NodeId, stream: u64) -> 
     led.copying_begins(to, Copied::begins(now, of_bytes, tools.pace.bytes_per_second));
     tools.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes });
     let making = Making { led, tools, to, stream, since, heard: Mutex::new(now), told: Throttle::new(TOLD_EVERY) };
-    // Of a service that panics over its snapshot it has failed, and begins anew like any other.
+    // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
     let result = caught(making.run()).await.unwrap_or_else(|panic| Err(failed(panic.into())));
     making.tell_end(&result);
     result

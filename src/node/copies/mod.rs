@@ -1,8 +1,10 @@
-//! The copies of partitions at this node: those it owns and brings others up to date on, and those it holds for others.
+//! Manages this node's replicas: leads the partitions that it owns, and follows those owned by other nodes.
 //!
-//! In: what the ring's machine decided (who owns, who is in a set), what other nodes ask. Out: the service's state kept right, messages
-//! to other nodes, and inputs for the machine: who has caught up, who is silent. The rules are [`crate::replica`]'s; here are the tasks
-//! and messages around them.
+//! Inputs are the ring state machine's decisions (owners and replica sets) and requests from other nodes. Outputs are
+//! updates to the service, messages to other nodes, and reports to the state machine about replicas that have caught up
+//! or gone silent. The protocol rules are in [`crate::replica`]; this module provides their tasks and I/O.
+//!
+//! A partition's role changes only under its slot lock. Start at `Copies::lead` and `Copies::asked`.
 
 mod absent;
 mod apply;
@@ -60,24 +62,25 @@ use drive::Tools;
 use facts::Facts;
 use pace::Pace;
 
-/// Writes in one message, unless a single one is larger, or the server takes less.
+/// Maximum bytes of writes per message. A single larger write may exceed it, and the server's payload limit may lower
+/// it.
 const BATCH_BYTES: usize = 128 * 1024;
-/// Newest writes that each copy keeps.
+/// Bytes of recent writes that each replica retains.
 const LOG_BYTES: usize = 128 * 1024;
-/// All copies of a node together, however many partitions there are.
+/// Limit on the above across all of a node's replicas.
 const LOGS_BYTES: usize = 64 * 1024 * 1024;
-/// Writes that an owner keeps for who still needs them: what may be written while a copy is made.
+/// Bytes of writes that an owner retains for lagging replicas. This bounds the writes possible during a full sync.
 const PINNED_BYTES: usize = 32 * 1024 * 1024;
-/// The same for all partitions together.
+/// Limit on the above across all partitions.
 const ALL_PINNED_BYTES: usize = 2 * 1024 * 1024 * 1024;
-/// Chunks that came before their turn.
+/// Buffer size for chunks that arrive out of order.
 const HELD_BYTES: usize = 8 * 1024 * 1024;
 
-/// What a partition is at this node.
+/// This node's role for a partition.
 enum Slot {
-    /// Another node's: a copy, or nothing.
+    /// Not owned here. The replica may be empty.
     Follows(Box<Follower>),
-    /// This node's.
+    /// Owned by this node.
     Leads(Arc<Led>),
 }
 
@@ -86,7 +89,7 @@ impl Slot {
         Self::Follows(Box::new(follower))
     }
 
-    /// No lower epoch counts here.
+    /// The lowest epoch that is still accepted.
     fn promised(&self) -> Epoch {
         match self {
             Self::Follows(follower) => follower.promised(),
@@ -95,7 +98,7 @@ impl Slot {
     }
 }
 
-/// All partitions of one incarnation.
+/// The replicas of all partitions during one incarnation.
 pub(super) struct Copies {
     me: NodeId,
     clock: Arc<dyn Clock>,
@@ -104,34 +107,35 @@ pub(super) struct Copies {
     bounds: Bounds,
     tools: Arc<Tools>,
     slots: Vec<Mutex<Slot>>,
-    /// What had to make room by when a copy began to arrive.
+    /// The service's eviction count at the start of each incoming full sync.
     arriving: Mutex<HashMap<PartitionId, u64>>,
-    /// The node drains, and no copy is let go any more.
+    /// Set while draining, to stop replicas from being dropped.
     holds_on: AtomicBool,
-    /// Nothing is done here any more.
+    /// Set when the incarnation ends.
     over: AtomicBool,
-    /// Told before the partition was led.
+    /// Replica sets received before this node started leading the partition.
     sets: Mutex<HashMap<PartitionId, (OpId, Epoch, CopySet)>>,
-    /// What a former process left in files, and no owner has fed or gone on without since: better than nothing where nothing else is left.
+    /// Replicas restored from disk that no owner has since updated or moved on from. A last resort if no other replica
+    /// survives.
     left: Mutex<BTreeSet<PartitionId>>,
-    /// Where all of it is written down, if it is to be.
+    /// The write-ahead log, if enabled.
     disk_log: Option<Arc<DiskLog>>,
     facts: Arc<Facts>,
 }
 
-/// Where the state of a partition comes from as its ownership begins.
+/// The source of a partition's state when ownership begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Heritage {
-    /// Nobody had it before.
+    /// No previous state exists.
     None,
-    /// The copy that is here.
+    /// The local replica.
     Copy,
-    /// What the former owner sends, which the service is given after this.
+    /// A transfer from the previous owner, which the service receives afterwards.
     Handed,
 }
 
 impl Copies {
-    /// What was kept is held, and nothing else.
+    /// Starts with the retained replicas. All other partitions are empty.
     pub(super) fn new(
         parts: &NodeParts,
         me: NodeId,
@@ -181,13 +185,11 @@ impl Copies {
         })
     }
 
-    /// What owned partitions go by of the ring at large.
     pub(super) fn facts(&self) -> &Facts {
         &self.facts
     }
 
-    /// Whom the copy follows, and up to where the service has everything; `None` where there is no whole copy, or one that may hold
-    /// parts of later writes.
+    /// The replica's epoch and position. `None` if it is incomplete or may contain parts of later writes.
     fn standing(&self, partition: PartitionId) -> Option<(Epoch, Version)> {
         match &*self.slot(partition)? {
             Slot::Follows(follower) if follower.is_sharp() => Some((follower.promised(), follower.at()?)),
@@ -198,18 +200,21 @@ impl Copies {
 
     fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, Slot>> {
         let slot = self.slots.get(partition.index())?.lock().unwrap_or_else(PoisonError::into_inner);
-        // Looked at under the lock: whoever had it before has changed what is kept, whoever has it now changes nothing.
+        // Checked under the lock: earlier holders' changes are included in what `close` retains, and later callers
+        // change nothing.
         (!self.over.load(atomic::Ordering::SeqCst)).then_some(slot)
     }
 
-    /// This node owns the partition from now on: what its service's grant writes to.
+    /// Starts leading the partition, and returns the handle that receives the service's writes.
     ///
     /// # Errors
-    /// Where it is to come from the copy that is here, and there is no whole one.
+    ///
+    /// Fails if the local replica follows a newer epoch, if the state must come from the local replica and that is
+    /// incomplete, or if the service panics while clearing the partition.
     pub(super) fn lead(&self, grant: &Grant, heritage: Heritage) -> Result<Arc<Led>, String> {
         let (partition, epoch) = (grant.partition, grant.epoch());
         let mut slot = self.slot(partition).ok_or_else(|| format!("there is no partition {partition}"))?;
-        // Looked at before anything is touched: one that comes too late leaves what is there as it is.
+        // Checked first, so that a stale call leaves the replica untouched.
         let promised = slot.promised();
         if promised > epoch {
             return Err(format!(
@@ -231,15 +236,16 @@ impl Copies {
         let leader = match (heritage, former) {
             (Heritage::None | Heritage::Handed, former) => {
                 end(former);
-                // Nobody begins on what may be left of it.
+                // Do not start from leftover data.
                 caught_now(|| self.service.clear(partition))?;
                 if let Some(disk_log) = &self.disk_log {
                     disk_log.gone(partition);
                 }
-                // A place of this epoch alone: what the former owner handed over is before it, and no other copy stands there.
+                // Start at a position unique to this epoch: transferred data precedes it, and no other replica can be
+                // at it.
                 let begins_at = Version { epoch, sequence: 0 };
                 let mut leader = Leader::new(epoch, Log::starting_at(begins_at, self.bounds.log_bytes), self.bounds);
-                // So nobody comes back to go on from there.
+                // No offline replica can resume from this position, so retain no writes for one.
                 leader.forget_absent();
                 leader
             }
@@ -247,7 +253,7 @@ impl Copies {
                 format!("this node's replica of partition {partition} is incomplete, or a newer epoch exists")
             })?,
             (Heritage::Copy, Slot::Leads(led)) => match self.end_turn(&led) {
-                // With the whole log: members that are behind go on from where they are.
+                // Keep the whole log, so that lagging members can resume from their positions.
                 Some(leader) => {
                     let (log, bounds) = leader.into_log();
                     Leader::new(epoch, log, bounds)
@@ -278,8 +284,8 @@ impl Copies {
         Ok(led)
     }
 
-    /// The service forgets it all. One that panics over that has forgotten it: what is still there is asked for by nobody, and
-    /// cleared again before a copy begins.
+    /// Clears the partition in the service. A panic is only logged: leftover data is never read, and is cleared again
+    /// before a full sync.
     fn clear(&self, partition: PartitionId) {
         if let Err(error) = caught_now(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
@@ -289,7 +295,7 @@ impl Copies {
         }
     }
 
-    /// The partition as this node leads it at this epoch.
+    /// The partition's handle, if this node leads it at `epoch`.
     pub(super) fn led(&self, partition: PartitionId, epoch: Epoch) -> Option<Arc<Led>> {
         match &*self.slot(partition)? {
             Slot::Leads(led) if led.epoch() == epoch => Some(Arc::clone(led)),
@@ -297,7 +303,7 @@ impl Copies {
         }
     }
 
-    /// How far the last copy is that this node, its owner, made of the partition for another.
+    /// Progress of the last full sync from this node, as owner, to `node`.
     pub(super) fn copied_to(&self, partition: PartitionId, node: &NodeName) -> Option<Copied> {
         match &*self.slot(partition)? {
             Slot::Leads(led) => led.copied_to(node),
@@ -305,7 +311,7 @@ impl Copies {
         }
     }
 
-    /// The nodes that had to make room for the copies this node, the owner, made of the partition.
+    /// The nodes that evicted entries during a full sync of this partition from this node.
     pub(super) fn short(&self, partition: PartitionId) -> Vec<(NodeName, Copied)> {
         match self.slot(partition).as_deref() {
             Some(Slot::Leads(led)) => led.short(),
@@ -313,21 +319,21 @@ impl Copies {
         }
     }
 
-    /// Bytes of copies made for other nodes so far.
+    /// Total full-sync bytes sent to other nodes.
     pub(super) fn copied_bytes(&self) -> u64 {
         self.tools.copied_bytes.load(atomic::Ordering::Relaxed)
     }
 
-    /// Bytes of writes sent to nodes that are not in a set, because they missed them.
+    /// Total bytes of missed writes sent to nodes outside the in-sync set.
     pub(super) fn difference_bytes(&self) -> u64 {
         self.tools.difference_bytes.load(atomic::Ordering::Relaxed)
     }
 
-    /// Who holds copies of the partition that this node owns.
+    /// Sets the replica set of an owned partition.
     pub(super) fn replicate(&self, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
         match self.led(partition, epoch) {
             Some(led) => led.set(op, &set, &self.me),
-            // Its turn is about to begin.
+            // Ownership is about to begin; `lead` applies the set.
             None => _ = self.sets().insert(partition, (op, epoch, set)),
         }
     }
@@ -336,7 +342,7 @@ impl Copies {
         self.sets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The partition is another node's from this epoch on; what is here stays as a copy.
+    /// Steps down in favour of the owner at `epoch`, keeping the local data as a replica.
     pub(super) fn follow(&self, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
         if let Slot::Leads(led) = &*slot
@@ -353,8 +359,10 @@ impl Copies {
         }
     }
 
-    /// This turn as the owner is over, and what the service holds is a copy; `None` where it holds none. It is told so where this node
-    /// owns the next turn too: it may have missed some, for `on_own` fails at times, and would take what it holds for out of date.
+    /// Ends ownership and turns the service's data into a replica. Returns `None` if no usable data remains.
+    ///
+    /// The service is notified even if this node is also the next owner. It may have missed an epoch, because `on_own`
+    /// can fail, and would otherwise consider its data stale.
     fn end_turn(&self, led: &Led) -> Option<Leader> {
         let partition = led.partition();
         let follows = caught_now(|| self.service.follow(partition));
@@ -370,15 +378,16 @@ impl Copies {
         leader
     }
 
-    /// What is here of the partition goes, whatever it is: this node begins with nothing. Its owner is known up to this epoch.
+    /// Drops the local data so that this node starts empty. `known` is the latest known owner epoch.
     pub(super) fn drop_copy(&self, partition: PartitionId, known: Epoch) {
-        // Where it is all there is, the node begins with that.
+        // A replica restored from disk is kept, as it may be the only data left.
         if let Some(mut slot) = self.slot(partition).filter(|slot| !self.is_left(partition, slot)) {
             self.empty(partition, &mut slot, known);
         }
     }
 
-    /// The service forgets it in the same moment: later it would be a copy begun since that it forgets.
+    /// Resets the slot and clears the service under the same lock. Clearing later could erase a full sync that had
+    /// started since.
     fn empty(&self, partition: PartitionId, slot: &mut Slot, known: Epoch) {
         let left = match slot {
             Slot::Follows(follower) => {
@@ -391,7 +400,7 @@ impl Copies {
         self.clear(partition);
     }
 
-    /// Whether a whole copy is here that stands exactly there.
+    /// Whether the local replica is consistent and exactly at `version`.
     pub(super) fn stands_at(&self, partition: PartitionId, version: Version) -> bool {
         self.slot(partition).is_some_and(|slot| match &*slot {
             Slot::Follows(follower) => follower.is_sharp() && follower.at() == Some(version),
@@ -399,7 +408,7 @@ impl Copies {
         })
     }
 
-    /// Another node asks the copy that is here. The service has done what it says when it is answered.
+    /// Handles a replication request from another node. The service has applied the request when this returns.
     pub(super) fn asked(&self, partition: PartitionId, ask: Ask) -> Heard {
         let (begins, ends) = (matches!(ask, Ask::CopyBegin { .. }), matches!(ask, Ask::CopyEnd { .. }));
         let told = self.told(partition, ask);
@@ -411,14 +420,14 @@ impl Copies {
         Heard { told, short }
     }
 
-    /// From now on what has to make room is counted; a beginning that is told twice does not count as another.
+    /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
     fn copy_begins(&self, partition: PartitionId) -> Option<Shortage> {
         let evicted = self.service.memory()?.evicted;
         self.arriving.lock().unwrap_or_else(PoisonError::into_inner).entry(partition).or_insert(evicted);
         None
     }
 
-    /// What had to make room since the copy began to arrive.
+    /// The evictions since the full sync began, if any.
     fn shortage(&self, partition: PartitionId) -> Option<Shortage> {
         let memory = self.service.memory()?;
         let before = *self.arriving.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
@@ -443,7 +452,8 @@ impl Copies {
             if ask.epoch() <= led.epoch() {
                 return led.answer(&ask).unwrap_or(Told::Stale { promised: led.epoch() });
             }
-            // Somebody else has claimed it since: this node's turn is over, whether it has seen that or not.
+            // Another node has claimed the partition, so ownership has ended even if this node has not seen the claim
+            // yet.
             *slot = Slot::follows(self.step_down(led));
         }
         if matches!(ask, Ask::Append { .. } | Ask::CopyBegin { .. }) {
@@ -472,7 +482,7 @@ fn end(slot: Slot) {
 fn bounds(timing: &Timing, return_delay: Duration, max_payload_bytes: usize, partitions: PartitionCount) -> Bounds {
     let partitions = usize::from(partitions.get());
     Bounds {
-        // What goes around them has its room too; a single write fits as the request did that it came by.
+        // Leave room for framing. A single write always fits, because the request that carried it did.
         batch_max_bytes: BATCH_BYTES.min(max_payload_bytes / 2),
         log_bytes: LOG_BYTES.min(LOGS_BYTES / partitions),
         pinned_max_bytes: PINNED_BYTES.min(ALL_PINNED_BYTES / partitions),

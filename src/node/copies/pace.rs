@@ -1,11 +1,11 @@
-//! So many bytes a second, and no more, for all copies that this node makes together.
+//! Limits the combined byte rate of all full syncs that this node sends.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::types::{Clock, Time};
 
-/// See the [module](self).
+/// A rate limiter without burst allowance.
 pub(super) struct Pace {
     pub(super) bytes_per_second: u64,
     clock: Arc<dyn Clock>,
@@ -17,7 +17,7 @@ impl Pace {
         Self { bytes_per_second: bytes_per_second.max(1), clock, free_at: Mutex::new(Time::ZERO) }
     }
 
-    /// Waits for the turn of so many bytes.
+    /// Waits until `bytes` may be sent.
     pub(super) async fn take(&self, bytes: usize) {
         let wait = {
             let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -39,7 +39,7 @@ mod tests {
     use crate::types::ManualClock;
 
     #[tokio::test(start_paused = true)]
-    #[allow(clippy::disallowed_methods)] // The runtime's paused time is what is looked at.
+    #[allow(clippy::disallowed_methods)] // The test measures the runtime's paused time.
     async fn what_is_taken_together_comes_at_the_rate_and_what_was_not_used_is_not_saved_up() {
         let clock = Arc::new(ManualClock::default());
         let pace = Pace::new(1_000, clock.clone());

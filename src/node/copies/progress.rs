@@ -1,31 +1,31 @@
-//! How far a copy is that is made for another node: for people who wait for it.
+//! Tracks the progress of a full sync, for reporting to operators.
 
 use std::time::Duration;
 
 use crate::types::Time;
 
-/// Live entries had to make room at a node while a copy was arriving there: its memory is too small for what it is to hold.
+/// A node evicted live entries during a full sync, so its memory limit is too small for its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(in crate::node) struct Shortage {
-    /// How many.
+    /// Number of entries evicted.
     pub(in crate::node) evicted: u64,
-    /// What all that is held there may take.
+    /// The node's memory limit.
     pub(in crate::node) bound_bytes: u64,
 }
 
-/// A copy that is made, or was made last, for a node.
+/// Progress of the current or last full sync to a node.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::node) struct Copied {
     begun: Time,
     last: Time,
     /// Acknowledged so far.
     pub(in crate::node) bytes: u64,
-    /// What the service holds, which is about what there is to send; `None` where it does not say.
+    /// The partition's size as reported by the service, which approximates the bytes to send.
     estimate: Option<u64>,
-    /// The first chunk does not wait for its turn, and seems to go faster than this.
+    /// Caps the reported rate, which would otherwise be inflated because the first chunk is not delayed.
     max_bytes_per_second: u64,
     done: bool,
-    /// Entries had to make room for it.
+    /// Set if the receiver evicted entries.
     pub(in crate::node) short: Option<Shortage>,
 }
 
@@ -42,28 +42,28 @@ impl Copied {
         (self.last, self.done, self.short) = (now, true, short);
     }
 
-    /// How long it took, or has taken until something was last acknowledged.
+    /// Time from the start to the last acknowledgement or to completion.
     pub(super) fn took(self) -> Duration {
         self.last.since(self.begun)
     }
 
-    /// Of how many, about; exact once all has been sent.
+    /// Total size: an estimate until the full sync completes, then exact.
     pub(in crate::node) fn total_bytes(self) -> Option<u64> {
         if self.done { Some(self.bytes) } else { self.estimate.map(|estimate| estimate.max(self.bytes)) }
     }
 
-    /// What the service held as it began.
+    /// The partition's size when the full sync began.
     pub(in crate::node) fn estimate(self) -> Option<u64> {
         self.estimate
     }
 
-    /// Over the time it took, or has taken so far; `None` before that can be told.
+    /// Average rate so far, or `None` if too little time has passed.
     pub(in crate::node) fn bytes_per_second(self) -> Option<u64> {
         let seconds = self.took().as_secs_f64();
         (seconds >= 0.001).then(|| ((self.bytes as f64 / seconds) as u64).min(self.max_bytes_per_second))
     }
 
-    /// What is left, at the rate so far; `None` where that cannot be told.
+    /// Estimated time remaining at the average rate, if known.
     pub(in crate::node) fn remaining(self) -> Option<Duration> {
         let rate = self.bytes_per_second().filter(|rate| *rate > 0)?;
         let left = self.total_bytes()?.saturating_sub(self.bytes);

@@ -1,10 +1,12 @@
-//! Reads answered from the copies held here, where their owner does not answer; and from what this node owns, while it is cut off.
+//! Serves reads from local replicas, and from owned partitions while this node has no lease.
 //!
-//! How old an answer may be is the sum of how long its owner may have been dead, and of how far the copy may have been behind it:
-//! - Nobody had evicted this node when it sent its last heartbeat that was acknowledged. Until then, so it was told by the store, the
-//!   partition was the owner's; and an owner without a lease is replaced within a third of a lease after that has run out.
-//! - An owner takes a copy out of the set that is silent for a while. One that answers, but is slow, knows how old the writes are that it
-//!   is sent.
+//! The staleness bound of a response is the sum of two terms:
+//!
+//! - How long the owner may have been dead. This node had not been evicted when it sent its last acknowledged
+//!   heartbeat, and until then the store named that owner. An owner is replaced within a third of a lease after its
+//!   lease expires.
+//! - How far the replica may lag. An owner removes a silent replica from the in-sync set, and a slow replica knows the
+//!   age of the writes that it receives.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +23,7 @@ pub(in crate::node) struct CopyReads {
     gate: Arc<Gate>,
     holders: Holders,
     lease: Duration,
-    /// From sending a heartbeat to where its gate closes.
+    /// Time from sending a heartbeat until the gate closes.
     open_for: Duration,
 }
 
@@ -30,21 +32,21 @@ impl CopyReads {
         Arc::new(Self { copies, gate, holders, lease: timing.lease, open_for: timing.act() })
     }
 
-    /// Of a copy that is so far behind.
+    /// Staleness bound for a replica that lags by `behind`.
     fn age(&self, behind: Duration) -> Option<Duration> {
         let until = self.gate.until()?;
         let since_heartbeat = (self.copies.clock.now() + self.open_for).since(until);
         Some(since_heartbeat + self.lease * 4 / 3 + behind)
     }
 
-    /// How far a whole copy may be behind its owner, while that lives.
+    /// Maximum lag behind a live owner, or `None` if the replica is incomplete.
     fn behind(&self, partition: PartitionId) -> Option<Duration> {
         let silent_after = self.copies.bounds.silent_after;
         match self.copies.slot(partition).as_deref() {
             Some(Slot::Follows(follower)) if follower.is_sharp() => {
                 Some(silent_after + follower.behind(self.copies.clock.now(), silent_after))
             }
-            // Its own, while it has no lease.
+            // This node owns the partition but has no lease.
             Some(Slot::Leads(_)) => Some(Duration::ZERO),
             _ => None,
         }
@@ -67,7 +69,7 @@ impl ReadCopies for CopyReads {
         let usual = self.copies.facts.consistency();
         let payload =
             caught_now(|| self.copies.service.read_copy(partition, request, usual)).map_err(|why| refused(&why))??;
-        // Cleared meanwhile, it was a part of a copy perhaps.
+        // If the replica was cleared meanwhile, the read may have seen a partial full sync.
         if self.behind(partition).is_some() { Ok(CopyAnswer { payload, age }) } else { Err(none()) }
     }
 }

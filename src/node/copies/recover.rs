@@ -1,5 +1,7 @@
-//! Takeover: the surviving members promise to refuse the former owner, the furthest gives what it has beyond this node, and those who
-//! then stand where this node does are the set.
+//! Recovers a partition during a takeover.
+//!
+//! The surviving members promise to reject the previous owner. This node fetches the writes that it lacks from the most
+//! advanced survivor. The survivors that then reach this node's position form the new in-sync set.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,20 +13,21 @@ use crate::replica::{Ask, Told};
 use crate::service::Grant;
 use crate::types::{Epoch, NodeId, PartitionId, Version};
 
-/// How often a survivor is asked.
+/// Number of attempts to reach each survivor.
 const TRIES: u32 = 2;
-/// How often the set is looked at while its members come up to this node's place.
+/// Polling interval while the survivors catch up.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 impl Copies {
-    /// Brings the partition together from its surviving copies, this node's among them; the members of the set that has it all, this
-    /// node included.
+    /// Recovers the partition from its surviving replicas. Returns the new in-sync set, including this node.
     ///
     /// # Errors
-    /// Where this node holds no whole copy, or one from files that cannot be brought as far as another.
+    ///
+    /// Fails if the local replica is incomplete, if a fetched write cannot be applied, or if the replica was restored
+    /// from disk and cannot catch up with a survivor.
     pub(in crate::node) async fn recover(&self, grant: &Grant, survivors: Vec<NodeId>) -> Result<Vec<NodeId>, String> {
         let (partition, epoch) = (grant.partition, grant.epoch());
-        // First of all: what this node reads of its own copy below can grow by nobody else's writes any more.
+        // Promise first, so that no earlier owner can advance the local replica after its position is read.
         let mut own = self.promise(partition, epoch)?;
         let others: Vec<NodeId> = survivors.into_iter().filter(|node| *node != self.me).collect();
         let asked = others.iter().map(|node| self.promised(partition, epoch, node));
@@ -37,7 +40,7 @@ impl Copies {
             }
             own = self.fetch(partition, epoch, node, own).await?;
         }
-        // Files may be behind by more than anybody's log reaches back.
+        // A replica restored from disk may be further behind than any survivor's log reaches.
         if let Some((_, node)) = places.first().filter(|(at, _)| *at > own && self.left().contains(&partition)) {
             return Err(format!("{node} has newer data for partition {partition} than this node's files"));
         }
@@ -52,7 +55,8 @@ impl Copies {
         let none = || format!("this node's replica of partition {partition} is incomplete");
         let mut slot = self.slot(partition).ok_or_else(none)?;
         match &mut *slot {
-            // Promised in any case: the claim is this node's, and no owner before it is confirmed by it any more.
+            // Promise even if the replica is unusable: this node holds the claim, and must no longer confirm an earlier
+            // owner.
             Slot::Follows(follower) => {
                 let sharp = follower.is_sharp();
                 follower.promise(epoch).filter(|_| sharp).ok_or_else(none)
@@ -70,7 +74,7 @@ impl Copies {
         None
     }
 
-    /// Takes over the writes that a survivor has beyond `own`, as far as they can be had; where this node stands then.
+    /// Fetches and applies a survivor's writes after `own`, as far as available. Returns the new local position.
     async fn fetch(
         &self,
         partition: PartitionId,
@@ -95,7 +99,7 @@ impl Copies {
         Ok(own)
     }
 
-    /// Those who have reached `tail` by the time a silent one would be reported.
+    /// Returns the followers that reach `tail` within the silence timeout.
     async fn wait_for_all(&self, led: &Led, tail: Version) -> Vec<NodeId> {
         let begun = self.clock.now();
         loop {

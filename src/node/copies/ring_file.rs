@@ -1,7 +1,9 @@
-//! Reads and writes what a node remembers of its ring, beside its copies: so a store that forgot while no node ran is given it back.
+//! Saves the ring's metadata next to the replicas, so that it can be restored if the store loses it while no node is
+//! running.
 //!
 //! # Format 1
-//! `<ring>.<node>.ring`: `NRRG`, `1`; XXH3-64 of the rest, little-endian; JSON of a [`RingFile`].
+//!
+//! `<ring>.<node>.ring`: `NRRG`, `1`; the little-endian XXH3-64 of the rest; the JSON of a [`RingFile`].
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -16,24 +18,24 @@ use crate::ring::{Former, Remembered};
 
 const MAGIC: [u8; 5] = *b"NRRG\x01";
 
-/// What one life of a process leaves to the next, for the next process.
+/// The state that one incarnation passes to the next, saved for the next process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::node) struct RingFile {
     pub(in crate::node) meta: Meta,
-    /// A store of this generation that ends before it went back.
+    /// Highest revision seen. A store of the same generation with a lower revision was rolled back.
     pub(in crate::node) reached: Revision,
     pub(in crate::node) former: Option<Former>,
     pub(in crate::node) remembered: Remembered,
 }
 
 impl RingFile {
-    /// `None` for a node that keeps no copies in files.
+    /// Returns `None` if the node does not persist replicas.
     pub(in crate::node) fn path(parts: &NodeParts) -> Option<PathBuf> {
         let folder = parts.returning.keep.as_ref().filter(|_| parts.service.replicates())?;
         Some(folder.join(format!("{}.{}.ring", parts.ring, parts.node)))
     }
 
-    /// What the last process of this name left, if that was in a ring of the same partitions.
+    /// Reads the previous process's file, if it is intact and has the same partition count and key hash.
     pub(in crate::node) fn read(parts: &NodeParts) -> Option<Self> {
         let path = Self::path(parts)?;
         let file = Self::decode(&std::fs::read(&path).ok()?);
@@ -53,7 +55,7 @@ impl RingFile {
         Ok([&MAGIC[..], &xxh3_64(&json).to_le_bytes(), &json].concat())
     }
 
-    /// Replaces the one that is there, whole or not at all.
+    /// Replaces the file atomically.
     pub(in crate::node) fn write(&self, path: &Path) -> io::Result<()> {
         let (folder, name) = path.parent().zip(path.file_stem()).ok_or(io::ErrorKind::InvalidInput)?;
         let mut file = tempfile::Builder::new().prefix(&unfinished(&name.to_string_lossy())).tempfile_in(folder)?;

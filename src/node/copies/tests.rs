@@ -1,4 +1,4 @@
-//! The copies of one partition at one node, as owners ask it and as the ring's machine orders it.
+//! Tests one partition's replica on one node, driven by owner requests and ring state machine actions.
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -14,7 +14,7 @@ use crate::rpc::{Bus, Message};
 use crate::service::{BoxError, Form, Gate, Release, Request, ServiceError, Validity};
 use crate::types::{FencingToken, Generation, Incarnation, ManualClock, Process, RingName, Time};
 
-/// The least that a server may take.
+/// The smallest supported server payload limit.
 const MAX_PAYLOAD_BYTES: usize = 65_536;
 const PARTITION: PartitionId = PartitionId::new(0);
 
@@ -36,12 +36,12 @@ fn grant(epoch: u64) -> Grant {
     Grant::new(PARTITION, token, Validity::new(Gate::closed(Arc::new(ManualClock::default()))))
 }
 
-/// A node that holds nothing, of which nobody hears anything.
+/// An isolated node with no data.
 fn node(service: Arc<dyn Service>) -> Copies {
     on_a_switch(service).0
 }
 
-/// And the network it is on.
+/// Like `node`, but also returns the network.
 fn on_a_switch(service: Arc<dyn Service>) -> (Copies, MemSwitch) {
     let switch = MemSwitch::new(1);
     let (inputs, _) = mpsc::channel(8);
@@ -86,7 +86,7 @@ fn on_a_switch(service: Arc<dyn Service>) -> (Copies, MemSwitch) {
     (node, switch)
 }
 
-/// Holds nothing, and panics over one call.
+/// A stateless service that panics once in a chosen method.
 #[derive(Default)]
 struct Fragile(Mutex<Option<&'static str>>);
 
@@ -143,7 +143,7 @@ fn append(epoch: u64, number: u64, prev: Version, changes: Vec<Change>) -> Ask {
     Ask::Append { epoch: Epoch::new(epoch), number, prev, changes, committed: Version::default() }
 }
 
-/// An owner makes an empty copy here.
+/// Runs a full sync of an empty partition to `node`.
 fn copied(node: &Copies, epoch: u64, at: Version) {
     let (epoch, stream) = (Epoch::new(epoch), 1);
     assert_eq!(node.told(PARTITION, Ask::CopyBegin { epoch, stream, since: at }), Told::Accepted);
@@ -161,11 +161,11 @@ fn at(node: &Copies) -> Option<Version> {
 async fn a_copy_that_its_owner_counts_on_is_not_dropped_by_an_order_from_before() {
     let node = node(Arc::<Fragile>::default());
     copied(&node, 1, v(1, 3));
-    // The order to let it go, by a plan from before, is carried out once the next owner has heard where it stands.
+    // A drop from an earlier plan arrives after the next owner has learnt the replica's position.
     assert_eq!(node.told(PARTITION, append(2, 1, v(1, 3), Vec::new())), Told::At(v(1, 3)));
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(2)), Unwanted::Ask { heard: 1 });
     assert_eq!(at(&node), Some(v(1, 3)));
-    // One that nobody follows is gone by the time this is answered, so that an owner who asks then hears that.
+    // A replica that no current owner uses is dropped immediately, so the owner's next request finds it gone.
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(3)), Unwanted::Drop);
     let asked = node.told(PARTITION, append(3, 1, v(1, 3), Vec::new()));
     assert_eq!(asked, Told::Elsewhere { at: None });
@@ -186,7 +186,7 @@ async fn what_was_handed_over_is_committed_at_once_and_an_empty_copy_is_not_up_t
         let came = |told| Outcome { to: id("other"), number: *number, came: Came::Answer(Ok(told)) };
         led.came(Time::ZERO, came(Told::At(Version { epoch, sequence: 0 })));
         let led_log: Arc<dyn crate::service::ChangeLog> = Arc::new(LedLog(Arc::clone(&led)));
-        // What it was handed has the versions of those who wrote it.
+        // Transferred entries keep the versions of earlier owners.
         let committed = led_log.committed(v(2, 900)).now_or_never();
         assert!(committed.is_some_and(|copies| copies.is_ok()), "{heritage:?}");
         assert_eq!(led.tail().map(Version::next), Some(Version::first_of(epoch)));
@@ -298,7 +298,8 @@ async fn what_an_owner_held_is_there_in_its_next_turn_though_on_own_failed_in_th
     let (payload, remaining) = (Bytes::from_static(br#"{"key":"k","value":1}"#), Duration::from_secs(1));
     let set = Request { operation, key, payload, form: Form::Plain, remaining, once: None };
     cache.handle(&first, set).await.unwrap();
-    // A switch is given up, and what is given back then is taken over by the only member that is left: the cache hears of neither.
+    // A handoff is abandoned, then the only remaining member takes over the released partition. The cache is notified
+    // of neither.
     node.lead(&grant(2), Heritage::Copy).unwrap();
     for epoch in [3, 4] {
         assert_eq!(node.recover(&grant(epoch), vec![id("me")]).await, Ok(vec![id("me")]));
@@ -350,7 +351,7 @@ async fn who_caught_up_did_so_as_a_learner_of_the_set_it_was_told_of_in() {
     let Some(DriveStep { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
     let came = Came::Answer(Ok(Told::At(v(1, 0))));
     led.came(Time::ZERO, Outcome { to: other.clone(), number: due[0].number, came });
-    // It leaves and comes back before anybody was told: of its second stay that says nothing.
+    // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
     led.set(second, &set(&[]), &id("me"));
     led.set(third, &set(std::slice::from_ref(&other)), &id("me"));
     let Some(DriveStep { reports, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };

@@ -1,4 +1,4 @@
-//! Remembers which traces a partition's newest writes belong to, so that its copies can record their part in them.
+//! Remembers the trace contexts of a partition's latest writes, so that replicas can add their spans.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -8,18 +8,18 @@ use crate::rpc::trace::{self, Span, SpanRole};
 use crate::rpc::{Headers, Message};
 use crate::types::Version;
 
-/// Has a context as it is carried, with tabs between its lines.
+/// Carries one serialised trace context, with tabs in place of newlines.
 const HEADER: &str = "Nats-Ring-Trace";
-/// Of more that are under way at a time the oldest get no span at the copies.
+/// With more traced writes in flight than this, the oldest get no span at the replicas.
 const REMEMBERED_MAX: usize = 16;
-/// More than they take in a message.
+/// Upper bound on the size of a message's trace headers.
 pub(super) const HEADERS_MAX_BYTES: usize = 20 * 1024;
 
 #[derive(Default)]
 pub(super) struct WriteTraces(Mutex<VecDeque<(Version, String)>>);
 
 impl WriteTraces {
-    /// The running task makes this write.
+    /// Associates the write with the current task's trace, if that is sampled.
     pub(super) fn note(&self, version: Version) {
         if let Some(carried) = trace::sampled() {
             let mut traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -28,7 +28,7 @@ impl WriteTraces {
         }
     }
 
-    /// For the writes in this message.
+    /// Trace headers for the writes in the request.
     pub(super) fn headers(&self, ask: &Ask) -> Headers {
         let (true, Ask::Append { changes, .. }) = (Span::is_on(), ask) else { return Headers::new() };
         let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -38,7 +38,7 @@ impl WriteTraces {
     }
 }
 
-/// At a copy: one for each traced write in the message.
+/// Opens a span at the replica for each traced write in the message.
 pub(in crate::node) fn spans_at_copy(message: &Message) -> Vec<Span> {
     let carried = message.headers.iter().filter(|(name, _)| name == HEADER).take(REMEMBERED_MAX);
     carried

@@ -1,6 +1,7 @@
-//! What copies say to each other, as messages: an envelope whose head names the partition; the payload is postcard.
+//! Wire format of replication messages: an envelope whose header names the partition, and a postcard payload.
 //!
-//! No clock is compared with another: a write travels with its age, and is made so long ago on the receiver's clock.
+//! Clocks are never compared across nodes. A write is sent with its age, from which the receiver derives a local
+//! timestamp. New fields are appended after the body, where earlier releases ignore them.
 
 use std::time::Duration;
 
@@ -13,26 +14,24 @@ use crate::replica::{Ask, Change, Told};
 use crate::rpc::envelope::{EnvelopeError, open, seal};
 use crate::types::{Epoch, NodeId, PartitionId, Time, Version};
 
-/// Room for what is said around the changes, and around each of them: most takes less.
+/// Buffer space reserved for the overhead of the message and of each change. Usually more than enough.
 const USUAL_BYTES_AROUND: usize = 32;
 
-/// Head of everything that copies say.
+/// Header of every replication message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct CopyHead {
-    /// Which.
     pub(in crate::node) partition: PartitionId,
 }
 
-/// An offer to a member of the set: it has everything already, once it stands at the tail.
+/// Offers a partition to a member of its in-sync set. No state is transferred: the member only needs to be at `tail`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct SwitchHead {
-    /// Which.
     pub(in crate::node) partition: PartitionId,
-    /// The giving owner's epoch.
+    /// The current owner's epoch.
     pub(in crate::node) epoch: Epoch,
-    /// Revision of its claim.
+    /// Revision of the current owner's claim.
     pub(in crate::node) revision: Revision,
-    /// Who offers.
+    /// The current owner.
     pub(in crate::node) from: NodeId,
     /// The owner's last write.
     pub(in crate::node) tail: Version,
@@ -40,11 +39,11 @@ pub(in crate::node) struct SwitchHead {
     pub(in crate::node) replicas: Vec<NodeId>,
 }
 
-/// An answer, as it travels.
+/// A replication response with its optional trailing fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::node) struct Heard {
     pub(in crate::node) told: Told,
-    /// At the end of a copy: entries had to make room for it.
+    /// In the response to `CopyEnd`: set if the full sync caused evictions.
     pub(in crate::node) short: Option<Shortage>,
 }
 
@@ -57,7 +56,7 @@ impl From<Told> for Heard {
 #[derive(Serialize, Deserialize)]
 struct Body<T> {
     what: T,
-    /// Of the changes in it, in their order.
+    /// Age of each change in the message, in order.
     ages_ms: Vec<u32>,
 }
 
@@ -74,7 +73,7 @@ pub(in crate::node) fn seal_told(partition: PartitionId, heard: &Heard, now: Tim
     let changes = if let Told::Fetched(changes) = &heard.told { &changes[..] } else { &[] };
     let mut body = encode_body(&heard.told, changes, now)?;
     if let Some(short) = &heard.short {
-        // Behind all that was there from the first release on: who does not know it passes over it.
+        // Appended after the original fields, so that earlier releases ignore it.
         body = postcard::to_extend(short, body).map_err(malformed)?;
     }
     seal(&CopyHead { partition }, &body)
@@ -113,7 +112,7 @@ pub(super) fn open_told(message: &Bytes, now: Time) -> Result<Heard, EnvelopeErr
     Ok(Heard { told: what, short })
 }
 
-/// What is left of it are fields of a later release.
+/// Decodes the body. The remaining bytes are fields added by later releases.
 fn open_body<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<(Body<T>, &'a [u8]), EnvelopeError> {
     postcard::take_from_bytes(payload).map_err(malformed)
 }
@@ -142,14 +141,14 @@ mod tests {
         let (partition, now) = (PartitionId::new(3), Time::ZERO);
         let message = seal_ask(partition, &ask(version(6)), now).unwrap();
         assert_eq!(open_ask(&message, now), Ok((partition, ask(version(6)))));
-        // As a release reads and sends it that knows nothing of it.
+        // Decode and encode as a release that does not know the field.
         let (CopyHead { .. }, payload) = open(&message).unwrap();
         assert_eq!(open_body::<Ask>(&payload).unwrap().0.what, ask(Version::default()));
         let before = seal(&CopyHead { partition }, &encode_body(&ask(version(6)), &[], now).unwrap()).unwrap();
         assert_eq!(open_ask(&before, now), Ok((partition, ask(Version::default()))));
     }
 
-    /// A release before this one reads what it knows and passes over the rest; what it sends has no such rest.
+    /// An earlier release ignores the trailing field, and does not send it.
     #[test]
     fn what_an_answer_says_of_memory_comes_behind_all_that_is_known_elsewhere() {
         let (partition, now) = (PartitionId::new(3), Time::ZERO);

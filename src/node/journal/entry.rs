@@ -1,6 +1,6 @@
-//! What of a node's events goes into the journal, and in which words.
+//! Converts node events into journal entries.
 //!
-//! All nodes see a member join; one writes it down, the one that plans.
+//! Events that every node sees, such as a member joining, are recorded only by the coordinator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,28 +14,28 @@ use crate::ring::{Event, MemberChange, Origin, RemovalReason};
 use crate::service::Release;
 use crate::types::{NodeName, PartitionId};
 
-/// An entry has the time at which the server got it: one that waited so long says so.
+/// The server timestamps entries on arrival, so an entry delayed this long records its delay.
 const LATE_FROM: Duration = Duration::from_secs(1);
 const FIELDS_MAX_BYTES: usize = 32 * 1024;
 
-/// An entry that is to be written.
+/// A journal entry that has not been written yet.
 #[derive(Debug, PartialEq)]
 pub(super) struct Draft {
-    /// Its type, such as `node.failed`: what it is about, and what became of it.
+    /// The entry type as `subject.outcome`, such as `node.failed`.
     pub(super) kind: &'static str,
-    /// The node that it is about.
+    /// The node that the entry is about.
     node: NodeName,
-    /// An object.
+    /// Additional fields, as a JSON object.
     more: Value,
 }
 
 impl Draft {
-    /// Services choose types and fields of their own.
+    /// Validates the type and size, because services supply their own types and fields.
     pub(super) fn can_be_written(&self) -> bool {
         is_type(self.kind) && self.more.to_string().len() <= FIELDS_MAX_BYTES
     }
 
-    /// What of the configuration its event does not have.
+    /// Adds the settings that `Event::Config` does not carry.
     pub(super) fn add_rules(&mut self, config: &RingConfig) {
         self.more["replicas"] = json!(config.factor());
         self.more["consistency"] = json!(config.consistency);
@@ -45,7 +45,7 @@ impl Draft {
         self.more["sliding"] = json!(config.sliding);
     }
 
-    /// As it is stored, so long after it happened.
+    /// Serialises the entry. `late` is the time since the event.
     pub(super) fn json(&self, late: Duration) -> Bytes {
         let mut entry = if self.more.is_object() { self.more.clone() } else { json!({}) };
         entry["type"] = json!(self.kind);
@@ -57,23 +57,22 @@ impl Draft {
     }
 }
 
-/// Writes for one node.
+/// Builds the journal entries of one node.
 pub(super) struct Scribe {
     node: NodeName,
     plans: bool,
-    /// The start that was written down last.
+    /// The last start number recorded.
     start: Option<u64>,
-    /// Evicted by this node, and still in the plan.
+    /// Nodes that this node evicted and that are still in the plan.
     evicted: BTreeSet<NodeName>,
 }
 
 impl Scribe {
-    /// `plans`: whether this node is the one that writes the plan.
     pub(super) fn new(node: NodeName, plans: bool) -> Self {
         Self { node, plans, start: None, evicted: BTreeSet::new() }
     }
 
-    /// Events that came too fast, or while the stream was away.
+    /// Records the number of events dropped because of overload or a stream outage.
     pub(super) fn missed(&self, events: u64) -> Draft {
         self.here("journal.missed", json!({ "events": events }))
     }
@@ -82,12 +81,12 @@ impl Scribe {
         Draft { kind, node: self.node.clone(), more }
     }
 
-    /// `None` where it is for the log alone, or for another node to write.
+    /// Returns `None` if the event is not journalled, or if another node records it.
     pub(super) fn entry(&mut self, event: &Event, was_evicted: impl Fn(&NodeName) -> bool) -> Option<Draft> {
         match event {
             Event::Coordinating(plans) => self.plans = *plans,
             Event::Evicted { node, .. } => _ = self.evicted.insert(node.clone()),
-            // Whoever saw its process die has ended its lease, and writes no journal.
+            // A supervisor that saw the process die ended its lease, but supervisors do not write to the journal.
             Event::Member { node, change: MemberChange::Gone }
                 if !self.evicted.remove(node) && self.plans && was_evicted(node) =>
             {

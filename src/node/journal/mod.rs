@@ -1,6 +1,7 @@
-//! Writes a node's events, and the notes of its service, into the ring's journal.
+//! Writes a node's events and its service's notes to the ring's journal.
 //!
-//! `entry` says which events those are, and in which words. Nothing waits for the stream: while it is away a bounded queue fills.
+//! `entry` selects and formats the events. Nothing blocks on the stream: during an outage a bounded queue fills, and
+//! further entries are counted as missed.
 
 mod entry;
 
@@ -24,26 +25,27 @@ use crate::service::{Notes, ServiceError};
 use crate::types::{Chance, Clock, ErrorCode, NodeName, PartitionId, RequestId, Time};
 use entry::{Draft, Scribe};
 
-/// Between two attempts to write, at first and at the most.
+/// Backoff range for failed writes.
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 const COLLECT_EVERY: Duration = Duration::from_secs(1);
-/// Entries that wait for the stream. Notes take half of it at most, so that no flood of requests displaces what happens to the ring.
+/// Queue capacity. Notes are accepted only while it is at most half full, so that a flood of requests cannot displace
+/// ring events.
 const QUEUED_MAX: usize = 8192;
-/// Entries under way to it.
+/// Maximum number of entries in flight.
 const AT_ONCE: usize = 64;
-/// How long the journal may take to have it that the node has left.
+/// Time allowed for writing the last entries after the node has ended.
 const LAST_WORD_LIMIT: Duration = Duration::from_secs(1);
 
-/// What a node has of the journal.
+/// A node's access to the journal.
 pub(super) struct NodeJournal {
     pub(super) reader: Journal,
-    /// Cancelled once all is written; `None` where it writes nothing.
+    /// Cancelled when the writer has finished. `None` if this node does not write to the journal.
     pub(super) written: Option<CancellationToken>,
 }
 
 impl Ring {
-    /// A page of the ring's journal, whichever nodes write it.
+    /// Reads a page of the ring's journal, which includes the entries of all nodes.
     ///
     /// # Errors
     /// As [`Journal::read`].
@@ -52,14 +54,15 @@ impl Ring {
         self.inner.journal.get().ok_or_else(in_memory)?.reader.read(query).await
     }
 
-    /// After the node has ended: waits a moment for its last entries.
+    /// Waits briefly for the last entries to be written after the node has ended.
     pub(crate) async fn journal_written(&self) {
         if let Some(written) = self.inner.journal.get().and_then(|journal| journal.written.as_ref()) {
             let _ = tokio::time::timeout(LAST_WORD_LIMIT, written.cancelled()).await;
         }
     }
 
-    /// Writes into a stream that keeps entries so long, until the node has ended; the token says when that is done.
+    /// Spawns the journal writer, which runs until the node ends. `keep` is the stream's retention. The returned token
+    /// is cancelled when the writer finishes.
     pub(super) fn write_journal(
         &self,
         (stream, keep): (JournalStream, Duration),
@@ -74,7 +77,7 @@ impl Ring {
         let writer = StreamWriter { stream, keep, clock: Arc::clone(&clock), chance: parts.chance.clone() };
         let scribe = Scribe::new(status.node, plans);
         let mut collector = Collector { ring: self.downgrade(), scribe, notes, queue, clock, missed: 0 };
-        // That may have been before anybody listened.
+        // The lease may have been acquired before the subscription to events.
         if let Some(life) = self.life() {
             collector.event(&Event::LeaseAcquired { incarnation: life.incarnation });
         }
@@ -150,7 +153,7 @@ impl Collector {
     }
 
     fn enqueue(&mut self, draft: Draft) {
-        // One that the stream never takes would hold up all behind it.
+        // An entry that the stream always rejects would block all later ones.
         self.missed += u64::from(!draft.can_be_written() || self.queue.try_send((self.clock.now(), draft)).is_err());
     }
 }
@@ -162,7 +165,7 @@ struct StreamWriter {
     chance: Chance,
 }
 
-/// An entry with when it happened. Written again under the same ID, it is there once.
+/// A deduplication ID, the time of the event, and the entry. Retries reuse the ID, so the entry is stored once.
 type Unwritten = (String, Time, Draft);
 
 impl StreamWriter {
@@ -184,7 +187,7 @@ impl StreamWriter {
         }
     }
 
-    /// The stream may be gone since it was made, or not have been made yet.
+    /// Appends the entries, creating the stream on failure in case it was deleted or never existed.
     async fn write(&self, left: &mut Vec<Unwritten>) -> Result<(), StoreError> {
         if self.append(left).await.is_err() {
             self.stream.ensure(self.keep).await?;
@@ -192,7 +195,7 @@ impl StreamWriter {
         self.append(left).await
     }
 
-    /// Leaves what was not acknowledged.
+    /// Appends the entries, and leaves the unacknowledged ones in `left`.
     async fn append(&self, left: &mut Vec<Unwritten>) -> Result<(), StoreError> {
         let now = self.clock.now();
         let results =
@@ -204,7 +207,7 @@ impl StreamWriter {
     }
 }
 
-/// Notes refusals, and tells all to the node's own observer.
+/// Records rejections as journal notes, and forwards every call to the inner observer.
 pub(super) struct NotingObserver(pub(super) Arc<dyn RequestObserver>, pub(super) Arc<Notes>);
 
 impl RequestObserver for NotingObserver {

@@ -1,4 +1,4 @@
-//! Writes bases in the background: of what is not written down whole yet, soon; of everything, each time it is due. Nobody waits for it.
+//! Writes checkpoints in the background: promptly for replicas that lack one, and periodically for all replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use super::{DiskLog, named};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::types::{PartitionId, Time};
 
-/// How often it is looked for what lacks a base.
+/// Interval between checks for replicas that lack a checkpoint.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often what was written is brought to the disk: so much a loss of power costs.
+/// Interval between fsyncs, which bounds the writes lost in a power failure.
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// Brings what is written to the disk, however long bases take.
+/// Syncs the log periodically. Runs as its own task so that slow checkpoints do not delay it.
 pub(in crate::node) async fn sync(disk_log: Arc<DiskLog>, parts: Arc<NodeParts>) -> Result<(), String> {
     loop {
         tokio::time::sleep(SYNC_EVERY).await;
@@ -24,7 +24,7 @@ pub(in crate::node) async fn sync(disk_log: Arc<DiskLog>, parts: Arc<NodeParts>)
     }
 }
 
-/// For as long as the node's incarnation lasts.
+/// Writes checkpoints until the incarnation ends.
 pub(in crate::node) async fn write_bases(
     disk_log: Arc<DiskLog>,
     copies: Arc<Copies>,
@@ -35,7 +35,7 @@ pub(in crate::node) async fn write_bases(
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let now = parts.clock.now();
-        // After the machine's next start the age of entries is told by the wall clock.
+        // After a reboot, entry ages are derived from the wall clock, so a clock step invalidates the recorded times.
         let all = now >= due || disk_log.is_clock_set();
         let (disk_log, copies, of, shape) =
             (Arc::clone(&disk_log), Arc::clone(&copies), Arc::clone(&parts), shape.clone());
@@ -52,7 +52,7 @@ pub(in crate::node) async fn write_bases(
 }
 
 impl DiskLog {
-    /// The node has ended with these copies: those that came a moment ago get their bases, and all reaches the disk.
+    /// Checkpoints any replicas that still lack a checkpoint at shutdown, then syncs the log.
     pub(in crate::node) fn finish(&self, parts: &NodeParts, shape: &RingShape, kept: &Kept) {
         let place = Place { life: uuid::Uuid::nil(), folder: &self.folder, parts, shape };
         for (partition, follower) in &kept.followers {
@@ -80,7 +80,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// What is whole, and was not written down so.
+    /// Checkpoints the complete replicas that are not yet recoverable from disk.
     fn of_new(&self) {
         let whole = self.disk_log.log().whole.clone();
         self.shape.partitions.ids().filter(|partition| !whole.contains(partition)).for_each(|partition| {
@@ -88,20 +88,20 @@ impl Round<'_> {
         });
     }
 
-    /// Everything, after which older logs are of no use.
+    /// Checkpoints every replica, then removes the older logs.
     fn of_all(&self, begun: Time) {
         self.disk_log.trouble.clear();
-        // Most of it is on the disk then as the next log begins, for which writes wait.
+        // Sync first, to shorten the sync during log rotation, which blocks writes.
         self.disk_log.sync();
         let mut log = self.disk_log.log();
         self.disk_log.next_log(&mut log);
         let (first, whole) = (log.at.log, log.whole.clone());
         drop(log);
-        // After a disk that failed nothing is written down yet of what is here.
+        // After a disk failure, none of the replicas held here is recorded on disk.
         let held = self.shape.partitions.ids().filter(|partition| self.copies.standing(*partition).is_some());
         held.filter(|partition| !whole.contains(partition)).for_each(|partition| self.disk_log.arrives(partition));
         let based: BTreeMap<_, u64> = self.shape.partitions.ids().filter_map(|id| Some((id, self.base(id)?))).collect();
-        // The disk is full, or the incarnation has ended meanwhile: an old base is of no use without the logs since.
+        // The disk is full or the incarnation has ended. Keep the logs, which the old checkpoints need.
         if self.disk_log.log().whole.intersection(&whole).any(|partition| !based.contains_key(partition)) {
             return;
         }
@@ -110,31 +110,32 @@ impl Round<'_> {
         tracing::debug!(bytes, took = ?self.parts.clock.now().since(begun), "checkpoint written");
     }
 
-    /// Removes the logs before this one, and the bases of what is not held.
+    /// Removes the logs numbered below `first`, and the checkpoints of partitions that are no longer held.
     fn remove_before(&self, first: u64) {
         let (folder, name) = (&self.disk_log.folder, &self.disk_log.name);
         let whole = self.disk_log.log().whole.clone();
         let is_whole =
             |number: u64| u16::try_from(number).is_ok_and(|number| whole.contains(&PartitionId::new(number)));
-        // Their place is taken: what takes it is there, and it is written down, before they go.
+        // The new checkpoints, and the record that they supersede the old logs, must be durable before the removal.
         self.disk_log.needs_nothing_before();
         self.disk_log.sync();
         let _ = std::fs::File::open(folder).and_then(|folder| folder.sync_all());
         let bases = named(folder, name, "base").into_iter().filter(|(partition, _)| !is_whole(*partition));
         let logs = named(folder, name, "log").into_iter().filter(|(number, _)| *number < first);
         for (_, path) in bases.chain(logs) {
-            // Read again at the next start, it would say nothing that counts.
+            // A leftover file is harmless at the next start.
             let _ = std::fs::remove_file(path);
         }
     }
 
-    /// Writes what is held of a partition; how many bytes. `None` where no whole copy is.
+    /// Checkpoints one partition and returns the bytes written. Returns `None` if there is no complete replica or the
+    /// attempt fails.
     fn base(&self, partition: PartitionId) -> Option<u64> {
         let mut log = self.disk_log.log();
         let since = log.file.is_some().then_some(log.at)?;
         log.basing = Some(partition);
         drop(log);
-        // Looked at after the mark: what is written later stands after it.
+        // Read after taking the log position, so that every later write follows that position in the log.
         let (promised, at) = self.copies.standing(partition)?;
         let place =
             Place { life: uuid::Uuid::nil(), folder: &self.disk_log.folder, parts: self.parts, shape: self.shape };
@@ -149,7 +150,7 @@ impl Round<'_> {
             Ok(bytes) => unspoiled.then_some(bytes),
             Err(error) => {
                 self.disk_log.trouble.set(&self.disk_log.folder, &error);
-                // A full disk refuses them all, each second.
+                // Throttled: on a full disk, every checkpoint fails every second.
                 if let Some(held_back) = self.disk_log.refusals.pass(self.parts.clock.now()) {
                     tracing::warn!(%partition, %error, held_back, "failed to write a replica snapshot");
                 }

@@ -1,12 +1,16 @@
-//! What this node's copies hold, written down as it changes (`--keep-every`): a node that was killed goes on with all it had.
+//! Write-ahead log (`--keep-every`), from which a killed node recovers its replicas.
 //!
-//! In: every change of a copy, before anybody is told that it is made. Out: logs of changes, of all partitions together, and now
-//! and then a base of each partition: what its service holds by then. Logs from before all bases go.
+//! Every change to a replica is logged before it is acknowledged. All partitions share one log. Each partition is
+//! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `DiskLog::begin` and
+//! `DiskLog::changes`.
 //!
 //! # Format 1
-//! A log, `<ring>.<node>.<number>.log`: `NRJL`, `1`; then records: length of the last part (4 bytes), its XXH3-64, postcard of a
-//! [`Record`]. Numbers are little-endian. The last record may be torn: the process was killed over it, and nobody had been told of it.
-//! A base, `<ring>.<node>.<partition>.base`, is a copy in a file (see `files`) that names its place in the logs.
+//!
+//! A log, `<ring>.<node>.<number>.log`, is `NRJL`, `1`, then records. Each record is the body length (4 bytes), the
+//! body's XXH3-64, and the body: a postcard-encoded [`Record`]. Numbers are little-endian. The last record may be torn
+//! if the process was killed while writing it; such a record was never acknowledged.
+//!
+//! A checkpoint, `<ring>.<node>.<partition>.base`, is a snapshot file (see `files`) that also records its log position.
 
 mod bases;
 mod replay;
@@ -36,29 +40,29 @@ use stamp::Stamp;
 const MAGIC: [u8; 5] = *b"NRJL\x01";
 /// Length and checksum.
 const RECORD_HEAD_BYTES: usize = 12;
-/// How often it is said that a copy cannot be written down.
+/// Minimum interval between warnings about failed checkpoints.
 const REFUSAL_EVERY: std::time::Duration = std::time::Duration::from_secs(10);
-/// A wall clock that has moved by more against the other one was set.
+/// Drift between the wall clock and the boot clock beyond which the wall clock counts as stepped.
 const CLOCK_STEP_MS: u64 = 1000;
 const LOCK_TRIES: u32 = 50;
 const LOCK_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// One entry of a log.
+/// A log record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Record<C> {
-    /// From here on this life of the node writes.
+    /// Identifies the incarnation that wrote the following records.
     Begins(Begins),
-    /// Writes, in their order, and when each was made, in nanoseconds on the machine's clock.
+    /// Writes in order, with the time of each in nanoseconds on the boot clock.
     Changes { partition: PartitionId, made_ns: Vec<u64>, changes: C },
-    /// Nothing is held of the partition any more that counts.
+    /// The replica was dropped.
     Gone { partition: PartitionId },
-    /// A copy begins to arrive, which is written down once it is whole. Until then the node has less than others may count on.
+    /// A full sync has started. Until it is complete and checkpointed, the disk holds less than other nodes may expect.
     Arrives { partition: PartitionId },
-    /// It is held, and has no entries: the same as a base there.
+    /// The replica is empty. Equivalent to a checkpoint at this position.
     Empty { partition: PartitionId, promised: Epoch, at: Version },
 }
 
-/// Whose log it is.
+/// Identifies the ring, incarnation and boot that a log belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Begins {
     ring: Uuid,
@@ -69,19 +73,19 @@ struct Begins {
     boot: String,
     since_boot_ms: u64,
     wall_ms: u64,
-    /// Where the log before ended, as it was written or read: one that ends elsewhere by now is damaged. `None` where none before counts;
-    /// said again, that holds from then on.
+    /// End of the previous log, as written or replayed. If that log now ends elsewhere, it is damaged. `None` if no
+    /// earlier log is needed. A later header in the same log overrides this value.
     after: Option<Mark>,
 }
 
 impl Begins {
-    /// Whether the two clocks stand otherwise to each other by now.
+    /// Whether the offset between the wall clock and the boot clock has changed since this header.
     fn is_clock_set(&self, since_boot_ms: u64, wall_ms: u64) -> bool {
         (self.wall_ms + since_boot_ms).abs_diff(wall_ms + self.since_boot_ms) > CLOCK_STEP_MS
     }
 }
 
-/// A place in the logs.
+/// A position in the logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Mark {
     log: u64,
@@ -93,42 +97,43 @@ impl Mark {
     const NEVER: Self = Self { log: u64::MAX, bytes: u64::MAX };
 }
 
-/// See the [module](self).
+/// The write-ahead log of one node. See the [module](self).
 #[derive(Debug)]
 pub(in crate::node) struct DiskLog {
     folder: PathBuf,
-    /// What its files' names begin with.
+    /// File name prefix: `<ring>.<node>`.
     name: String,
     log: Mutex<Log>,
     refusals: Throttle,
-    /// Held for as long as this process writes there.
+    /// Locked for as long as this process writes to the directory.
     lock: File,
-    /// What stands in it.
+    /// Contents of the lock file.
     stamp: Mutex<Stamp>,
     trouble: KeepTrouble,
 }
 
 #[derive(Debug)]
 struct Log {
-    /// `None` once it could not be written to: then there is none, until the next bases.
+    /// `None` after a write failure. Logging resumes with the next full checkpoint round.
     file: Option<File>,
     at: Mark,
     begins: Option<Begins>,
-    /// Where the former process's last log ended.
+    /// End of the previous process's last log.
     ended: Option<Mark>,
-    /// What is written down whole: by a base, or as empty, and all changes since.
+    /// Partitions recoverable from disk: a checkpoint or an `Empty` record, plus all later changes.
     whole: BTreeSet<PartitionId>,
-    /// Of which a base is being written, unless it changed beyond that meanwhile.
+    /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
     basing: Option<PartitionId>,
 }
 
 impl DiskLog {
-    /// Whether a process of this name has written there.
+    /// Whether the directory holds logs of this node.
     pub(in crate::node) fn is_there(parts: &NodeParts, folder: &Path) -> bool {
         !log_numbers(folder, &format!("{}.{}", parts.ring, parts.node)).is_empty()
     }
 
-    /// Goes on after the logs that are there. `None` where another process writes there, or nothing can be written.
+    /// Opens the directory to continue after the existing logs. Returns `None` if it is locked by another process or
+    /// not writable.
     pub(super) fn open(parts: &NodeParts, folder: &Path, trouble: &KeepTrouble) -> Option<Self> {
         let name = format!("{}.{}", parts.ring, parts.node);
         let opened = std::fs::create_dir_all(folder).and_then(|()| {
@@ -172,7 +177,7 @@ impl DiskLog {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// As the last process left it, until a life begins.
+    /// The current stamp. Until `begin` is called, this is the one left by the previous process.
     pub(super) fn stamp(&self) -> Stamp {
         *self.stamp.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -180,11 +185,11 @@ impl DiskLog {
     fn restamp(&self, change: impl FnOnce(&mut Stamp)) {
         let mut stamp = self.stamp.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut stamp);
-        // One that stays behind tells the next process of the failure.
+        // If this write fails, the stale stamp reveals the failure to the next process.
         let _ = stamp.write(&self.lock);
     }
 
-    /// This life has renewed its lease so often.
+    /// Records the incarnation's lease renewal count.
     pub(in crate::node) fn renewed(&self, life: Uuid, beat: u64) {
         self.restamp(|stamp| {
             if stamp.life == life {
@@ -193,23 +198,23 @@ impl DiskLog {
         });
     }
 
-    /// Whether the times in the files are of a wall clock that has been set since.
+    /// Whether the wall clock has been stepped since the times in the files were recorded.
     fn is_clock_set(&self) -> bool {
         self.log().begins.as_ref().is_some_and(|begins| begins.is_clock_set(since_boot_ms(), wall_clock_ms()))
     }
 
-    /// Nothing stays of what was written down.
+    /// Removes all logs and checkpoints.
     pub(in crate::node) fn remove(&self) {
         remove_all(&self.folder, &self.name);
     }
 
-    /// What was read of these partitions is whole, and goes on.
+    /// Marks the replayed partitions as recoverable, and records where the last log ended.
     pub(super) fn goes_on_with(&self, read: BTreeSet<PartitionId>, ended: Option<Mark>) {
         let mut log = self.log();
         (log.whole, log.ended) = (read, ended);
     }
 
-    /// A life of this node begins, with copies of these partitions.
+    /// Starts a log for a new incarnation that holds replicas of `held`.
     pub(in crate::node) fn begin(&self, shape: &RingShape, life: Uuid, held: &BTreeSet<PartitionId>) {
         let RingShape { nonce: ring, generation, partitions, key_hash } = shape.clone();
         let (boot, since_boot_ms, wall_ms) = (boot_id(), since_boot_ms(), wall_clock_ms());
@@ -221,23 +226,23 @@ impl DiskLog {
         let gone: Vec<PartitionId> = log.whole.difference(held).copied().collect();
         let not_yet: Vec<PartitionId> = held.difference(&log.whole).copied().collect();
         drop(log);
-        // Killed before they have a base, the node would have less than others count on.
+        // If killed before these are checkpointed, the node would recover less than other nodes expect.
         not_yet.into_iter().for_each(|partition| self.arrives(partition));
         gone.into_iter().for_each(|partition| self.gone(partition));
     }
 
-    /// Writes of one partition, in their order.
+    /// Logs writes to one partition, in order.
     pub(super) fn changes(&self, partition: PartitionId, changes: &[Change]) {
         let made_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
         self.put(&mut self.log(), &Record::Changes { partition, made_ns, changes });
     }
 
-    /// What was held of it counts no more.
+    /// Logs that the replica was dropped.
     pub(super) fn gone(&self, partition: PartitionId) {
         self.no_more_whole(partition, &Record::Gone { partition });
     }
 
-    /// The same, for a copy takes its place.
+    /// Logs that a full sync is replacing the replica.
     pub(super) fn arrives(&self, partition: PartitionId) {
         self.no_more_whole(partition, &Record::Arrives { partition });
     }
@@ -249,7 +254,7 @@ impl DiskLog {
         self.put(&mut log, record);
     }
 
-    /// It begins without entries.
+    /// Logs that the replica starts empty.
     pub(super) fn empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
         let mut log = self.log();
         self.put(&mut log, &Record::<&[Change]>::Empty { partition, promised, at });
@@ -271,7 +276,7 @@ impl DiskLog {
         }
     }
 
-    /// What is there is not all any more: better none than one that lacks the last writes.
+    /// Stops logging and removes the files, because no log is safer than one that lacks the latest writes.
     fn give_up(&self, log: &mut Log, error: &std::io::Error) {
         tracing::error!(
             %error, folder = %self.folder.display(),
@@ -280,7 +285,7 @@ impl DiskLog {
         log.file = None;
         log.whole.clear();
         self.trouble.set(&self.folder, error);
-        // The disk may refuse to remove them, too.
+        // The removal may fail too, so mark the files as outdated first.
         self.restamp(|stamp| stamp.synced = Some(Mark::NEVER));
         remove_all(&self.folder, &self.name);
     }
@@ -299,7 +304,7 @@ impl DiskLog {
         let path = self.folder.join(format!("{}.{}.log", self.name, log.at.log));
         let opened = std::fs::create_dir_all(&self.folder).and_then(|()| private(&path));
         let opened = opened.and_then(|mut file| file.write_all(&MAGIC).map(|()| file));
-        // Its name is to outlast a loss of power, too.
+        // Sync the directory so that the file name also survives a power failure.
         let opened = opened.and_then(|file| File::open(&self.folder)?.sync_all().map(|()| file));
         match opened {
             Ok(file) => {
@@ -312,7 +317,7 @@ impl DiskLog {
         }
     }
 
-    /// All that counts is in bases and in this log: those before may go.
+    /// Records that the checkpoints and the current log suffice for recovery, so earlier logs may be removed.
     fn needs_nothing_before(&self) {
         let mut log = self.log();
         if let Some(begins) = log.begins.clone() {
@@ -320,7 +325,7 @@ impl DiskLog {
         }
     }
 
-    /// What was written reaches the disk. Held in between, nobody could write.
+    /// Flushes the log to disk. The mutex is released during the fsync so that writes are not blocked.
     pub(in crate::node) fn sync(&self) {
         let log = self.log();
         let (file, at) = (log.file.as_ref().and_then(|file| file.try_clone().ok()), log.at);
@@ -334,8 +339,9 @@ impl DiskLog {
     }
 }
 
-/// A process that was told to end may take a moment.
-#[allow(clippy::disallowed_methods)] // On a thread of its own, before the node takes part: no timer decides anything here.
+/// Takes the file lock, retrying because the previous process may still be shutting down.
+// Runs on a blocking thread before the node joins, so the sleep affects no protocol timing.
+#[allow(clippy::disallowed_methods)]
 fn lock_soon(file: &File) -> std::io::Result<()> {
     let mut tries = 0;
     loop {
@@ -349,7 +355,7 @@ fn lock_soon(file: &File) -> std::io::Result<()> {
     }
 }
 
-/// What a process was writing as it was killed.
+/// Removes temporary files left by a killed process.
 pub(super) fn remove_unfinished(folder: &Path, name: &str) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let begins = unfinished(name);
@@ -357,12 +363,12 @@ pub(super) fn remove_unfinished(folder: &Path, name: &str) {
     left.for_each(|entry| _ = std::fs::remove_file(entry.path()));
 }
 
-/// What the names of files begin with that this node writes, until they are whole.
+/// File name prefix of this node's temporary files.
 pub(super) fn unfinished(name: &str) -> String {
     format!(".{name}.unfinished-")
 }
 
-/// Of this user alone: entries stand in it as they are.
+/// Creates a file that only this user can read, because entries are stored unencrypted.
 fn private(path: &Path) -> std::io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true);
@@ -371,7 +377,7 @@ fn private(path: &Path) -> std::io::Result<File> {
     options.open(path)
 }
 
-/// The files of this name that end so, by what stands in between.
+/// Lists the files `<name>.<number>.<ending>`, sorted by number.
 fn named(folder: &Path, name: &str, ending: &str) -> Vec<(u64, PathBuf)> {
     let number = |path: &Path| {
         let file = path.file_name()?.to_str()?;
@@ -387,7 +393,7 @@ fn log_numbers(folder: &Path, name: &str) -> Vec<u64> {
     named(folder, name, "log").into_iter().map(|(number, _)| number).collect()
 }
 
-/// Removes every log and base of this node.
+/// Removes every log and checkpoint of this node.
 fn remove_all(folder: &Path, name: &str) {
     for (_, path) in named(folder, name, "log").into_iter().chain(named(folder, name, "base")) {
         if let Err(error) = std::fs::remove_file(&path) {

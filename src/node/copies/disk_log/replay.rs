@@ -1,4 +1,6 @@
-//! Reads what a former process wrote down: each partition's base, then all that changed since.
+//! Recovers replicas from disk: loads each partition's checkpoint, then replays the later log records.
+//!
+//! Missing data is reported through `Freshness`. Start at `replay`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,33 +18,33 @@ use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::{Apply, Bounds, Change, Follower};
 use crate::types::{BootClock, Clock, PartitionId, Time};
 
-/// No record, for a write may be larger than it should, has more.
+/// Hard limit on a record's size. Generous, because a write may exceed its nominal limit.
 const RECORD_BYTES_MAX: usize = 1 << 30;
 
 struct Replay<'a> {
     place: &'a Place<'a>,
     bounds: Bounds,
-    /// What is read so far, and from where on the logs count.
+    /// The replicas recovered so far, each with the position from which log records apply to it.
     held: BTreeMap<PartitionId, (Follower, Mark)>,
     refused: Vec<PartitionId>,
-    /// Something is missing that was written: others may count on more than this node has.
+    /// A replica could not be recovered, so other nodes may expect more than this node has.
     lacks: bool,
-    /// Writes are missing, of whichever partitions.
+    /// Writes to unknown partitions are missing.
     has_gap: bool,
-    /// The first log that is there.
+    /// Number of the oldest log present.
     first: u64,
-    /// There were logs before it, and nothing said so far that bases took their place.
+    /// Earlier logs existed, and no record so far says that checkpoints superseded them.
     misses_begin: bool,
-    /// Where the log before the one that is read ended.
+    /// Position after the last record read.
     ended: Option<Mark>,
-    /// What had begun to arrive, and was not written down yet.
+    /// Partitions whose full sync had started, with the position of that record.
     arriving: BTreeMap<PartitionId, Mark>,
     begins: Option<Begins>,
-    /// This start of the machine.
+    /// ID of the current boot.
     boot: String,
 }
 
-/// Everything that the logs and bases in this folder say; `None` where there are no logs.
+/// Replays the checkpoints and logs in the directory. Returns `None` if there are no logs.
 pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds, stamp: Stamp) -> Option<FolderContent> {
     let name = format!("{}.{}", place.parts.ring, place.parts.node);
     let logs = named(place.folder, &name, "log");
@@ -69,16 +71,17 @@ pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds, stamp: 
     for (number, path) in &logs {
         if let Err(what) = replay.log(*number, path) {
             tracing::warn!(what, file = %path.display(), "write-ahead log is corrupt; skipping the rest of the file");
-            // Where the machine lost its power, the last one ends with what had reached the disk.
+            // After a power failure, the last log is expected to end with whatever reached the disk.
             let lost_power = replay.begins.as_ref().is_some_and(|begins| begins.boot != replay.boot);
-            // Of any other, the next one says where it ended.
+            // A gap in an earlier log is detected from the next log's header.
             replay.has_gap |= !lost_power && logs.last().is_some_and(|(last, _)| last == number);
         }
     }
     Some(replay.end(stamp))
 }
 
-/// Which ring this node was in, as the last log begins: where the store has forgotten it, and no node lives that could say so.
+/// Reads the ring's identity from the header of the last log. Used after metadata loss when no running node can supply
+/// it.
 pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
     let folder = parts.returning.keep.as_ref()?;
     let (_, last) = named(folder, &format!("{}.{}", parts.ring, parts.node), "log").pop()?;
@@ -99,7 +102,7 @@ impl Replay<'_> {
         let Self { held, refused, arriving, ended, .. } = self;
         let life = self.begins.map(|begins| begins.life);
         let stamp = Some(stamp).filter(|stamp| Some(stamp.life) == life);
-        // Others may count on what had only begun to arrive, too.
+        // Other nodes may also rely on a replica whose full sync was not yet checkpointed.
         let was_arriving = arriving.iter().any(|(id, at)| held.get(id).is_none_or(|(_, since)| since < at));
         let freshness = if self.has_gap || stamp.is_some_and(|stamp| ended < stamp.synced) {
             Freshness::Outdated
@@ -218,7 +221,7 @@ impl Replay<'_> {
     fn changes(&mut self, at: Mark, partition: PartitionId, mut changes: Vec<Change>) {
         let Some((copy, _)) = self.held.get_mut(&partition).filter(|(_, since)| *since <= at) else { return };
         let Some(stands) = copy.at() else { return };
-        // Of a base that was made while writes went on, some are in it.
+        // A checkpoint taken during writes already contains some of them.
         changes.retain(|change| change.version > stands);
         let Some(last) = changes.last().map(|change| change.version) else { return };
         copy.promise(last.epoch);
@@ -235,13 +238,13 @@ impl Replay<'_> {
         }
     }
 
-    /// When a write was made, on the clock of this start of the machine.
+    /// Converts a logged write time to the clock of the current boot.
     fn made(&self, made_ns: u64) -> Time {
         let is_another = |begins: &&Begins| begins.boot.is_empty() || begins.boot != self.boot;
         let Some(begins) = self.begins.as_ref().filter(is_another) else {
             return Time::from_nanos(made_ns);
         };
-        // What lies between is told by the wall clock alone.
+        // Only the wall clock spans a reboot.
         let before_the_log = (begins.since_boot_ms * 1_000_000).abs_diff(made_ns) / 1_000_000;
         let older = begins.since_boot_ms * 1_000_000 > made_ns;
         let wall_ms =
@@ -250,7 +253,7 @@ impl Replay<'_> {
     }
 }
 
-/// Whether so much was there; not where the file ends before, as one does whose process was killed over it.
+/// Fills `into`. Returns `false` at end of file, which includes a record torn by a kill.
 fn read_whole(from: &mut impl Read, into: &mut [u8]) -> Result<bool, &'static str> {
     match from.read_exact(into) {
         Ok(()) => Ok(true),

@@ -1,7 +1,8 @@
-//! Notes beside the logs how far they and the node's lease had come: a log that was cut, or brought back from a backup, looks whole
-//! by itself.
+//! Records the progress of the logs and the lease outside the logs, because a log that was truncated or restored from a
+//! backup looks intact by itself.
 //!
-//! It is the content of `<ring>.<node>.lock`: XXH3-64 of the next [`BODY_BYTES`], little-endian; postcard of a [`Stamp`], then zeros.
+//! The stamp is stored in `<ring>.<node>.lock`: the little-endian XXH3-64 of the next [`BODY_BYTES`], then a
+//! postcard-encoded [`Stamp`] padded with zeros.
 
 use std::fs::File;
 use std::io;
@@ -18,9 +19,9 @@ const BODY_BYTES: usize = 56;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node::copies) struct Stamp {
     pub(super) life: Uuid,
-    /// How often it had renewed its lease.
+    /// The incarnation's lease renewal count.
     pub(super) beat: u64,
-    /// Logs that end before this lack writes.
+    /// Logs that end before this position are missing writes.
     pub(super) synced: Option<Mark>,
 }
 
@@ -32,7 +33,7 @@ impl Stamp {
         (xxh3_64(body).to_le_bytes() == checksum).then(|| postcard::from_bytes(body).ok())?
     }
 
-    /// In place, so that a full disk or a folder that takes no new files takes it.
+    /// Overwrites in place, which works even if the disk is full or no new file can be created.
     pub(super) fn write(&self, file: &File) -> io::Result<()> {
         let mut body = [0; BODY_BYTES];
         postcard::to_slice(self, &mut body).map_err(io::Error::other)?;

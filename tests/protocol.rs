@@ -1,5 +1,5 @@
-//! The documents hold: every row of docs/internals/failures.md's tables names a test that there is, and every link between
-//! the documents leads somewhere.
+//! Documentation checks: every table row in docs/internals/failures.md names an existing test, and every link between
+//! documents resolves.
 #![allow(clippy::unwrap_used)]
 
 #[allow(unreachable_pub)]
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use documents::documents;
 
-/// What shortens a path in the failure tables, and what it stands for; other files are below `tests/`.
+/// Path abbreviations in the failure tables, with their expansions. Other files are under `tests/`.
 const SHORT: [(&str, &str); 3] = [("m/", "src/ring/machine/tests/"), ("c/", "src/replica/tests/"), ("n/", "src/node/")];
 
 fn root() -> &'static Path {
@@ -33,7 +33,7 @@ fn named_tests(line: &str) -> Vec<(&str, &str)> {
         .collect()
 }
 
-/// The one file that is meant: in `tests/`, or a module of one of the test programs, which are folders there.
+/// Resolves `file` to a unique path, either in `tests/` or in the folder of one of the test binaries.
 fn full_path(file: &str) -> Result<String, String> {
     if let Some(path) = SHORT.iter().find_map(|(short, long)| Some(format!("{long}{}", file.strip_prefix(short)?))) {
         return Ok(path);
@@ -49,7 +49,7 @@ fn full_path(file: &str) -> Result<String, String> {
     }
 }
 
-/// Names of the test functions in a file that begin so.
+/// The names of the test functions in `source` that start with `beginning`.
 fn tests_that_begin(source: &str, beginning: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut is_test = false;
@@ -68,7 +68,7 @@ fn tests_that_begin(source: &str, beginning: &str) -> Vec<String> {
     found
 }
 
-/// Why the test is not there, if it is not.
+/// Returns an error message unless exactly one test in `file` starts with `beginning`.
 fn missing(file: &str, beginning: &str) -> Option<String> {
     let path = match full_path(file) {
         Ok(path) => path,
@@ -94,7 +94,7 @@ fn every_row_of_the_failure_tables_names_a_test_that_is_there() {
     assert!(silent.is_empty(), "rows without a test: {silent:#?}");
 }
 
-/// Two pages of print are some 1,300 words.
+/// Two printed pages hold about 1,300 words.
 #[test]
 fn the_protocol_stays_two_pages_long() {
     let words = text("docs/internals/protocol.md").split_whitespace().count();
@@ -115,7 +115,7 @@ fn a_test_that_is_not_there_or_is_not_one_alone_is_noticed() {
     assert_eq!(named_tests("| `on_own` | `m/moves.rs::a_claim` |"), [("m/moves.rs", "a_claim")]);
 }
 
-/// As a forge makes them of a heading.
+/// The anchors that a Git host generates for the page's headings.
 fn anchors(page: &str) -> BTreeSet<String> {
     let headings = page.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
     let anchor = |heading: &str| {

@@ -1,7 +1,7 @@
-//! A rolling upgrade from the program of an earlier commit to today's, and back down again, under traffic: no request
-//! fails, no entry is lost, and either program coordinates a ring in which the other one takes part.
+//! A rolling upgrade from an earlier commit's binary to the current one, and back, under traffic. No request fails, no
+//! entry is lost, and either version can coordinate a mixed ring.
 //!
-//! `scripts/previous.sh` builds the earlier program. Without it these tests are skipped.
+//! `scripts/previous.sh` builds the earlier binary. Without it these tests are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 mod common;
@@ -24,10 +24,10 @@ use tokio::task::JoinSet;
 const READY: Duration = Duration::from_secs(30);
 const SETTLED: Duration = Duration::from_secs(60);
 const LEFT: Duration = Duration::from_secs(60);
-/// Of 10 to 60 KB.
+/// Each entry is 10 to 60 KB.
 const ENTRIES: usize = 600;
 const FRONT_CLIENTS: usize = 4;
-/// How often each of them writes and reads back.
+/// The interval at which each HTTP client writes and reads back.
 const FRONT_PACE: Duration = Duration::from_millis(20);
 
 /// Which program a node runs.
@@ -69,14 +69,14 @@ impl Cluster {
             Program::Old => Command::new(&self.previous),
             Program::New => Command::new(env!("CARGO_BIN_EXE_nats-ring")),
         };
-        // A lease that a machine busy with other tests keeps up with: this is not about suspension.
+        // A long lease, so that a busy machine does not cause suspensions, which are not under test here.
         command.args(["--node", name, "--nats", &self.server.url(), "--http", ":0", "--lease", "6s"]);
         let node = NodeProcess::spawn_command(name, command);
         node.wait_ready(READY).await;
         self.nodes.push((program, node));
     }
 
-    /// Ends a node as a rolling upgrade does, and starts another program under its name.
+    /// Drains a node and starts the other version under the same name.
     async fn replace(&mut self, name: &str, program: Program) {
         let at = self.nodes.iter().position(|(_, node)| node.name == name).unwrap();
         let (before, node) = self.nodes.remove(at);
@@ -90,7 +90,7 @@ impl Cluster {
         self.open_front().await;
     }
 
-    /// As a balancer does: requests go to nodes that are not about to end.
+    /// Updates the simulated load balancer, so that requests avoid a node that is about to stop.
     async fn open_front(&self) {
         let addresses = self.addresses().await;
         *self.front.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
@@ -109,7 +109,7 @@ impl Cluster {
         if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
     }
 
-    /// Waits until all nodes say the same: every partition served, each node its share of them.
+    /// Waits until all nodes agree that every partition is served and the ring is balanced.
     async fn settled(&self) {
         let share = 64 / self.nodes.len();
         eventually(SETTLED, "all nodes see the same balanced ring", || async {
@@ -129,7 +129,7 @@ impl Cluster {
         .await;
     }
 
-    /// An operator with either program sees the whole ring.
+    /// Asserts that the CLI of either version lists every node.
     async fn operators_see_all(&self) {
         for program in [self.previous.clone(), PathBuf::from(env!("CARGO_BIN_EXE_nats-ring"))] {
             let asked =
@@ -140,7 +140,7 @@ impl Cluster {
         }
     }
 
-    /// Which program writes the plan; all nodes say the same.
+    /// Returns the coordinator's version, after checking that all nodes agree on the coordinator.
     async fn coordinator(&self) -> Program {
         let mut found = Vec::new();
         for (_, node) in &self.nodes {
@@ -153,7 +153,7 @@ impl Cluster {
     }
 }
 
-/// HTTP clients behind a balancer, and what became of their requests.
+/// HTTP clients behind a simulated load balancer, and the results of their requests.
 #[derive(Default)]
 struct Front {
     addresses: Mutex<Vec<String>>,
@@ -172,7 +172,7 @@ impl Front {
         self.problems.lock().unwrap_or_else(PoisonError::into_inner).push(what);
     }
 
-    /// Writes growing numbers to keys of its own and reads each back at another node.
+    /// Writes increasing numbers to this client's keys, and reads each back through another node.
     async fn write_and_read(self: Arc<Self>, client: usize) {
         let http = Http::new();
         let mut tick = tokio::time::interval(FRONT_PACE);
@@ -198,7 +198,7 @@ impl Front {
     }
 }
 
-/// Replaces each node in turn and looks at everything after each; says which programs coordinated a mixed ring.
+/// Replaces each node in turn, verifying the ring after each step. Returns the versions that coordinated a mixed ring.
 async fn replace_each(
     cluster: &mut Cluster,
     order: [&str; 3],
@@ -226,8 +226,8 @@ async fn replace_each(
     mixed
 }
 
-/// What there was before works for every key, batches do as well; what only today's program knows is refused where the earlier one would have
-/// to do it.
+/// Existing commands and batches work for every key. Newer commands are rejected if an old node would have to execute
+/// them.
 async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
     let (_, node) = cluster.nodes.iter().find(|(program, _)| *program == Program::New).unwrap();
     let (http, count) = (&cluster.http, 60);
@@ -255,7 +255,7 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
     assert!(done > 0 && refused > 0 && done + refused == count, "{done} done, {refused} refused");
 }
 
-/// Eviction and takeover over the border between the two, in both directions.
+/// Eviction and takeover across versions, in both directions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_program_evicts_the_other_one_that_was_killed_and_takes_over_from_it() {
     let previous = previous();
@@ -295,7 +295,7 @@ async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_an
         front_clients.spawn(Arc::clone(&front).write_and_read(number));
     }
 
-    // The oldest, which coordinates, goes last: up to then the earlier program writes the plan.
+    // The oldest node is the coordinator. Replacing it last keeps the old version writing the plan until then.
     let up = replace_each(&mut cluster, ["node-2", "node-3", "node-1"], Program::New, &bulk, &traffic).await;
     assert_eq!(up, [Program::Old, Program::Old]);
     // Now node-2 is the oldest.
@@ -322,7 +322,7 @@ async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_an
     assert!(plain > 1000 && over_http > 1000, "too little traffic to show anything: {plain}, {over_http}");
 }
 
-/// All nodes of the earlier program are stopped as planned, one before the others, and today's started in their places.
+/// All old nodes are drained, one ahead of the others, and the current version starts from their data directories.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_earlier_program_left_in_files_is_there_once_todays_starts() {
     const KEPT: usize = 200;

@@ -1,6 +1,7 @@
-//! The tables of `docs/reference/metrics.md` are the source of the Prometheus rules and the Grafana board, and say just what a node has.
+//! The tables in `docs/reference/metrics.md` generate the Prometheus rules and the Grafana dashboard, and must list
+//! exactly the metrics that a node exports.
 //!
-//! `make monitoring` writes the two files anew.
+//! `make monitoring` regenerates the two files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -59,7 +60,7 @@ impl Metric {
         let units = [("_bytes_total", "Bps"), ("_bytes", "bytes"), ("_seconds", "s"), ("_ratio", "percentunit")];
         let unit = units.iter().find(|(end, _)| name.ends_with(end)).map_or("short", |(_, unit)| unit);
         let rate = |samples: &str| format!("rate({name}{samples}{selector}[$__rate_interval])");
-        // Most combinations of labels never count anything.
+        // Hide the many label combinations that stay at zero.
         let seen = if self.labels.is_empty() { "" } else { " > 0" };
         match &*self.kind {
             _ if name == "process_start_time_seconds" => {
@@ -171,7 +172,7 @@ async fn a_node_has_the_metrics_of_the_page_and_no_others() {
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
     node.wait_ready(LIMIT).await;
     let text = Http::new().get(&node.url("/metrics").await).await.unwrap().text();
-    // Of each family its type, and its first sample.
+    // Summarise each metric family by its type and its first sample's name and labels.
     let family = |part: &str| {
         let kind = part.split_whitespace().nth(1).unwrap();
         let sample = part.lines().skip(1).find(|line| !line.starts_with('#')).unwrap().split(' ').next().unwrap();
@@ -189,7 +190,7 @@ async fn a_node_has_the_metrics_of_the_page_and_no_others() {
 async fn a_node_that_works_over_its_limit_is_degraded_wherever_one_looks() {
     let (server, http) = (NatsServer::start(), Http::new());
     let other = NodeProcess::spawn("node-1", &server.url(), &["--degraded-above", "never"]);
-    // On one core, so that a hundredth is the same on any machine.
+    // Pin the node to one core, so that 1% means the same load on any machine.
     let mut command = Command::new("bash");
     command.args([
         "-c",
@@ -214,7 +215,7 @@ async fn a_node_that_works_over_its_limit_is_degraded_wherever_one_looks() {
     {
         let mut program = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
         program.args(command.split(' ')).args(["--nats", &server.url()]);
-        // Two of them wait a second for what the nodes say.
+        // Retry, because two of these commands wait only a second for the nodes' reports.
         eventually(LIMIT, command, || {
             let run = program.output().unwrap();
             let is_said = run.status.code() == Some(code) && String::from_utf8_lossy(&run.stdout).contains(says);

@@ -1,6 +1,6 @@
-//! `/openapi.json` says what HTTP does: a program that makes requests of it, and judges the answers by it, finds nothing.
+//! Checks that the HTTP API conforms to `/openapi.json`, using requests that schemathesis generates from the document.
 //!
-//! That program is schemathesis, which `scripts/client_deps.sh` installs. Without it the test is skipped.
+//! `scripts/client_deps.sh` installs schemathesis. Without it the test is skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::common::node::NodeProcess;
 
 const READY: Duration = Duration::from_secs(40);
 const RUN_LIMIT: Duration = Duration::from_secs(1200);
-/// For each operation; `make openapi` makes a hundred.
+/// Examples per operation. `make openapi` uses 100.
 const EXAMPLES: &str = "3";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,7 +37,7 @@ async fn requests_made_of_the_document_are_answered_as_it_says() {
     })
     .await;
     let examples = std::env::var("OPENAPI_EXAMPLES").unwrap_or_else(|_| EXAMPLES.to_owned());
-    // The same requests each time. The phase that is left out sends empty `If-Match` headers, whatever their schema says.
+    // Generation is deterministic. The omitted phase sends empty `If-Match` headers regardless of their schema.
     let mut command = Command::new("python3");
     command.args(["-m", "schemathesis.cli", "--config-file"]).arg(cli::root().join("tests/schemathesis.toml"));
     command.args(["run", &nodes[0].url("/openapi.json").await, "--no-color", "--generation-deterministic"]);

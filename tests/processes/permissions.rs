@@ -1,5 +1,5 @@
-//! The permissions of `docs/guides/security.md`, taken from there as they stand: with no more than those a ring works, and a
-//! client cannot touch its bucket.
+//! The permissions in `docs/guides/security.md`, used verbatim, are sufficient for a ring and stop clients from writing
+//! to its bucket.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(40);
 const NODE: [&str; 6] =
     ["--nats-user", "node", "--nats-password", "change-me-node", "--nats-inbox-prefix", "_INBOX_node"];
 
-/// The page's configuration.
+/// The server configuration from the page.
 fn documented() -> String {
     let page = include_str!("../../docs/guides/security.md");
     let (_, after) = page.split_once("```conf\n").unwrap();
@@ -44,7 +44,7 @@ fn options(server: &NatsServer, user: &str) -> ConnectOptions {
     }
 }
 
-/// A NATS client as this user, and what the server refuses it.
+/// Connects as `user`. Also returns a list that collects the server's errors.
 async fn plain(server: &NatsServer, user: &str) -> (async_nats::Client, Arc<Mutex<Vec<String>>>) {
     let refusals = Arc::new(Mutex::new(Vec::new()));
     let heard = Arc::clone(&refusals);
@@ -120,7 +120,7 @@ async fn with_the_documented_permissions_nodes_join_serve_move_and_take_over_and
         let answer = ask(&client, operation, body).await;
         assert!(!answer[field].is_null(), "{operation}: {answer}");
     }
-    // With entries, so that state is transferred.
+    // Drain a node while the ring has entries, so that state is transferred.
     let leaving = nodes.pop().unwrap();
     leaving.sigterm();
     assert_eq!(leaving.wait_exit(LIMIT).await, Some(0), "{}", leaving.log());
@@ -163,7 +163,7 @@ async fn a_client_that_writes_the_bucket_or_speaks_as_a_node_is_refused_by_the_s
         }
     }
     assert_eq!(reader.get("meta").await.unwrap().unwrap(), meta);
-    // The library's way to write gets no acknowledgement, and the claim is as it was.
+    // A write through the library is not acknowledged, and the claim is unchanged.
     let claim = reader.get("own.0").await.unwrap().unwrap();
     let written = reader.cas("own.0", claim.revision, "{}".into(), Duration::from_millis(500)).await;
     assert!(written.is_err(), "{written:?}");
@@ -186,7 +186,7 @@ async fn a_client_that_routes_by_itself_sees_the_ring_and_asks_any_node() {
     let by_key = client.request("cache-platform.key.get.a", "".into()).await.unwrap();
     assert!(String::from_utf8_lossy(&by_key.payload).contains("\"value\":1"), "{by_key:?}");
     assert_eq!(*refusals.lock().unwrap(), Vec::<String>::new());
-    // The library's client gets along with the same.
+    // The same permissions are sufficient for the library's client.
     let ring = RingName::new("cache-platform").unwrap();
     let routing = RingClient::connect(options(&server, "router"), ring).await.unwrap();
     assert_eq!(routing.node_for("a").unwrap().node.as_str(), "node-1");
@@ -226,7 +226,7 @@ async fn a_node_that_logs_in_as_a_client_ends_with_code_4_and_says_what_it_may_n
     assert!(line.contains("denied a required permission") && line.contains("$JS.API.INFO"), "{line}");
 }
 
-/// The server leaves what it refuses unanswered, as one does that is cut off from its cluster.
+/// The server does not respond to a denied request, which also happens when a server is isolated from its cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_may_not_write_its_lease_is_told_so_and_does_not_go_from_server_to_server() {
     let server = server();
@@ -235,7 +235,7 @@ async fn a_node_that_may_not_write_its_lease_is_told_so_and_does_not_go_from_ser
     let two_names = format!("{},nats://localhost:{}", server.url(), server.port());
     let login = ["--nats-user", "router", "--nats-password", "change-me-router", "--nats-inbox-prefix", "_INBOX_app"];
     let node = NodeProcess::spawn("node-2", &two_names, &[&login[..], &["--lease", "1s"]].concat());
-    // It is said every five seconds, and tried six times a second.
+    // The write is attempted six times a second, but the error is logged only every five seconds.
     eventually(LIMIT, "the refusal is told twice", || async {
         let log = node.log();
         let told =

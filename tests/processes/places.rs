@@ -1,6 +1,7 @@
-//! Four processes with three copies of each partition, on a real server: one is restarted with what it kept, and meanwhile nobody is
-//! made a copy of what it had; nor later, for it is sent what it missed. Where it does not come back, copies are made.
-#![allow(clippy::unwrap_used, clippy::print_stdout)] // What was sent is told.
+//! Replica reservation, with four nodes and three replicas on a real server. While a node restarts from disk its
+//! replicas are not reassigned, and on return it is sent only the writes that it missed. If it does not return, they
+//! are reassigned.
+#![allow(clippy::unwrap_used, clippy::print_stdout)] // The tests print the bytes sent.
 
 use crate::common;
 
@@ -20,7 +21,7 @@ use serde_json::Value;
 const LIMIT: Duration = Duration::from_secs(90);
 const PARTITIONS: usize = 12;
 const VALUE_BYTES: usize = 20_000;
-/// 12 MB in all, and a tenth of it written anew while one is away.
+/// 12 MB in total, of which a tenth is overwritten while one node is offline.
 const ENTRIES: usize = 600;
 const AGAIN: usize = 60;
 
@@ -32,7 +33,7 @@ struct Bed {
     delay: &'static str,
 }
 
-/// Who has copies of each partition.
+/// The in-sync set of each partition.
 type Sets = Vec<BTreeSet<String>>;
 
 impl Bed {
@@ -55,12 +56,12 @@ impl Bed {
         bed
     }
 
-    /// What the first node knows.
+    /// The first node's view of the ring.
     async fn ring(&self) -> Value {
         Http::with_limit(Duration::from_secs(5)).get(&self.nodes[0].url("/ring").await).await.unwrap().json()
     }
 
-    /// Waits until every partition has three copies in sync, and so many nodes have their share of them.
+    /// Waits until every partition has three in-sync replicas, spread evenly over `nodes` nodes.
     async fn at_rest(&self, nodes: usize) -> Sets {
         eventually(LIMIT, "three copies of each", || async {
             let sets = sets(&self.ring().await);
@@ -90,7 +91,7 @@ impl Bed {
         }
     }
 
-    /// All bytes that these nodes have sent of whole copies and of what was missed.
+    /// The bytes that these nodes have sent in full syncs and in incremental catch-up.
     async fn sent(&self, nodes: &[NodeProcess]) -> (u64, u64) {
         let mut sum = (0, 0);
         for node in nodes {
@@ -102,7 +103,7 @@ impl Bed {
         sum
     }
 
-    /// The last node drains and ends.
+    /// Drains the last node and waits for it to exit.
     async fn stop_last(&mut self) {
         self.nodes[3].sigterm();
         assert_eq!(self.nodes[3].wait_exit(LIMIT).await, Some(0), "{}", self.nodes[3].log());
@@ -114,7 +115,7 @@ fn spawn(server: &NatsServer, folder: &tempfile::TempDir, delay: &str, number: u
     let keep = folder.path().join(&name);
     std::fs::create_dir_all(&keep).unwrap();
     let partitions = PARTITIONS.to_string();
-    // Generous: a loaded machine must not lose a node that is not meant.
+    // A long lease, so that a loaded machine causes no unintended eviction.
     let settings = ["--partitions", &partitions, "--lease", "6s", "--return-delay", delay, "--keep"];
     let settings: Vec<&str> = settings.into_iter().chain([keep.to_str().unwrap()]).collect();
     NodeProcess::spawn(&name, &server.url(), &settings)

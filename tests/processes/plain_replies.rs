@@ -1,4 +1,4 @@
-//! Answers reach every plain client: one in another account, and one that connects to a cluster, asks once and leaves.
+//! Responses reach plain NATS clients in other accounts, and short-lived clients of a cluster or across a gateway.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -90,7 +90,8 @@ async fn two_rings_of_one_name_that_a_leaf_connection_joins_are_told_of_at_both_
     }
 }
 
-/// The subscription and the request in one write, as scripts send them: the answer is on its way before the other cluster knows where to.
+/// Scripts send the subscription and the request in one write, so the response can be published before the subscription
+/// has propagated to the other cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_beyond_a_gateway_that_connect_ask_once_and_leave_are_all_answered() {
     let ports = free_ports(4);
@@ -110,7 +111,7 @@ async fn clients_beyond_a_gateway_that_connect_ask_once_and_leave_are_all_answer
         node.wait_ready(LIMIT).await;
     }
     let ask = async |number: usize| {
-        // Refusals have headers.
+        // Include error responses, which have headers.
         let (operation, expected) =
             if number.is_multiple_of(5) { ("touch", "{\"error\"") } else { ("get", "{\"found\"") };
         let mut socket = TcpStream::connect(("127.0.0.1", sites[1].port())).await.unwrap();

@@ -1,6 +1,6 @@
-//! The built program against real servers: what keeps it from starting, how it says so, and how it ends when asked.
+//! Startup failures and shutdown of the built binary, against real servers.
 //!
-//! Every refusal is looked at as a script and a person would: the exit code, and the last line on stderr.
+//! Each failure is checked by its exit code and the last line of stderr.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -24,18 +24,18 @@ use node::NodeProcess;
 use rustix::process::Signal;
 
 const RING: &str = "cache-platform";
-/// How long a refusal may take that needs no waiting: the machine may be busy with other tests.
+/// Timeout for a failure that should be immediate. The machine may be busy with other tests.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
-/// A node with these arguments alone.
+/// Spawns a node with only these arguments.
 fn program(arguments: &[&str]) -> NodeProcess {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(arguments);
     NodeProcess::spawn_command("refused", command)
 }
 
-/// Waits until the program has ended by itself: exit code, and the line it ended with.
+/// Waits for the process to exit, and returns its exit code and final error line.
 async fn ended(node: &NodeProcess) -> (i32, String) {
     let code = node.wait_exit(REFUSAL_LIMIT).await.unwrap();
     let line = node.wait_log("nats-ring: ", REFUSAL_LIMIT).await;
@@ -43,7 +43,7 @@ async fn ended(node: &NodeProcess) -> (i32, String) {
     (code, line)
 }
 
-/// Asserts that the program ends with this code, and that its last line holds all of `says`.
+/// Asserts that the process exits with `code` and that its last line contains all of `says`.
 async fn assert_refused(node: &NodeProcess, code: i32, says: &[&str]) {
     let (found, line) = ended(node).await;
     assert_eq!(found, code, "{}", node.log());
@@ -52,7 +52,7 @@ async fn assert_refused(node: &NodeProcess, code: i32, says: &[&str]) {
     }
 }
 
-/// How many partitions each node holds, as the ring's bucket says.
+/// The number of partitions that each node holds, according to the ring's bucket.
 async fn held(connection: &Connection) -> BTreeMap<String, usize> {
     let store = NatsStore::open(connection, &RingName::new(RING).unwrap(), None).await.unwrap();
     let Some(WatchItem::Snapshot(entries)) = store.watch(WatchScope::Ring).await.unwrap().next().await else {
@@ -78,7 +78,7 @@ async fn wait_held(connection: &Connection, nodes: &[(&str, usize)]) {
     .await;
 }
 
-/// A server that greets as `version` and answers pings, and nothing else.
+/// A fake NATS server that announces `version` and only responds to pings.
 fn pretender(version: &str) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -244,7 +244,7 @@ async fn a_single_node_asked_to_end_gives_everything_back_and_exits_with_code_0(
     assert_eq!(not_json, None, "--log-format json");
 }
 
-/// Also where these tests themselves run without a terminal, and with that signal ignored.
+/// Sets the SIGHUP disposition explicitly, because the tests themselves may run with it ignored.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_terminal_that_closes_has_its_node_drain_unless_nohup_keeps_it() {
@@ -293,11 +293,11 @@ async fn a_second_signal_ends_a_drain_at_once_with_code_130_unless_it_is_the_fir
     let mut server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     wait_held(&server.connect().await, &[("node-1", 64)]).await;
-    // Without NATS nothing can be given back: the drain goes on until it is cut short.
+    // Without NATS no partition can be released, so the drain runs until it is interrupted.
     server.stop();
     node.sigterm();
     node.wait_log("draining; to stop immediately", REFUSAL_LIMIT).await;
-    // What comes within a second of the first is the same one, which a wrapper has passed on as well.
+    // A signal within a second of the first counts as a duplicate forwarded by a wrapper.
     node.sigterm();
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert!(node.is_running(), "{}", node.log());
@@ -305,7 +305,7 @@ async fn a_second_signal_ends_a_drain_at_once_with_code_130_unless_it_is_the_fir
     assert_refused(&node, 130, &["second TERM", "other nodes will take over"]).await;
 }
 
-/// A load balancer that asks `/ready` every second or two has left it by the time it drains.
+/// The delay lets a load balancer that polls `/ready` every second or two remove the node before it drains.
 #[tokio::test]
 async fn with_a_drain_delay_a_node_is_not_ready_at_once_and_serves_on_until_it_drains() {
     let server = NatsServer::start();

@@ -1,4 +1,4 @@
-//! Reads while a node is killed, over HTTP and NATS; and what is loaded once, by clients of any kind.
+//! Reads over HTTP and NATS during a node failure, the near cache, and stampede protection with `get-or-load`.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stderr)]
 
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::common::ports::free_ports;
 const READY: Duration = Duration::from_secs(40);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const KEYS: usize = 40;
-/// As long as the ring may need to notice a death that nobody saw, and more.
+/// Longer than the ring needs to detect an unreported crash.
 const WATCHED_FOR: Duration = Duration::from_secs(6);
 
 struct Ring {
@@ -27,7 +27,7 @@ struct Ring {
 }
 
 impl Ring {
-    /// Three nodes with all copies, whose death nobody tells of: a lease has to run out.
+    /// Starts three fully replicated, unsupervised nodes, so that a crash is detected only when the lease expires.
     async fn start() -> Self {
         let monitoring_port = free_ports(1)[0];
         let extra = format!("http: 127.0.0.1:{monitoring_port}\n");
@@ -144,7 +144,7 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
     assert_eq!(to_load.status, 404, "{}", to_load.text());
     let permit = to_load.headers["etag"].to_str().unwrap().to_owned();
     assert_eq!(format!("\"{}\"", to_load.json()["permit"].as_str().unwrap()), permit);
-    // Whoever else asks waits, over HTTP and over NATS.
+    // All other callers wait, over both HTTP and NATS.
     let others = futures::stream::iter(0..20).map(|number| {
         let (ring, url) = (&ring, format!("{url}/get-or-load"));
         async move {
@@ -173,7 +173,7 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
 
     let unnamed = ring.ask("give-up", json!({"key": "other"})).await.0;
     assert!(unnamed["error"]["message"].as_str().unwrap().contains("permit is missing"), "{unnamed}");
-    // Over NATS, where the loader gives up.
+    // Over NATS, with a loader that gives up.
     let (first, _) = ring.ask("get-or-load", json!({"key": "other", "ttl": 30})).await;
     assert_eq!((&first["found"], &first["permit_seconds"]), (&json!(false), &json!(30.0)), "{first}");
     let (given_up, _) = ring.ask("give-up", json!({"key": "other", "if_version": first["permit"]})).await;

@@ -1,5 +1,5 @@
-//! REST and the cache's operations over real nodes: the same answers from the owner and from a node that forwards, over
-//! HTTP and over NATS, and entries that keep type, age and end when they move.
+//! REST and cache operations on real nodes. The owner and a forwarding node respond identically over HTTP and NATS, and
+//! entries keep their content type, age and expiry across a handoff.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::common;
@@ -64,7 +64,7 @@ impl Ring {
         ring
     }
 
-    /// `METHOD path` at one of the nodes.
+    /// Sends a request, given as `METHOD path`, to one of the nodes.
     async fn ask(&self, node: usize, line: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Answer {
         let (method, path) = line.split_once(' ').unwrap();
         let mut request = Request::builder().method(method).uri(self.nodes[node].url(path).await);
@@ -80,7 +80,7 @@ impl Ring {
         tokio::time::timeout(READY, exchange).await.unwrap()
     }
 
-    /// The status, and that it carries no body or a well-formed error.
+    /// Returns the response status, after checking that any error has a well-formed body.
     async fn status(&self, node: usize, line: &str, headers: &[(&str, &str)]) -> u16 {
         let answer = self.ask(node, line, headers, "").await;
         if answer.status >= 400 && !line.starts_with("HEAD") {
@@ -99,7 +99,7 @@ impl Ring {
         read
     }
 
-    /// A key of each node.
+    /// One key owned by each node.
     async fn keys(&self) -> [String; 2] {
         let mut keys = [String::new(), String::new()];
         for number in 0..64 {
@@ -242,7 +242,7 @@ async fn an_entry_keeps_type_tag_age_and_end_when_its_partition_moves() {
     let put = [("content-type", "text/css"), ("cache-control", "max-age=900")];
     let created = ring.ask(0, &format!("PUT {path}"), &put, "a{}").await;
     let tag = created.header("etag").to_owned();
-    // A stated time, so that there is an age to lose.
+    // Let the entry age, so that a reset of its age would be visible.
     tokio::time::sleep(Duration::from_millis(2100)).await;
     ring.nodes[1].sigterm();
     assert_eq!(ring.nodes[1].wait_exit(READY).await, Some(0));
@@ -252,7 +252,7 @@ async fn an_entry_keeps_type_tag_age_and_end_when_its_partition_moves() {
     let max_age = got.header("cache-control").strip_prefix("max-age=").and_then(|rest| rest.strip_suffix(", no-cache"));
     let max_age: u64 = max_age.unwrap().parse().unwrap();
     assert!((899..=900).contains(&max_age), "{max_age}");
-    // The next owner judges conditions on the same version.
+    // The new owner evaluates conditions against the same version.
     assert_eq!(ring.status(0, &format!("DELETE {path}"), &[("if-match", &tag)]).await, 204);
 }
 

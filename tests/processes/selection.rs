@@ -1,4 +1,4 @@
-//! Tags, listing, counting and invalidating: over HTTP, over NATS, from the command line, and through a crash.
+//! Tags, listing, counting and invalidation over HTTP and NATS, including across a crash.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! The same ring on the oldest accepted NATS server and on the newest, and the line before the oldest refused.
+//! The ring works on the oldest supported NATS server and on the newest, and rejects unsupported versions.
 //!
-//! One scenario, all of it on each: set, get and delete through each of three nodes, a time to live, a planned leave, a
-//! crash, a restart of NATS.
+//! Each supported server runs the same scenario: set, get and delete through each of three nodes, a TTL, a drain, a
+//! crash and a NATS restart.
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
@@ -15,7 +15,8 @@ use common::node::NodeProcess;
 use hyper::Method;
 use serde_json::{Value, json};
 
-/// Newest of the oldest accepted line, and of the line before it, and one that loses keys: what `nats/install.sh --old-servers` brings.
+/// The versions that `nats/install.sh --old-servers` installs: the latest of the oldest supported series, the latest of
+/// the series before it, and one that loses keys.
 const OLDEST_ACCEPTED: &str = "2.11.11";
 const TOO_OLD: &str = "2.10.26";
 const LOSES_KEYS: &str = "2.12.8";
@@ -38,7 +39,7 @@ impl World {
         world
     }
 
-    /// Waits until every node is ready, and says of every partition that it has a serving owner among these nodes.
+    /// Waits until every node is ready and sees every partition served by one of these nodes.
     async fn whole(&self) {
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         for node in &self.nodes {
@@ -62,7 +63,7 @@ impl World {
         assert_eq!(answer.status, 200, "{}", answer.text());
     }
 
-    /// The value at this node, `None` where there is none.
+    /// Reads `key` through `node`.
     async fn get(&self, node: usize, key: &str) -> Option<Value> {
         let url = self.nodes[node].url(&format!("/get?key={key}")).await;
         let answer = self.http.get(&url).await.unwrap();
@@ -160,7 +161,7 @@ async fn a_server_of_the_line_before_is_refused_by_its_version() {
     assert!(line.contains(TOO_OLD) && line.contains("upgrade it to 2.11.0 or later"), "{line}");
 }
 
-/// The bucket as a ring has left it, on a server that was put there since.
+/// Gives `server` the bucket of an existing ring, as if the server's version had changed after the ring was created.
 async fn begin_ring(server: &NatsServer) {
     let other = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &other.url(), &[]);

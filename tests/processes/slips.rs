@@ -1,4 +1,5 @@
-//! What people write by mistake, or as they know it from elsewhere: refused by name, or done as it was meant, and never a loss of entries.
+//! Common mistakes and habits from other systems are either rejected with a specific error or handled as intended, and
+//! never lose entries.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use std::time::{Duration, Instant};
@@ -153,7 +154,7 @@ async fn a_batch_that_comes_again_under_its_name_is_executed_once_and_an_answer_
     assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
 }
 
-/// Others take its partitions over after its lease: what is asked meanwhile waits for that.
+/// Requests wait until the frozen node's lease expires and another node takes over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn while_an_owner_is_frozen_reads_takes_and_commands_are_answered_by_who_takes_over() {
     let server = NatsServer::start();

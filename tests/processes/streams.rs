@@ -1,4 +1,5 @@
-//! JetStream streams that store what is sent to a ring: they answer in place of its nodes.
+//! JetStream streams that capture a ring's subjects, and so send acknowledgements that compete with the nodes'
+//! responses.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -24,7 +25,7 @@ async fn add_stream(server: &NatsServer, name: &str, subject: &str, no_ack: bool
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ring_whose_subjects_a_stream_answers_is_refused_by_the_names_of_both() {
     let server = NatsServer::start();
-    // These answer nothing that a ring of this name is asked.
+    // Neither stream responds to the ring's requests: one sends no acknowledgements, and the other's subject is unused.
     add_stream(&server, "ARCHIVE", "orders.get", true).await;
     add_stream(&server, "NEWS", "orders.placed", false).await;
     let node = NodeProcess::spawn("node-1", &server.url(), &RING);

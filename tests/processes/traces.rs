@@ -1,4 +1,4 @@
-//! Spans reach a collector by OTLP, and join door, owner, copies and database into the caller's trace.
+//! Spans are exported over OTLP, and link the front end, owner, replicas and database to the caller's trace.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Keeps each span with the node that sent it.
+/// An OTLP collector that records each span with the node that sent it.
 struct Collector {
     url: String,
     spans: Arc<Mutex<Vec<(String, Span)>>>,
@@ -69,7 +69,7 @@ fn parent(id: u8, flags: &str) -> String {
     format!("00-{}-00f067aa0ba902b7-{flags}", format!("{id:02x}").repeat(16))
 }
 
-/// A table that keys with `note:` are read from and written through to: the file of settings.
+/// Creates a SQLite table that backs `note:` keys in write-through mode, and returns the path of its settings file.
 pub(crate) fn notes_table(folder: &std::path::Path) -> String {
     let (database, settings) = (folder.join("notes.db"), folder.join("notes.toml"));
     let table = "create table note(id text primary key, body text); insert into note values ('old', 'hello')";
@@ -109,7 +109,7 @@ async fn one_trace_has_door_owner_copies_and_database_with_request_and_user_and_
     let gets: Vec<_> = (0..30).map(|key| serde_json::json!({ "command": "get", "key": key.to_string() })).collect();
     let (batch, body) = (nodes[0].url("/v1/batch").await, serde_json::to_vec(&gets).unwrap().into());
     http.request_with(Method::POST, &batch, &[("traceparent", &parent(4, "01"))], Some(body)).await.unwrap();
-    // What waits for its batch is sent as a node ends.
+    // Shutdown flushes the buffered spans.
     for node in &nodes {
         node.sigterm();
         assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
@@ -142,7 +142,7 @@ async fn a_collector_that_never_answers_holds_up_neither_requests_nor_the_end() 
         NodeProcess::spawn("node-1", &server.url(), &["--otlp", &format!("http://{}", silent.local_addr().unwrap())]);
     node.wait_ready(LIMIT).await;
     let url = node.url("/v1/keys/k").await;
-    // More spans than its queue takes.
+    // Produce more spans than the export queue holds.
     for _ in 0..1500 {
         assert_eq!(http.get(&url).await.unwrap().status, 404);
     }

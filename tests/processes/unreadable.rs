@@ -1,4 +1,5 @@
-//! A message that is no text: it is refused with its reason, and costs nobody else an answer.
+//! A message with a non-UTF-8 subject or malformed headers is rejected with a reason, and does not affect other
+//! requests.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,7 +16,7 @@ use crate::common::node::NodeProcess;
 const READY: Duration = Duration::from_secs(30);
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// A client that sends any bytes.
+/// A NATS client that can send arbitrary bytes.
 struct RawClient {
     stream: TcpStream,
     read: BufReader<TcpStream>,

@@ -1,4 +1,4 @@
-//! What happens to entries is told as it happens: over HTTP, to the command line, and to whoever comes back.
+//! Changes to entries are streamed over HTTP and to the CLI, and replayed to a client that reconnects.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::common::node::NodeProcess;
 const READY: Duration = Duration::from_secs(40);
 const SOON: Duration = Duration::from_secs(10);
 
-/// A client of server-sent events, as a browser has one.
+/// A server-sent events client, like a browser's.
 struct Events {
     lines: Lines<BufReader<TcpStream>>,
     last_id: String,
@@ -45,7 +45,7 @@ impl Events {
                     self.last_id = text.to_owned();
                 } else if let Some(data) = line.strip_prefix("data: ") {
                     let data = serde_json::from_str(data).unwrap();
-                    // The id stands behind the data.
+                    // The `id` field follows `data`.
                     while let Some(rest) = self.lines.next_line().await.unwrap().filter(|line| !line.is_empty()) {
                         self.last_id = rest.strip_prefix("id: ").map_or(self.last_id.clone(), str::to_owned);
                     }
@@ -81,7 +81,7 @@ async fn changes_are_told_in_their_order_and_to_who_comes_back_what_it_missed() 
     let id = events.last_id.clone();
     drop(events);
 
-    // Away for a moment.
+    // Make changes while the client is disconnected.
     let second = set("w:1", 2, &[]).await;
     assert_eq!(http.delete(&nodes[2].url("/delete?key=w:1").await).await.unwrap().json()["deleted"], true);
     let mut events = Events::open(&nodes[1], "?prefix=w:", Some(&id)).await;

@@ -1,4 +1,5 @@
-//! At rest copies agree: each partition is at whom the plan names, as many as are asked for and there are, and all of them hold the same.
+//! Checks that replicas converge at rest: each partition is on the nodes that the plan names, has as many replicas as
+//! the configuration and node count allow, and has the same entries on all of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,9 @@ use crate::world::World;
 
 const AGREE: &str = "copies agree after the faults";
 
-/// Shows the judge what the store holds. Where it went back, and nobody had seen what it lost, the ring goes on with the rest and
-/// writes none of it again, or only once a lost set has ended: the judge, who forgot it all, would never hear of it, or too late.
+/// Shows the checker the store's current claims and plan. After a rollback that lost only records that no node had
+/// seen, the ring continues without rewriting the remaining ones, or does so only once a lost in-sync set has ended.
+/// The checker discards its view on a rollback, so it would otherwise learn of them too late or never.
 pub(crate) async fn show_the_store(world: &World) {
     let claims = (0..world.scenario.partitions).map(|n| Key::Own(PartitionId::new(n)));
     for key in claims.chain([Key::Plan]) {
@@ -25,7 +27,7 @@ pub(crate) async fn show_the_store(world: &World) {
     }
 }
 
-/// Waits until they do.
+/// Waits until the replicas agree.
 pub(crate) async fn copies_agree(world: &Arc<World>) -> Result<(), Broken> {
     if world.scenario.copying.is_none() {
         return Ok(());
@@ -44,7 +46,7 @@ pub(crate) async fn copies_agree(world: &Arc<World>) -> Result<(), Broken> {
     }
 }
 
-/// What operators want, by the store; `None` where it says nothing.
+/// The operators' configuration in the store, if any.
 async fn wanted(world: &World) -> Option<RingConfig> {
     let entry = world.ring.store().get(&Key::Config.text()).await.ok().flatten()?;
     match Record::decode(&Key::Config, &entry.value?) {
@@ -53,15 +55,15 @@ async fn wanted(world: &World) -> Option<RingConfig> {
     }
 }
 
-/// What a watch has yet to tell: to who plans, what operators want, or to a node, the plan. Until then an owner may go by another
-/// number of copies than this plan, or the next one does.
+/// Describes an update that a watch has yet to deliver: the configuration to the coordinator, or the plan to a node.
+/// Until it arrives, an owner's replica count may differ from that of this plan or the next.
 fn untold(plan: &PlanRecord, wanted: Option<&RingConfig>, known: &[u64]) -> Option<String> {
     let (version, config) = (plan.version, &plan.config);
     let told = wanted.is_none_or(|wanted| wanted == config) && known.iter().all(|known| *known == version);
     (!told).then(|| format!("plan {version} is for {config:?}, wanted is {wanted:?}, nodes know plans {known:?}"))
 }
 
-/// The level that so many nodes can give, the strongest first.
+/// The strongest consistency level that the planned members can satisfy.
 pub(crate) fn strongest(world: &World) -> Option<Consistency> {
     world.scenario.copying?;
     world.witness.ask(|judge| {
@@ -71,7 +73,7 @@ pub(crate) fn strongest(world: &World) -> Option<Consistency> {
     })
 }
 
-/// The first thing that is not as it should be.
+/// Describes the first discrepancy, if any.
 fn disagree(world: &World, judge: &Judge) -> Option<String> {
     let Some(plan) = &judge.plans.latest else { return Some("there is no plan".to_owned()) };
     for n in 0..world.scenario.partitions {
@@ -97,7 +99,7 @@ fn as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Optio
     (!right).then(|| format!("partition {partition} is planned at {row:?}, {size} copies: {claim:?}"))
 }
 
-/// All members hold the same; of what ends by itself each may have another end.
+/// Checks that all replicas hold the same entries. An entry with a TTL may have expired on only some of them.
 fn same(world: &World, judge: &Judge, partition: PartitionId, claim: &Claim) -> Option<String> {
     let copies = judge.copies.as_ref()?;
     let (owner, others) = (&claim.owner, claim.replicas.iter().filter(|id| **id != claim.owner));

@@ -1,4 +1,4 @@
-//! The ways in, each adding under a name: the library, HTTP at all nodes in turn, a plain NATS client that repeats itself.
+//! Clients that increment a counter with a request ID: the library, HTTP (round-robin across nodes) and plain NATS.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,13 +12,13 @@ use serde_json::Value;
 
 use crate::common::http::Http;
 
-/// Where each node's HTTP is.
+/// The HTTP base URL of each node, by name.
 pub type Bases = Arc<Mutex<BTreeMap<String, String>>>;
 
 const LIMIT: Duration = Duration::from_secs(6);
 const PLAIN_LIMIT: Duration = Duration::from_millis(1500);
 
-/// One try to add, at quorum; why it is not acknowledged.
+/// Makes one attempt to increment a counter at `quorum`. The error says why it was not acknowledged.
 #[async_trait]
 pub trait Door: Send + Sync {
     async fn add(&self, key: &str, by: i64, name: &str) -> Result<(), String>;
@@ -51,7 +51,7 @@ impl Front {
         bases.values().nth(turn).unwrap().clone()
     }
 
-    /// What a counter is, at quorum.
+    /// Reads a counter at `quorum`.
     pub async fn read(&self, key: &str) -> i64 {
         let url = format!("{}/v1/keys/{key}", self.base());
         let answer = self.http.request_with(Method::GET, &url, &[("consistency", "quorum")], None).await.unwrap();

@@ -1,4 +1,5 @@
-//! A write whose outcome is unknown is sent again and executed once: real nodes and a real server, killed and frozen.
+//! A write with an unknown outcome is retried and executed exactly once, while real nodes and a real server are killed
+//! and frozen.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stderr)]
 
 use crate::common;
@@ -24,11 +25,11 @@ use tokio::time::{Instant, sleep};
 
 const READY: Duration = Duration::from_secs(60);
 const LEASE: &str = "2s";
-/// Longer than the lease: whoever is frozen for so long was replaced.
+/// Longer than the lease, so that the frozen node is evicted.
 const FROZEN: Duration = Duration::from_secs(4);
-/// How long the clients go on between two faults.
+/// How long the clients run between faults.
 const BETWEEN: Duration = Duration::from_millis(1500);
-/// How long one addition may be repeated: below what is remembered.
+/// How long one increment may be retried. Must be shorter than the deduplication window.
 const PATIENCE: Duration = Duration::from_secs(50);
 const COUNTERS: usize = 32;
 
@@ -58,8 +59,8 @@ impl Ground {
         self.nodes.insert(name.to_owned(), node);
     }
 
-    /// Waits until all three nodes see every partition served, with as many copies as are asked for: a fault before that may take
-    /// the last copy of one, and with it what it held and what is remembered of it.
+    /// Waits until all three nodes see every partition served and fully replicated. An earlier fault could destroy a
+    /// partition's last replica, along with its entries and deduplication records.
     async fn whole(&self) {
         let http = Http::with_limit(Duration::from_secs(2));
         for node in self.nodes.values() {
@@ -101,7 +102,8 @@ impl Ground {
     }
 }
 
-/// Adds, one addition after the other, each repeated under its name until it is acknowledged; what was added to each counter.
+/// Increments counters sequentially, retrying each request under the same ID until it is acknowledged. Returns the
+/// total added to each counter.
 async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, repeats: Arc<Mutex<u64>>) -> Vec<i64> {
     let mut added = vec![0; COUNTERS];
     for number in 0.. {

@@ -1,4 +1,4 @@
-//! The router between a caller and owners that the test plays: what is sent again, how, to whom, and how it ends.
+//! The router's retry behaviour against scripted owners: which calls are retried, where they go, and the final result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,7 +102,7 @@ async fn the_answer_to_the_first_sending_counts_though_another_owner_was_asked_s
     let call = stage.call(Resend::Once(None), SOON);
     let (early, _) = next(&mut first).await;
     stage.owned_by(2);
-    // Silent, as a release before is when it is asked again.
+    // The second owner stays silent, as the previous release does when it receives a retry.
     next(&mut second).await;
     stage.answer(&early, &ok()).await;
     assert_eq!(call.await.unwrap().unwrap().payload, "done");
@@ -234,7 +234,7 @@ async fn a_second_sending_that_does_not_fit_any_more_ends_as_unknown() {
         trace: None,
         once: Some(OnceHead { id, age_ms: 0 }),
     };
-    // The longest that fits; from 128 ms on its age needs a byte more.
+    // The longest key that fits. Once the request is 128 ms old, its age needs one more byte.
     let key_len = (65_000..).find(|len| seal(&head(len + 1), b"").is_err()).unwrap();
     let (router, how) = (Arc::clone(&stage.router), How { timeout: SOON, resend: Resend::Once(Some(id)) });
     let key = Bytes::from(vec![b'k'; key_len]);

@@ -1,6 +1,7 @@
-//! Counts the instructions of requests with callgrind, and fails where they are not what is written down here.
+//! Counts instructions per request with callgrind, and fails if they differ from the recorded baselines.
 //!
-//! `make bench-check`. The ring is in memory, on a simulated clock: the same work each time, with neither NATS nor the kernel in it.
+//! Run with `make bench-check`. The ring is in memory on a simulated clock, so the work is deterministic and excludes
+//! NATS and the kernel.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 use std::process::Command;
@@ -13,7 +14,8 @@ use nats_ring::types::{Consistency, NodeName};
 use tokio::runtime::{Builder, Runtime};
 
 const REQUESTS: usize = 2000;
-/// What the counts were taken with. There they hold within [`TIGHT`], either way; elsewhere only a third more is caught.
+/// The compiler used for the baselines. With it, counts must be within [`TIGHT`] in either direction; otherwise only an
+/// increase of a third fails.
 const COMPILER: &str = "rustc 1.95.";
 const TIGHT: f64 = 0.05;
 
@@ -54,7 +56,7 @@ fn main() {
     assert!(all_hold, "if that was meant, write the new counts into benches/instructions.rs");
 }
 
-/// For one request; `None` without valgrind.
+/// Instructions per request, or `None` if valgrind is missing.
 fn count(case: &Case) -> Option<f64> {
     let folder = tempfile::tempdir().unwrap();
     let mut callgrind = Command::new("valgrind");

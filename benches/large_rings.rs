@@ -1,9 +1,11 @@
-//! How long a large ring takes to become whole, to get over a crash, and what it costs the NATS server while it rests.
+//! Measures a large ring's time to full replication, its crash recovery time, and its idle load on the NATS server.
 //!
-//! `make large`, or `make large NODES=100 PARTITIONS=1024 BUSY=2 PROCESSES=1`. All nodes start at once on a real nats-server: by
-//! the library, 25 in each of a few processes, or with `PROCESSES=1` each as the program itself. The ring is whole when every
-//! partition is held by whom the plan names, with all its copies in sync, as the bucket has it. Then nothing happens for
-//! `IDLE` seconds, and one node is killed. With `RUST_LOG` set, nodes log. `BUSY` processes take a core each all the while.
+//! Run with `make large`, or `make large NODES=100 PARTITIONS=1024 BUSY=2 PROCESSES=1`. All nodes start at once on a
+//! real nats-server, embedded 25 to a process, or as separate `nats-ring` processes with `PROCESSES=1`.
+//!
+//! The ring is whole when the bucket shows every partition held by its planned owner with all replicas in sync. It then
+//! idles for `IDLE` seconds, and one node is killed. Nodes log if `RUST_LOG` is set. `BUSY` processes each occupy a
+//! core throughout.
 #![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 
@@ -20,9 +22,9 @@ use common::nats_server::NatsServer;
 use observed::Observed;
 use worker::{Crowd, Worker};
 
-/// A ring that is not whole by then never is.
+/// Timeout for the ring to become whole.
 const WHOLE_LIMIT: Duration = Duration::from_secs(300);
-/// What is left to do once a ring is whole is over by then: last of all, each node lists everything once more.
+/// Time for background work to finish once the ring is whole. The last step is one more full listing by each node.
 const CALM: Duration = Duration::from_secs(45);
 
 struct Size {
@@ -64,7 +66,7 @@ fn load() -> String {
     text.split(' ').next().unwrap_or("?").to_owned()
 }
 
-/// Processor time that a process has used so far; zero where the system does not tell.
+/// CPU time used by a process so far, or zero if the system does not report it.
 fn cpu(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let after_the_name = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ');
@@ -99,7 +101,7 @@ async fn measure(size: Size) {
         let (server, nodes) = (share(cpu(server.process_id()) - server_before), share(all() - nodes_before));
         println!("at rest: server {server:.0} % of a core, all nodes together {nodes:.0} %");
     }
-    // It holds one node only.
+    // The last worker runs only one node.
     let last = workers.pop().unwrap();
     let gone = last.last_node().to_owned();
     drop(last);

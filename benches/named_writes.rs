@@ -1,9 +1,10 @@
-//! A write with a name beside the same without: what it costs that owners remember what they executed.
+//! Measures the cost of request deduplication by comparing writes with and without a request ID.
 //!
-//! `make bench`. One nats-server, three nodes as processes of their own with three copies of each partition, and this
-//! process: one plain client. Each round writes the same key in both ways, in turn, so that whatever else the machine does
-//! hits both alike. Printed, for each consistency: percentiles of both, the ratio of the medians, and writes a second with
-//! 64 in flight. `NATS_RING_BENCH_SHORT=1`: a second or two.
+//! Run with `make bench`. Uses one nats-server, three node processes with three replicas, and one plain client. Each
+//! round writes the same key both ways, so that machine noise affects both equally.
+//!
+//! Prints, per consistency level: percentiles, the ratio of the medians, and writes per second with 64 in flight.
+//! `NATS_RING_BENCH_SHORT=1` shortens the run to a second or two.
 #![allow(
     missing_docs,
     unreachable_pub,
@@ -32,7 +33,7 @@ const VALUE_BYTES: usize = 100;
 const KEYS: usize = 256;
 const IN_FLIGHT: usize = 64;
 
-/// Writes through a plain client; every name is another one.
+/// Writes through a plain client, using unique request IDs.
 struct Writer {
     client: async_nats::Client,
     consistency: &'static str,
@@ -55,7 +56,7 @@ async fn main() {
     }
 }
 
-/// Every partition served, with all its copies.
+/// Waits until every partition has all its replicas in sync.
 async fn wait_for_copies(node: &NodeProcess) {
     node.wait_ready(Duration::from_secs(20)).await;
     let (http, url) = (Http::new(), node.url("/ring").await);
@@ -76,7 +77,7 @@ impl Writer {
             let name = self.names.fetch_add(1, Ordering::Relaxed);
             headers.insert("Nats-Ring-Request-Id", format!("{consistency}-{name}"));
         } else {
-            // As many bytes on the way.
+            // A dummy header keeps the message size the same.
             headers.insert("Nats-Ring-Request-No", format!("{consistency}-{round}"));
         }
         let body = format!(r#"{{"key":"key-{}","value":"{value}","consistency":"{consistency}"}}"#, round % KEYS);

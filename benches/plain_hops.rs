@@ -1,9 +1,10 @@
-//! A plain client's `get` by way of any node (two hops) beside the same by the key in a subject that the server maps to the
-//! owner (one hop), interleaved in one run.
+//! Compares a plain client's `get` through any node (two hops) with one on a subject that the server maps to the owner
+//! (one hop).
 //!
-//! `make bench`. One nats-server with `nats/mapping.conf`, two nodes as processes of their own, and this process: one client.
-//! Each round asks in both ways for the same key, in turn, so that whatever else the machine does hits both alike.
-//! Printed: percentiles of both, and the ratio of the medians. `NATS_RING_BENCH_SHORT=1`: a second or two.
+//! Run with `make bench`. Uses one nats-server with `nats/mapping.conf`, two node processes and one client. Each round
+//! reads the same key both ways, so that machine noise affects both equally.
+//!
+//! Prints percentiles and the ratio of the medians. `NATS_RING_BENCH_SHORT=1` shortens the run to a second or two.
 #![allow(missing_docs, clippy::unwrap_used, clippy::print_stdout, clippy::disallowed_methods)]
 
 #[path = "../tests/common/mod.rs"]
@@ -63,7 +64,7 @@ async fn ask(client: &async_nats::Client, subject: String, payload: String) -> D
     elapsed
 }
 
-/// Prints percentiles; answers the median.
+/// Prints percentiles and returns the median.
 fn show(way: &str, taken: &mut [Duration]) -> Duration {
     taken.sort();
     let at = |share: f64| taken[((taken.len() - 1) as f64 * share) as usize];

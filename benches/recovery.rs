@@ -1,16 +1,20 @@
-//! How long a ring of three nodes takes to get over a crash, to move a partition, and to give a new node its share.
+//! Measures how long a three-node ring takes to recover from a crash, move a partition, and give a new node its share.
 //!
-//! `make bench`. Node processes on a real nats-server, default lease. Crashes: `kill -9` of one of three, the coordinator
-//! every third time, until a survivor has answered for a key of each of the 64 partitions. Joins and drains under light
-//! load: from the start of a third process to its share, and for how long each partition that moved was parked, by the
-//! nodes' own log. `NATS_RING_BENCH_SHORT=1`: two crashes, one join, one drain.
+//! Run with `make bench`. Uses node processes on a real nats-server, with the default lease.
+//!
+//! - Crashes: the time from `kill -9` of one node (every third time the coordinator) until a survivor has responded for
+//!   a key of each of the 64 partitions.
+//! - Joins and drains, under light load: the time from starting a third process until it has its share, and the time
+//!   for which each moved partition was parked, from the nodes' logs.
+//!
+//! `NATS_RING_BENCH_SHORT=1` runs two crashes, one join and one drain.
 #![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 
 #[path = "../tests/common/mod.rs"]
 mod common;
 mod figures;
-#[allow(dead_code)] // The tests of faults use the rest.
+#[allow(dead_code)] // The fault tests use the rest.
 #[path = "../tests/faults/world.rs"]
 mod world;
 
@@ -27,7 +31,7 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use world::{DEFAULT_LEASE, DRAIN_LIMIT, Read, SETTLE_LIMIT, all, keys, read, set, settled};
 
-/// A crash that is not over by then never is.
+/// Timeout for recovery from a crash.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// One request every 5 ms.
 const LOAD_PACE: Duration = Duration::from_millis(5);
@@ -53,7 +57,7 @@ fn main() {
     });
 }
 
-/// Logs each finished move.
+/// Starts a node that logs each finished move.
 fn spawn(number: usize, server: &NatsServer) -> NodeProcess {
     let name = format!("node-{number}");
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
@@ -73,7 +77,7 @@ async fn crashes(kills: usize) -> Vec<Duration> {
     for kill in 0..kills {
         share(&nodes).await;
         set(&nodes[0], &all(), "value").await.unwrap();
-        // Nodes stand by age: the first is the coordinator.
+        // Nodes are ordered by age, so the first is the coordinator.
         let victim = nodes.remove(kill % 3);
         let base = nodes[kill % 2].url("").await;
         victim.kill9();
@@ -83,7 +87,7 @@ async fn crashes(kills: usize) -> Vec<Duration> {
     took
 }
 
-/// From now until each partition's key was answered through this node.
+/// Time until this node has responded for a key of every partition.
 async fn all_answered(base: &str) -> Duration {
     let killed = Instant::now();
     let http = Http::new();
@@ -99,7 +103,7 @@ async fn all_answered(base: &str) -> Duration {
     killed.elapsed()
 }
 
-/// Requests of a plain client, one after the other.
+/// Sequential requests from a plain client.
 struct Load {
     stop: Arc<AtomicBool>,
     failed: Arc<AtomicUsize>,
@@ -138,7 +142,7 @@ impl Load {
 
 type Planned = (Vec<Duration>, Vec<Duration>, Vec<Duration>, (usize, usize));
 
-/// A third node joins, then the oldest drains, so many times.
+/// Repeats `changes` times: a third node joins, then the oldest drains.
 async fn planned(changes: usize) -> Planned {
     let server = NatsServer::start();
     let mut nodes: Vec<NodeProcess> = (0..2).map(|n| spawn(n, &server)).collect();

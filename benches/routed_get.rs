@@ -1,10 +1,12 @@
-//! A routed get beside a bare request-reply of the NATS client, interleaved in one run.
+//! Compares a routed get with a bare NATS request-reply.
 //!
-//! `make bench`. One nats-server, one node as a process of its own that owns half of the keys, and this process: a node
-//! that asks for keys of the other, and a bare client that asks a bare responder (a process of its own, too). Each round
-//! asks both, in turn, so that whatever else the machine does hits both alike. Printed: percentiles, the ratio of the
-//! medians beside its limit, and requests a second with 64 in flight. `NATS_RING_BENCH_SHORT=1`: a few seconds,
-//! as the program runs alone, with limits that noise does not reach.
+//! Run with `make bench`. Uses one nats-server, a node process that owns half of the keys, and a bare responder
+//! process. This process runs a second node, which reads the first one's keys, and the bare client. The two kinds of
+//! request alternate, so that machine noise affects both equally.
+//!
+//! Prints percentiles, the ratio of the medians with its limit, and requests per second with 64 in flight.
+//! `NATS_RING_BENCH_SHORT=1` runs for a few seconds, only with the program's own thread configuration, and with limits
+//! that tolerate noise.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, clippy::disallowed_methods)]
 
 #[path = "../tests/common/mod.rs"]
@@ -24,17 +26,17 @@ use nats_ring::connect::Connections;
 use nats_ring::node::{NodeBuilder, Ring};
 use nats_ring::types::{BootClock, NodeName, RingName};
 
-/// The median of a routed get may take this much of a bare request-reply's.
+/// Maximum ratio of median latencies, routed get to bare request-reply.
 const LIMIT: f64 = 1.5;
-/// The same in a short run of the test build, and the least share of the bare rate in any.
+/// `LIMIT` for a short run of the test build. `RATE_LEAST` is the minimum throughput ratio in any run.
 const SHORT_LIMIT: f64 = 2.0;
 const RATE_LEAST: f64 = 0.5;
-/// What a hit of a near cache should take beside that of a bare map.
+/// Target overhead of a near cache hit over a bare map lookup.
 const NEAR_AIM: Duration = Duration::from_nanos(150);
 const VALUE_BYTES: usize = 100;
 const IN_FLIGHT: usize = 64;
 
-/// How much is measured.
+/// The size of a measurement.
 struct Plan {
     rounds: usize,
     throughput: Duration,
@@ -67,7 +69,7 @@ fn runtime(threads: usize) -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build().unwrap()
 }
 
-/// The bare responder: answers what it was asked.
+/// The bare responder, which echoes each request.
 async fn respond(url: &str) {
     let client = async_nats::connect(url).await.unwrap();
     let mut requests = client.subscribe("bare").await.unwrap();
@@ -162,7 +164,7 @@ async fn latency(shape: &str, cache: &CacheClient, bare: &async_nats::Client, ke
     ratio
 }
 
-/// What a near cache answers, beside a map behind a lock: a thousand of each in turn.
+/// Compares near cache hits with lookups in a locked map, in alternating batches of a thousand.
 async fn near_cache(shape: &str, cache: &CacheClient, keys: &[Bytes], rounds: usize) {
     let near = cache.clone().with_near_cache(64 << 20, Duration::from_secs(60));
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);

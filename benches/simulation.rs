@@ -1,11 +1,11 @@
-//! What simulated time costs: seconds of a ring in memory (`nats_ring::testing`) in one second of this thread's processor
-//! time. Others on the machine do not count.
+//! Measures simulation speed: simulated seconds of an in-memory ring (`nats_ring::testing`) per second of this thread's
+//! CPU time, which excludes other load on the machine.
 //!
-//! `cargo bench --bench simulation`, with a part of a name to run only some. The figures are in
-//! `docs/internals/decisions/0005-simulated-time.md`. `NATS_RING_BENCH_SHORT=1`: small rings for a tenth of the time, and the limits.
+//! Run with `cargo bench --bench simulation`, optionally with part of a case name as a filter. The results are in
+//! `docs/internals/decisions/0005-simulated-time.md`. `NATS_RING_BENCH_SHORT=1` runs small rings for a tenth of the
+//! time, and the cases with limits.
 //!
-//! Rings of many partitions have limits, far above what they take: what costs a step as much as there are partitions is
-//! above them.
+//! Rings with many partitions have generous limits, which catch a per-step cost that is linear in the partition count.
 #![allow(clippy::print_stdout, clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::testing::TestRing;
 use nats_ring::{Bytes, NodeName};
 
-/// Simulated seconds in one of a quiet ring of 1024 and of 4096 partitions.
+/// Minimum simulated seconds per CPU second for idle rings of 1024 and 4096 partitions.
 const MANY_AT_LEAST: f64 = 50.0;
 const MOST_AT_LEAST: f64 = 5.0;
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 
-/// A ring of so many nodes and partitions; it is quiet, or asked so many times a second.
+/// A ring size and request rate. A rate of zero means an idle ring.
 struct Case {
     nodes: u32,
     partitions: u16,
@@ -30,12 +30,12 @@ struct Case {
     limit: Option<Limit>,
 }
 
-/// Far from what it takes, whatever the machine: so that only another order of magnitude meets it.
+/// Limits generous enough for any machine, so that only an order-of-magnitude regression fails.
 #[derive(Clone, Copy)]
 struct Limit {
-    /// Simulated seconds in one.
+    /// Minimum simulated seconds per CPU second.
     at_least: f64,
-    /// For starting all nodes, and for getting over a crash.
+    /// Maximum CPU time to start all nodes, and to recover from a crash.
     at_most: Duration,
 }
 

@@ -1,9 +1,11 @@
-//! How long a planned switch pauses a partition under writes, small and large, and how fast a copy of it is made.
+//! Measures the handoff pause and full sync speed of small and large partitions under writes.
 //!
-//! `make bench`. Node processes on a real nats-server, default lease and factor: two nodes and a partition filled with so much; a third
-//! joins, and its copy is made under writes; then the partition is pinned to one node after the other. The pause is as the nodes log it,
-//! the gap is the longest time in which no quorum write to the partition was acknowledged, around each switch.
-//! `NATS_RING_BENCH_SHORT=1`: a megabyte only, a few switches.
+//! Run with `make bench`. Uses node processes on a real nats-server, with the default lease and replication factor. Two
+//! nodes start and one partition is filled. A third node joins and is synced under writes, then the partition is pinned
+//! to each node in turn.
+//!
+//! The pause comes from the nodes' logs. The gap is the longest time around each handoff without an acknowledged quorum
+//! write to the partition. `NATS_RING_BENCH_SHORT=1` uses one megabyte and a few handoffs.
 #![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 
@@ -32,13 +34,13 @@ use tokio::task::JoinHandle;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const PARTITIONS: u16 = 4;
-/// The one that is looked at.
+/// The partition that is measured.
 const PARTITION: PartitionId = PartitionId::new(0);
 const VALUE_BYTES: usize = 50_000;
-/// Each of the writers begins a write as often.
+/// Interval between each writer's writes.
 const WRITE_PACE: Duration = Duration::from_micros(1500);
 const WRITERS: usize = 2;
-/// What of the time around a switch is looked at for gaps.
+/// Time after a handoff that is included when measuring gaps.
 const AROUND: Duration = Duration::from_millis(30);
 const MEGABYTE: usize = 1_000_000;
 
@@ -114,7 +116,7 @@ impl Bed {
         futures::stream::iter(writes).buffer_unordered(16).try_collect::<()>().await.unwrap();
     }
 
-    /// From the plan that wants a copy at a third node to the claim that lists it.
+    /// Adds a third node, and measures the time from the plan that assigns it a replica to the claim that lists it.
     async fn third_copy(&mut self) -> Duration {
         self.nodes.push(spawn(&self.server, 3));
         eventually(LIMIT, "a third copy is planned", || async {
@@ -135,7 +137,7 @@ impl Bed {
         .await;
     }
 
-    /// The longest time without an acknowledged write around each of so many switches.
+    /// Performs `switches` handoffs, and returns the longest time without an acknowledged write around each.
     async fn switch(&self, switches: usize, load: &Load) -> Vec<Duration> {
         let names: Vec<NodeName> = self.nodes.iter().map(|node| NodeName::new(node.name.as_str()).unwrap()).collect();
         let mut gaps = Vec::new();
@@ -165,7 +167,7 @@ impl Bed {
     }
 }
 
-/// Writers of small values, each one write after the other.
+/// Concurrent writers, each writing small values sequentially.
 struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<Mutex<Vec<Instant>>>,
@@ -209,7 +211,7 @@ impl Load {
         moments.windows(2).map(|pair| pair[1].saturating_duration_since(pair[0])).max().unwrap_or_default()
     }
 
-    /// Waits until writes are acknowledged: a small copy is made in less time than the first of them takes.
+    /// Waits until writes are being acknowledged, because a small full sync can finish before the first write does.
     async fn flows(&self) {
         let flowing = async {
             while self.acknowledged.lock().unwrap().len() < 4 * WRITERS {
@@ -229,7 +231,7 @@ impl Load {
     }
 }
 
-/// Keys of the partition, as many as are asked for.
+/// An endless sequence of keys in the measured partition.
 fn keys(of: &str) -> impl Iterator<Item = String> {
     let count = PartitionCount::new(PARTITIONS).unwrap();
     let all = (0..).map({

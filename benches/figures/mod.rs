@@ -1,8 +1,8 @@
-//! Figures of benches: percentiles, and durations as nodes log them.
+//! Statistics for benchmarks: percentiles, and parsing of durations from node logs.
 
 use std::time::Duration;
 
-/// Percentiles, one line.
+/// Prints one line of percentiles.
 pub fn row(what: &str, mut all: Vec<Duration>) {
     all.sort();
     let at = |share: f64| all[((all.len() - 1) as f64 * share) as usize];
@@ -17,7 +17,7 @@ pub fn pauses_in(log: &str) -> Vec<Duration> {
     pauses.map(duration).collect()
 }
 
-/// A duration as Rust writes it.
+/// Parses a `Duration` from its `Debug` format.
 fn duration(text: &str) -> Duration {
     let units = [("ns", 1e-9), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0)];
     let parsed = units.iter().find_map(|(unit, seconds)| {

@@ -1,4 +1,4 @@
-//! The ring as its bucket has it, followed from outside.
+//! Observes the ring's state by watching its bucket.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use nats_ring::types::{NodeName, RingName};
 use super::common::nats_server::NatsServer;
 use super::worker::RING;
 
-/// To look at every partition after each change would cost more than a node does.
+/// Polling interval. Checking every partition after each change would cost more than running a node.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 pub struct Observed {
@@ -27,7 +27,7 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// Waits for the ring to be there.
+    /// Waits for the ring to exist.
     pub async fn begin(server: &NatsServer) -> Self {
         let connection = server.connect().await;
         let ring = RingName::new(RING).unwrap();
@@ -67,7 +67,7 @@ impl Observed {
         }
     }
 
-    /// Follows until that is so; answers when it was.
+    /// Follows changes until `holds` is true, and returns that time.
     pub async fn until(&mut self, limit: Duration, holds: impl Fn(&Self) -> bool) -> Instant {
         let began = Instant::now();
         while !holds(self) {
@@ -77,7 +77,7 @@ impl Observed {
         Instant::now()
     }
 
-    /// Lets time pass.
+    /// Follows changes for `span`.
     pub async fn pass(&mut self, span: Duration) {
         let end = tokio::time::Instant::now() + span;
         while tokio::time::timeout_at(end, self.take()).await.is_ok() {}
@@ -90,7 +90,7 @@ impl Observed {
         format!("{held} held, {copies} copies, {} plans, the last of {members} members", self.plans)
     }
 
-    /// The partition's claim, where its plan's owner holds it.
+    /// The partition's claim, if the planned owner holds it.
     fn held_as_planned(&self, (partition, row): (usize, &Vec<NodeName>)) -> Option<&Claim> {
         let claim = self.claims.get(&partition)?;
         (claim.state == ClaimState::Held && row.first() == Some(&claim.owner.node)).then_some(claim)

@@ -1,4 +1,4 @@
-//! The nodes, in processes of their own that end with this one.
+//! Runs the nodes in child processes that end with the benchmark.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -10,18 +10,18 @@ use nats_ring::{NodeBuilder, Ring};
 
 pub const RING: &str = "large";
 const CROWD: &str = "NATS_RING_LARGE_CROWD";
-/// Nodes in one process.
+/// Number of nodes per process.
 const TOGETHER: usize = 25;
 const MEMORY_BYTES: u64 = 1 << 20;
 
-/// Nodes in this process, by the library; or a process that only keeps a core busy.
+/// A child process's job: run embedded nodes, or keep a core busy.
 pub enum Crowd {
     Nodes { url: String, first: usize, count: usize, partitions: u16 },
     Busy,
 }
 
 impl Crowd {
-    /// What this process was started for; `None` where it is the one that measures.
+    /// This process's job, or `None` in the measuring process.
     pub fn from_environment() -> Option<Self> {
         let text = std::env::var(CROWD).ok()?;
         let words: Vec<&str> = text.split(' ').collect();
@@ -30,7 +30,7 @@ impl Crowd {
         Some(Self::Nodes { url: url.to_owned(), first, count, partitions: partitions.parse().unwrap() })
     }
 
-    /// Ends as soon as whoever started it is gone.
+    /// Runs until the parent process exits.
     pub async fn run(self) {
         if std::env::var_os("RUST_LOG").is_some() {
             let filter = tracing_subscriber::EnvFilter::from_default_env();
@@ -79,7 +79,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// All nodes at once; the last process has one node only.
+    /// Starts all nodes at once. The last process runs only one node.
     pub fn start_all(url: &str, nodes: usize, partitions: u16, processes: bool) -> Vec<Self> {
         let together = if processes { 1 } else { TOGETHER };
         let last = nodes - 1;

@@ -1,7 +1,10 @@
-//! The baselines of `make table`: what is left of a request without the ring. Same allocator, runtimes and build as the program's.
+//! Baselines for `make table`: the cost of a request without the ring, using the program's allocator, runtimes and
+//! build.
 //!
-//! `bare http PORT` answers `GET` and `PUT`; `bare respond NATS NUMBER` answers a subject; `bare ask NATS IN_FLIGHT SECONDS` asks three of
-//! these in turn, and prints what `nats-ring bench --json` does.
+//! - `bare http PORT` serves `GET` and `PUT`.
+//! - `bare respond NATS NUMBER` responds on one subject.
+//! - `bare ask NATS IN_FLIGHT SECONDS` sends requests to three responders in turn, and prints results like
+//!   `nats-ring bench --json`.
 #![allow(clippy::print_stdout, clippy::disallowed_methods)]
 
 use std::time::{Duration, Instant};
@@ -45,7 +48,7 @@ async fn http(port: u16) -> Done {
 async fn respond(nats: &str, number: &str) -> Done {
     let client = async_nats::connect(nats).await?;
     let mut requests = client.subscribe(format!("bare.{number}")).await?;
-    // On a worker, as a node's readers are.
+    // Run on a worker thread, like a node's readers.
     let responding = tokio::spawn(async move {
         while let Some(reply) = requests.next().await.and_then(|request| request.reply) {
             client.publish(reply, Bytes::from_static(VALUE)).await?;

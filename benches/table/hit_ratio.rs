@@ -1,6 +1,7 @@
-//! Prints the hit ratio of a node's cache beside LRU, `moka` and the optimum, as rows of a table.
+//! Prints a table comparing the hit ratio of a node's cache with LRU, `moka` and the optimum.
 //!
-//! Each is asked the same generated keys, and what it misses is stored. The others get room for as many entries as the node held at most.
+//! Each cache reads the same generated keys and stores its misses. The others get a capacity equal to the node's peak
+//! entry count.
 #![allow(clippy::print_stdout, clippy::unwrap_used)]
 
 use std::collections::{BTreeSet, HashMap};
@@ -47,7 +48,7 @@ fn zipf(exponent: f64) -> impl Iterator<Item = u64> {
     ranks.map(|rank| rank as u64).take(REQUESTS as usize)
 }
 
-/// Hits, and the most entries that it held.
+/// Returns the node's hits and peak entry count.
 fn node(keys: &[u64]) -> (u64, u64) {
     let (clock, partitions) = (Arc::new(ManualClock::default()), PartitionCount::DEFAULT);
     let config = CacheConfig { memory_bytes: MEMORY_BYTES, max_value_bytes: 1024, node: NodeName::new("n").unwrap() };
@@ -77,7 +78,7 @@ fn node(keys: &[u64]) -> (u64, u64) {
     (cache.stats().hits, entries)
 }
 
-/// Hits of a cache that gives a key the next rank at each read, and evicts the lowest. With growing ranks that is LRU.
+/// Hits of a cache that assigns the next rank to each key read and evicts the lowest rank. Increasing ranks give LRU.
 fn by_rank(keys: &[u64], entries: u64, ranks: impl Iterator<Item = usize>) -> u64 {
     let (mut rank_of, mut order, mut hits) = (HashMap::new(), BTreeSet::new(), 0);
     for (key, rank) in keys.iter().zip(ranks) {
@@ -93,7 +94,7 @@ fn by_rank(keys: &[u64], entries: u64, ranks: impl Iterator<Item = usize>) -> u6
     hits
 }
 
-/// Evicts what is read again last, or never.
+/// Hits of the optimal policy, which evicts the key whose next read is furthest away.
 fn optimum(keys: &[u64], entries: u64) -> u64 {
     let mut next_read = HashMap::new();
     let ranks: Vec<usize> =

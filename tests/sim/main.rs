@@ -1,9 +1,11 @@
-//! Deterministic simulation of whole rings: real nodes on twins of the store and the bus, in simulated time, one seed
-//! deciding everything.
+//! Deterministic simulation of whole rings: real nodes on in-memory fakes of the store and bus, in simulated time,
+//! driven by one seed.
 //!
-//! `cargo test --test sim` runs a few seeds, and some of those that once broke something; `make sim-short` all of them, optimised.
-//! `make sim SEEDS=a..b` runs a campaign, `make sim` goes on with the last one, and `make sim SEED=n` replays one and prints its
-//! timeline: `SIM_SEEDS=a..b`, `SIM_SEEDS=` and `SIM_SEED=n` in the environment of this test.
+//! - `cargo test --test sim` runs a few seeds and a sample of the regression seeds.
+//! - `make sim-short` runs all regression seeds, optimised.
+//! - `make sim SEEDS=a..b` runs a campaign (`SIM_SEEDS=a..b`).
+//! - `make sim` resumes the last campaign (`SIM_SEEDS=`).
+//! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod agree;
@@ -31,17 +33,17 @@ use campaign::Campaign;
 use history::Timeline;
 use run::{REQUESTS_MIN, replay, run_seed};
 
-/// Seeds of a plain `cargo test`.
+/// Seeds that a default `cargo test` runs.
 const FEW: std::ops::Range<u64> = 1..9;
 
-/// One of so many of the known seeds is run: unoptimised they take twenty times as long. `make sim-short`, which every change must
-/// pass, leaves none out: it sets `SIM_KNOWN=all`.
+/// Sampling step for the known seeds, which take twenty times as long unoptimised. `make sim-short`, which every change
+/// must pass, sets `SIM_KNOWN=all` to run them all.
 fn sampled() -> usize {
     let all = !cfg!(debug_assertions) || std::env::var("SIM_KNOWN").is_ok_and(|known| known == "all");
     if all { 1 } else { 8 }
 }
 
-/// A seventh of the time would be spent in the system's.
+/// The system allocator would take a seventh of the run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -74,7 +76,7 @@ fn the_same_seed_is_the_same_history() {
     }
 }
 
-/// `SIM_SEEDS`: a campaign. Does nothing where it is not set.
+/// Runs the campaign given by `SIM_SEEDS`. Does nothing if it is unset.
 #[test]
 fn campaign() {
     let Ok(seeds) = std::env::var("SIM_SEEDS") else { return };
@@ -89,7 +91,7 @@ fn campaign() {
     assert_eq!(done.never_fired(), Vec::<String>::new(), "these faults never fired");
 }
 
-/// `SIM_SEED`: one seed, its timeline on standard output. Does nothing where it is not set.
+/// Replays `SIM_SEED` and prints its timeline. Does nothing if it is unset.
 #[test]
 fn one_seed() {
     let Ok(seed) = std::env::var("SIM_SEED") else { return };

@@ -1,8 +1,9 @@
-//! Seeds that found a defect, and what it was.
+//! Regression seeds and the defects that they found.
 //!
-//! A seed means another run once the generator draws otherwise: each of these has a test of its own as well, or says why not.
+//! A change to the generator changes what a seed runs, so each comment names a dedicated test or says why there is
+//! none.
 
-/// Seed, and what it broke.
+/// Each seed with a description of its defect.
 pub(crate) const SEEDS: &[(u64, &str)] = &[
     // `coord::mem::tests::a_watch_knows_that_the_store_went_back_while_it_was_cut_off`
     (
@@ -27,32 +28,32 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         95574,
         "who was to plan evicted in vain, by leases it had not watched since, and waited for elders without a lease anew each time",
     ),
-    // No test of its own: how often a request may be passed on.
+    // No dedicated test: this concerns the hop limit's value.
     (462, "a request was refused that met a partition which moved three times while it was on its way"),
-    // No test of its own: what the executor does is seen in whole nodes only.
+    // No dedicated test: the executor's behaviour is only visible in a whole node.
     (7, "a slow discard took away a copy that had been begun since, and the in-sync set named who held nothing"),
     (35, "the same"),
     (82, "the same"),
-    // The same.
+    // No dedicated test, for the same reason.
     (
         13,
         "an owner was not asked whether a copy may go in the turn that first saw its claim, and the copy stayed for ever",
     ),
     (197, "an owner had agreed that a copy may go, something of it was on its way, and the copy stayed for ever"),
-    // No test of its own: it was this simulation that was wrong.
+    // No dedicated test: a bug in the simulation.
     (362, "requests had to succeed while a heartbeat that was swallowed before everything healed was still waited for"),
     (5018, "the same"),
-    // The same.
+    // A bug in the simulation.
     (
         235,
         "who had failed to own and given back was taken for an owner, once a ring without that one's number began in its place",
     ),
-    // The same; what the store cannot refuse is said in docs/internals/decisions/0009.
+    // A bug in the simulation. See docs/internals/decisions/0009 for the writes that the store cannot reject.
     (
         316,
         "a write that was sent before the store was replaced, and taken after it, was judged as if somebody had chosen it",
     ),
-    // No test of its own: the same.
+    // No dedicated test: a bug in the simulation.
     (
         344,
         "a member that took over in a store which had lost a heartbeat nobody knew of was taken for one that begins with nothing",
@@ -73,9 +74,9 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         "the same, of a bucket made anew: meanwhile a newcomer found it empty, and began a ring that waited for nobody",
     ),
     (5644, "the same"),
-    // No test of its own: it takes another store while a service lets go.
+    // No dedicated test: the store must be replaced while a service is releasing its partitions.
     (4987, "a node agreed on a generation, let go for 14 s, and began it in a store that had been made anew meanwhile"),
-    // No test of its own: it was this simulation that was wrong.
+    // No dedicated test: a bug in the simulation.
     (4043, "a suspended owner in a ring begun in a bucket made anew was taken for replaced by the ring before"),
     (
         5988,
@@ -89,25 +90,25 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         3798,
         "what the last node had given back as it left began empty, where operators had said that a loss waits for them",
     ),
-    // No test of its own: it was this simulation that was wrong.
+    // No dedicated test: a bug in the simulation.
     (2990, "a write was lost in a takeover and executed anew when it was sent again, and judged as executed twice"),
     (3361, "the same, where the partition began with nothing"),
     (5417, "the same"),
-    // The same.
+    // A bug in the simulation.
     (5547, "what an owner had written as it gave a move up was taken for what all members have"),
-    // The same; docs/internals/protocol.md says that it is not promised.
+    // A bug in the simulation: docs/internals/protocol.md does not guarantee this.
     (3456, "a write that had waited with a frozen process lived longer there"),
-    // `invariants::claims::tests::what_a_store_that_went_back_...`; it was this simulation that was wrong.
+    // A bug in the simulation: `invariants::claims::tests::a_claim_that_survives_a_rollback_is_checked_again`
     (
         8915,
         "the store lost a write that nobody had seen, the ring went on, and claims that stood as before were taken for missing",
     ),
-    // `invariants::claims::tests::a_lost_set_that_only_a_store_that_went_back_...`; the same.
+    // A bug in the simulation: `invariants::claims::tests::a_lost_set_is_detected_once_reread_after_a_rollback`
     (
         21019,
         "the store lost a takeover, its older claim named a set of which nobody was left, and the wait for that set's end was not allowed for",
     ),
-    // `invariants::owners::tests::no_change_counts_until_...`; the same.
+    // A bug in the simulation: `invariants::owners::tests::no_change_counts_during_the_grace_period`
     (8407, "the only changes of ownership came so soon after the store had gone back that none was counted"),
     // `what_a_service_was_letting_go_of_as_the_store_went_back_...` of tests/memory/returning.rs
     (10455, "what a service without copies was letting go of as an incarnation ended stayed for ever"),
@@ -123,7 +124,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         23471,
         "an owner whose `on_own` had failed took its partition over again, and its cache began empty, for it had missed an epoch",
     ),
-    // No test of its own: it was this simulation that was wrong.
+    // No dedicated test: a bug in the simulation.
     (
         17098,
         "a partition moved once more by a plan that one owner had heard of late, and its former copy was taken for left behind",
@@ -153,8 +154,8 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         35017,
         "a claim sent before the bucket was made anew landed after it, and its partition waited for ever for an owner without a lease",
     ),
-    // `an_owner_of_the_ring_before_...` of `invariants::claims::tests` and `what_an_owner_of_the_ring_before_...` of
-    // `invariants::register::tests`; it was this simulation that was wrong: see docs/internals/decisions/0009.
+    // A bug in the simulation (see docs/internals/decisions/0009):
+    // `invariants::claims::tests::an_owner_in_the_previous_ring_...` and `invariants::register::tests::a_response_from_the_previous_ring_...`
     (
         33662,
         "a node began a ring in a bucket made anew, and an owner cut off since before was judged by the claims and versions of that one",
@@ -164,12 +165,12 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         41529,
         "the store went back, and nodes let go of 64 partitions one after the other before they took a lease again: for 14 s",
     ),
-    // `invariants::register::tests::an_owner_is_not_judged_by_a_takeover_...`; the same.
+    // A bug in the simulation: `invariants::register::tests::an_owner_is_not_checked_against_a_takeover_...`
     (
         43423,
         "the store lost an eviction and the takeover after it, and the owner of before, awake again, was judged by that takeover",
     ),
-    // `invariants::gate::tests::what_was_executed_in_time_...`; it was this simulation that was wrong.
+    // A bug in the simulation: `invariants::gate::tests::a_timely_first_attempt_...`
     (
         42097,
         "a frozen owner answered late what it had executed in time, and was judged by the same request's second sending, executed since",
@@ -184,32 +185,32 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         82520,
         "the store lost the lease of a node that had left, whose member record landed after that: it was waited for, and nobody planned",
     ),
-    // `invariants::claims::tests::an_owner_that_records_another_set_...`; it was this simulation that was wrong.
+    // A bug in the simulation: `invariants::claims::tests::recording_a_new_set_after_a_rollback_...`
     (
         86718,
         "the store lost a heartbeat, and an owner that then recorded another set was judged as if it had only just claimed its partition",
     ),
-    // `invariants::register::tests::what_is_executed_anew_...`; it was this simulation that was wrong.
+    // A bug in the simulation: `invariants::register::tests::re_execution_in_the_next_generation_...`
     (
         93308,
         "a write that others had read was lost with its bucket and executed anew, and its time to live was judged from before",
     ),
-    // `invariants::copies::tests::what_the_owner_of_before_...`; it was this simulation that was wrong.
+    // A bug in the simulation: `invariants::copies::tests::a_delete_by_the_former_owner_...`
     (
         31532,
         "an owner deleted a key after the claim that took its partition over, before its members promised: its entry was missed",
     ),
-    // `invariants::leases::tests::a_heartbeat_by_who_has_not_heard_...`; it was this simulation that was wrong: see
-    // docs/internals/decisions/0009.
+    // A bug in the simulation (see docs/internals/decisions/0009):
+    // `invariants::leases::tests::a_heartbeat_unaware_of_a_rollback_...`
     (
         57154,
         "a node that had not heard of a bucket made anew sent a heartbeat, which met its own next lease at a revision that came again",
     ),
-    // `agree::tests::a_plan_counts_once_...`; it was this simulation that was wrong.
+    // A bug in the simulation: `agree::tests::a_plan_counts_once_...`
     (
         81730,
         "operators wanted three copies instead of one, who plans had not heard of it yet, and two nodes were asked for all of them",
     ),
-    // It was this simulation that was wrong.
+    // A bug in the simulation.
     (2174, "the read that is to show that an owner serves let a copy answer, which did not have the write yet"),
 ];

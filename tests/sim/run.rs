@@ -1,4 +1,5 @@
-//! One seed from beginning to end: the ring starts, things happen to it, everything heals, and it must come to rest.
+//! Runs one seed: start the ring, inject the scheduled faults, heal them, and check that the ring settles. Start at
+//! `live`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,21 +18,26 @@ use crate::invariants::{Broken, Judge, ensure, is_best};
 use crate::load::{self, Wanted};
 use crate::world::{End, World};
 
-/// After everything has healed, the ring is at rest within so much simulated time. The longest chain there is: a reset is
-/// noticed (a node's pause between looks at the store, 2 s), a lease held off (3 s), a silent lease of the longest (3 s) is
-/// watched from the beginning twice (a conflict starts it anew), a partition excluded waits its back-off (5 s), a move
-/// abandoned (3 s) is tried again after such a back-off, and a hung hook costs its node its lease (12 s) and a restart. Where
-/// nobody is left of a set at its end, eleven leases come on top.
+/// Simulated time within which the ring must settle after all faults heal. The longest chain is:
+///
+/// - a reset is noticed (2 s between polls of the store);
+/// - the hold-off before taking a lease (3 s);
+/// - the longest lease (3 s) is observed to be silent twice, because a conflict restarts the observation;
+/// - an excluded partition waits for its back-off (5 s);
+/// - an abandoned move (3 s) is retried after another back-off;
+/// - a hung hook costs its node its lease (12 s) and a restart.
+///
+/// Eleven leases are added if a whole in-sync set is lost.
 pub(crate) const AT_REST_WITHIN: Duration = Duration::from_secs(45);
-/// What takes a second of true time takes so many by the slowest clock allowed.
+/// True seconds per second of the slowest permitted clock.
 const SLOWEST: f64 = 1.05;
 const AT_REST: &str = "at rest after the faults";
 /// Longer than the slowest discard.
 const DROPPED_WITHIN: Duration = Duration::from_millis(1100);
-/// Requests of a seed, at the least.
+/// Minimum number of requests per seed.
 pub(crate) const REQUESTS_MIN: u64 = 1000;
 
-/// How a seed went.
+/// The result and statistics of one seed.
 pub(crate) struct Outcome {
     pub(crate) seed: u64,
     pub(crate) climate: Climate,
@@ -41,14 +47,14 @@ pub(crate) struct Outcome {
     pub(crate) unknown: u64,
     pub(crate) refused: u64,
     pub(crate) changes: u32,
-    /// Times that a partition began with nothing of what it had held.
+    /// Number of times a partition lost its data and started empty.
     pub(crate) losses: u32,
     pub(crate) evictions: u32,
     /// Plans that were compared with the optimum.
     pub(crate) plans_judged: u32,
     pub(crate) simulated: Duration,
     pub(crate) fired: Fired,
-    /// Empty unless it was asked for.
+    /// Empty unless a timeline was requested.
     pub(crate) timeline: Vec<Line>,
 }
 
@@ -74,12 +80,12 @@ impl Outcome {
     }
 }
 
-/// Runs a seed; every invariant is judged at every step.
+/// Runs a seed, checking every invariant at every step.
 pub(crate) fn run_seed(seed: u64) -> Outcome {
     run(Scenario::of(seed), Timeline::None)
 }
 
-/// The same, with its timeline.
+/// Like `run_seed`, but records a timeline.
 pub(crate) fn replay(seed: u64, timeline: Timeline) -> Outcome {
     run(Scenario::of(seed), timeline)
 }
@@ -143,7 +149,7 @@ fn make(scenario: Scenario, timeline: Timeline) -> Arc<World> {
     World::new(ring, scenario, witness, keys)
 }
 
-/// The keys of the work load, then one for each partition that the last look at the ring reads and writes.
+/// The workload's keys, followed by one probe key per partition for the final check.
 fn keys(scenario: &Scenario) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = (0..scenario.load.keys).map(|n| Bytes::from(format!("{n}"))).collect();
     let count = PartitionCount::new(scenario.partitions).expect("drawn in its range");
@@ -171,8 +177,8 @@ async fn live(world: &Arc<World>) -> Result<(), Broken> {
     let clients = start_clients(world);
     happen(world, began).await?;
     world.heal().await;
-    // A node that was stopped a moment ago looks to itself as it did then, and a heartbeat that was swallowed before is sent
-    // again only once its time-out is over. And that the store went back is noticed once a watch tells it.
+    // Let earlier faults surface. A just-resumed node still reports its old state, a dropped heartbeat is resent only
+    // after its timeout, and a rollback is noticed only when a watch reports it.
     world.ring.advance(world.still_untold().max(world.scenario.timing.lease / 3)).await;
     settle(world, "after everything has healed").await?;
     show_the_store(world).await;
@@ -200,15 +206,16 @@ async fn live(world: &Arc<World>) -> Result<(), Broken> {
     nothing_broken(world)
 }
 
-/// At rest a node holds entries of what it owns, and of nothing else.
+/// Checks that, once settled, a node holds entries only of partitions that it owns or replicates.
 async fn nothing_is_left_behind(world: &Arc<World>) -> Result<(), Broken> {
-    // Where watches lag, an owner may have begun a move by a plan that is over, and its end is heard of as late.
+    // With lagging watches, an owner may have begun a move under an outdated plan, and its completion is reported
+    // equally late.
     let told_within = world.scenario.watch_lag * 3;
     if !told_within.is_zero() {
         world.ring.advance(told_within).await;
         settle(world, "once everything was told").await?;
     }
-    // What was let go of last is dropped within a second.
+    // The last released partition is dropped within a second.
     world.ring.advance(DROPPED_WITHIN + told_within).await;
     let more = world.holdings().await.into_iter().find(|(_, held, keys)| held.entries > *keys as u64);
     ensure(more.is_none(), "nobody keeps what it does not own", || {
@@ -219,12 +226,12 @@ async fn nothing_is_left_behind(world: &Arc<World>) -> Result<(), Broken> {
 
 fn start_clients(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
     let load = &world.scenario.load;
-    // So that most of the requests are made while things happen.
+    // Paced so that most requests are made while faults are active.
     let think = world.scenario.heals_at * u32::try_from(load.clients).unwrap_or(1) / load.requests;
     (0..load.clients).map(|n| tokio::spawn(load::client(Arc::clone(world), n, think))).collect()
 }
 
-/// The schedule, and the ends of what began in it, each at its time.
+/// Executes the scheduled actions and their follow-ups, each at its time.
 async fn happen(world: &Arc<World>, began: Duration) -> Result<(), Broken> {
     let start = world.witness.now();
     let mut due: Vec<(Duration, End)> =
@@ -239,7 +246,7 @@ async fn happen(world: &Arc<World>, began: Duration) -> Result<(), Broken> {
             return Ok(());
         }
         if next > now {
-            // Something may be added meanwhile: a process that ended is started again.
+            // Advance in short steps, because a restart of an exited process may be scheduled meanwhile.
             world.ring.advance((next - now).min(Duration::from_millis(200))).await;
             nothing_broken(world)?;
             continue;
@@ -262,10 +269,10 @@ async fn settle(world: &Arc<World>, when: &str) -> Result<(), Broken> {
         if rest.is_ok() && world.starting() == 0 && !world.is_anybody_leaving() {
             return Ok(());
         }
-        // A partition of whose set nobody is left starts empty only so much later.
+        // A partition that lost its whole in-sync set starts empty only after an additional wait.
         let waited = world.witness.now() - began;
         if waited >= within && within == AT_REST_WITHIN {
-            // Its claim may be one that the store kept as it went back, and that nobody has written since.
+            // Its claim may have survived a rollback without being rewritten since.
             show_the_store(world).await;
             if world.witness.ask(|judge| judge.is_a_set_lost()) {
                 within += world.scenario.timing.set_ends_after().mul_f64(SLOWEST);
@@ -281,7 +288,7 @@ async fn settle(world: &Arc<World>, when: &str) -> Result<(), Broken> {
     }
 }
 
-/// At rest, the plan in force is the best there is for what is owned: nothing is left to be moved.
+/// Checks that the settled plan is optimal for the current owners, with no move outstanding.
 fn is_balanced(world: &World) -> Result<(), Broken> {
     world.witness.ask(|judge| {
         let Some(plan) = &judge.plans.latest else { return Ok(()) };
@@ -290,13 +297,13 @@ fn is_balanced(world: &World) -> Result<(), Broken> {
     })
 }
 
-/// A run without a change of ownership shows nothing: where there was none, a node joins.
+/// Forces an ownership change by adding a node if there was none, because such a run proves nothing.
 async fn change_an_owner(world: &Arc<World>) -> Result<(), Broken> {
     let changes = || world.witness.ask(|judge| judge.owners.changes);
     if changes() > 0 {
         return Ok(());
     }
-    // Soon after the store went back who owns now cannot be told from who did before, and no change counts.
+    // Just after a rollback, old and new owners cannot be distinguished, so no change is counted.
     let now = world.witness.now();
     world.ring.advance(world.witness.ask(|judge| judge.owners.excused_for(now))).await;
     every_partition_serves(world).await?;
@@ -318,7 +325,7 @@ fn nothing_broken(world: &World) -> Result<(), Broken> {
     failure.map_or(Ok(()), |how| Err(Broken { invariant: "nothing fails but by a fault", how }))
 }
 
-/// Each partition takes a write and gives it back, through different nodes.
+/// Checks that each partition accepts a write and returns it, using different nodes.
 async fn every_partition_serves(world: &Arc<World>) -> Result<(), Broken> {
     copies_agree(world).await?;
     let level = strongest(world);

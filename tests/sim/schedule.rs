@@ -1,4 +1,4 @@
-//! What happens to the ring and when: drawn from the seed, by climate.
+//! Generates the schedule of faults and operator actions from the seed and its climate.
 
 use std::time::Duration;
 
@@ -9,44 +9,45 @@ use rand::rngs::SmallRng;
 
 use crate::generator::{Climate, one_of, percent};
 
-/// One thing that happens. `who` is any number: those it can happen to are counted off by it.
+/// A scheduled action. `who` selects the target, modulo the number of eligible nodes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Action {
-    /// New nodes, at once.
+    /// Starts several nodes at once.
     Join { count: usize },
-    /// Nodes are asked to leave, at once; their processes do not come back.
+    /// Drains several nodes at once. They are not restarted.
     Drain { who: usize, count: usize },
-    /// As SIGKILL. What is to become of it, and how long after.
+    /// Like SIGKILL. `back` and `after` say whether and when the node restarts.
     Crash { who: usize, count: usize, back: Back, after: Duration },
-    /// As SIGSTOP, for so long.
+    /// Like SIGSTOP, for `lasts`.
     Pause { who: usize, lasts: Duration },
-    /// Its main loop stands still for so long; the rest of it goes on.
+    /// Stalls the node's main loop while its other tasks continue.
     Wedge { who: usize, lasts: Duration },
-    /// Its connections, or one of them, are like that for so long.
+    /// Puts one or both of the node's connections in the state `link`.
     Cut { who: usize, wires: Wires, link: Link, lasts: Duration },
-    /// So many requests for one key, as good as at once.
+    /// Sends `count` near-simultaneous requests for one key.
     Burst { key: usize, count: usize },
-    /// All connections are.
+    /// Puts all connections in the state `link`.
     Away { link: Link, lasts: Duration },
-    /// What happens to messages for so long.
+    /// Delays, duplicates or drops messages.
     Bus { trouble: BusTrouble, lasts: Duration },
-    /// Messages from and to it take up to so long.
+    /// Delays the node's incoming and outgoing messages by up to `up_to`.
     SlowNode { who: usize, up_to: Duration, lasts: Duration },
-    /// JetStream answers nothing, as while it has no leader.
+    /// JetStream stops responding, as during a leader election.
     Leaderless { lasts: Duration },
-    /// Of a hundred compare-and-sets, so many go wrong in this way.
+    /// Makes `percent` of compare-and-set operations fail as `kind` says.
     Cas { kind: CasTrouble, percent: u32, lasts: Duration },
-    /// What happens to changes on their way to those who watch.
+    /// Delays, repeats or skips watch updates.
     Watch { trouble: WatchTrouble, lasts: Duration },
-    /// Records that nobody has any use for are removed.
+    /// Removes stale records.
     CleanUp,
-    /// Its hooks misbehave for so long.
+    /// Makes the node's hooks misbehave.
     Hooks { who: usize, how: HookTrouble, lasts: Duration },
-    /// Operators change their mind.
+    /// An operator changes the configuration.
     Wish { wish: Wish, who: usize },
     /// The store loses the last writes it acknowledged.
     Rollback { writes: usize },
-    /// The bucket is deleted and made again; one node has been cut off for so long by then, and hears of it as much later.
+    /// Deletes and recreates the bucket. `unheard` isolates one node that long beforehand, so that it learns of the
+    /// reset late.
     Reset { unheard: Option<(usize, Duration)> },
 }
 
@@ -54,12 +55,12 @@ pub(crate) enum Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wires {
     Both,
-    /// That for all but heartbeats.
+    /// The connection for everything except heartbeats.
     Data,
     Heartbeat,
 }
 
-/// What becomes of a process that died.
+/// Whether and how a crashed process restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Back {
     Never,
@@ -67,7 +68,7 @@ pub(crate) enum Back {
     NewName,
 }
 
-/// Amounts are milliseconds, or of a hundred.
+/// Amounts are milliseconds or percentages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BusTrouble {
     Delay(u64),
@@ -105,7 +106,7 @@ pub(crate) enum Wish {
     Nothing,
 }
 
-/// Sorted by time.
+/// Generates the schedule, sorted by time.
 pub(crate) fn draw(rng: &mut SmallRng, climate: Climate, timing: &Timing, until: Duration) -> Vec<(Duration, Action)> {
     let mut drawn = Vec::new();
     let mut at = Duration::from_millis(rng.random_range(1500..4000));
@@ -113,12 +114,12 @@ pub(crate) fn draw(rng: &mut SmallRng, climate: Climate, timing: &Timing, until:
         let planned = climate == Climate::Planned || percent(rng, 25);
         let action = if planned { draw_planned(rng) } else { draw_trouble(rng, climate, timing) };
         drawn.push((at, action));
-        // While things move is when much of it waits.
+        // A burst during a move causes many requests to be parked.
         if matches!(action, Action::Join { .. } | Action::Drain { .. }) && percent(rng, 25) {
             let (key, count) = (rng.random_range(0..1000), one_of(rng, &[8, 24]));
             drawn.push((at + Duration::from_millis(rng.random_range(0..400)), Action::Burst { key, count }));
         }
-        // Some come close together: what happens during what else is where defects are.
+        // Cluster some actions, because overlapping faults expose the most defects.
         let pause = if percent(rng, 35) { rng.random_range(0..300) } else { rng.random_range(300..5000) };
         at += Duration::from_millis(pause);
     }
@@ -146,7 +147,7 @@ fn draw_trouble(rng: &mut SmallRng, climate: Climate, timing: &Timing) -> Action
         Climate::Amnesia if percent(rng, 20) => amnesia(rng, timing),
         Climate::Amnesia => one_of(rng, &[process as Draw, network, store])(rng, timing),
         Climate::Everything => {
-            // Amnesia lets go of everything: with it often, nothing else would be seen.
+            // Metadata loss releases everything, so it must be rare or it would mask other faults.
             let last = if percent(rng, 5) { 4 } else { 3 };
             let kind = kinds[rng.random_range(0..last)];
             if kind == Climate::Amnesia { amnesia(rng, timing) } else { draw_trouble(rng, kind, timing) }
@@ -156,7 +157,7 @@ fn draw_trouble(rng: &mut SmallRng, climate: Climate, timing: &Timing) -> Action
 
 type Draw = fn(&mut SmallRng, &Timing) -> Action;
 
-/// From well below a lease to well above.
+/// A random duration, from well below one lease to well above.
 fn span(rng: &mut SmallRng, timing: &Timing) -> Duration {
     let factor = one_of(rng, &[0.1, 0.3, 0.6, 0.8, 1.0, 1.2, 1.5, 2.5]);
     timing.lease.mul_f64(factor * rng.random_range(0.8..1.2))

@@ -1,4 +1,4 @@
-//! The service of a simulated node: the real cache, each call of it seen, and hooks that misbehave when told to.
+//! The service of a simulated node: the real cache, wrapped to record every call and to inject hook faults.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use crate::invariants::Execution;
 use crate::schedule::HookTrouble;
 use crate::told::Told;
 
-/// How a process's hooks are at the moment.
+/// The fault currently injected into a process's hooks, and counts of those fired.
 #[derive(Default)]
 pub(crate) struct Mood {
     how: AtomicU8,
@@ -60,7 +60,7 @@ impl Mood {
     }
 }
 
-/// What is invalidated: an entry's tag here is its key, a number, and the last thing in such a message.
+/// Extracts the tag of an invalidation. In the simulation a tag is the entry's numeric key, and ends the message.
 fn tag(payload: &Bytes) -> Bytes {
     let digits = payload.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
     payload.slice(payload.len() - digits..)
@@ -69,24 +69,24 @@ fn tag(payload: &Bytes) -> Bytes {
 /// The cache of one process.
 pub(crate) struct Recorded {
     pub(crate) process: ProcessId,
-    /// The same process, as the ring names it.
+    /// The same process, as the ring identifies it.
     pub(crate) of: NodeProcess,
-    /// The node's own.
+    /// The node's own clock.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cache: Arc<CacheService>,
     pub(crate) witness: Arc<Witness>,
     pub(crate) mood: Arc<Mood>,
-    /// Longest execution.
+    /// Maximum execution time of a request.
     pub(crate) execution_ms: u64,
-    /// Longest time that dropping a partition takes.
+    /// Maximum time to discard a partition.
     pub(crate) discard_ms: u64,
-    /// Whether its copies answer reads.
+    /// Whether its replicas serve reads.
     pub(crate) copies_answer: bool,
-    /// Where it keeps copies: the most that a chunk of one has.
+    /// Maximum size of a full sync chunk. `None` without replication.
     pub(crate) chunk_bytes: Option<usize>,
 }
 
-/// A call of a hook that runs. Dropped before its end, it was cancelled.
+/// A hook call in progress. Dropping it before completion records a cancellation.
 struct Running<'a> {
     of: &'a Recorded,
     hook: Hook,
@@ -125,7 +125,7 @@ impl Recorded {
         Running { of: self, hook, places, ok: false }
     }
 
-    /// An owner's hooks are called only while its node may act.
+    /// Checks that owner-only hooks are called only while the node's gate is open.
     fn may_call(&self, hook: Hook, places: &[(PartitionId, Term)]) {
         let (of, local) = (&self.of, self.clock.now());
         let partitions: Vec<PartitionId> = places.iter().map(|(partition, _)| *partition).collect();
@@ -138,13 +138,13 @@ impl Recorded {
 }
 
 impl Recorded {
-    /// Something is done to a copy.
+    /// Records a replica operation.
     fn copy(&self, partition: PartitionId, done: CopyDone) {
         self.witness.note(Some(self.process), || What::Copy { partition, done });
         self.witness.ask(|judge| judge.copies.iter_mut().for_each(|copies| copies.did(done)));
     }
 
-    /// No grant comes with it: what is dropped is nobody's.
+    /// Records the start of a discard, which has no grant because the partition is no longer owned.
     fn began_discard(&self, partition: PartitionId) -> Running<'_> {
         let (hook, term) = (Hook::Discard, Term::default());
         self.witness.note(Some(self.process), || What::HookBegan { hook, partition, term });

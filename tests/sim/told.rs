@@ -1,4 +1,4 @@
-//! The log that an owner's changes go to, as one request writes to it: each of its changes, and what is told of their copies, is seen.
+//! Wraps an owner's change log for one request, reporting each change and commit to the checker.
 
 use std::sync::Arc;
 
@@ -26,18 +26,18 @@ impl std::fmt::Debug for Told {
     }
 }
 
-/// Whether its entries may have a time to live: keys are numbers, and every fourth may.
+/// Whether entries of this key may have a TTL. Keys are numbers, and every fourth one may.
 pub(crate) fn may_end(key: &[u8]) -> bool {
     std::str::from_utf8(key).ok().and_then(|key| key.parse::<usize>().ok()).is_some_and(expires)
 }
 
-/// The same of a key by its number.
+/// Like `may_end`, by key number.
 pub(crate) fn expires(key: usize) -> bool {
     key % 4 == 1
 }
 
 impl Told {
-    /// The same grant, whose changes are seen.
+    /// Returns the grant with its change log wrapped.
     pub(crate) fn seen(self) -> Grant {
         let grant = self.grant.clone();
         if grant.log().is_some() { grant.with_log(Arc::new(self)) } else { grant }

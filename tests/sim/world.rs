@@ -1,6 +1,6 @@
-//! The ring of a run, its processes, and what of it is wrong at the moment.
+//! The ring of a run, its processes and its active faults.
 //!
-//! In: processes to be started. Out: nodes to call through; what the schedule says is done to it in `acts`.
+//! Starts processes and provides nodes to send requests through. `acts` applies the scheduled actions.
 
 mod acts;
 mod degraded;
@@ -28,39 +28,39 @@ use crate::load::{Figures, LIMITS};
 use crate::schedule::{Action, Wires};
 use crate::service::{Mood, Recorded};
 
-/// Far more than the work load writes: nothing is evicted.
+/// Far more than the workload writes, so nothing is evicted.
 const MEMORY_BYTES: u64 = 64 << 20;
-/// What brings back a process that ended by itself waits so long.
+/// Delay before restarting a process that exited by itself.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
-/// How many bytes a near cache keeps, and for how long.
+/// Capacity in bytes and maximum entry age of a near cache.
 const NEAR_CACHE: (u64, Duration) = (1 << 20, Duration::from_secs(2));
-/// Nodes at once.
+/// Maximum number of concurrent nodes.
 const NODES_MAX: usize = 9;
 
-/// A process that has not ended.
+/// A running process.
 pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) process: ProcessId,
     pub(crate) spec: NodeSpec,
     pub(crate) ring: Ring,
     pub(crate) mood: Arc<Mood>,
-    /// Its callers stop with it.
+    /// Cancelled when the process ends, to stop its callers.
     gone: CancellationToken,
     pub(crate) draining: bool,
     pub(crate) paused: bool,
     pub(crate) cut: bool,
-    /// The service, to see what it holds.
+    /// The service, for inspecting its contents.
     service: Arc<Recorded>,
     pub(crate) wedged: bool,
-    /// Calls that go through it.
+    /// In-flight calls through this node.
     calls: TaskTracker,
-    /// Whoever reads through it with a near cache.
+    /// A client with a near cache that reads through this node.
     near: Option<CacheClient>,
-    /// Compares its copies with their owners' entries.
+    /// Anti-entropy task that compares the node's replicas with their owners.
     _comparer: Option<AbortOnDropHandle<()>>,
 }
 
-/// What ends something that began.
+/// A deferred step: the end of a fault, a restart or a scheduled action.
 #[derive(Debug, Clone)]
 pub(crate) enum End {
     Resume(ProcessId),
@@ -77,7 +77,7 @@ pub(crate) enum End {
     Do(Action),
 }
 
-/// A node to call through, held for as long as the call takes.
+/// A node to call through, held for the duration of the call.
 pub(crate) struct Through {
     pub(crate) ring: Ring,
     pub(crate) near: Option<CacheClient>,
@@ -85,7 +85,7 @@ pub(crate) struct Through {
     _call: TaskTrackerToken,
 }
 
-/// Everything of one run.
+/// The state of one run.
 pub(crate) struct World {
     pub(crate) ring: TestRing,
     pub(crate) scenario: Scenario,
@@ -101,19 +101,19 @@ struct State {
     members: Vec<Member>,
     store_faults: StoreFaults,
     bus_faults: BusFaults,
-    /// Until when something may come that a watch was slow to tell.
+    /// Time until which a lagging watch may still deliver updates.
     told_by: Duration,
-    /// Reads do not work: nobody can start.
+    /// Store reads fail, so no node can start.
     unreadable: bool,
     processes: u16,
-    /// Processes of each name so far.
+    /// Number of processes started under each name.
     of_name: BTreeMap<String, u32>,
     names: usize,
     starting: usize,
     ends: Vec<(Duration, End)>,
 }
 
-/// A node's own clock, at its own rate, as the ring makes it.
+/// A node's drifting clock, matching the one that the ring creates.
 struct Rated {
     inner: Arc<dyn Clock>,
     began: Time,
@@ -127,13 +127,13 @@ impl Clock for Rated {
     }
 }
 
-/// The bus while nothing is wrong with it.
+/// The bus settings without injected faults.
 fn usual_bus(scenario: &Scenario) -> BusFaults {
     let (delay, subscribe) = (scenario.bus_delay, scenario.subscribe_delay);
     BusFaults { delay, delay_in: delay, subscribe, ..BusFaults::default() }
 }
 
-/// The store while nothing is wrong with it.
+/// The store settings without injected faults.
 fn usual_store(scenario: &Scenario) -> StoreFaults {
     StoreFaults { watch_lag: scenario.watch_lag, ..StoreFaults::default() }
 }
@@ -168,29 +168,28 @@ impl World {
         self.fired.lock().unwrap_or_else(PoisonError::into_inner).add(kind, 1);
     }
 
-    /// Of a key.
     pub(crate) fn partition_of(&self, key: &str) -> PartitionId {
         let count = PartitionCount::new(self.scenario.partitions).expect("drawn in its range");
         KeyHash::default().partition(key.as_bytes(), count)
     }
 
-    /// Of one of the keys.
+    /// The partition of the key at this index.
     pub(crate) fn partition_of_key(&self, key: usize) -> PartitionId {
         self.ring.partition_for(&self.keys[key])
     }
 
-    /// The level that operators want where a request names none.
+    /// The configured default consistency level.
     pub(crate) fn asked_level(&self) -> Consistency {
         self.scenario.copying.map_or(Consistency::Eventual, |copying| copying.rules.consistency)
     }
 
-    /// The level that is surely in force there: once the store went back it may have forgotten what they want.
+    /// The default level that is certainly in force. Metadata loss may have erased the configured one.
     pub(crate) fn usual_level(&self) -> Consistency {
         let forgotten = self.witness.ask(|judge| judge.sizes.is_forgotten());
         if forgotten { Consistency::Eventual } else { self.asked_level() }
     }
 
-    /// What is due later, since the last time it was asked for.
+    /// Takes the steps deferred since the last call.
     pub(crate) fn take_ends(&self) -> Vec<(Duration, End)> {
         std::mem::take(&mut self.state().ends)
     }
@@ -200,7 +199,7 @@ impl World {
         self.state().ends.push((at, end));
     }
 
-    /// Starting or there.
+    /// Number of running or starting nodes.
     pub(crate) fn nodes(&self) -> usize {
         let state = self.state();
         state.members.len() + state.starting
@@ -210,12 +209,12 @@ impl World {
         self.state().starting
     }
 
-    /// Asked to leave, and not gone yet.
+    /// Whether any node is still draining.
     pub(crate) fn is_anybody_leaving(&self) -> bool {
         self.state().members.iter().any(|member| member.draining)
     }
 
-    /// A node that is up and not stopped, to call through.
+    /// Picks a node that is neither paused nor draining.
     pub(crate) fn some_node(&self, who: usize) -> Option<Through> {
         let state = self.state();
         let up: Vec<&Member> = state.members.iter().filter(|member| !member.paused && !member.draining).collect();
@@ -224,7 +223,7 @@ impl World {
         Some(Through { ring, near, gone, _call: member.calls.token() })
     }
 
-    /// Names of all that are there and not on their way out.
+    /// Names of the running nodes that are not draining.
     pub(crate) fn staying(&self) -> Vec<String> {
         self.state().members.iter().filter(|m| !m.draining).map(|member| member.name.clone()).collect()
     }
@@ -234,7 +233,7 @@ impl World {
         self.state().members.iter().map(|member| member.ring.status().plan_version).collect()
     }
 
-    /// Whether anybody else takes part and stays.
+    /// Whether another node is ready and not draining.
     fn is_another_ready(&self, than: ProcessId) -> bool {
         let state = self.state();
         let others = state.members.iter().filter(|member| member.process != than && !member.draining);
@@ -245,7 +244,7 @@ impl World {
         self.witness.note(process, || What::Fault(what()));
     }
 
-    /// A new name.
+    /// Starts a node under a new name.
     pub(crate) fn join(self: &Arc<Self>) {
         let mut state = self.state();
         state.names += 1;
@@ -255,7 +254,7 @@ impl World {
         self.start(format!("n{number}"), spec);
     }
 
-    /// Starts a process; it counts as starting until it has agreed with the ring on its shape.
+    /// Starts a process. It counts as starting until it has agreed on the ring's settings.
     fn start(self: &Arc<Self>, name: String, spec: NodeSpec) {
         self.state().starting += 1;
         let world = Arc::clone(self);
@@ -283,7 +282,7 @@ impl World {
         if spec.clock_rate != 1.0 {
             self.fire(Kind::ClockDrift);
         }
-        // An error where the ring's shape cannot be read: a process that ends at once.
+        // Fails if the ring's settings cannot be read, like a process that exits immediately.
         let ring = self.ring.try_add_node(node, Arc::clone(&service) as Arc<dyn Service>).await;
         self.state().starting -= 1;
         let Ok(ring) = ring else {
@@ -319,7 +318,7 @@ impl World {
             _comparer,
         };
         self.state().members.push(member);
-        // A handle keeps its node alive; the world's own is the one that counts.
+        // A handle keeps its node alive, so drop this one and leave only the world's.
         tokio::spawn(async move {
             let ended = ring.wait().await;
             drop(ring);
@@ -336,25 +335,26 @@ impl World {
         (process, NodeProcess { node: NodeName::new(name).expect("a name"), number: *number })
     }
 
-    /// Whether copies answer reads at *eventual*. Not in the runs that show something already: they would be others.
+    /// Whether replicas serve reads at `eventual`. Excludes seeds recorded as evidence elsewhere, whose runs would
+    /// change.
     pub(crate) fn copies_answer(&self) -> bool {
         let seed = self.scenario.seed;
         seed >= 500 && seed % 15 == 14 && self.scenario.copying.is_some()
     }
 
-    /// Whether there is a near cache in front of each node. Not in the runs that show something already, either.
+    /// Whether each node has a near cache. Also excludes the recorded seeds.
     pub(crate) fn has_near_caches(&self) -> bool {
         let seed = self.scenario.seed;
         seed >= 500 && seed % 15 == 7
     }
 
-    /// Whether copies are compared all the time. Not in the runs that show something already, either.
+    /// Whether anti-entropy runs continuously. Also excludes the recorded seeds.
     fn compares_copies(&self) -> bool {
         let seed = self.scenario.seed;
         seed >= 500 && seed % 15 == 2
     }
 
-    /// Entries of copies that were compared, and that differed.
+    /// Numbers of replica entries compared and repaired.
     pub(crate) fn compared(&self) -> (u64, u64) {
         let state = self.state();
         let of = state.members.iter().map(|member| member.service.cache.repairs());
@@ -380,7 +380,7 @@ impl World {
         }
     }
 
-    /// A process ended by itself, as it was asked to or not.
+    /// Handles a process that exited by itself, whether or not it was draining.
     async fn ended(self: Arc<Self>, process: ProcessId, result: Result<(), NodeError>) {
         let Some(member) = self.take(process) else { return };
         self.witness.note(Some(process), || What::Ended { how: format!("{result:?}") });
@@ -430,14 +430,14 @@ impl World {
         self.state().members.iter_mut().find(|member| member.process == process).map(act)
     }
 
-    /// The `who`-th of those that fit.
+    /// Picks the member at index `who`, modulo the number that satisfy `fits`.
     fn pick(&self, who: usize, fits: impl Fn(&Member) -> bool) -> Option<ProcessId> {
         let state = self.state();
         let fitting: Vec<ProcessId> = state.members.iter().filter(|m| fits(m)).map(|m| m.process).collect();
         (!fitting.is_empty()).then(|| fitting[who % fitting.len()])
     }
 
-    /// Each node: what it holds, and how many keys there are of the partitions that the store says it owns.
+    /// For each node: its name, cache statistics, and the number of keys in the partitions that it owns or replicates.
     pub(crate) async fn holdings(&self) -> Vec<(String, CacheStats, usize)> {
         let owners = self.ring.owners().await;
         let listed = self.witness.ask(|judge| judge.listed());

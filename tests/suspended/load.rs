@@ -1,5 +1,5 @@
-//! Clients at a steady pace, each its own keys, over all partitions and at every level; when each request began, and what
-//! came of it.
+//! Steady client load over all partitions and consistency levels. Each client has its own keys and records the start
+//! time and outcome of every request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,14 +12,14 @@ use tokio::time::MissedTickBehavior;
 use crate::account::{Failure, KeyAccount};
 use crate::doors::Door;
 
-/// Of each way in.
+/// Number of clients per front end.
 const CLIENTS: usize = 6;
 const PACE: Duration = Duration::from_millis(40);
 const LEVELS: [Consistency; 3] = [Consistency::Eventual, Consistency::Quorum, Consistency::Strong];
-/// Keys of a client: so many that all together are in all partitions.
+/// Keys per client: enough for all clients together to cover every partition.
 const KEYS: usize = 24;
 
-/// One request.
+/// The record of one request.
 struct Asked {
     door: &'static str,
     begun: Instant,
@@ -28,16 +28,16 @@ struct Asked {
     lost: Option<String>,
 }
 
-/// Clients at work.
+/// The running clients.
 pub struct Load {
     stop: Arc<AtomicBool>,
     clients: JoinSet<Vec<Asked>>,
 }
 
-/// All that was asked.
+/// The records of all requests.
 pub struct Outcome(Vec<Asked>);
 
-/// What is to be judged.
+/// The results to assert on.
 pub struct Told {
     pub failed: Vec<String>,
     pub lost: Vec<String>,
@@ -68,8 +68,9 @@ impl Load {
 }
 
 impl Outcome {
-    /// `killed` to `told`: what plain clients had under way then may have been in flight through the killed server. The library and
-    /// HTTP nodes send again what has no answer.
+    /// Summarises the requests. Plain requests in flight between `killed` and `told` are exempt from failure checks,
+    /// because they may have been passing through the killed server. The library and HTTP nodes retry unanswered
+    /// requests.
     pub fn judge(self, killed: Instant, told: Instant) -> Told {
         let under_way = |asked: &Asked| asked.begun < told && asked.begun + asked.took >= killed;
         let in_flight = |asked: &Asked| asked.door == "plain" && under_way(asked);

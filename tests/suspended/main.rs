@@ -1,9 +1,8 @@
-//! A JetStream of three servers loses its leader under load: for seconds no heartbeat gets through, every gate closes, and the
-//! copies go on by themselves.
+//! Kills the leader of a three-server JetStream cluster under load. Heartbeats fail for seconds, every gate closes, and
+//! the nodes keep serving with their replicas.
 //!
-//! The library's client, HTTP and plain NATS clients read and write over all partitions at all levels. What was in flight
-//! through the killed server at that moment is counted apart: where an answer is lost with it, nobody knows what became of
-//! the request.
+//! Library, HTTP and plain NATS clients read and write all partitions at all levels. Requests in flight through the
+//! killed server are counted separately, because a lost response leaves their outcome unknown.
 #![allow(unreachable_pub, dead_code, clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
 #[path = "../drill/account.rs"]
@@ -30,12 +29,13 @@ use nats_ring::types::RingName;
 use serde_json::Value;
 
 const NAMES: [&str; 3] = ["node-1", "node-2", "node-3"];
-/// As by default, which leaves followers on a busy machine time to answer; an election takes 5 to 11 s, so every gate closes.
+/// The default, which gives followers on a busy machine time to respond. An election takes 5 to 11 s, so every gate
+/// closes.
 const LEASE: &str = "3s";
 const LIMIT: Duration = Duration::from_secs(40);
-/// How long a killed server's connections may take to be told.
+/// Time allowed for clients to notice that the killed server's connections have closed.
 const IN_FLIGHT: Duration = Duration::from_millis(100);
-/// The slowest answer.
+/// Maximum permitted response time.
 const SLOWEST: Duration = Duration::from_secs(1);
 const STREAM: &str = "KV_ring-cache-platform";
 
@@ -51,7 +51,7 @@ async fn leader(url: &str) -> usize {
     .await
 }
 
-/// Waits until every partition has three copies, as all nodes see it.
+/// Waits until every node sees three replicas of every partition.
 async fn whole(nodes: &[NodeProcess]) {
     let http = Http::with_limit(Duration::from_secs(3));
     eventually(LIMIT, "every partition has three copies", || async {
@@ -67,27 +67,27 @@ async fn whole(nodes: &[NodeProcess]) {
     .await;
 }
 
-/// A figure of a node without labels.
+/// Reads an unlabelled metric of a node.
 async fn figure(node: &NodeProcess, name: &str) -> u64 {
     let text = Http::new().get(&node.url("/metrics").await).await.unwrap().text();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no {name} in\n{text}")).parse().unwrap()
 }
 
-/// What a node said of itself meanwhile, as a load balancer and an operator ask it.
+/// The status that a node reported to load balancers and operators during the outage.
 #[derive(Default)]
 struct Heard {
-    /// `/ready` said no, and why.
+    /// Bodies of failed `/ready` responses.
     not_ready: Vec<String>,
-    /// For how much longer it serves with its copies, each time that it said it was suspended.
+    /// Remaining serving time in seconds, from each report of suspension.
     remaining: Vec<f64>,
-    /// `nats_ring_suspended` and `/ring` said so as well.
+    /// Whether `nats_ring_suspended` and `/ring` also reported the suspension.
     elsewhere: bool,
-    /// What `nats-ring owner` printed then, which asks any node.
+    /// Output of `nats-ring owner`, which queries any node, during the suspension.
     owner: Option<String>,
 }
 
-/// Asks a node again and again until it is told to stop.
+/// Polls a node's status until `stop` is set.
 async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
     let (http, mut heard) = (Http::with_limit(Duration::from_secs(3)), Heard::default());
     while !stop.load(Ordering::SeqCst) {
@@ -106,7 +106,7 @@ async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
                 && ring["suspended"]["serves_with_copies"] == true
                 && figures.lines().any(|line| line == "nats_ring_suspended 1");
         }
-        // By then the others, one of whom may answer, are suspended as well.
+        // By then the other nodes, any of which may respond, are suspended too.
         if heard.owner.is_none() && remaining < 26.5 {
             let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
             let printed = command.args(["owner", "k", "--nats", &url]).output().await.unwrap();
@@ -198,9 +198,9 @@ async fn the_jetstream_leader_killed_under_load_fails_nothing_but_what_was_in_fl
         );
         let owner = heard.owner.as_deref().unwrap_or_default();
         assert!(owner.contains("owns partition"), "JetStream is away, and nodes can be asked: {owner}");
-        // Ten leases, of which 3/4 of the first one are over.
+        // Ten leases, less the 3/4 of the first that has already passed.
         assert!(heard.elsewhere && (15.0..=27.75).contains(&most), "{}: {:?}", node.name, heard.remaining);
-        // Its connection to the killed server may be the one that is lost.
+        // The node may have been connected to the killed server.
         let refused: Vec<_> = heard.not_ready.iter().filter(|text| !text.contains("not connected")).collect();
         assert!(refused.is_empty(), "a load balancer would have sent nothing any more: {refused:?}");
     }

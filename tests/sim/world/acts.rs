@@ -1,4 +1,4 @@
-//! What the schedule says, done to the ring; and the ends of what began.
+//! Applies scheduled actions to the ring, and ends the faults that they start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::invariants::Outage;
 use crate::load::{self, Wanted};
 use crate::schedule::{Action, Back, BusTrouble, CasTrouble, WatchTrouble, Wires, Wish};
 
-/// As which client the requests of a burst are told.
+/// Client ID under which burst requests are recorded.
 const BURST: usize = 1000;
 
 fn set_wires(ring: &TestRing, name: &str, wires: Wires, link: Link) {
@@ -26,7 +26,6 @@ fn set_wires(ring: &TestRing, name: &str, wires: Wires, link: Link) {
 }
 
 impl World {
-    /// Does what the schedule says.
     pub(crate) async fn act(self: &Arc<Self>, action: Action) {
         match action {
             Action::Join { count } => self.join_some(count),
@@ -62,7 +61,7 @@ impl World {
             }
             Action::Cas { kind, percent, lasts } => self.cas(kind, percent, lasts),
             Action::Watch { trouble, lasts } => self.watch(trouble, lasts),
-            // By the ring itself, or by an operator, who leaves markers.
+            // Cleaned up either by the ring itself or by an operator, whose deletes leave markers.
             Action::CleanUp if (self.ring.clock().now().as_nanos() / 1_000_000).is_multiple_of(2) => {
                 self.ring.tidy(self.scenario.timing.lease).await;
             }
@@ -97,7 +96,8 @@ impl World {
     fn drain(&self, who: usize, count: usize) {
         let mut asked = 0;
         for _ in 0..count {
-            // Whoever is last stays: nobody could take what it has. One that is not in the plan yet cannot.
+            // The last node stays, because no other could take its partitions. A node that is not yet in the plan does
+            // not count.
             let Some(process) = self.pick(who, |member| !member.draining) else { break };
             if !self.is_another_ready(process) {
                 break;
@@ -112,12 +112,12 @@ impl World {
         }
     }
 
-    /// Everything comes to the newest node.
+    /// Moves every partition to the newest node.
     pub(crate) fn drain_all_but_the_newest(&self) {
         self.drain(0, NODES_MAX);
     }
 
-    /// As a program that embeds a node ends: no new calls through it, those under way are waited for, then it drains.
+    /// Shuts down like a program that embeds a node: stop new calls, wait for those in flight, then drain.
     fn leave(&self, process: ProcessId) {
         let found = self.with(process, |member| {
             member.draining = true;
@@ -141,7 +141,8 @@ impl World {
             self.collect_mood(&member);
             self.witness.note(Some(process), || What::Ended { how: "killed".to_owned() });
             drop(member.ring);
-            // Half of them are watched: drawn already, so that all else stays as it is.
+            // Half of the crashes are seen by a watching parent. Derived from `after`, so that other random choices are
+            // unaffected.
             if after.as_millis().is_multiple_of(2) {
                 self.fire(Kind::DeathSeen);
                 self.ring.crash_seen(&member.name).await;
@@ -177,7 +178,7 @@ impl World {
         self.later(lasts, End::Heal(process, wires));
     }
 
-    /// One node hears of it as late as the others are done with waiting.
+    /// Recreates the store. With `unheard`, one node learns of it only as the others finish waiting.
     fn reset(&self, unheard: Option<(usize, Duration)>) {
         let Some((who, before)) = unheard else { return self.ring.recreate_store() };
         self.fire(Kind::ResetUnheard);
@@ -185,7 +186,7 @@ impl World {
         self.later(before, End::Do(Action::Reset { unheard: None }));
     }
 
-    /// Many requests at once; they are judged as any other.
+    /// Sends many requests at once. They are checked like any other.
     fn burst(self: &Arc<Self>, key: usize, count: usize) {
         self.fire(Kind::Burst);
         let key = key % self.scenario.load.keys;
@@ -199,7 +200,7 @@ impl World {
         }
     }
 
-    /// Something happens to a process, if it is still there.
+    /// Applies an action to a process, if it is still running.
     fn hit(&self, process: ProcessId, mark: impl FnOnce(&mut Member), act: impl FnOnce(&TestRing, &str)) {
         let name = self.with(process, |member| {
             mark(member);
@@ -269,7 +270,7 @@ impl World {
         self.later(lasts, End::Watch);
     }
 
-    /// What operators ask for where they want nothing else.
+    /// The configuration without temporary operator changes.
     fn usual_config(&self) -> RingConfig {
         let mut config = RingConfig::default();
         if let Some(rules) = self.scenario.copying.map(|copying| copying.rules) {
@@ -279,7 +280,7 @@ impl World {
         config
     }
 
-    /// Before there is a node; or so that what is lost is given up.
+    /// Writes the replication settings, before the first node starts or to accept the loss of partitions.
     pub(crate) async fn ask_for_copies(&self, on_loss: Option<OnLoss>) {
         if self.scenario.copying.is_some() {
             let mut config = self.usual_config();
@@ -298,7 +299,7 @@ impl World {
         store.cas(&Key::Config.text(), expected, record, Duration::ZERO).await.is_ok()
     }
 
-    /// Operators write `config`, as their tool does.
+    /// Writes `config` as the operator CLI does.
     async fn wish(&self, wish: Wish, who: usize) {
         let mut config = self.usual_config();
         if let (Wish::Nothing, 1, true) = (wish, who % 2, self.scenario.copying.is_some()) {
@@ -326,7 +327,7 @@ impl World {
         }
     }
 
-    /// Ends what began.
+    /// Executes a deferred step.
     pub(crate) async fn end(self: &Arc<Self>, end: End) {
         self.note(None, || format!("{end:?}"));
         match end {
@@ -372,7 +373,7 @@ impl World {
         self.ring.set_store_faults(faults);
     }
 
-    /// How long it may take yet until a slow watch has told what happened before everything healed.
+    /// Time remaining until lagging watches have delivered every update from before the faults healed.
     pub(crate) fn still_untold(&self) -> Duration {
         self.state().told_by.saturating_sub(self.witness.now())
     }
@@ -383,7 +384,7 @@ impl World {
         self.ring.set_bus_faults(usual);
     }
 
-    /// NATS as a whole, or JetStream alone.
+    /// Ends an outage of all of NATS if `all`, otherwise of JetStream alone.
     fn store_back(&self, all: bool) {
         if all {
             self.ring.set_away(Link::Up);
@@ -396,7 +397,7 @@ impl World {
         self.store_ill(false);
     }
 
-    /// Nothing goes wrong any more, and operators want nothing.
+    /// Ends all faults and reverts operator changes.
     pub(crate) async fn heal(self: &Arc<Self>) {
         self.note(None, || "everything heals".to_owned());
         self.no_bus_faults();

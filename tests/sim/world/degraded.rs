@@ -1,4 +1,4 @@
-//! Has nodes take each other for degraded at random, each in its own way, until everything heals: that may cost balance, and nothing else.
+//! Makes each node consider random peers degraded until all faults heal. This may affect balance, but nothing else.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::generator::{Climate, Scenario};
 
 const CHANGES_EVERY: Duration = Duration::from_millis(700);
 
-/// Not in the runs that show something already, nor in those whose plans are held against the optimum.
+/// Skips seeds recorded as evidence elsewhere, and runs whose plans are compared with the optimum.
 pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) {
     if scenario.seed < 500 || scenario.seed % 15 != 11 || scenario.climate == Climate::Planned {
         return;

@@ -17,7 +17,7 @@ pub struct CacheNode {
     ring: Ring,
     cache: CacheClient,
     _sweeper: AbortOnDropHandle<()>,
-    _teller: AbortOnDropHandle<()>,
+    _publisher: AbortOnDropHandle<()>,
     _comparer: AbortOnDropHandle<()>,
     _loader: AbortOnDropHandle<()>,
 }
@@ -54,16 +54,16 @@ impl CacheNode {
         let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).keep_sweeping()));
         let ring = node.start(Arc::clone(&service) as _).await?;
         let weak = ring.downgrade();
-        service.knows_who_stays(move || weak.upgrade().is_none_or(|ring| ring.others_stay()));
-        let telling = Arc::clone(&service).keep_telling(ring.bus(), ring.status().ring);
-        let teller = AbortOnDropHandle::new(tokio::spawn(telling));
+        service.set_others_remain(move || weak.upgrade().is_none_or(|ring| ring.others_stay()));
+        let publishing = Arc::clone(&service).keep_telling(ring.bus(), ring.status().ring);
+        let publisher = AbortOnDropHandle::new(tokio::spawn(publishing));
         let cache = CacheClient::new(Arc::new(ring.clone()), limits);
         let loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).keep_loading(cache.clone())));
         ring.ready().await?;
         let node = ring.clone();
         let comparing = service.keep_comparing(cache.clone(), move || node.copies_held());
         let comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
-        Ok(Self { cache, ring, _sweeper: sweeper, _teller: teller, _comparer: comparer, _loader: loader })
+        Ok(Self { cache, ring, _sweeper: sweeper, _publisher: publisher, _comparer: comparer, _loader: loader })
     }
 
     /// A client for every cache command. It is cheap to clone, and usable while the node runs.

@@ -6,13 +6,13 @@
 use std::path::{Component, Path, PathBuf};
 
 /// Where control groups are mounted.
-const GROUPS: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// cgroup v1 reports "unlimited" as the largest multiple of the page size.
 const NO_LIMIT: u64 = 1 << 60;
 const MIB: u64 = 1024 * 1024;
 /// Minimum overhead allowed beyond a node's memory budget. The allowance is the larger of this and a fifth of the
 /// budget.
-const BESIDE_BYTES: u64 = 64 * MIB;
+const MIN_OVERHEAD_BYTES: u64 = 64 * MIB;
 
 /// Whether this process seems to run in a container.
 pub(crate) fn is_container() -> bool {
@@ -23,7 +23,7 @@ pub(crate) fn is_container() -> bool {
 /// The container's memory limit, in bytes.
 pub(crate) fn memory_limit() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    lowest_limit(Path::new(GROUPS), &groups)
+    lowest_limit(Path::new(CGROUP_ROOT), &groups)
 }
 
 /// The memory of the whole machine.
@@ -47,44 +47,47 @@ fn field_bytes(text: &str, field: &str) -> Option<u64> {
 pub(crate) fn cores() -> f64 {
     let whole = std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64);
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    lowest_quota(Path::new(GROUPS), &groups).map_or(whole, |quota| quota.min(whole))
+    lowest_quota(Path::new(CGROUP_ROOT), &groups).map_or(whole, |quota| quota.min(whole))
 }
 
 /// The container limit needed by a node with this memory budget.
 pub(crate) fn limit_for(memory_bytes: u64) -> u64 {
-    memory_bytes.saturating_add((memory_bytes / 5).max(BESIDE_BYTES))
+    memory_bytes.saturating_add((memory_bytes / 5).max(MIN_OVERHEAD_BYTES))
 }
 
 /// The largest memory budget that fits this limit, rounded down to whole MiB.
 pub(crate) fn memory_within(limit_bytes: u64) -> u64 {
-    (limit_bytes / 6 * 5).min(limit_bytes.saturating_sub(BESIDE_BYTES)) / MIB * MIB
+    (limit_bytes / 6 * 5).min(limit_bytes.saturating_sub(MIN_OVERHEAD_BYTES)) / MIB * MIB
 }
 
 fn lowest_limit(mounted: &Path, groups: &str) -> Option<u64> {
-    let limit =
-        |folder: &PathBuf| number(folder, "memory.max", 0).or_else(|| number(folder, "memory.limit_in_bytes", 0));
-    folders(mounted, groups, "memory").iter().filter_map(limit).filter(|limit| *limit < NO_LIMIT).min()
+    let limit = |folder: &PathBuf| {
+        read_number(folder, "memory.max", 0).or_else(|| read_number(folder, "memory.limit_in_bytes", 0))
+    };
+    cgroup_dirs(mounted, groups, "memory").iter().filter_map(limit).filter(|limit| *limit < NO_LIMIT).min()
 }
 
 /// The lowest CPU quota, in cores.
 fn lowest_quota(mounted: &Path, groups: &str) -> Option<f64> {
     let quota = |folder: &PathBuf| {
-        let of_version_1 = || number(folder, "cpu.cfs_quota_us", 0).zip(number(folder, "cpu.cfs_period_us", 0));
-        let (quota, period) = number(folder, "cpu.max", 0).zip(number(folder, "cpu.max", 1)).or_else(of_version_1)?;
+        let of_version_1 =
+            || read_number(folder, "cpu.cfs_quota_us", 0).zip(read_number(folder, "cpu.cfs_period_us", 0));
+        let (quota, period) =
+            read_number(folder, "cpu.max", 0).zip(read_number(folder, "cpu.max", 1)).or_else(of_version_1)?;
         Some(quota as f64 / period as f64)
     };
-    folders(mounted, groups, "cpu").iter().filter_map(quota).reduce(f64::min)
+    cgroup_dirs(mounted, groups, "cpu").iter().filter_map(quota).reduce(f64::min)
 }
 
 /// Parses the `word`th word of a file. Also returns `None` for `max` and `-1`, which mean unlimited.
-fn number(folder: &Path, file: &str, word: usize) -> Option<u64> {
+fn read_number(folder: &Path, file: &str, word: usize) -> Option<u64> {
     std::fs::read_to_string(folder.join(file)).ok()?.split_whitespace().nth(word)?.parse().ok()
 }
 
 /// Directories of the process's cgroup and its ancestors. `groups` is the content of `/proc/<pid>/cgroup`, with lines
 /// such as `0::/a/b` (v2) and `4:memory:/a/b` (v1). Some may not exist: in a container the path may be the host's while
 /// the mount is the container's own.
-fn folders(mounted: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
+fn cgroup_dirs(mounted: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
     let of_line = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
         let root = match controllers {
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_the_own_group_and_those_around_it_counts_in_either_version() {
+    fn the_lowest_ancestor_limit_applies_in_both_cgroup_versions() {
         let mounted = tempfile::tempdir().unwrap();
         let root = mounted.path();
         assert_eq!(lowest_limit(root, "0::/a/b\n"), None, "there is none");
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_of_processors_may_be_part_of_one_in_either_version() {
+    fn cpu_quotas_may_be_fractional_in_both_cgroup_versions() {
         let mounted = tempfile::tempdir().unwrap();
         let root = mounted.path();
         write(&root.join("a/b"), "cpu.max", "max 100000\n");
@@ -153,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_a_limit_needs_no_higher_one() {
+    fn memory_within_is_the_inverse_of_limit_for() {
         assert_eq!((limit_for(100 * MIB), limit_for(1000 * MIB)), (164 * MIB, 1200 * MIB));
         for limit in [0, 64 * MIB, 100 * MIB, 384 * MIB, 512 * MIB, 1200 * MIB, 7 << 30] {
             let memory = memory_within(limit);

@@ -6,7 +6,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 /// The UTF-8 byte order mark, which some editors add and PEM parsers do not accept.
-const MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Reads all certificates in a file.
 ///
@@ -30,11 +30,11 @@ pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String>
 }
 
 /// Whether the file starts with a byte order mark, so that only [`certificates`] and [`private_key`] can parse it.
-pub(crate) fn is_marked(file: &Path) -> bool {
-    std::fs::read(file).is_ok_and(|bytes| bytes.starts_with(MARK))
+pub(crate) fn has_bom(file: &Path) -> bool {
+    std::fs::read(file).is_ok_and(|bytes| bytes.starts_with(UTF8_BOM))
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, String> {
     let bytes = std::fs::read(file).map_err(|error| format!("'{}': {error}", file.display()))?;
-    Ok(bytes.strip_prefix(MARK).map(<[u8]>::to_vec).unwrap_or(bytes))
+    Ok(bytes.strip_prefix(UTF8_BOM).map(<[u8]>::to_vec).unwrap_or(bytes))
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-const MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Reads a UTF-8 file, without its byte-order mark.
 ///
@@ -18,8 +18,8 @@ fn decoded(mut bytes: Vec<u8>) -> Result<String, String> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.contains(&0) {
         return Err("the file is encoded as UTF-16: save it as UTF-8".to_owned());
     }
-    if bytes.starts_with(MARK) {
-        bytes.drain(..MARK.len());
+    if bytes.starts_with(UTF8_BOM) {
+        bytes.drain(..UTF8_BOM.len());
     }
     String::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8: save it as UTF-8".to_owned())
 }
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_left_out_and_another_encoding_is_named() {
+    fn a_bom_is_stripped_and_other_encodings_are_reported() {
         assert_eq!(decoded(b"\xef\xbb\xbfa: 1".to_vec()), Ok("a: 1".to_owned()));
         for utf_16 in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0b\0"] {
             assert!(decoded(utf_16.to_vec()).is_err_and(|told| told.contains("UTF-16")));

@@ -25,7 +25,7 @@ fn allocations<T>(call: impl Future<Output = T>) -> (u64, T) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_local_get_and_set_allocate() {
+async fn local_get_and_set_make_the_expected_allocations() {
     let ring = TestRing::builder().partitions(4).build();
     let node = NodeName::new("node-1").unwrap();
     let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
@@ -49,7 +49,7 @@ async fn what_a_local_get_and_set_allocate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_near_cache_answers_without_an_allocation() {
+async fn a_near_cache_hit_does_not_allocate() {
     let ring = TestRing::builder().partitions(4).build();
     let mut nodes = Vec::new();
     for name in ["node-1", "node-2"] {

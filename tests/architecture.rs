@@ -230,19 +230,19 @@ fn assert_none(wrong: &[String]) {
 }
 
 #[test]
-fn each_room_uses_only_what_the_table_allows() {
+fn each_module_uses_only_its_allowed_dependencies() {
     let wrong: Vec<String> = product_files().iter().flat_map(|(file, text)| layer_violations(file, text)).collect();
     assert_none(&wrong);
 }
 
 #[test]
-fn the_core_is_pure_and_nats_is_named_only_in_its_adapters() {
+fn the_core_is_pure_and_only_adapters_use_nats() {
     let wrong: Vec<String> = product_files().iter().flat_map(|(file, text)| word_violations(file, text)).collect();
     assert_none(&wrong);
 }
 
 #[test]
-fn a_room_only_uses_rooms_above_it_in_the_table() {
+fn modules_depend_only_on_earlier_rows_of_the_table() {
     for (at, (room, uses)) in MAY_USE.iter().enumerate() {
         for used in *uses {
             let used = used.split("::").next().unwrap();
@@ -253,7 +253,7 @@ fn a_room_only_uses_rooms_above_it_in_the_table() {
 }
 
 #[test]
-fn every_file_says_what_it_is_for_and_stays_short() {
+fn every_file_has_a_module_comment_and_is_within_the_line_limit() {
     let mut wrong = Vec::new();
     for file in ["src", "tests", "benches", "examples"].into_iter().flat_map(rust_files) {
         let text = fs::read_to_string(root().join(&file)).unwrap();
@@ -283,7 +283,7 @@ fn no_test_is_ignored() {
 }
 
 #[test]
-fn the_files_that_the_page_on_architecture_names_are_there() {
+fn files_named_in_the_architecture_page_exist() {
     let page = fs::read_to_string(root().join("docs/internals/architecture.md")).unwrap();
     let named = page.split('`').filter(|text| text.starts_with("src/"));
     let missing: Vec<_> = named.clone().filter(|file| !root().join(file).exists()).collect();
@@ -311,7 +311,7 @@ fn the_table_of_guards_is_written_from_their_comments() {
 }
 
 #[test]
-fn the_documents_exist_and_say_something() {
+fn required_documents_exist_and_are_not_empty() {
     for name in DOCUMENTS {
         let text = fs::read_to_string(root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"));
         assert!(text.trim().len() > 100, "{name} is empty");
@@ -319,7 +319,7 @@ fn the_documents_exist_and_say_something() {
 }
 
 #[test]
-fn a_planted_use_of_a_lower_room_is_caught_in_every_spelling() {
+fn a_forbidden_dependency_is_detected_in_every_syntax() {
     let file = Path::new("src/coord/records.rs");
     for planted in [
         "use crate::rpc::Bus;",
@@ -343,7 +343,7 @@ fn a_planted_use_of_a_lower_room_is_caught_in_every_spelling() {
 }
 
 #[test]
-fn a_planted_impure_word_or_stray_nats_is_caught() {
+fn impure_identifiers_and_misplaced_nats_use_are_detected() {
     for pure in ["src/ring/machine.rs", "src/replica/leader.rs"].map(Path::new) {
         for planted in ["async fn f() {}", "let t = std::time::Instant::now();", "use rand::Rng;", "tokio::spawn(x)"] {
             assert_eq!(word_violations(pure, planted).len(), 1, "{planted}");
@@ -354,7 +354,7 @@ fn a_planted_impure_word_or_stray_nats_is_caught() {
 }
 
 #[test]
-fn what_is_only_said_in_comments_literals_and_tests_is_not_taken_for_code() {
+fn comments_literals_and_test_modules_are_ignored() {
     let ring = Path::new("src/ring/machine.rs");
     let innocent = r###"
         //! tokio, crate::rpc::Bus
@@ -380,7 +380,7 @@ fn what_is_only_said_in_comments_literals_and_tests_is_not_taken_for_code() {
 /// Only the crate's own tests may disable protocol guards: no other feature and no normal dependency enables
 /// `guard-switches`.
 #[test]
-fn no_build_that_people_run_can_switch_a_guard_off() {
+fn production_builds_cannot_disable_guards() {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let mut section = "";
     let mut named = Vec::new();

@@ -42,7 +42,7 @@ async fn whole(nodes: &[NodeProcess]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_outlive_an_edit_of_the_bucket_between_two_restarts_of_nats() {
+async fn entries_survive_a_bucket_edit_between_two_nats_restarts() {
     let program = other_creation_server();
     let mut server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let spawn = |name| NodeProcess::spawn(name, &server.url(), &["--lease", "3s"]);

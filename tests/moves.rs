@@ -182,7 +182,7 @@ async fn after(what: &str, began: Instant, cluster: &Cluster, bulk: &Arc<Bulk>, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_entry_is_there_after_joins_drains_a_coordinators_drain_and_two_at_once() {
+async fn every_entry_survives_joins_drains_a_coordinator_drain_and_concurrent_drains() {
     let test_began = Instant::now();
     let mut cluster = Cluster::start(3).await;
     let client = async_nats::connect(cluster.server.url()).await.unwrap();

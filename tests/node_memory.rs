@@ -212,7 +212,7 @@ async fn three() {
 
 /// The scenarios run sequentially so that they do not compete for the machine.
 #[tokio::test(flavor = "multi_thread")]
-async fn resident_memory_stays_within_what_was_given_alone_and_with_copies_while_a_node_is_away() {
+async fn resident_memory_stays_within_its_bound_alone_and_with_a_replica_offline() {
     alone().await;
     idle_connections().await;
     three().await;

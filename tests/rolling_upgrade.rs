@@ -257,7 +257,7 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
 
 /// Eviction and takeover across versions, in both directions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn either_program_evicts_the_other_one_that_was_killed_and_takes_over_from_it() {
+async fn either_version_evicts_and_takes_over_from_the_other() {
     let previous = previous();
     let mut cluster = Cluster::new(previous);
     cluster.join(Program::Old, "node-1").await;
@@ -324,7 +324,7 @@ async fn a_rolling_upgrade_from_the_earlier_program_and_back_fails_no_request_an
 
 /// All old nodes are drained, one ahead of the others, and the current version starts from their data directories.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_earlier_program_left_in_files_is_there_once_todays_starts() {
+async fn data_persisted_by_the_previous_version_is_restored() {
     const KEPT: usize = 200;
     let previous = previous();
     let (server, folders, http) = (NatsServer::start(), tempfile::tempdir().unwrap(), Http::new());

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use futures::StreamExt;
 
 use super::answers::{ConfigView, RingEvent};
-use super::overview::outstanding;
+use super::overview::pending_moves;
 use super::reading::Items;
-use super::state::State;
+use super::state::BucketView;
 use super::{Admin, AdminError, RingEvents};
 use crate::coord::{Claim, Entry, Key, LeaseState, MemberState, PlanRecord, WatchItem};
 use crate::types::{NodeId, NodeName, PartitionId};
@@ -26,29 +26,29 @@ impl Admin {
             plan_version: state.plan.as_ref().map_or(0, |plan| plan.version),
             members: members(state.plan.as_ref()),
         };
-        let teller = Teller { state, items, waiting: VecDeque::from([watching]), over: false };
-        let events = futures::stream::unfold(teller, |mut teller| async move {
-            let event = teller.next().await?;
-            Some((event, teller))
+        let source = RingEventSource { state, items, pending: VecDeque::from([watching]), finished: false };
+        let events = futures::stream::unfold(source, |mut source| async move {
+            let event = source.next().await?;
+            Some((event, source))
         });
         Ok(events.boxed())
     }
 }
 
-struct Teller {
-    state: State,
+struct RingEventSource {
+    state: BucketView,
     items: Items,
-    waiting: VecDeque<RingEvent>,
-    over: bool,
+    pending: VecDeque<RingEvent>,
+    finished: bool,
 }
 
-impl Teller {
+impl RingEventSource {
     async fn next(&mut self) -> Option<RingEvent> {
         loop {
-            if let Some(event) = self.waiting.pop_front() {
+            if let Some(event) = self.pending.pop_front() {
                 return Some(event);
             }
-            if self.over {
+            if self.finished {
                 return None;
             }
             let entries = match self.items.next().await {
@@ -56,20 +56,20 @@ impl Teller {
                 Some(WatchItem::Change(entry)) => vec![entry],
                 Some(WatchItem::Gap(_)) => Vec::new(),
                 Some(WatchItem::Reset(reason)) => {
-                    self.over = true;
+                    self.finished = true;
                     return Some(RingEvent::StoreReset { reason });
                 }
                 None => return None,
             };
             for entry in entries {
-                self.waiting.extend(tell(&mut self.state, &entry));
+                self.pending.extend(apply_entry(&mut self.state, &entry));
             }
         }
     }
 }
 
 /// Applies `entry` to `state` and returns the resulting events.
-fn tell(state: &mut State, entry: &Entry) -> Vec<RingEvent> {
+fn apply_entry(state: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
     let Some(key) = Key::parse(&entry.key) else { return Vec::new() };
     let unreadable = state.unreadable.get(&entry.key).cloned();
     let config = state.config_in_force();
@@ -87,7 +87,7 @@ fn tell(state: &mut State, entry: &Entry) -> Vec<RingEvent> {
         return vec![RingEvent::Unreadable { key: entry.key.clone(), reason: reason.clone() }];
     }
     match key {
-        Key::Plan => planned(state, plan.as_ref()),
+        Key::Plan => plan_events(state, plan.as_ref()),
         Key::Config if state.config_in_force() != config => {
             vec![RingEvent::ConfigChanged { config: ConfigView::from(&state.config_in_force()) }]
         }
@@ -109,12 +109,12 @@ fn tell(state: &mut State, entry: &Entry) -> Vec<RingEvent> {
             let start = now.incarnation.start;
             drains.then_some(RingEvent::MemberDraining { node, start }).into_iter().collect()
         }
-        Key::Own(partition) => claimed(state, partition, claim.as_ref()).into_iter().collect(),
+        Key::Own(partition) => claim_event(state, partition, claim.as_ref()).into_iter().collect(),
         Key::Meta | Key::Config => Vec::new(),
     }
 }
 
-fn planned(state: &State, before: Option<&PlanRecord>) -> Vec<RingEvent> {
+fn plan_events(state: &BucketView, before: Option<&PlanRecord>) -> Vec<RingEvent> {
     let Some(plan) = &state.plan else { return Vec::new() };
     let known = |id: &NodeId| before.is_some_and(|before| before.members.iter().any(|member| member.id == *id));
     let joined = plan.members.iter().filter(|member| !known(&member.id));
@@ -125,12 +125,12 @@ fn planned(state: &State, before: Option<&PlanRecord>) -> Vec<RingEvent> {
         version: plan.version,
         author: plan.author.node.clone(),
         members: members(Some(plan)),
-        moves: outstanding(state).len(),
+        moves: pending_moves(state).len(),
     });
     events
 }
 
-fn claimed(state: &State, partition: PartitionId, before: Option<&Claim>) -> Option<RingEvent> {
+fn claim_event(state: &BucketView, partition: PartitionId, before: Option<&Claim>) -> Option<RingEvent> {
     let now = state.claims.get(&partition)?;
     let epoch = now.epoch;
     match now.holder() {

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use super::answers::{DrainOptions, DrainStep};
 use super::preview::{live_node, stranded_by};
-use super::reading::{Items, ended, entries};
-use super::state::State;
+use super::reading::{Items, entries, watch_closed};
+use super::state::BucketView;
 use super::{Admin, AdminError, DrainSteps};
 use crate::coord::LeaseState;
 use crate::rpc::RequestError;
@@ -39,13 +39,24 @@ impl Admin {
         if !options.force && !stranded.is_empty() {
             return Err(AdminError::NobodyElse { node: node.clone(), owned, stranded });
         }
-        let answer = self.ask_to_drain(&id, &DrainRequest { for_good: options.for_good }).await?;
+        let answer = self.request_drain(&id, &DrainRequest { for_good: options.for_good }).await?;
         let first = DrainStep::Acknowledged { node: answer.node, start: answer.start, partitions: owned };
         let limit = options.limit.min(LIMIT_MAX);
         let deadline = Instant::now() + limit;
         let admin = self.clone();
-        let (of, told) = (owned, owned);
-        let watched = Watched { admin, id, state, items, of, told, deadline, limit, reread: false, over: false };
+        let (of, last_reported) = (owned, owned);
+        let watched = DrainTracker {
+            admin,
+            id,
+            state,
+            items,
+            total: of,
+            last_reported,
+            deadline,
+            limit,
+            reread: false,
+            finished: false,
+        };
         let rest = futures::stream::unfold(watched, |mut watched| async move {
             let step = watched.next().await?;
             Some((step, watched))
@@ -53,39 +64,39 @@ impl Admin {
         Ok(futures::stream::once(std::future::ready(Ok(first))).chain(rest).boxed())
     }
 
-    async fn ask_to_drain(&self, id: &NodeId, how: &DrainRequest) -> Result<DrainAnswer, AdminError> {
+    async fn request_drain(&self, id: &NodeId, how: &DrainRequest) -> Result<DrainAnswer, AdminError> {
         let subject = Intent::Drain.at(&subject::node(&self.ring, id));
-        let refused = |reason: String| AdminError::NoAnswer { node: id.node.clone(), reason };
+        let no_response = |reason: String| AdminError::NoAnswer { node: id.node.clone(), reason };
         let mut last = String::new();
         for _ in 0..ACK_TRIES {
             match self.bus.request(&subject, Vec::new(), how.encode(), ACK_TIMEOUT).await {
-                Ok(answer) => return DrainAnswer::decode(&answer.payload).map_err(refused),
+                Ok(answer) => return DrainAnswer::decode(&answer.payload).map_err(no_response),
                 Err(error @ RequestError::Timeout(..)) => last = error.to_string(),
-                Err(error) => return Err(refused(error.to_string())),
+                Err(error) => return Err(no_response(error.to_string())),
             }
         }
-        Err(refused(last))
+        Err(no_response(last))
     }
 }
 
 /// Tracks a running drain through the bucket.
-struct Watched {
+struct DrainTracker {
     admin: Admin,
     id: NodeId,
-    state: State,
+    state: BucketView,
     items: Items,
-    of: usize,
-    told: usize,
+    total: usize,
+    last_reported: usize,
     deadline: Instant,
     limit: Duration,
     /// Whether the bucket was read again after the node's lease ended.
     reread: bool,
-    over: bool,
+    finished: bool,
 }
 
-impl Watched {
+impl DrainTracker {
     async fn next(&mut self) -> Option<Result<DrainStep, AdminError>> {
-        if self.over {
+        if self.finished {
             return None;
         }
         let deadline = self.deadline;
@@ -96,16 +107,16 @@ impl Watched {
                 Err(AdminError::DrainSlow { node: self.id.node.clone(), left, limit: self.limit })
             }
         };
-        self.over = !matches!(step, Ok(DrainStep::Progress { .. }));
+        self.finished = !matches!(step, Ok(DrainStep::Progress { .. }));
         Some(step)
     }
 
     async fn step(&mut self) -> Result<DrainStep, AdminError> {
         loop {
             let left = self.state.owned(&self.id);
-            if left != self.told {
-                self.told = left;
-                return Ok(DrainStep::Progress { left, of: self.of });
+            if left != self.last_reported {
+                self.last_reported = left;
+                return Ok(DrainStep::Progress { left, of: self.total });
             }
             if let Some(end) = self.end(left) {
                 // Changes to different keys are unordered: the lease may appear to end before the last claim moves.
@@ -115,7 +126,7 @@ impl Watched {
                 }
                 return end;
             }
-            let item = self.items.next().await.ok_or_else(ended)?;
+            let item = self.items.next().await.ok_or_else(watch_closed)?;
             for entry in entries(item)? {
                 self.state.apply(&entry);
             }
@@ -179,15 +190,15 @@ mod tests {
 
     /// Returns the steps of a drain of `a`, the only partition's owner, when the watch reports just the end of its
     /// lease. The bucket already names `owner_by_now` as the owner.
-    async fn lease_seen_to_end(owner_by_now: NodeId) -> Vec<Result<DrainStep, AdminError>> {
+    async fn lease_seen_to_end(current_owner: NodeId) -> Vec<Result<DrainStep, AdminError>> {
         let a = id("a");
         let store = MemStore::new(1);
-        for (key, record) in [meta(), claim(owner_by_now, 2), lease(&a, LeaseState::Left)] {
+        for (key, record) in [meta(), claim(current_owner, 2), lease(&a, LeaseState::Left)] {
             store.cas(&key.text(), Revision::NONE, record.encode(), Duration::from_secs(1)).await.unwrap();
         }
         let bus = Arc::new(MemSwitch::new(1).bus());
         let admin = Admin::over(RingName::new("ring").unwrap(), Arc::new(store), bus).await.unwrap();
-        let mut state = State::default();
+        let mut state = BucketView::default();
         for (record, revision) in [(meta(), 1), (claim(a.clone(), 1), 2), (lease(&a, LeaseState::Live), 3)] {
             state.apply(&entry(record, revision));
         }
@@ -195,8 +206,18 @@ mod tests {
         let items = futures::stream::iter([left]).chain(futures::stream::pending()).boxed();
         let limit = Duration::from_secs(20);
         let deadline = Instant::now() + limit;
-        let mut watched =
-            Watched { admin, id: a, state, items, of: 1, told: 1, deadline, limit, reread: false, over: false };
+        let mut watched = DrainTracker {
+            admin,
+            id: a,
+            state,
+            items,
+            total: 1,
+            last_reported: 1,
+            deadline,
+            limit,
+            reread: false,
+            finished: false,
+        };
         let mut steps = Vec::new();
         while let Some(step) = watched.next().await {
             steps.push(step);
@@ -205,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lease_that_is_seen_to_end_before_the_last_claim_moved_is_no_broken_drain() {
+    async fn drain_succeeds_if_lease_end_is_observed_before_last_handoff() {
         let node = NodeName::new("a").unwrap();
         let moved = lease_seen_to_end(id("b")).await;
         assert_eq!(moved, [Ok(DrainStep::Progress { left: 0, of: 1 }), Ok(DrainStep::Left { node: node.clone() })]);

@@ -37,8 +37,8 @@ pub use answers::{
 pub use error::AdminError;
 pub use told::{SuspendedNode, Told};
 
-use reading::{Observed, ended, entries};
-use steer::Wish;
+use reading::{Observed, entries, watch_closed};
+use steer::ConfigUpdate;
 
 /// Default timeout of a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,7 +112,7 @@ impl Admin {
     /// # Errors
     /// [`AdminError::UnknownNode`], or a failure to write the bucket.
     pub async fn cordon(&self, node: &NodeName) -> Result<Change, AdminError> {
-        self.wish(Wish::Cordon(node)).await
+        self.update_config(ConfigUpdate::Cordon(node)).await
     }
 
     /// Makes a cordoned node eligible for new partitions again.
@@ -120,7 +120,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::cordon`].
     pub async fn uncordon(&self, node: &NodeName) -> Result<Change, AdminError> {
-        self.wish(Wish::Uncordon(node)).await
+        self.update_config(ConfigUpdate::Uncordon(node)).await
     }
 
     /// Pauses rebalancing between healthy members. Handoffs in flight complete, and the partitions of drained or
@@ -129,7 +129,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn pause(&self) -> Result<Change, AdminError> {
-        self.wish(Wish::Pause).await
+        self.update_config(ConfigUpdate::Pause).await
     }
 
     /// Resumes rebalancing immediately.
@@ -137,7 +137,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn resume(&self) -> Result<Change, AdminError> {
-        self.wish(Wish::Resume).await
+        self.update_config(ConfigUpdate::Resume).await
     }
 
     /// Moves a partition to a node and keeps it there while the node can own it.
@@ -145,7 +145,7 @@ impl Admin {
     /// # Errors
     /// [`AdminError::UnknownNode`], [`AdminError::UnknownPartition`], or a failure to write the bucket.
     pub async fn pin(&self, partition: PartitionId, node: &NodeName) -> Result<Change, AdminError> {
-        self.wish(Wish::Pin(partition, node)).await
+        self.update_config(ConfigUpdate::Pin(partition, node)).await
     }
 
     /// Removes a partition's pin.
@@ -153,7 +153,7 @@ impl Admin {
     /// # Errors
     /// [`AdminError::UnknownPartition`], or a failure to write the bucket.
     pub async fn unpin(&self, partition: PartitionId) -> Result<Change, AdminError> {
-        self.wish(Wish::Unpin(partition)).await
+        self.update_config(ConfigUpdate::Unpin(partition)).await
     }
 
     /// Sets the number of replicas per partition, including the owner's. The effective number is capped at the node
@@ -162,7 +162,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn set_replicas(&self, replicas: Factor) -> Result<Change, AdminError> {
-        self.wish(Wish::Replicas(replicas)).await
+        self.update_config(ConfigUpdate::Replicas(replicas)).await
     }
 
     /// Sets the consistency level for requests that specify none.
@@ -170,7 +170,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn set_consistency(&self, consistency: Consistency) -> Result<Change, AdminError> {
-        self.wish(Wish::Consistency(consistency)).await
+        self.update_config(ConfigUpdate::Consistency(consistency)).await
     }
 
     /// Sets the policy for partitions that have lost all replicas, including those already waiting.
@@ -178,7 +178,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn set_on_loss(&self, on_loss: OnLoss) -> Result<Change, AdminError> {
-        self.wish(Wish::OnLoss(on_loss)).await
+        self.update_config(ConfigUpdate::OnLoss(on_loss)).await
     }
 
     /// Sets the TTL of future entries that are stored without one. With `None` they never expire.
@@ -186,7 +186,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn set_default_ttl(&self, ttl: Option<Duration>) -> Result<Change, AdminError> {
-        self.wish(Wish::DefaultTtl { ttl, sliding: false }).await
+        self.update_config(ConfigUpdate::DefaultTtl { ttl, sliding: false }).await
     }
 
     /// Sets a sliding TTL, renewed by each read, for future values that are stored without a TTL.
@@ -194,7 +194,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn set_sliding_ttl(&self, ttl: Duration) -> Result<Change, AdminError> {
-        self.wish(Wish::DefaultTtl { ttl: Some(ttl), sliding: true }).await
+        self.update_config(ConfigUpdate::DefaultTtl { ttl: Some(ttl), sliding: true }).await
     }
 
     /// Whether reads renew the [default TTL](Self::default_ttl).
@@ -210,7 +210,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be written.
     pub async fn set_reads_from(&self, from: ReadFrom) -> Result<Change, AdminError> {
-        self.wish(Wish::ReadFrom(from)).await
+        self.update_config(ConfigUpdate::ReadFrom(from)).await
     }
 
     /// Returns the read preference for `eventual` reads that specify none.
@@ -246,10 +246,13 @@ impl Admin {
         let rest = async {
             loop {
                 let seen = overview::overview(&self.ring, &state, &Observed::default());
-                let reason = preview::restlessness(&seen, None).into_iter().next().or_else(|| preview::copying(&seen));
+                let reason = preview::convergence_blockers(&seen, None)
+                    .into_iter()
+                    .next()
+                    .or_else(|| preview::replica_sync_reason(&seen));
                 let Some(reason) = reason else { return Ok(seen) };
                 last = reason.message;
-                let item = items.next().await.ok_or_else(ended)?;
+                let item = items.next().await.ok_or_else(watch_closed)?;
                 entries(item)?.iter().for_each(|entry| _ = state.apply(entry));
             }
         };

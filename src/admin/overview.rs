@@ -4,11 +4,11 @@ use super::answers::{
     ConfigView, NodeOverview, NodeState, Overview, PartitionMove, PartitionOverview, PartitionStanding, PlacesKeptFor,
 };
 use super::reading::Observed;
-use super::state::State;
+use super::state::BucketView;
 use crate::coord::{ClaimState, KeptPlaces, Lease, LeaseState, MemberState, RingConfig};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName};
 
-pub(super) fn overview(ring: &RingName, state: &State, observed: &Observed) -> Overview {
+pub(super) fn overview(ring: &RingName, state: &BucketView, observed: &Observed) -> Overview {
     let config = state.config_in_force();
     let partitions: Vec<PartitionOverview> = state.partitions().ids().map(|id| partition(state, &config, id)).collect();
     let in_state = |wanted| {
@@ -28,35 +28,35 @@ pub(super) fn overview(ring: &RingName, state: &State, observed: &Observed) -> O
         nodes: state.leases.iter().map(|(name, lease)| node(state, observed, &coordinator, name, lease)).collect(),
         coordinator,
         config: ConfigView::from(&config),
-        moves: outstanding(state),
+        moves: pending_moves(state),
         unowned,
         orphaned,
-        copies_wanted: copies_wanted(state, &config),
+        copies_wanted: effective_replicas(state, &config),
         under_replicated,
-        copying: state.partitions().ids().filter(|id| is_copying(state, *id)).collect(),
+        copying: state.partitions().ids().filter(|id| replicas_differ_from_plan(state, *id)).collect(),
         places_kept: places_kept(state),
         partitions,
-        observed: observed.told,
+        observed: observed.conclusive,
         warnings: warnings(state, &config),
     }
 }
 
 /// Lists reserved replica assignments, except those of nodes that have already returned.
-fn places_kept(state: &State) -> Vec<PlacesKeptFor> {
+fn places_kept(state: &BucketView) -> Vec<PlacesKeptFor> {
     let plan = state.plan.as_ref();
     let is_back =
         |id: &NodeId| plan.is_some_and(|plan| plan.members.iter().any(|m| m.id.node == id.node && m.id != *id));
     let vacant = plan.into_iter().flat_map(|plan| &plan.kept).filter(|places| !is_back(&places.id));
-    let told = |places: &KeptPlaces| PlacesKeptFor {
+    let to_view = |places: &KeptPlaces| PlacesKeptFor {
         node: places.id.node.clone(),
         places: places.partitions.len(),
         for_ms: places.return_ms,
     };
-    vacant.map(told).collect()
+    vacant.map(to_view).collect()
 }
 
 /// The moves needed to make the claims match the plan.
-pub(super) fn outstanding(state: &State) -> Vec<PartitionMove> {
+pub(super) fn pending_moves(state: &BucketView) -> Vec<PartitionMove> {
     let differs = |partition: PartitionId| {
         let planned = state.planned(partition)?;
         let holder = state.holder(partition).filter(|id| !state.is_gone(id)).map(|id| id.node.clone());
@@ -67,39 +67,39 @@ pub(super) fn outstanding(state: &State) -> Vec<PartitionMove> {
 }
 
 /// The effective replication factor. It is 1 while any live member lacks replication support.
-pub(super) fn copies_wanted(state: &State, config: &RingConfig) -> usize {
+pub(super) fn effective_replicas(state: &BucketView, config: &RingConfig) -> usize {
     let members = state.live_members();
     let staying = members.iter().filter(|member| !member.draining).count();
-    if keeps_copies(state) { config.factor().get().min(staying.max(1)) } else { 1 }
+    if supports_replication(state) { config.factor().get().min(staying.max(1)) } else { 1 }
 }
 
 /// Whether all live members support replication.
-fn keeps_copies(state: &State) -> bool {
+fn supports_replication(state: &BucketView) -> bool {
     state.live_members().iter().all(|member| member.replicates)
 }
 
 /// Members of the partition's in-sync set whose recorded incarnation is still live.
-pub(super) fn live_replicas(state: &State, partition: PartitionId) -> Vec<&NodeId> {
+pub(super) fn live_replicas(state: &BucketView, partition: PartitionId) -> Vec<&NodeId> {
     let replicas = state.claims.get(&partition).map_or(&[][..], |claim| &claim.replicas);
     replicas.iter().filter(|id| state.live(&id.node).as_ref() == Some(*id)).collect()
 }
 
 /// Planned replicas that are not in sync.
-fn learners(state: &State, partition: PartitionId) -> Vec<NodeName> {
+fn learners(state: &BucketView, partition: PartitionId) -> Vec<NodeName> {
     let row = state.plan.as_ref().and_then(|plan| plan.rows.get(partition.index()));
     let replicas = live_replicas(state, partition);
     let missing = row.into_iter().flatten().filter(|name| !replicas.iter().any(|id| id.node == **name));
-    if keeps_copies(state) { missing.cloned().collect() } else { Vec::new() }
+    if supports_replication(state) { missing.cloned().collect() } else { Vec::new() }
 }
 
-fn is_copying(state: &State, partition: PartitionId) -> bool {
+fn replicas_differ_from_plan(state: &BucketView, partition: PartitionId) -> bool {
     let row = state.plan.as_ref().and_then(|plan| plan.rows.get(partition.index())).map_or(&[][..], Vec::as_slice);
     let replicas = state.claims.get(&partition).map_or(&[][..], |claim| &claim.replicas);
     let unplanned = replicas.iter().any(|id| !row.contains(&id.node));
-    keeps_copies(state) && (unplanned || !learners(state, partition).is_empty())
+    supports_replication(state) && (unplanned || !learners(state, partition).is_empty())
 }
 
-fn partition(state: &State, config: &RingConfig, partition: PartitionId) -> PartitionOverview {
+fn partition(state: &BucketView, config: &RingConfig, partition: PartitionId) -> PartitionOverview {
     let claim = state.claims.get(&partition);
     let holder = state.holder(partition);
     let planned = state.planned(partition).cloned();
@@ -119,12 +119,12 @@ fn partition(state: &State, config: &RingConfig, partition: PartitionId) -> Part
         pinned: config.pins.get(&partition).cloned(),
         replicas: claim.map(|claim| claim.replicas.iter().map(|id| id.node.clone()).collect()).unwrap_or_default(),
         learners: learners(state, partition),
-        under_replicated: live_replicas(state, partition).len() < copies_wanted(state, config),
+        under_replicated: live_replicas(state, partition).len() < effective_replicas(state, config),
     }
 }
 
 fn node(
-    state: &State,
+    state: &BucketView,
     observed: &Observed,
     coordinator: &Option<NodeName>,
     name: &NodeName,
@@ -161,14 +161,14 @@ fn node(
     }
 }
 
-fn warnings(state: &State, config: &RingConfig) -> Vec<String> {
+fn warnings(state: &BucketView, config: &RingConfig) -> Vec<String> {
     let unreadable = state.unreadable.iter().map(|(key, reason)| format!("cannot read metadata key '{key}': {reason}"));
-    let pins = config.pins.iter().filter_map(|(partition, node)| idle_pin(state, *partition, node));
+    let pins = config.pins.iter().filter_map(|(partition, node)| ineffective_pin_warning(state, *partition, node));
     unreadable.chain(pins).collect()
 }
 
 /// Returns a warning if the pin has no effect.
-pub(super) fn idle_pin(state: &State, partition: PartitionId, node: &NodeName) -> Option<String> {
+pub(super) fn ineffective_pin_warning(state: &BucketView, partition: PartitionId, node: &NodeName) -> Option<String> {
     let members = state.live_members();
     let member = members.iter().find(|member| member.id.node == *node);
     let reason = match member {

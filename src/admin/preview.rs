@@ -6,18 +6,18 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::answers::{NodeShare, NodeState, Overview, PartitionMove, Preview, Reason, Safety};
-use super::overview::{copies_wanted, live_replicas, overview};
-use super::state::State;
+use super::overview::{effective_replicas, live_replicas, overview};
+use super::state::BucketView;
 use super::{Admin, AdminError};
 use crate::coord::{LeaseState, PlanMember, Revision};
 use crate::ring::plan::{Wishes, plan_rows};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
 /// Maximum number of partitions listed in one message.
-const NAMED_MAX: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// Computes the plan for `members` and compares it with the current claims.
-pub(super) fn preview(state: &State, members: &[PlanMember]) -> Result<Preview, AdminError> {
+pub(super) fn preview(state: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminError> {
     let config = state.config_in_force();
     let claim = |partition| state.claims.get(&partition);
     let kept = state.plan.as_ref().map_or(&[][..], |plan| &plan.kept);
@@ -45,12 +45,12 @@ pub(super) fn preview(state: &State, members: &[PlanMember]) -> Result<Preview, 
 }
 
 /// All live members except `node`.
-pub(super) fn others(state: &State, node: &NodeName) -> Vec<PlanMember> {
+pub(super) fn others(state: &BucketView, node: &NodeName) -> Vec<PlanMember> {
     state.live_members().into_iter().filter(|member| member.id.node != *node).collect()
 }
 
 /// Returns the node's live incarnation.
-pub(super) fn live_node(state: &State, node: &NodeName) -> Result<NodeId, AdminError> {
+pub(super) fn live_node(state: &BucketView, node: &NodeName) -> Result<NodeId, AdminError> {
     let state_of = |lease: LeaseState| if lease == LeaseState::Evicted { NodeState::Evicted } else { NodeState::Left };
     match (state.live(node), state.leases.get(node)) {
         (Some(id), _) => Ok(id),
@@ -60,7 +60,7 @@ pub(super) fn live_node(state: &State, node: &NodeName) -> Result<NodeId, AdminE
 }
 
 /// The node's partitions that no other node could own.
-pub(super) fn stranded_by(state: &State, id: &NodeId) -> Result<Vec<PartitionId>, AdminError> {
+pub(super) fn stranded_by(state: &BucketView, id: &NodeId) -> Result<Vec<PartitionId>, AdminError> {
     let without = preview(state, &others(state, &id.node))?;
     let owned = |partition: &PartitionId| state.holder(*partition) == Some(id);
     Ok(without.stranded.into_iter().filter(owned).collect())
@@ -120,7 +120,7 @@ impl Admin {
         if !state.known_nodes().contains(node) {
             return Err(AdminError::UnknownNode { node: node.clone(), known: state.known_nodes() });
         }
-        let mut reasons = restlessness(&overview(&self.ring, &state, &observed), Some(node));
+        let mut reasons = convergence_blockers(&overview(&self.ring, &state, &observed), Some(node));
         if let Some(id) = state.live(node) {
             let stranded = stranded_by(&state, &id)?;
             let alone = others(&state, node).iter().all(|member| member.draining);
@@ -129,21 +129,21 @@ impl Admin {
                 let message = format!("no other node can take over {what} from '{node}', so data would be lost");
                 reasons.push(Reason { code: "nobody_else", message });
             }
-            reasons.extend(only_copies(&state, &id));
+            reasons.extend(sole_replica_reason(&state, &id));
         }
         Ok(Safety { node: node.clone(), safe: reasons.is_empty(), reasons })
     }
 }
 
 /// Reports partitions whose only live in-sync replica is on this node, unless the ring is unreplicated.
-fn only_copies(state: &State, id: &NodeId) -> Option<Reason> {
+fn sole_replica_reason(state: &BucketView, id: &NodeId) -> Option<Reason> {
     let config = state.config_in_force();
     let alone = |partition: &PartitionId| {
         let replicas = live_replicas(state, *partition);
         replicas.contains(&id) && replicas.len() == 1
     };
     let only: Vec<PartitionId> = state.partitions().ids().filter(alone).collect();
-    if only.is_empty() || copies_wanted(state, &config) == 1 {
+    if only.is_empty() || effective_replicas(state, &config) == 1 {
         return None;
     }
     let message = format!("'{}' has the only in-sync replica of {}", id.node, list(&only));
@@ -151,13 +151,13 @@ fn only_copies(state: &State, id: &NodeId) -> Option<Reason> {
 }
 
 /// Reports partitions whose in-sync set differs from the plan.
-pub(super) fn copying(seen: &Overview) -> Option<Reason> {
+pub(super) fn replica_sync_reason(seen: &Overview) -> Option<Reason> {
     let message = || format!("replicas of {} are being synced or dropped", list(&seen.copying));
     (!seen.copying.is_empty()).then(|| Reason { code: "copying", message: message() })
 }
 
 /// Lists the reasons why the ring has not converged, ignoring replicas. Node `but` is allowed to be draining.
-pub(super) fn restlessness(seen: &Overview, but: Option<&NodeName>) -> Vec<Reason> {
+pub(super) fn convergence_blockers(seen: &Overview, except: Option<&NodeName>) -> Vec<Reason> {
     let mut reasons = Vec::new();
     let mut because = |code, message: String| reasons.push(Reason { code, message });
     if seen.plan_version == 0 {
@@ -177,7 +177,7 @@ pub(super) fn restlessness(seen: &Overview, but: Option<&NodeName>) -> Vec<Reaso
         because("moving", format!("a handoff is pending for {}", list(&moving)));
     }
     for node in &seen.nodes {
-        let (name, other) = (&node.node, but != Some(&node.node));
+        let (name, other) = (&node.node, except != Some(&node.node));
         match node.state {
             NodeState::Joining => because("joining", format!("node '{name}' is joining")),
             NodeState::Draining if other => because("draining", format!("node '{name}' is draining")),
@@ -189,8 +189,8 @@ pub(super) fn restlessness(seen: &Overview, but: Option<&NodeName>) -> Vec<Reaso
 }
 
 fn list(partitions: &[PartitionId]) -> String {
-    let named: Vec<String> = partitions.iter().take(NAMED_MAX).map(ToString::to_string).collect();
-    let more = partitions.len().saturating_sub(NAMED_MAX);
+    let named: Vec<String> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let more = partitions.len().saturating_sub(MAX_LISTED);
     let more = if more == 0 { String::new() } else { format!(" and {more} more") };
     format!("partition{} {}{more}", if partitions.len() == 1 { "" } else { "s" }, named.join(", "))
 }
@@ -208,8 +208,8 @@ mod tests {
     }
 
     /// Live nodes `a` and `b`, both planned for partition 0, with `replicas` as its in-sync set.
-    fn state(replicas: &[&str], replicates: bool) -> State {
-        let mut state = State::default();
+    fn state(replicas: &[&str], replicates: bool) -> BucketView {
+        let mut state = BucketView::default();
         for (name, since) in [("a", 1), ("b", 2)] {
             let (node, incarnation) = (id(name).node, id(name).incarnation);
             let lease = Lease { incarnation, state: LeaseState::Live, beat: 1, lease_ms: 1000, resumed: None };
@@ -237,8 +237,9 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_the_only_copy_in_sync_is_not_safe_to_stop() {
-        let reason = |state: &State, node: &str| only_copies(state, &id(node)).map(|reason| reason.message);
+    fn node_with_the_only_in_sync_replica_is_not_safe_to_stop() {
+        let reason =
+            |state: &BucketView, node: &str| sole_replica_reason(state, &id(node)).map(|reason| reason.message);
         let one = state(&["a"], true);
         assert_eq!(reason(&one, "a").unwrap(), "'a' has the only in-sync replica of partition 0");
         assert_eq!(reason(&one, "b"), None, "it has none");
@@ -250,17 +251,19 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_whose_copies_are_not_those_planned_is_told_as_such() {
+    fn overview_reports_replicas_that_differ_from_the_plan() {
         let ring = RingName::new("r").unwrap();
-        let seen = |state: &State| overview(&ring, state, &Observed::default());
+        let seen = |state: &BucketView| overview(&ring, state, &Observed::default());
         let one = seen(&state(&["a"], true));
         let partition = &one.partitions[0];
         let names = |names: &[&str]| names.iter().map(|name| id(name).node).collect::<Vec<_>>();
         assert_eq!((&partition.replicas, &partition.learners), (&names(&["a"]), &names(&["b"])));
         assert!(partition.under_replicated && one.copies_wanted == 2);
-        assert_eq!((one.copying.len(), copying(&one).unwrap().code), (1, "copying"));
+        assert_eq!((one.copying.len(), replica_sync_reason(&one).unwrap().code), (1, "copying"));
         let both = seen(&state(&["a", "b"], true));
-        assert!(!both.partitions[0].under_replicated && both.copying.is_empty() && copying(&both).is_none());
+        assert!(
+            !both.partitions[0].under_replicated && both.copying.is_empty() && replica_sync_reason(&both).is_none()
+        );
         let mut surplus = state(&["a", "b"], true);
         surplus.plan.as_mut().unwrap().rows[0].pop();
         assert_eq!(seen(&surplus).copying, [PartitionId::new(0)], "a copy is to be dropped");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
-use super::state::State;
+use super::state::BucketView;
 use super::{Admin, AdminError};
 use crate::coord::nats::bucket_name;
 use crate::coord::{Entry, LeaseState, Revision, WatchItem, WatchScope, WatchStream};
@@ -20,7 +20,7 @@ pub(super) type Items = BoxStream<'static, WatchItem>;
 
 impl Admin {
     /// Runs `work` under the command timeout.
-    pub(super) async fn within<T>(
+    pub(super) async fn run_with_timeout<T>(
         &self,
         what: &str,
         work: impl Future<Output = Result<T, AdminError>>,
@@ -31,16 +31,16 @@ impl Admin {
     }
 
     /// Reads the current state.
-    pub(super) async fn read(&self) -> Result<State, AdminError> {
+    pub(super) async fn read(&self) -> Result<BucketView, AdminError> {
         Ok(self.follow().await?.0)
     }
 
     /// Reads the current state and returns it with a stream of later changes.
-    pub(super) async fn follow(&self) -> Result<(State, Items), AdminError> {
-        self.within("reading the ring's metadata", async {
-            let mut state = State::default();
-            let ring = self.begin(WatchScope::Ring, &mut state).await?;
-            let leases = self.begin(WatchScope::AllLeases, &mut state).await?;
+    pub(super) async fn follow(&self) -> Result<(BucketView, Items), AdminError> {
+        self.run_with_timeout("reading the ring's metadata", async {
+            let mut state = BucketView::default();
+            let ring = self.start_watch(WatchScope::Ring, &mut state).await?;
+            let leases = self.start_watch(WatchScope::AllLeases, &mut state).await?;
             if state.meta.is_none() && !state.unreadable.contains_key("meta") {
                 return Err(AdminError::NoRing {
                     ring: self.ring.clone(),
@@ -51,12 +51,12 @@ impl Admin {
             if let Some(reason) = state.unreadable.get("meta") {
                 return Err(AdminError::Unreadable { key: "meta".to_owned(), reason: reason.clone() });
             }
-            Ok((state, in_order(ring, leases)))
+            Ok((state, merge_by_revision(ring, leases)))
         })
         .await
     }
 
-    async fn begin(&self, scope: WatchScope, state: &mut State) -> Result<WatchStream, AdminError> {
+    async fn start_watch(&self, scope: WatchScope, state: &mut BucketView) -> Result<WatchStream, AdminError> {
         let failed = |reason: String| AdminError::Store(reason);
         let mut items = self.store.watch(scope).await.map_err(|error| failed(error.to_string()))?;
         loop {
@@ -75,12 +75,12 @@ impl Admin {
 
     /// Watches until every live lease has been renewed or `limit` passes. Nodes that did not renew are suspects if
     /// `limit` is at least half their lease.
-    pub(super) async fn observe(&self, limit: Duration) -> Result<(State, Observed), AdminError> {
+    pub(super) async fn observe(&self, limit: Duration) -> Result<(BucketView, Observed), AdminError> {
         let (mut state, mut items) = self.follow().await?;
         let mut renewed = BTreeSet::new();
         let whole = tokio::time::timeout(limit, async {
             while silent(&state, &renewed).next().is_some() {
-                let Some(item) = items.next().await else { return Err(ended()) };
+                let Some(item) = items.next().await else { return Err(watch_closed()) };
                 for entry in entries(item)? {
                     if state.apply(&entry)
                         && let Some(node) = entry.key.strip_prefix("lease.").and_then(|name| NodeName::new(name).ok())
@@ -99,7 +99,7 @@ impl Admin {
         };
         let (suspects, too_short): (BTreeSet<NodeName>, BTreeSet<NodeName>) =
             silent(&state, &renewed).partition(|node| long_enough(node));
-        Ok((state, Observed { suspects, told: too_short.is_empty() }))
+        Ok((state, Observed { suspects, conclusive: too_short.is_empty() }))
     }
 }
 
@@ -109,20 +109,20 @@ pub(super) struct Observed {
     /// Nodes with a live lease that was not renewed.
     pub(super) suspects: BTreeSet<NodeName>,
     /// Whether the observation was long enough to classify every node.
-    pub(super) told: bool,
+    pub(super) conclusive: bool,
 }
 
-fn silent<'a>(state: &'a State, renewed: &'a BTreeSet<NodeName>) -> impl Iterator<Item = NodeName> + 'a {
+fn silent<'a>(state: &'a BucketView, renewed: &'a BTreeSet<NodeName>) -> impl Iterator<Item = NodeName> + 'a {
     let live = state.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Live);
     live.map(|(node, _)| node.clone()).filter(|node| !renewed.contains(node))
 }
 
 /// Merges two watches, taking the lower revision when both are ready, so that a slow reader still sees changes in
 /// order. Ends when either watch ends.
-fn in_order(first: WatchStream, second: WatchStream) -> Items {
+fn merge_by_revision(first: WatchStream, second: WatchStream) -> Items {
     let (mut first, mut second) = (first.peekable(), second.peekable());
     futures::stream::poll_fn(move |context| {
-        let ahead = |item: Poll<Option<&WatchItem>>| item.map(|item| item.map(written));
+        let ahead = |item: Poll<Option<&WatchItem>>| item.map(|item| item.map(revision_of));
         let (one, two) =
             (ahead(Pin::new(&mut first).poll_peek(context)), ahead(Pin::new(&mut second).poll_peek(context)));
         let take_first = match (one, two) {
@@ -136,7 +136,7 @@ fn in_order(first: WatchStream, second: WatchStream) -> Items {
     .boxed()
 }
 
-fn written(item: &WatchItem) -> Revision {
+fn revision_of(item: &WatchItem) -> Revision {
     if let WatchItem::Change(entry) = item { entry.revision } else { Revision::NONE }
 }
 
@@ -151,6 +151,6 @@ pub(super) fn entries(item: WatchItem) -> Result<Vec<Entry>, AdminError> {
 }
 
 /// The error for a watch that closed unexpectedly.
-pub(super) fn ended() -> AdminError {
+pub(super) fn watch_closed() -> AdminError {
     AdminError::Store("the watch on the bucket was closed".to_owned())
 }

@@ -12,7 +12,7 @@ use crate::types::{NodeId, NodeName, PartitionCount, PartitionId};
 
 /// The newest records seen.
 #[derive(Debug, Clone, Default)]
-pub(super) struct State {
+pub(super) struct BucketView {
     pub(super) meta: Option<Meta>,
     pub(super) plan: Option<PlanRecord>,
     pub(super) members: BTreeMap<NodeName, Member>,
@@ -26,7 +26,7 @@ pub(super) struct State {
     revisions: BTreeMap<String, Revision>,
 }
 
-impl State {
+impl BucketView {
     /// Applies an entry. Returns `false` if the entry is not newer than the known one, or if this version does not know
     /// the key.
     pub(super) fn apply(&mut self, entry: &Entry) -> bool {

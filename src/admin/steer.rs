@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::answers::{Change, ConfigView};
-use super::overview::idle_pin;
-use super::state::State;
+use super::overview::ineffective_pin_warning;
+use super::state::BucketView;
 use super::{Admin, AdminError};
 use crate::coord::{CasError, Key, Record, RingConfig};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom};
@@ -14,7 +14,7 @@ const TRIES: u32 = 8;
 
 /// A configuration change requested by an operator.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Wish<'a> {
+pub(super) enum ConfigUpdate<'a> {
     Cordon(&'a NodeName),
     Uncordon(&'a NodeName),
     Pause,
@@ -28,9 +28,9 @@ pub(super) enum Wish<'a> {
     ReadFrom(ReadFrom),
 }
 
-impl Wish<'_> {
+impl ConfigUpdate<'_> {
     /// Rejects unknown nodes and partitions, except that entries already in `config` can always be removed.
-    fn check(&self, state: &State, config: &RingConfig) -> Result<(), AdminError> {
+    fn check(&self, state: &BucketView, config: &RingConfig) -> Result<(), AdminError> {
         let node = match self {
             Self::Cordon(node) | Self::Pin(_, node) => Some(*node),
             Self::Uncordon(node) if !config.cordoned.contains(*node) => Some(*node),
@@ -73,16 +73,16 @@ impl Wish<'_> {
     }
 
     /// Caveats for the operator about the change's effect.
-    fn notes(&self, state: &State, config: &RingConfig) -> Vec<String> {
+    fn notes(&self, state: &BucketView, config: &RingConfig) -> Vec<String> {
         let mut notes = Vec::new();
         if let Self::Pin(partition, node) = *self {
-            notes.extend(idle_pin(state, partition, node));
+            notes.extend(ineffective_pin_warning(state, partition, node));
         }
         if config.paused && matches!(self, Self::Uncordon(_) | Self::Unpin(_)) {
             notes.push("rebalancing is paused: this change moves no partitions until you resume".to_owned());
         }
         if matches!(self, Self::Replicas(_) | Self::Consistency(_)) {
-            notes.extend(want_of_nodes(state, config));
+            notes.extend(capacity_warnings(state, config));
         }
         let members = state.live_members();
         let mut taking = members.iter().filter(|member| !member.draining);
@@ -97,7 +97,7 @@ impl Wish<'_> {
 
 impl Admin {
     /// Applies a configuration change. Any failure after a write with no response is reported as an unknown outcome.
-    pub(super) async fn wish(&self, wish: Wish<'_>) -> Result<Change, AdminError> {
+    pub(super) async fn update_config(&self, wish: ConfigUpdate<'_>) -> Result<Change, AdminError> {
         let mut tried = false;
         let result = self.write_config(wish, &mut tried).await;
         result.map_err(|error| {
@@ -115,13 +115,13 @@ impl Admin {
     }
 
     /// Sets `tried` once a write has had no response.
-    async fn write_config(&self, wish: Wish<'_>, tried: &mut bool) -> Result<Change, AdminError> {
+    async fn write_config(&self, update: ConfigUpdate<'_>, tried: &mut bool) -> Result<Change, AdminError> {
         for _ in 0..TRIES {
             let state = self.read().await?;
             let current = editable(&state)?;
-            wish.check(&state, &current)?;
+            update.check(&state, &current)?;
             let mut wanted = current.clone();
-            wish.apply(&mut wanted);
+            update.apply(&mut wanted);
             // If the value already matches after a write with no response, that write was applied.
             let mut changed = *tried;
             if wanted != current {
@@ -139,14 +139,14 @@ impl Admin {
                 }
             }
             let config = ConfigView::from(&wanted);
-            return Ok(Change { changed, config, notes: wish.notes(&state, &wanted) });
+            return Ok(Change { changed, config, notes: update.notes(&state, &wanted) });
         }
         Err(AdminError::Contended { key: Key::Config.text(), tries: TRIES })
     }
 }
 
 /// Warns if the members cannot provide the configured replication or consistency.
-fn want_of_nodes(state: &State, config: &RingConfig) -> Vec<String> {
+fn capacity_warnings(state: &BucketView, config: &RingConfig) -> Vec<String> {
     let members = state.live_members();
     let older = members.iter().find(|member| !member.replicates).map(|member| &member.id.node);
     if let Some(older) = older {
@@ -169,7 +169,7 @@ fn want_of_nodes(state: &State, config: &RingConfig) -> Vec<String> {
 }
 
 /// The configuration to modify, including fields that only other versions know.
-fn editable(state: &State) -> Result<RingConfig, AdminError> {
+fn editable(state: &BucketView) -> Result<RingConfig, AdminError> {
     match &state.config {
         Some(Ok(config)) => Ok(config.clone()),
         Some(Err(reason)) => Err(AdminError::Unreadable {

@@ -18,8 +18,8 @@ use crate::rpc::subject::{self, Intent};
 use crate::types::{NodeName, PartitionId};
 
 /// Short, because nodes serve the status from memory.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-const ASKED_AT_ONCE: usize = 64;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_QUERIES: usize = 64;
 
 /// A node whose lease has expired but that has not been evicted.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -47,25 +47,25 @@ pub struct Told {
 }
 
 impl Told {
-    fn of(answers: Vec<(NodeName, Option<StatusAnswer>)>) -> Self {
-        let mut told = Self::default();
+    fn from_responses(responses: Vec<(NodeName, Option<StatusAnswer>)>) -> Self {
+        let mut combined = Self::default();
         let (mut copies, mut waiting) = (Vec::new(), BTreeMap::<PartitionId, Waiting>::new());
-        for (node, answer) in answers {
+        for (node, answer) in responses {
             let Some(answer) = answer else {
-                told.silent.push(node);
+                combined.silent.push(node);
                 continue;
             };
-            told.suspended.extend(answer.suspended.map(|suspended| SuspendedNode { node, suspended }));
+            combined.suspended.extend(answer.suspended.map(|suspended| SuspendedNode { node, suspended }));
             // Every node reports on the whole ring, some with a delay, so take the maximum and not the sum.
-            told.waiting_partitions = told.waiting_partitions.max(answer.waiting_partitions);
+            combined.waiting_partitions = combined.waiting_partitions.max(answer.waiting_partitions);
             waiting.extend(answer.waiting.into_iter().map(|one| (one.partition, one)));
             copies.push(answer.copies_under_way);
         }
-        told.copies_under_way = CopiesUnderWay::together(copies, LISTED_MAX);
-        told.waiting = waiting.into_values().collect();
-        told.silent.sort();
-        told.suspended.sort_by(|a, b| a.node.cmp(&b.node));
-        told
+        combined.copies_under_way = CopiesUnderWay::together(copies, LISTED_MAX);
+        combined.waiting = waiting.into_values().collect();
+        combined.silent.sort();
+        combined.suspended.sort_by(|a, b| a.node.cmp(&b.node));
+        combined
     }
 }
 
@@ -84,14 +84,14 @@ impl Admin {
     /// silent.
     pub async fn ask_nodes(&self, overview: &Overview) -> Told {
         let live: Vec<NodeOverview> = overview.nodes.iter().filter(|node| node.state.is_live()).cloned().collect();
-        let asked = live.into_iter().map(|node| self.ask_node(node));
-        Told::of(futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE).collect().await)
+        let queries = live.into_iter().map(|node| self.query_node(node));
+        Told::from_responses(futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await)
     }
 
-    async fn ask_node(&self, node: NodeOverview) -> (NodeName, Option<StatusAnswer>) {
+    async fn query_node(&self, node: NodeOverview) -> (NodeName, Option<StatusAnswer>) {
         let to = subject::node_start(&self.ring, &node.node, &node.incarnation);
         let subject = Intent::Status.at(&to);
-        let answer = self.bus.request(&subject, Vec::new(), Bytes::new(), ANSWER_TIMEOUT.min(self.timeout)).await;
+        let answer = self.bus.request(&subject, Vec::new(), Bytes::new(), STATUS_TIMEOUT.min(self.timeout)).await;
         let failed = |reason| AdminError::NoAnswer { node: node.node.clone(), reason };
         let answer = answer.map_err(|error| failed(error.to_string()));
         let read = answer.and_then(|answer| StatusAnswer::decode(&answer.payload).map_err(failed));
@@ -109,7 +109,7 @@ mod tests {
     use crate::rpc::status::Waits;
 
     #[test]
-    fn what_several_nodes_see_counts_once_and_who_is_silent_is_named() {
+    fn combined_status_deduplicates_partitions_and_lists_silent_nodes() {
         let name = |text: &str| NodeName::new(text).unwrap();
         let waiting = |partition| Waiting {
             partition: PartitionId::new(partition),
@@ -126,7 +126,7 @@ mod tests {
             waiting: partitions.iter().copied().map(waiting).collect(),
         };
         let suspended = Suspended { serves_with_copies: true, remaining_seconds: 3.0 };
-        let told = Told::of(vec![
+        let told = Told::from_responses(vec![
             (name("c"), None),
             (name("b"), Some(answer("b", Some(suspended), &[4, 9]))),
             (name("a"), Some(answer("a", None, &[4]))),

@@ -14,7 +14,7 @@ use super::tags::tags_of;
 use crate::types::Version;
 
 /// Maximum number of active invalidations per partition.
-const BANS_MAX: usize = 4096;
+const MAX_INVALIDATIONS: usize = 4096;
 
 /// Selects entries for listing, counting or invalidation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ impl Selector<'_> {
 
 /// A partition's active invalidations. Each covers the matching entries written before its version.
 #[derive(Debug, Default)]
-pub(super) struct Bans {
+pub(super) struct Invalidations {
     newest: Version,
     prefixes: HashMap<Box<[u8]>, Version, RandomState>,
     /// The distinct prefix lengths. A key needs one lookup per length, and there are few even with many prefixes.
@@ -46,18 +46,18 @@ pub(super) struct Bans {
     tags: HashMap<Box<[u8]>, Version, RandomState>,
 }
 
-impl Bans {
+impl Invalidations {
     pub(super) fn is_empty(&self) -> bool {
         self.prefixes.is_empty() && self.tags.is_empty()
     }
 
     /// Whether enough invalidations have accumulated that they should be swept.
-    pub(super) fn are_many(&self) -> bool {
-        self.prefixes.len() + self.tags.len() >= BANS_MAX / 16
+    pub(super) fn needs_sweep(&self) -> bool {
+        self.prefixes.len() + self.tags.len() >= MAX_INVALIDATIONS / 16
     }
 
-    pub(super) fn are_full(&self) -> bool {
-        self.prefixes.len() + self.tags.len() >= BANS_MAX
+    pub(super) fn is_full(&self) -> bool {
+        self.prefixes.len() + self.tags.len() >= MAX_INVALIDATIONS
     }
 
     /// Adds an invalidation. `Selector::All` is stored as the empty prefix.
@@ -78,7 +78,7 @@ impl Bans {
     }
 
     /// Whether an entry is invalidated. The common case, an entry newer than all invalidations, costs one comparison.
-    pub(super) fn cover(&self, item: &Item<'_>) -> bool {
+    pub(super) fn covers(&self, item: &Item<'_>) -> bool {
         item.version < self.newest && (self.covers_key(item) || self.covers_tag(item))
     }
 
@@ -129,11 +129,11 @@ mod tests {
     proptest! {
         /// Compares with a linear scan of all invalidations.
         #[test]
-        fn what_is_covered_is_what_any_of_them_selects_that_came_later(
+        fn entry_is_covered_iff_a_later_invalidation_matches(
             bans in prop::collection::vec((prop::collection::vec(0_u8..3, 0..4), any::<bool>()), 0..20),
             entries in prop::collection::vec((prop::collection::vec(0_u8..3, 0..6), 0_u64..22, 0_u8..3), 0..40),
         ) {
-            let mut known = Bans::default();
+            let mut known = Invalidations::default();
             let selectors: Vec<Selector<'_>> =
                 bans.iter().map(|(what, tag)| if *tag { Selector::Tag(what) } else { Selector::Prefix(what) }).collect();
             for (number, selector) in selectors.iter().enumerate() {
@@ -144,20 +144,20 @@ mod tests {
                 let item = item(key, &stored, *at);
                 let later = selectors.iter().enumerate().filter(|(number, _)| *at < *number as u64 + 1);
                 let expected = later.into_iter().any(|(_, selector)| selector.matches(&item));
-                prop_assert_eq!(known.cover(&item), expected, "{:?} {:?}", item, known);
+                prop_assert_eq!(known.covers(&item), expected, "{:?} {:?}", item, known);
             }
         }
     }
 
     #[test]
-    fn one_that_was_carried_out_is_forgotten_and_a_later_one_is_not() {
-        let mut bans = Bans::default();
+    fn retire_drops_only_invalidations_up_to_the_version() {
+        let mut bans = Invalidations::default();
         bans.add(Selector::Prefix(b"a"), version(3));
         bans.add(Selector::All, version(5));
-        assert!(bans.cover(&item(b"b", b"", 4)) && !bans.cover(&item(b"b", b"", 5)));
+        assert!(bans.covers(&item(b"b", b"", 4)) && !bans.covers(&item(b"b", b"", 5)));
         bans.retire(version(4));
-        assert!(bans.cover(&item(b"a", b"", 1)));
+        assert!(bans.covers(&item(b"a", b"", 1)));
         bans.retire(version(5));
-        assert!(bans.is_empty() && !bans.cover(&item(b"a", b"", 1)));
+        assert!(bans.is_empty() && !bans.covers(&item(b"a", b"", 1)));
     }
 }

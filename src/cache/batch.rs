@@ -11,14 +11,14 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::client::{CacheClient, answer_of, got, is_unknown, unexpected};
-use super::command::{Answer, Command};
+use super::client::{CacheClient, decode_get_reply, decode_response, is_unknown_command, unexpected};
+use super::command::{CacheResponse, Command};
 use super::condition::Condition;
-use super::json::{self, Fields, Place, json_string};
+use super::json::{self, RequestFields, ResponseOrigin, json_string};
 use super::keyed::CONSISTENCY_HEADER;
 use super::levels;
 use super::limits::{bad_request, check_key, too_large};
-use super::meant::refuse_beside;
+use super::meant::reject_options_outside_body;
 use super::replies::{DeleteReply, GetReply, NewEntry, SetReply};
 use super::table::find;
 use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
@@ -28,20 +28,20 @@ use crate::types::{ErrorCode, RequestId};
 /// Maximum number of commands in a JSON batch.
 pub const MAX_BATCH: usize = 10_000;
 /// Process-wide limit on batched commands in flight. An executing command uses over a kilobyte, thirty times its JSON.
-static COMMANDS_AT_ONCE: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);
+static COMMAND_SLOTS: Semaphore = Semaphore::const_new(MAX_BATCH + 2000);
 /// Batches up to this size bypass the limit, so they never wait behind large ones.
 const SMALL_BATCH: usize = 100;
-const TURN_WITHIN: Duration = Duration::from_secs(5);
+const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl CacheClient {
     /// Reads several entries. Results are in the order of the keys.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<GetReply, CallError>> {
         let near: Vec<_> = keys.iter().map(|key| self.read_near(key)).collect();
-        let asked = || keys.iter().zip(&near).filter(|(_, near)| near.is_none()).map(|(key, _)| key);
-        let readings: Vec<_> = asked().map(|key| self.begin_one(key)).collect();
-        let calls = asked().map(|key| self.one_call(key.clone(), &Command::Get)).collect();
-        let mut replies = self.ask_all(calls).await.into_iter().zip(readings).map(|(reply, reading)| {
-            let answer = reply.and_then(got).map(|reply| (reply, None));
+        let remote_keys = || keys.iter().zip(&near).filter(|(_, near)| near.is_none()).map(|(key, _)| key);
+        let readings: Vec<_> = remote_keys().map(|key| self.begin_one(key)).collect();
+        let calls = remote_keys().map(|key| self.one_call(key.clone(), &Command::Get)).collect();
+        let mut replies = self.send_all(calls).await.into_iter().zip(readings).map(|(reply, reading)| {
+            let answer = reply.and_then(decode_get_reply).map(|reply| (reply, None));
             if let Some(reading) = reading {
                 reading.end(&answer);
             }
@@ -49,7 +49,7 @@ impl CacheClient {
         });
         let answers = near.into_iter().map(|near| match near {
             Some((reply, _)) => Ok(reply),
-            None => replies.next().unwrap_or_else(|| Err(without_outcome())),
+            None => replies.next().unwrap_or_else(|| Err(missing_result())),
         });
         answers.collect()
     }
@@ -65,7 +65,9 @@ impl CacheClient {
         };
         let calls = entries.into_iter().map(call).collect();
         let read = |reply: Reply| {
-            let Answer::Stored { version, created } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+            let CacheResponse::Stored { version, created } = decode_response(&reply)? else {
+                return Err(unexpected(&reply));
+            };
             Ok(SetReply { node: reply.node, version, created })
         };
         self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
@@ -76,35 +78,37 @@ impl CacheClient {
         let command = Command::Delete { condition: Condition::NONE };
         let calls = keys.into_iter().map(|key| self.one_call(key, &command)).collect();
         let read = |reply: Reply| {
-            let Answer::Deleted { existed, version } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+            let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
+                return Err(unexpected(&reply));
+            };
             Ok(DeleteReply { node: reply.node, existed, version })
         };
         self.call_all(calls).await.into_iter().map(|reply| reply.and_then(read)).collect()
     }
 
     /// The client for the command at this index. If the batch has a request ID, each command derives its own from it.
-    fn for_place(&self, place: usize) -> Result<Cow<'_, Self>, ServiceError> {
-        let Some(name) = self.name() else { return Ok(Cow::Borrowed(self)) };
-        let id = RequestId::named(name, "batch", &place.to_le_bytes());
+    fn for_index(&self, index: usize) -> Result<Cow<'_, Self>, ServiceError> {
+        let Some(name) = self.request_id() else { return Ok(Cow::Borrowed(self)) };
+        let id = RequestId::named(name, "batch", &index.to_le_bytes());
         let id = id.map_err(|error| bad_request(error.to_string()))?;
         Ok(Cow::Owned(self.clone().with_request_id(id.to_string())))
     }
 
     fn one_call(&self, key: Bytes, command: &Command<'_>) -> Result<OneCall, CallError> {
         check_key(&key)?;
-        let (payload, resend) = self.prepared(&key, command)?;
+        let (payload, resend) = self.prepare_payload(&key, command)?;
         Ok(OneCall { key, partition: None, operation: command.name().to_owned(), payload, resend })
     }
 
-    /// Like `ask_all`, but tells the near cache that the keys are being written.
+    /// Like `send_all`, but tells the near cache that the keys are being written.
     async fn call_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let keys = calls.iter().flatten().map(|call| &call.key);
-        let _past: Vec<_> = keys.filter_map(|key| self.begin_writing(key)).collect();
-        self.ask_all(calls).await
+        let _write_guards: Vec<_> = keys.filter_map(|key| self.begin_writing(key)).collect();
+        self.send_all(calls).await
     }
 
     /// Sends the valid calls. Invalid calls keep their error at their index.
-    async fn ask_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
+    async fn send_all(&self, calls: Vec<Result<OneCall, CallError>>) -> Vec<Result<Reply, CallError>> {
         let (count, mut rejected) = (calls.len(), BTreeMap::new());
         // Collecting reuses the allocation of `calls`, which is megabytes for a large batch.
         let valid = calls.into_iter().enumerate();
@@ -112,23 +116,23 @@ impl CacheClient {
             valid.filter_map(|(index, call)| call.map_err(|error| rejected.insert(index, error)).ok()).collect();
         let mut replies = self.call_many(valid).await.into_iter();
         let outcome = |index| rejected.remove(&index).map(Err).or_else(|| replies.next());
-        (0..count).map(outcome).map(|outcome| outcome.unwrap_or_else(|| Err(without_outcome()))).collect()
+        (0..count).map(outcome).map(|outcome| outcome.unwrap_or_else(|| Err(missing_result()))).collect()
     }
 }
 
-fn without_outcome() -> CallError {
+fn missing_result() -> CallError {
     CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a batched call returned no result"))
 }
 
 /// A command of a batch, and its key. Few commands have a consistency level or request ID of their own, and with it
 /// their own client, so that is boxed.
-type Item<'a> = Result<(Command<'a>, Option<Box<CacheClient>>, Bytes), ServiceError>;
+type BatchItem<'a> = Result<(Command<'a>, Option<Box<CacheClient>>, Bytes), ServiceError>;
 
 /// Applies a batch message's consistency and request ID headers to the client.
 pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> Result<CacheClient, ServiceError> {
     let header = |name: &str| headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, text)| text);
     let others = headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(CONSISTENCY_HEADER));
-    refuse_beside(find("set")?, b"", others.map(|(name, _)| ("header", name.as_str())))?;
+    reject_options_outside_body(find("set")?, b"", others.map(|(name, _)| ("header", name.as_str())))?;
     let client = match header(CONSISTENCY_HEADER) {
         Some(text) => client.with_consistency(levels::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?),
         None => client,
@@ -147,10 +151,10 @@ pub(crate) fn for_headers(client: CacheClient, headers: &[(String, String)]) -> 
 /// with other large batches. Nothing is executed in these cases.
 pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usize) -> Result<Bytes, ServiceError> {
     let commands = commands(body)?;
-    let _turn = turn(commands.len()).await?;
-    let fields: Vec<_> = commands.into_iter().map(|item| Fields::read("batch", item.get().as_bytes())).collect();
-    let items = fields.iter().enumerate().map(|(place, fields)| read(client.for_place(place)?, fields));
-    let items: Vec<Item<'_>> = items.collect();
+    let _slots = acquire_slots(commands.len()).await?;
+    let fields: Vec<_> = commands.into_iter().map(|item| RequestFields::read("batch", item.get().as_bytes())).collect();
+    let items = fields.iter().enumerate().map(|(index, fields)| read(client.for_index(index)?, fields));
+    let items: Vec<BatchItem<'_>> = items.collect();
     let mut calls = Vec::with_capacity(items.len());
     calls.extend(
         items
@@ -164,17 +168,17 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
         let answer = match item {
             Ok((command, own, key)) => match replies.next() {
                 // The owner runs an older version. Sent singly, the command falls back to a form that it knows.
-                Some(Err(CallError::Service(error))) if is_unknown(&error) => {
-                    shown(&command, own.as_deref().unwrap_or(client).run(key, &command).await)
+                Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
+                    render_result(&command, own.as_deref().unwrap_or(client).run(key, &command).await)
                 }
-                Some(reply) => shown(&command, reply),
+                Some(reply) => render_result(&command, reply),
                 None => Bytes::new(),
             },
-            Err(error) => failed(&error.code, &error.message),
+            Err(error) => render_error(&error.code, &error.message),
         };
         let fits = answers.len() + answer.len() + 200 <= answer_max_bytes;
         let too_much = || too_large("the result does not fit in the batch response; send this command separately");
-        let answer = if fits { answer } else { failed(&too_much().code, &too_much().message) };
+        let answer = if fits { answer } else { render_error(&too_much().code, &too_much().message) };
         answers.extend_from_slice(if number > 0 { b"," } else { b"" });
         answers.extend_from_slice(&answer);
     }
@@ -182,11 +186,11 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], answer_max_bytes: usi
     Ok(answers.into())
 }
 
-async fn turn(commands: usize) -> Result<Option<SemaphorePermit<'static>>, ServiceError> {
+async fn acquire_slots(commands: usize) -> Result<Option<SemaphorePermit<'static>>, ServiceError> {
     if commands <= SMALL_BATCH {
         return Ok(None);
     }
-    let turn = tokio::time::timeout(TURN_WITHIN, COMMANDS_AT_ONCE.acquire_many(commands as u32)).await;
+    let turn = tokio::time::timeout(SLOT_TIMEOUT, COMMAND_SLOTS.acquire_many(commands as u32)).await;
     let message = "not executed: this node is busy with other large batches; retry, or send smaller batches";
     turn.map(Result::ok).map_err(|_| ServiceError::new(ErrorCode::Overloaded, message))
 }
@@ -197,7 +201,7 @@ fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
         #[serde(borrow)]
         commands: Vec<&'a RawValue>,
     }
-    let body = json::without_mark(body);
+    let body = json::strip_bom(body);
     let is_list = body.trim_ascii_start().starts_with(b"[");
     let parsed = if is_list {
         serde_json::from_slice(body)
@@ -205,42 +209,42 @@ fn commands(body: &[u8]) -> Result<Vec<&RawValue>, ServiceError> {
         serde_json::from_slice(body).map(|batch: Batch<'_>| batch.commands)
     };
     let commands: Vec<&RawValue> = parsed.map_err(|error| {
-        let why = json::encoding_of(body).map_or_else(|| error.to_string(), str::to_owned);
+        let why = json::wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
         bad_request(format!("batch: expected {{\"commands\":[{{\"command\":\"get\",\"key\":…}},…]}}: {why}"))
     })?;
     let around: BTreeMap<String, IgnoredAny> = serde_json::from_slice(body).unwrap_or_default();
-    refuse_beside(find("set")?, b"", around.keys().map(|name| ("batch: field", name.as_str())))?;
+    reject_options_outside_body(find("set")?, b"", around.keys().map(|name| ("batch: field", name.as_str())))?;
     match commands.len() {
         0..=MAX_BATCH => Ok(commands),
         many => Err(too_large(format!("batch: {many} commands are over the limit of {MAX_BATCH}"))),
     }
 }
 
-fn read<'a>(mut client: Cow<'a, CacheClient>, fields: &'a Result<Fields<'a>, ServiceError>) -> Item<'a> {
+fn read<'a>(mut client: Cow<'a, CacheClient>, fields: &'a Result<RequestFields<'a>, ServiceError>) -> BatchItem<'a> {
     let fields = fields.as_ref().map_err(Clone::clone)?;
     let spec = find(&fields.command()?)?;
     if !spec.batched {
         return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
     }
-    let (key, asked) = (fields.key(spec.name)?, fields.asked(spec, &client.limits())?);
-    if let Some(level) = asked.consistency {
+    let (key, parsed) = (fields.key(spec.name)?, fields.parse_command(spec, &client.limits())?);
+    if let Some(level) = parsed.consistency {
         client = Cow::Owned(client.into_owned().with_consistency(level));
     }
-    if let Some(name) = asked.name {
+    if let Some(name) = parsed.request_id {
         client = Cow::Owned(client.into_owned().with_request_id(name));
     }
     let own = if let Cow::Owned(client) = client { Some(Box::new(client)) } else { None };
-    Ok((asked.command, own, key))
+    Ok((parsed.command, own, key))
 }
 
-fn shown(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {
-    let told = reply.and_then(|reply| {
-        let place = Place { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
-        Ok(json::answer(command, &answer_of(&reply)?, &place))
+fn render_result(command: &Command<'_>, reply: Result<Reply, CallError>) -> Bytes {
+    let rendered = reply.and_then(|reply| {
+        let place = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
+        Ok(json::render_response(command, &decode_response(&reply)?, &place))
     });
-    told.unwrap_or_else(|error| failed(error.code(), &error.to_string()))
+    rendered.unwrap_or_else(|error| render_error(error.code(), &error.to_string()))
 }
 
-fn failed(code: &str, message: &str) -> Bytes {
+fn render_error(code: &str, message: &str) -> Bytes {
     format!(r#"{{"error":{{"code":{},"message":{}}}}}"#, json_string(code), json_string(message)).into()
 }

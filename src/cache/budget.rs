@@ -51,19 +51,19 @@ impl Budget {
 
     /// Grows a partition towards `wanted` as far as is fair, and to `must` even at the expense of smaller partitions.
     /// Returns the partitions that must first shrink to their new [`Budget::capacity`].
-    pub(super) fn grow(&mut self, partition: PartitionId, wanted: u64, must: u64) -> Vec<PartitionId> {
+    pub(super) fn grow(&mut self, partition: PartitionId, wanted: u64, required: u64) -> Vec<PartitionId> {
         let Some(&before) = self.capacities.get(&partition) else { return Vec::new() };
         let step = self.step();
         let from_free = self.free.min(wanted.saturating_sub(before).max(step));
         self.free -= from_free;
         let mut capacity = before + from_free;
         let mut shrunk = Vec::new();
-        while capacity < wanted.max(must) {
+        while capacity < wanted.max(required) {
             let Some((victim, most)) = self.largest_other(partition) else { break };
             let taken = if most >= capacity.saturating_add(2 * step) {
-                (wanted.max(must) - capacity).max(step).min((most - capacity) / 2)
-            } else if capacity < must {
-                (must - capacity).max(step).min(most)
+                (wanted.max(required) - capacity).max(step).min((most - capacity) / 2)
+            } else if capacity < required {
+                (required - capacity).max(step).min(most)
             } else {
                 break;
             };
@@ -108,7 +108,7 @@ impl Budget {
     }
 
     /// Frees capacity that exceeds `weight` by more than two steps. Returns whether the capacity was reduced.
-    pub(super) fn give_back(&mut self, partition: PartitionId, weight: u64) -> bool {
+    pub(super) fn release_unused(&mut self, partition: PartitionId, weight: u64) -> bool {
         let step = self.step();
         let Some(capacity) = self.capacities.get_mut(&partition) else { return false };
         let enough = weight.saturating_add(step);
@@ -148,7 +148,7 @@ mod tests {
         budget
     }
 
-    fn grow_until_refused(budget: &mut Budget, partition: PartitionId) {
+    fn grow_to_limit(budget: &mut Budget, partition: PartitionId) {
         loop {
             let before = budget.capacity(partition);
             budget.grow(partition, before + 1, 0);
@@ -161,38 +161,38 @@ mod tests {
     #[test]
     fn one_busy_partition_may_use_everything_and_gives_up_half_to_a_second() {
         let mut budget = budget(8);
-        grow_until_refused(&mut budget, p(0));
+        grow_to_limit(&mut budget, p(0));
         assert_eq!(budget.capacity(p(0)), BOUND);
-        grow_until_refused(&mut budget, p(1));
+        grow_to_limit(&mut budget, p(1));
         let difference = budget.capacity(p(0)).abs_diff(budget.capacity(p(1)));
         assert!(difference <= 2 * budget.step(), "{budget:?}");
     }
 
     #[test]
-    fn what_one_entry_must_have_is_taken_even_from_smaller_ones() {
+    fn required_capacity_is_taken_even_from_smaller_partitions() {
         let mut budget = budget(4);
-        (0..4).for_each(|n| grow_until_refused(&mut budget, p(n)));
+        (0..4).for_each(|n| grow_to_limit(&mut budget, p(n)));
         let shrunk = budget.grow(p(0), 0, BOUND / 2);
         assert!(budget.capacity(p(0)) >= BOUND / 2 && !shrunk.is_empty());
     }
 
     #[test]
-    fn memory_no_longer_needed_is_given_back_and_a_discarded_partition_frees_its_own() {
+    fn unused_capacity_and_removed_partitions_free_memory() {
         let mut budget = budget(2);
-        grow_until_refused(&mut budget, p(0));
+        grow_to_limit(&mut budget, p(0));
         assert_eq!(budget.free, 0);
-        assert!(budget.give_back(p(0), 100));
+        assert!(budget.release_unused(p(0), 100));
         assert_eq!(budget.capacity(p(0)), 100 + budget.step());
         budget.remove(p(0));
         assert_eq!(budget.free, BOUND);
     }
 
     #[test]
-    fn what_is_no_entry_takes_what_is_free_then_from_the_largest_and_gives_it_back() {
+    fn reservation_takes_free_memory_then_shrinks_the_largest_and_is_reversible() {
         let mut budget = budget(2);
         budget.grow(p(0), BOUND / 2, 0);
         assert!(budget.reserve(BOUND / 4).is_empty());
-        grow_until_refused(&mut budget, p(0));
+        grow_to_limit(&mut budget, p(0));
         assert_eq!((budget.capacity(p(0)), budget.for_entries()), (BOUND * 3 / 4, BOUND * 3 / 4));
         assert_eq!(budget.reserve(BOUND), [p(0)], "and half of it stays for entries");
         assert!(budget.capacity(p(0)) <= BOUND / 2 && budget.capacity(p(0)) + budget.step() > BOUND / 2, "{budget:?}");
@@ -210,7 +210,7 @@ mod tests {
                 match what {
                     0 => budget.add(p(partition)),
                     1 => budget.remove(p(partition)),
-                    2 => { budget.give_back(p(partition), amount); }
+                    2 => { budget.release_unused(p(partition), amount); }
                     3 => { budget.grow(p(partition), amount, 0); }
                     4 => { budget.reserve(amount); }
                     _ => { budget.grow(p(partition), 0, amount.min(BOUND)); }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::bans::Selector;
 use super::command::as_bytes;
 use super::content_type;
-use super::once::{Executed, Outcome};
+use super::once::{DedupOutcome, ExecutedWrite};
 use crate::types::Version;
 
 const FORMAT: u8 = 1;
@@ -54,12 +54,12 @@ pub(super) enum Effect<'a> {
         ttl_ns: Option<u64>,
     },
     /// Invalidates the selected entries written earlier. Not used while any member runs version 0.1 or older.
-    Ban(#[serde(borrow)] Selector<'a>),
+    Invalidate(#[serde(borrow)] Selector<'a>),
     /// The backing database has all writes to this prefix up to `upto`. Sent only if all members support it.
     ///
     /// If the prefix length follows, the write at `upto` was rejected instead. Release 0.2 ignores the length, and
     /// drops the pending write all the same.
-    Arrived {
+    Flushed {
         #[serde(serialize_with = "as_bytes")]
         prefix: &'a [u8],
         upto: Version,
@@ -67,61 +67,63 @@ pub(super) enum Effect<'a> {
 }
 
 /// A write's dedup record, if it has one; `Err` if the sender does not support request IDs.
-pub(super) type Name = Result<Option<Executed>, Nameless>;
+pub(super) type ChangeDedup = Result<Option<ExecutedWrite>, DedupUnsupported>;
 
 /// Marks a change from a version that does not support request IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Nameless;
+pub(super) struct DedupUnsupported;
 
 /// A change that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode a replicated cache change: {0}")]
-pub(super) struct Unreadable(String);
+pub(super) struct ChangeDecodeError(String);
 
 impl<'a> Effect<'a> {
     /// A no-op, because no entry has an empty key.
     pub(super) const NOTHING: Self = Self::Delete { key: b"" };
 
     /// `behind` is the prefix length of the backing store that must receive the write.
-    pub(super) fn encode(&self, executed: Option<Executed>, behind: Option<u16>) -> Bytes {
+    pub(super) fn encode(&self, executed: Option<ExecutedWrite>, behind: Option<u16>) -> Bytes {
         let hint = match self {
             Self::Set { key, value, content_type, .. } => key.len() + value.len() + content_type.len(),
             Self::Delete { key } | Self::Lifetime { key, .. } => key.len(),
-            Self::Ban(_) | Self::Arrived { .. } => 0,
+            Self::Invalidate(_) | Self::Flushed { .. } => 0,
         };
         let mut out = Vec::with_capacity(hint + if executed.is_some() { 72 } else { 24 });
         out.push(FORMAT);
-        let changed_nothing = executed.filter(|executed| matches!(executed.outcome, Outcome::Nothing { .. }));
-        let known_before = executed.filter(|_| changed_nothing.is_none());
+        let changed_nothing = executed.filter(|executed| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
+        let legacy_record = executed.filter(|_| changed_nothing.is_none());
         // Serialising bytes and numbers to memory cannot fail. If it did, the reader would reject the empty change.
-        let told = postcard::to_io(&(self, known_before), out);
-        let told = match self {
+        let encoded = postcard::to_io(&(self, legacy_record), out);
+        let encoded = match self {
             Self::Set { age_ns, .. } if *age_ns > 0 || behind.is_some() => {
-                told.and_then(|out| postcard::to_extend(age_ns, out))
+                encoded.and_then(|out| postcard::to_extend(age_ns, out))
             }
-            Self::Set { .. } => told,
+            Self::Set { .. } => encoded,
             _ if changed_nothing.is_some() || behind.is_some() => {
-                told.and_then(|out| postcard::to_extend(&changed_nothing, out))
+                encoded.and_then(|out| postcard::to_extend(&changed_nothing, out))
             }
-            _ => told,
+            _ => encoded,
         };
-        let told = match behind {
-            Some(prefix_len) => told.and_then(|out| postcard::to_extend(&prefix_len, out)),
-            None => told,
+        let encoded = match behind {
+            Some(prefix_len) => encoded.and_then(|out| postcard::to_extend(&prefix_len, out)),
+            None => encoded,
         };
-        told.unwrap_or_default().into()
+        encoded.unwrap_or_default().into()
     }
 
     /// Returns the effect, the dedup record, and the prefix length of the backing store that must receive the write.
-    pub(super) fn decode(body: &'a [u8]) -> Result<(Self, Name, Option<u16>), Unreadable> {
-        let Some((format, rest)) = body.split_first() else { return Err(Unreadable("the change is empty".to_owned())) };
+    pub(super) fn decode(body: &'a [u8]) -> Result<(Self, ChangeDedup, Option<u16>), ChangeDecodeError> {
+        let Some((format, rest)) = body.split_first() else {
+            return Err(ChangeDecodeError("the change is empty".to_owned()));
+        };
         if *format != FORMAT {
-            return Err(Unreadable(format!("unsupported format {format}; supported: {FORMAT}")));
+            return Err(ChangeDecodeError(format!("unsupported format {format}; supported: {FORMAT}")));
         }
-        let unreadable = |error: postcard::Error| Unreadable(error.to_string());
+        let unreadable = |error: postcard::Error| ChangeDecodeError(error.to_string());
         let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(unreadable)?;
         let (mut name, rest) = match rest {
-            [] => (Err(Nameless), rest),
+            [] => (Err(DedupUnsupported), rest),
             _ => postcard::take_from_bytes(rest).map(|(name, rest)| (Ok(name), rest)).map_err(unreadable)?,
         };
         let mut left = rest;
@@ -130,14 +132,14 @@ impl<'a> Effect<'a> {
                 (*age_ns, left) = postcard::take_from_bytes(rest).map_err(unreadable)?;
             } else {
                 let (changed_nothing, more) =
-                    postcard::take_from_bytes::<Option<Executed>>(rest).map_err(unreadable)?;
+                    postcard::take_from_bytes::<Option<ExecutedWrite>>(rest).map_err(unreadable)?;
                 name = changed_nothing.map_or(name, |named| Ok(Some(named)));
                 left = more;
             }
         }
         let behind = if left.is_empty() { None } else { Some(postcard::from_bytes(left).map_err(unreadable)?) };
         if let Self::Set { content_type, .. } = &effect {
-            content_type::check_stored(content_type).map_err(|error| Unreadable(error.message))?;
+            content_type::check_stored(content_type).map_err(|error| ChangeDecodeError(error.message))?;
         }
         Ok((effect, name, behind))
     }
@@ -150,17 +152,18 @@ mod tests {
     use crate::types::{Epoch, RequestId};
 
     #[test]
-    fn a_change_is_read_as_it_was_written_and_a_foreign_or_damaged_one_is_refused() {
-        let outcome = Outcome::Incremented(i64::MIN);
+    fn change_round_trips_and_unknown_or_corrupt_input_is_rejected() {
+        let outcome = DedupOutcome::Incremented(i64::MIN);
         for effect in [
             Effect::Set { key: b"k", value: b"[1]", content_type: b"", ttl_ns: Some(7), age_ns: 0 },
             Effect::Set { key: b"k", value: b"<b>", content_type: b"text/html", ttl_ns: None, age_ns: 0 },
             Effect::Delete { key: b"k" },
             Effect::Lifetime { key: b"k", ttl_ns: None },
-            Effect::Ban(Selector::All),
-            Effect::Ban(Selector::Tag(b"user:1")),
+            Effect::Invalidate(Selector::All),
+            Effect::Invalidate(Selector::Tag(b"user:1")),
         ] {
-            let executed = Executed { id: RequestId::named(b"n", "set", b"k").unwrap(), asks: u64::MAX, outcome };
+            let executed =
+                ExecutedWrite { id: RequestId::named(b"n", "set", b"k").unwrap(), fingerprint: u64::MAX, outcome };
             for executed in [None, Some(executed)] {
                 for behind in [Some(0), Some(300), None] {
                     let body = effect.encode(executed, behind);
@@ -170,15 +173,15 @@ mod tests {
                 // The previous version ignores everything after the effect, and writes only the effect.
                 assert_eq!(postcard::from_bytes::<Effect<'_>>(&body[1..]).unwrap(), effect);
                 let before = postcard::to_extend(&effect, vec![FORMAT]).unwrap();
-                assert_eq!(Effect::decode(&before).unwrap(), (effect.clone(), Err(Nameless), None));
+                assert_eq!(Effect::decode(&before).unwrap(), (effect.clone(), Err(DedupUnsupported), None));
             }
         }
-        let outcome = Outcome::Nothing { entry: Some(Version { epoch: Epoch::new(7), sequence: u64::MAX }) };
-        let named = Executed { id: RequestId::named(b"n", "touch", b"k").unwrap(), asks: 7, outcome };
+        let outcome = DedupOutcome::Nothing { entry: Some(Version { epoch: Epoch::new(7), sequence: u64::MAX }) };
+        let named = ExecutedWrite { id: RequestId::named(b"n", "touch", b"k").unwrap(), fingerprint: 7, outcome };
         let body = Effect::NOTHING.encode(Some(named), None);
         assert_eq!(Effect::decode(&body).unwrap(), (Effect::NOTHING, Ok(Some(named)), None));
         // Decode as the previous version does.
-        let before: (Effect<'_>, Option<Executed>) = postcard::from_bytes(&body[1..]).unwrap();
+        let before: (Effect<'_>, Option<ExecutedWrite>) = postcard::from_bytes(&body[1..]).unwrap();
         assert_eq!(before, (Effect::NOTHING, None));
         let set = Effect::Set { key: b"k", value: b"[1]", content_type: b"", ttl_ns: Some(7), age_ns: 0 };
         let set = set.encode(None, None);
@@ -188,15 +191,18 @@ mod tests {
     }
     /// The previous version decodes everything except the age, with or without a request ID.
     #[test]
-    fn the_age_of_a_value_comes_behind_all_that_is_known_elsewhere() {
-        let executed =
-            Executed { id: RequestId::named(b"n", "touch", b"k").unwrap(), asks: 7, outcome: Outcome::Lifetime };
+    fn value_age_is_encoded_after_the_fields_older_versions_read() {
+        let executed = ExecutedWrite {
+            id: RequestId::named(b"n", "touch", b"k").unwrap(),
+            fingerprint: 7,
+            outcome: DedupOutcome::Lifetime,
+        };
         let set = |age_ns| Effect::Set { key: b"k", value: b"[1]", content_type: b"", ttl_ns: Some(7), age_ns };
         for executed in [None, Some(executed)] {
             let body = set(u64::MAX).encode(executed, None);
             assert_eq!(Effect::decode(&body).unwrap(), (set(u64::MAX), Ok(executed), None));
             let (effect, rest) = postcard::take_from_bytes::<Effect<'_>>(&body[1..]).unwrap();
-            assert_eq!((effect, postcard::from_bytes::<Option<Executed>>(rest).unwrap()), (set(0), executed));
+            assert_eq!((effect, postcard::from_bytes::<Option<ExecutedWrite>>(rest).unwrap()), (set(0), executed));
         }
     }
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::command::{Answer, Command, Found};
+use super::command::{CacheResponse, Command, FoundEntry};
 use super::condition::Condition;
 use super::content_type::ContentType;
 use super::limits::{BAD_REQUEST, LOADING, Limits, bad_request, check_key, check_ttl};
 use super::native::{UNKNOWN_COMMAND, decode, encode_command};
-use super::near::{Near, NearCache};
+use super::near::{NearCache, NearLookup};
 use super::replies::{
     AddReply, CacheEntry, ChangeReply, DeleteReply, EntryInfo, GetOrSetReply, GetReply, IncrementReply, InspectReply,
     NewEntry, SetReply,
@@ -31,7 +31,7 @@ pub struct CacheClient {
     pub(super) consistency: Option<Consistency>,
     /// The read preference, if one was set explicitly.
     pub(super) read_from: Option<ReadFrom>,
-    named: Option<Bytes>,
+    request_id: Option<Bytes>,
     /// Encoded tags, appended to the content type of stored values.
     tags: Bytes,
     pub(super) near: Option<Arc<NearCache>>,
@@ -49,7 +49,7 @@ impl CacheClient {
         let (read_timeout, write_timeout) = (READ_TIMEOUT, WRITE_TIMEOUT);
         let (consistency, read_from) = (None, None);
         let (named, tags, near) = (None, Bytes::new(), None);
-        Self { caller, limits, read_timeout, write_timeout, consistency, read_from, named, tags, near }
+        Self { caller, limits, read_timeout, write_timeout, consistency, read_from, request_id: named, tags, near }
     }
 
     /// Overrides the ring's consistency level for this client's reads and writes.
@@ -70,7 +70,7 @@ impl CacheClient {
     /// same response. Each distinct write needs its own ID. By default, every call generates an ID for its own retries.
     #[must_use]
     pub fn with_request_id(self, name: impl Into<Bytes>) -> Self {
-        Self { named: Some(name.into()), ..self }
+        Self { request_id: Some(name.into()), ..self }
     }
 
     /// Sets up to 16 tags on the values that this client stores, by which they can be listed and invalidated. Modifying
@@ -111,11 +111,11 @@ impl CacheClient {
             return Ok(reply);
         }
         let reading = match self.begin_reading(&key).await {
-            Near::Answer(reply, _) => return Ok(reply),
-            Near::Ask(reading) => reading,
+            NearLookup::Hit(reply, _) => return Ok(reply),
+            NearLookup::Miss(reading) => reading,
         };
-        let answer = self.ask(key, &Command::Get, self.read_timeout).await;
-        let answer = answer.and_then(got).map(|reply| (reply, None));
+        let answer = self.request_owner(key, &Command::Get, self.read_timeout).await;
+        let answer = answer.and_then(decode_get_reply).map(|reply| (reply, None));
         if let Some(reading) = reading {
             reading.end(&answer);
         }
@@ -134,11 +134,11 @@ impl CacheClient {
             return Ok((reply, Some(age)));
         }
         let reading = match self.begin_reading(&key).await {
-            Near::Answer(reply, age) => return Ok((reply, Some(age))),
-            Near::Ask(reading) => reading,
+            NearLookup::Hit(reply, age) => return Ok((reply, Some(age))),
+            NearLookup::Miss(reading) => reading,
         };
-        let answer = self.ask_anywhere(key, &Command::Get).await;
-        let answer = answer.and_then(|(reply, age)| Ok((got(reply)?, age)));
+        let answer = self.request_anywhere(key, &Command::Get).await;
+        let answer = answer.and_then(|(reply, age)| Ok((decode_get_reply(reply)?, age)));
         if let Some(reading) = reading {
             reading.end(&answer);
         }
@@ -151,17 +151,21 @@ impl CacheClient {
         key: Bytes,
         command: &Command<'_>,
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        let _past = self.begin_writing(&key);
-        self.ask_anywhere(key, command).await
+        let _write_guard = self.begin_writing(&key);
+        self.request_anywhere(key, command).await
     }
 
-    async fn ask_anywhere(&self, key: Bytes, command: &Command<'_>) -> Result<(Reply, Option<Duration>), CallError> {
+    async fn request_anywhere(
+        &self,
+        key: Bytes,
+        command: &Command<'_>,
+    ) -> Result<(Reply, Option<Duration>), CallError> {
         let read_from = self.read_from.unwrap_or(ReadFrom::Owner);
         if read_from == ReadFrom::Owner || self.consistency.is_some_and(|level| level > Consistency::Eventual) {
-            return self.ask(key, command, self.read_timeout).await.map(|reply| (reply, None));
+            return self.request_owner(key, command, self.read_timeout).await.map(|reply| (reply, None));
         }
         check_key(&key)?;
-        let (payload, _) = self.prepared(&key, command)?;
+        let (payload, _) = self.prepare_payload(&key, command)?;
         self.caller.read_from(key, command.name(), payload, (read_from, self.read_timeout)).await
     }
 
@@ -170,7 +174,7 @@ impl CacheClient {
     /// # Errors
     /// Any routing error, or [`CallError::Service`] if the key is invalid.
     pub async fn inspect(&self, key: Bytes) -> Result<InspectReply, CallError> {
-        inspected(self.call(key, &Command::Inspect, self.read_timeout).await?)
+        decode_inspect_reply(self.call(key, &Command::Inspect, self.read_timeout).await?)
     }
 
     /// Stores a JSON value with an optional TTL.
@@ -211,7 +215,9 @@ impl CacheClient {
     /// As [`CacheClient::put`].
     pub async fn delete_if(&self, key: Bytes, condition: Condition) -> Result<DeleteReply, CallError> {
         let reply = self.call(key, &Command::Delete { condition }, self.write_timeout).await?;
-        let Answer::Deleted { existed, version } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
+            return Err(unexpected(&reply));
+        };
         Ok(DeleteReply { node: reply.node, existed, version })
     }
 
@@ -242,7 +248,9 @@ impl CacheClient {
     pub async fn increment(&self, key: Bytes, by: i64, ttl: Option<Duration>) -> Result<IncrementReply, CallError> {
         let ttl_ms = ttl.map(milliseconds).transpose()?;
         let reply = self.call(key, &Command::Increment { by, ttl_ms }, self.write_timeout).await?;
-        let Answer::Incremented { value, version } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Incremented { value, version } = decode_response(&reply)? else {
+            return Err(unexpected(&reply));
+        };
         Ok(IncrementReply { node: reply.node, value, version })
     }
 
@@ -254,9 +262,9 @@ impl CacheClient {
     pub async fn add(&self, key: Bytes, by: Decimal, new_ttl: Option<Duration>) -> Result<AddReply, CallError> {
         let new_ttl_ms = new_ttl.map(milliseconds).transpose()?;
         let reply = self.run(key, &Command::Add { by, ttl_ms: None, new_ttl_ms }).await?;
-        let (value, version) = match answer_of(&reply)? {
-            Answer::Sum { value, version } => (value, version),
-            Answer::Incremented { value, version } => (Decimal::from(value), version),
+        let (value, version) = match decode_response(&reply)? {
+            CacheResponse::Sum { value, version } => (value, version),
+            CacheResponse::Incremented { value, version } => (Decimal::from(value), version),
             _ => return Err(unexpected(&reply)),
         };
         Ok(AddReply { node: reply.node, value, version })
@@ -268,7 +276,7 @@ impl CacheClient {
     /// As [`CacheClient::get`].
     pub async fn exists(&self, key: Bytes) -> Result<bool, CallError> {
         let reply = self.run(key, &Command::Exists).await?;
-        let Answer::Exists(exists) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Exists(exists) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         Ok(exists)
     }
 
@@ -278,7 +286,7 @@ impl CacheClient {
     /// As [`CacheClient::touch`].
     pub async fn get_and_touch(&self, key: Bytes, ttl: Duration) -> Result<GetReply, CallError> {
         let reply = self.run(key, &Command::GetAndTouch { ttl_ms: milliseconds(ttl)? }).await?;
-        let Answer::Got(found) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Got(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         let found = found.as_ref().map(|found| entry(&reply, found)).transpose()?;
         Ok(GetReply { node: reply.node, found })
     }
@@ -307,7 +315,7 @@ impl CacheClient {
 
     async fn replace(&self, key: Bytes, command: &Command<'_>) -> Result<GetReply, CallError> {
         let reply = self.run(key, command).await?;
-        let Answer::Replaced { old, .. } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Replaced { old, .. } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         let found = old.as_ref().map(|found| entry(&reply, found)).transpose()?;
         Ok(GetReply { node: reply.node, found })
     }
@@ -340,7 +348,9 @@ impl CacheClient {
 
     async fn store(&self, key: Bytes, command: &Command<'_>) -> Result<SetReply, CallError> {
         let reply = self.run(key, command).await?;
-        let Answer::Stored { version, created } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Stored { version, created } = decode_response(&reply)? else {
+            return Err(unexpected(&reply));
+        };
         Ok(SetReply { node: reply.node, version, created })
     }
 
@@ -355,9 +365,9 @@ impl CacheClient {
         let ttl_ms = ttl.map(milliseconds).transpose()?;
         let operation = Command::GetOrSet { value: &value, content_type: &self.stored_type(&content_type), ttl_ms };
         let reply = self.call(key, &operation, self.write_timeout).await?;
-        let (entry, stored) = match answer_of(&reply)? {
-            Answer::Got(Some(found)) => (entry(&reply, &found)?, false),
-            Answer::Stored { version, .. } => {
+        let (entry, stored) = match decode_response(&reply)? {
+            CacheResponse::Got(Some(found)) => (entry(&reply, &found)?, false),
+            CacheResponse::Stored { version, .. } => {
                 (CacheEntry { value, content_type, version, age: Duration::ZERO, remaining_ttl: ttl }, true)
             }
             _ => return Err(unexpected(&reply)),
@@ -372,25 +382,25 @@ impl CacheClient {
 
     async fn change(&self, key: Bytes, operation: &Command<'_>) -> Result<ChangeReply, CallError> {
         let reply = self.call(key, operation, self.write_timeout).await?;
-        let Answer::Changed(version) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Changed(version) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
         Ok(ChangeReply { node: reply.node, version })
     }
 
     /// Sends a command to the owner, and tells the near cache that the key may be changing.
     pub(super) async fn call(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
-        let _past = self.begin_writing(&key);
-        self.ask(key, command, timeout).await
+        let _write_guard = self.begin_writing(&key);
+        self.request_owner(key, command, timeout).await
     }
 
-    async fn ask(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
+    async fn request_owner(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
         check_key(&key)?;
         command.condition().check_size()?;
         let reply = self.send(key.clone(), command, timeout).await;
-        match (reply, command.for_older()) {
-            (Err(CallError::Service(error)), Some(older)) if is_unknown(&error) => {
+        match (reply, command.legacy_equivalent()) {
+            (Err(CallError::Service(error)), Some(older)) if is_unknown_command(&error) => {
                 Box::pin(self.send(key, &older, timeout)).await
             }
-            (Err(CallError::Service(error)), None) if is_unknown(&error) => Err(bad_request(format!(
+            (Err(CallError::Service(error)), None) if is_unknown_command(&error) => Err(bad_request(format!(
                 "{}: the key's owner runs an older release that does not support this command; upgrade all nodes",
                 command.name()
             ))
@@ -400,15 +410,15 @@ impl CacheClient {
     }
 
     async fn send(&self, key: Bytes, command: &Command<'_>, timeout: Duration) -> Result<Reply, CallError> {
-        let (payload, resend) = self.prepared(&key, command)?;
+        let (payload, resend) = self.prepare_payload(&key, command)?;
         self.caller.call_with(key, command.name(), payload, How { timeout, resend }).await
     }
 
     /// Encodes a command and returns its retry policy.
-    pub(super) fn prepared(&self, key: &[u8], command: &Command<'_>) -> Result<(Bytes, Resend), ServiceError> {
+    pub(super) fn prepare_payload(&self, key: &[u8], command: &Command<'_>) -> Result<(Bytes, Resend), ServiceError> {
         let payload = encode_command(command, self.consistency, command.value().map_or(0, |(value, _)| value.len()))?;
-        let resend = match &self.named {
-            _ if command.is_repeatable() => Resend::Read,
+        let resend = match &self.request_id {
+            _ if command.is_idempotent() => Resend::Read,
             None => Resend::Once(None),
             Some(name) => {
                 let id = RequestId::named(name, command.name(), key);
@@ -419,8 +429,8 @@ impl CacheClient {
     }
 
     /// The request ID set by the caller, if any.
-    pub(super) fn name(&self) -> Option<&[u8]> {
-        self.named.as_deref()
+    pub(super) fn request_id(&self) -> Option<&[u8]> {
+        self.request_id.as_deref()
     }
 
     pub(super) fn caller_partitions(&self) -> Option<PartitionCount> {
@@ -431,38 +441,38 @@ impl CacheClient {
         self.caller.call_many(calls, self.write_timeout).await
     }
 
-    /// Runs any command, for the table-driven front ends. Decode the reply with [`answer_of`].
+    /// Runs any command, for the table-driven front ends. Decode the reply with [`decode_response`].
     pub(crate) async fn run(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
-        let timeout = if command.reads() { self.read_timeout } else { self.write_timeout };
+        let timeout = if command.is_read_only() { self.read_timeout } else { self.write_timeout };
         match self.call(key.clone(), command, timeout).await {
             Err(CallError::Service(error)) if error.code == LOADING => {
-                Box::pin(self.ask_again((key, command), timeout, error)).await
+                Box::pin(self.retry_while_loading((key, command), timeout, error)).await
             }
             reply => reply,
         }
     }
 }
 
-pub(crate) fn got(reply: Reply) -> Result<GetReply, CallError> {
-    let Answer::Got(found) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+pub(crate) fn decode_get_reply(reply: Reply) -> Result<GetReply, CallError> {
+    let CacheResponse::Got(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
     let found = found.as_ref().map(|found| entry(&reply, found)).transpose()?;
     Ok(GetReply { node: reply.node, found })
 }
 
-pub(crate) fn inspected(reply: Reply) -> Result<InspectReply, CallError> {
-    let Answer::Inspected(found) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+pub(crate) fn decode_inspect_reply(reply: Reply) -> Result<InspectReply, CallError> {
+    let CacheResponse::Inspected(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
     let found = found.as_ref().map(EntryInfo::of).transpose();
     let found = found.map_err(|error| unreadable(&reply, &error.message))?;
     Ok(InspectReply { partition: reply.partition, node: reply.node, found })
 }
 
 /// Whether an older node rejected the command as unknown. Such a command was certainly not executed.
-pub(super) fn is_unknown(error: &ServiceError) -> bool {
+pub(super) fn is_unknown_command(error: &ServiceError) -> bool {
     error.code == BAD_REQUEST && error.message.contains(UNKNOWN_COMMAND)
 }
 
 /// Converts a found entry without copying: the result shares the reply's buffer.
-pub(super) fn entry(reply: &Reply, found: &Found<'_>) -> Result<CacheEntry, CallError> {
+pub(super) fn entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<CacheEntry, CallError> {
     let content_type = ContentType::from_stored(reply.payload.slice_ref(found.content_type));
     Ok(CacheEntry {
         value: reply.payload.slice_ref(found.value),
@@ -480,7 +490,7 @@ pub(super) fn milliseconds(ttl: Duration) -> Result<u64, ServiceError> {
 }
 
 /// Decodes a reply. A decoding failure is an unknown outcome, because the write may have been executed.
-pub(crate) fn answer_of(reply: &Reply) -> Result<Answer<'_>, CallError> {
+pub(crate) fn decode_response(reply: &Reply) -> Result<CacheResponse<'_>, CallError> {
     decode(&reply.payload).map_err(|ServiceError { message, .. }| unreadable(reply, &message))
 }
 

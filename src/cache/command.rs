@@ -96,7 +96,7 @@ pub(crate) enum Command<'a> {
     List {
         #[serde(borrow)]
         selector: Selector<'a>,
-        after: Option<Position>,
+        after: Option<ListCursor>,
         limit: u32,
     },
     Count(#[serde(borrow)] Selector<'a>),
@@ -147,20 +147,20 @@ pub(crate) enum Command<'a> {
 
 /// A pagination cursor: the last key hash returned, and the ID of the owner's listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
+pub(crate) struct ListCursor {
     pub(crate) hash: u64,
     pub(crate) listing: u64,
 }
 
 /// A key in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Key<'a>(#[serde(serialize_with = "as_bytes")] pub(crate) &'a [u8]);
+pub(crate) struct WireKey<'a>(#[serde(serialize_with = "as_bytes")] pub(crate) &'a [u8]);
 
 /// The owner's response to a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Answer<'a> {
+pub(crate) enum CacheResponse<'a> {
     #[serde(borrow)]
-    Got(Option<Found<'a>>),
+    Got(Option<FoundEntry<'a>>),
     Stored {
         version: Version,
         /// The entry did not exist before.
@@ -172,7 +172,7 @@ pub(crate) enum Answer<'a> {
     },
     /// Response to touch and persist: the entry's current version, if it exists.
     Changed(Option<Version>),
-    Inspected(Option<Seen<'a>>),
+    Inspected(Option<EntryMetadata<'a>>),
     Incremented {
         value: i64,
         version: Version,
@@ -182,7 +182,7 @@ pub(crate) enum Answer<'a> {
     /// The entry that this write replaced.
     Replaced {
         #[serde(borrow)]
-        old: Option<Found<'a>>,
+        old: Option<FoundEntry<'a>>,
         version: Version,
     },
     Sum {
@@ -191,8 +191,8 @@ pub(crate) enum Answer<'a> {
     },
     Listed {
         #[serde(borrow)]
-        keys: Vec<Key<'a>>,
-        next: Option<Position>,
+        keys: Vec<WireKey<'a>>,
+        next: Option<ListCursor>,
     },
     Counted(u64),
     /// The caller must load the entry and store it conditionally on the `permit` version.
@@ -201,7 +201,7 @@ pub(crate) enum Answer<'a> {
         lasts_ms: u64,
         /// The current entry, if it is about to expire.
         #[serde(borrow)]
-        old: Option<Found<'a>>,
+        old: Option<FoundEntry<'a>>,
     },
     /// Response to [`Command::Changes`].
     Changes {
@@ -213,7 +213,7 @@ pub(crate) enum Answer<'a> {
         usual: Consistency,
     },
     #[serde(borrow)]
-    Hot(Vec<Hot<'a>>),
+    Hot(Vec<HotKeyRate<'a>>),
     Digests(Vec<u64>),
     Summaries {
         entries: Vec<EntrySummary>,
@@ -229,19 +229,19 @@ pub(crate) enum Answer<'a> {
 
 /// A frequently requested key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Hot<'a> {
+pub(crate) struct HotKeyRate<'a> {
     #[serde(borrow)]
-    pub(crate) key: Key<'a>,
+    pub(crate) key: WireKey<'a>,
     /// Requests per second that reach the owner.
     pub(crate) per_second: u64,
 }
 
-impl<'a> Answer<'a> {
+impl<'a> CacheResponse<'a> {
     /// Strips the tags from the content type, for previous versions and typed callers.
-    pub(super) fn without_tags(&self) -> std::borrow::Cow<'_, Answer<'a>> {
+    pub(super) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
             Self::Inspected(Some(seen)) if is_tagged(seen.content_type) => {
-                let seen = Seen { content_type: type_of(seen.content_type), ..seen.clone() };
+                let seen = EntryMetadata { content_type: type_of(seen.content_type), ..seen.clone() };
                 std::borrow::Cow::Owned(Self::Inspected(Some(seen)))
             }
             _ => std::borrow::Cow::Borrowed(self),
@@ -261,7 +261,7 @@ impl<'a> Answer<'a> {
 
 /// An entry in a response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Found<'a> {
+pub(crate) struct FoundEntry<'a> {
     #[serde(serialize_with = "as_bytes")]
     pub(crate) value: &'a [u8],
     #[serde(serialize_with = "as_bytes")]
@@ -273,7 +273,7 @@ pub(crate) struct Found<'a> {
 
 /// An entry without its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seen<'a> {
+pub(crate) struct EntryMetadata<'a> {
     pub(crate) bytes: u64,
     #[serde(serialize_with = "as_bytes")]
     pub(crate) content_type: &'a [u8],
@@ -321,27 +321,27 @@ impl<'a> Command<'a> {
     }
 
     /// Whether the command is read-only.
-    pub(super) fn reads(&self) -> bool {
+    pub(super) fn is_read_only(&self) -> bool {
         matches!(self, Self::Get | Self::Inspect | Self::Exists)
-            || self.is_about_partition() && !matches!(self, Self::Invalidate(_) | Self::Arrived { .. })
+            || self.targets_partition() && !matches!(self, Self::Invalidate(_) | Self::Arrived { .. })
     }
 
     /// Whether the effect must reach the backing database. A value stored under a load permit came from that database.
-    pub(super) fn is_written_behind(&self) -> bool {
-        let stays =
+    pub(super) fn needs_backing_write(&self) -> bool {
+        let cache_only =
             matches!(self, Self::Evict { .. } | Self::GetOrLoad { .. } | Self::GiveUp { .. } | Self::Missing { .. });
-        !stays && !self.reads() && !self.is_about_partition() && !self.condition().names_a_permit()
+        !cache_only && !self.is_read_only() && !self.targets_partition() && !self.condition().names_a_permit()
     }
 
     /// Whether the command addresses a partition instead of a key.
-    pub(super) fn is_about_partition(&self) -> bool {
+    pub(super) fn targets_partition(&self) -> bool {
         matches!(self, Self::List { .. } | Self::Count(_) | Self::Invalidate(_) | Self::Changes { .. } | Self::Hot)
             || matches!(self, Self::Arrived { .. })
-            || self.compares()
+            || self.is_anti_entropy()
     }
 
     /// Whether a replica sends this command to compare itself with the owner.
-    pub(super) fn compares(&self) -> bool {
+    pub(super) fn is_anti_entropy(&self) -> bool {
         matches!(self, Self::Digests { .. } | Self::Summaries(_) | Self::Entries { .. })
     }
 
@@ -351,12 +351,12 @@ impl<'a> Command<'a> {
     }
 
     /// Whether the command is idempotent.
-    pub(super) fn is_repeatable(&self) -> bool {
-        self.reads() || matches!(self, Self::GetAndTouch { .. } | Self::Arrived { .. })
+    pub(super) fn is_idempotent(&self) -> bool {
+        self.is_read_only() || matches!(self, Self::GetAndTouch { .. } | Self::Arrived { .. })
     }
 
     /// An equivalent command for an owner that does not support this one, if there is one.
-    pub(super) fn for_older(&self) -> Option<Self> {
+    pub(super) fn legacy_equivalent(&self) -> Option<Self> {
         match self {
             Self::Add { by, ttl_ms, new_ttl_ms: None } => by.to_i64().map(|by| Self::Increment { by, ttl_ms: *ttl_ms }),
             Self::Missing { condition, .. } => Some(Self::GiveUp { condition: condition.clone() }),

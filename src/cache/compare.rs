@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::command::{Answer, Command};
+use super::command::{CacheResponse, Command};
 use super::item::Item;
 use super::map::KeyDigest;
 use super::native;
@@ -19,9 +19,9 @@ use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
 /// Maximum entries scanned per lock acquisition.
-const AT_ONCE: usize = 128;
+const SCAN_BATCH_ENTRIES: usize = 128;
 /// Approximate maximum value bytes scanned per lock acquisition.
-const AT_ONCE_BYTES: usize = 256 * 1024;
+const SCAN_BATCH_BYTES: usize = 256 * 1024;
 /// Target number of entries per group.
 const GROUP_ENTRIES: usize = 1024;
 /// Maximum number of key hash bits that select a group.
@@ -79,17 +79,17 @@ pub(super) fn bits_for(entries: usize) -> u8 {
 
 impl Partition {
     /// Calls `see` for each live entry, releasing the lock between small batches.
-    fn each(&self, now: Time, mut see: impl FnMut(KeyDigest, &Item<'_>)) {
+    fn for_each_live(&self, now: Time, mut visit: impl FnMut(KeyDigest, &Item<'_>)) {
         let digests = self.read().map.digests();
         let mut left = digests.iter().peekable();
         while left.peek().is_some() {
             let (held, mut bytes) = (self.read(), 0);
-            for digest in left.by_ref().take(AT_ONCE) {
+            for digest in left.by_ref().take(SCAN_BATCH_ENTRIES) {
                 if let Some(item) = held.map.peek(*digest, now) {
                     bytes += item.value.len();
-                    see(*digest, &item);
+                    visit(*digest, &item);
                 }
-                if bytes > AT_ONCE_BYTES {
+                if bytes > SCAN_BATCH_BYTES {
                     break;
                 }
             }
@@ -99,7 +99,7 @@ impl Partition {
     /// One digest for each group of keys.
     pub(super) fn digests(&self, bits: u8, now: Time) -> Vec<u64> {
         let mut digests = vec![0_u64; 1 << bits.min(BITS_MAX)];
-        self.each(now, |_, item| {
+        self.for_each_live(now, |_, item| {
             let summary = EntrySummary::of(item);
             let group = &mut digests[Group::of(bits, summary.key) as usize];
             // Addition makes the digest independent of order.
@@ -112,7 +112,7 @@ impl Partition {
     /// evicted.
     pub(super) fn summaries(&self, group: Group, now: Time) -> (Vec<EntrySummary>, bool) {
         let mut summaries = Vec::new();
-        self.each(now, |_, item| {
+        self.for_each_live(now, |_, item| {
             if group.has(key_hash(item.key)) {
                 summaries.push(EntrySummary::of(item));
             }
@@ -123,7 +123,7 @@ impl Partition {
     /// Finds the entries with these key hashes.
     fn with_hashes(&self, keys: &[u64], now: Time) -> Vec<KeyDigest> {
         let mut found = Vec::new();
-        self.each(now, |digest, item| {
+        self.for_each_live(now, |digest, item| {
             if keys.contains(&key_hash(item.key)) {
                 found.push(digest);
             }
@@ -134,8 +134,12 @@ impl Partition {
 
 impl CacheService {
     /// Serves an anti-entropy command. Returns `None` for any other command.
-    pub(super) async fn compared(&self, grant: &Grant, command: &Command<'_>) -> Option<Result<Bytes, ServiceError>> {
-        let asked = match command {
+    pub(super) async fn serve_comparison(
+        &self,
+        grant: &Grant,
+        command: &Command<'_>,
+    ) -> Option<Result<Bytes, ServiceError>> {
+        let comparison = match command {
             Command::Digests { bits } => Comparison::Digests(*bits),
             Command::Summaries(group) => Comparison::Summaries(*group),
             Command::Entries { keys } => Comparison::Entries(keys.clone()),
@@ -146,21 +150,23 @@ impl CacheService {
             Err(error) => return Some(Err(error)),
         };
         let (clock, max_bytes) = (self.store().clock().clone(), 2 * self.limits().max_value_bytes);
-        let look = move || match asked {
-            Comparison::Digests(bits) => native::encode(&Answer::Digests(partition.digests(bits, clock.now())), 0),
+        let scan = move || match comparison {
+            Comparison::Digests(bits) => {
+                native::encode(&CacheResponse::Digests(partition.digests(bits, clock.now())), 0)
+            }
             Comparison::Summaries(group) => {
                 let (entries, is_complete) = partition.summaries(group, clock.now());
-                native::encode(&Answer::Summaries { entries, is_complete }, 0)
+                native::encode(&CacheResponse::Summaries { entries, is_complete }, 0)
             }
             Comparison::Entries(keys) => {
                 let digests = partition.with_hashes(&keys, clock.now());
                 let chunk = snapshot::SnapshotWriter::of(partition, digests, max_bytes, clock).next();
                 let chunk = chunk.transpose().map_err(ServiceError::internal)?.unwrap_or_default();
-                native::encode(&Answer::Entries { chunk: &chunk }, chunk.len())
+                native::encode(&CacheResponse::Entries { chunk: &chunk }, chunk.len())
             }
         };
         // The scan is linear in the number of entries, so keep it off the async runtime.
-        Some(self.process().run_blocking(look).await.unwrap_or_else(|error| Err(ServiceError::internal(error))))
+        Some(self.process().run_blocking(scan).await.unwrap_or_else(|error| Err(ServiceError::internal(error))))
     }
 }
 

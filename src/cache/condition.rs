@@ -60,12 +60,12 @@ impl Condition {
             (Matching::OneOf(versions), Some(current)) => versions.contains(&current),
         };
         if self.if_match.as_ref().is_some_and(|matching| !matches(matching)) {
-            let asked = if self.names_a_permit() {
+            let reason = if self.names_a_permit() {
                 "the load permit is no longer valid"
             } else {
                 "the expected version does not match"
             };
-            return Err(failed(current, asked));
+            return Err(failed(current, reason));
         }
         if self.if_none_match.as_ref().is_some_and(matches) {
             return Err(failed(current, "a matching entry already exists"));
@@ -94,9 +94,9 @@ impl Condition {
     }
 }
 
-fn failed(current: Option<Version>, asked: &str) -> ServiceError {
+fn failed(current: Option<Version>, reason: &str) -> ServiceError {
     let is = current.map_or("the key does not exist".to_owned(), |version| format!("the entry has version {version}"));
-    ServiceError::new(PRECONDITION_FAILED, format!("not executed: {asked} ({is})"))
+    ServiceError::new(PRECONDITION_FAILED, format!("not executed: {reason} ({is})"))
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     use crate::types::Epoch;
 
     #[test]
-    fn a_condition_holds_as_http_has_it() {
+    fn conditions_follow_http_semantics() {
         let (one, two) = [1, 2].map(|sequence| Version { epoch: Epoch::new(4), sequence }).into();
         let list = |versions: &[Version]| Some(Matching::OneOf(versions.to_vec()));
         let condition = |if_match, if_none_match| Condition { if_match, if_none_match };
@@ -125,8 +125,8 @@ mod tests {
             let holds = [None, Some(one), Some(two)].map(|current| condition.check(current).is_ok());
             assert_eq!(holds, expected, "{condition:?}");
         }
-        let refused = Condition::if_version(one).check(Some(two)).unwrap_err();
-        assert_eq!(refused.code, "precondition_failed");
-        assert!(refused.message.contains("version 4.2"), "{refused}");
+        let error = Condition::if_version(one).check(Some(two)).unwrap_err();
+        assert_eq!(error.code, "precondition_failed");
+        assert!(error.message.contains("version 4.2"), "{error}");
     }
 }

@@ -115,7 +115,7 @@ pub(crate) fn is_json_text(stored: &[u8], value: &[u8]) -> bool {
 }
 
 /// Whether two stored types are equal apart from their parameters.
-pub(super) fn is_alike(one: &[u8], other: &[u8]) -> bool {
+pub(super) fn same_media_type(one: &[u8], other: &[u8]) -> bool {
     essence(as_str(one)).eq_ignore_ascii_case(essence(as_str(other)))
 }
 
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn json_and_text_are_told_by_type_and_suffix_in_any_case() {
+    fn json_and_text_are_detected_by_type_and_suffix_ignoring_case() {
         let is = |text: &str| {
             let content_type = ContentType::new(text).unwrap();
             (content_type.is_json(), is_text(content_type.stored()))
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_content_type_is_refused() {
+    fn invalid_content_types_are_rejected() {
         for bad in ["", "text", "text/", "/html", "text/ht ml", "a/b/c", "text/html\r\nx: y", "text/h\u{e9}", "text/\0"]
         {
             assert_eq!(ContentType::new(bad).unwrap_err().code, "bad_request", "{bad:?}");

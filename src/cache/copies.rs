@@ -9,26 +9,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::change::{Effect, Nameless, Unreadable};
-use super::command::{Answer, Command};
-use super::execute::{Encode, found, seen};
+use super::change::{ChangeDecodeError, DedupUnsupported, Effect};
+use super::command::{CacheResponse, Command};
+use super::execute::{Encode, entry_metadata, found_entry};
 use super::item::{Item, WrittenAt};
 use super::limits::UNAVAILABLE;
-use super::once::{REMEMBERED_FOR, Remembered};
+use super::once::{DEDUP_RETENTION, DedupRecord};
 use super::outbox::Outbox;
 use super::partition::{Partition, Tenure};
 use super::snapshot::{self, SnapshotError};
 use super::stats::add;
-use super::store::{Store, deadline, live_version};
+use super::store::{CacheStore, deadline, live_version};
 use crate::replica::Change;
 use crate::service::ServiceError;
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, Version};
 
 /// A snapshot chunk that is not acknowledged within this time is abandoned.
-const ON_ITS_WAY: Duration = Duration::from_secs(60);
+const CHUNK_IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Store {
+impl CacheStore {
     /// Turns the local partition into a replica of another node's.
     pub(super) fn follow(&self, id: PartitionId) {
         if let Some(partition) = self.partition(id) {
@@ -37,31 +37,31 @@ impl Store {
     }
 
     /// Applies the owner's changes to a replica, in order.
-    pub(super) fn copy_changes(&self, id: PartitionId, changes: &[Change]) -> Result<(), Unreadable> {
+    pub(super) fn apply_changes(&self, id: PartitionId, changes: &[Change]) -> Result<(), ChangeDecodeError> {
         let now = self.clock().now();
-        let partition = self.copy(id);
+        let partition = self.replica_partition(id);
         for Change { version, made, body } in changes {
-            let (effect, name, behind) = Effect::decode(body)?;
+            let (effect, dedup, behind) = Effect::decode(body)?;
             if let Some(prefix_len) = behind {
-                due(&mut partition.write().outbox, &effect, (usize::from(prefix_len), *version));
+                record_pending(&mut partition.write().outbox, &effect, (usize::from(prefix_len), *version));
             }
-            self.copy_change(&partition, effect, (*version, now.since(*made)), now);
-            let memory = &mut partition.write().memory;
-            match name {
+            self.apply_change(&partition, effect, (*version, now.since(*made)), now);
+            let memory = &mut partition.write().dedup;
+            match dedup {
                 Ok(executed) => {
-                    memory.is_named_from(*made);
+                    memory.mark_ids_from(*made);
                     if let Some(executed) = executed {
-                        memory.remember(Remembered { version: *version, at: *made, executed });
+                        memory.record(DedupRecord { version: *version, at: *made, executed });
                     }
                 }
-                Err(Nameless) => memory.is_nameless_until(*made),
+                Err(DedupUnsupported) => memory.mark_no_ids_until(*made),
             }
         }
-        partition.write().memory.expire(now);
+        partition.write().dedup.expire(now);
         Ok(())
     }
 
-    fn copy_change(
+    fn apply_change(
         &self,
         partition: &Arc<Partition>,
         effect: Effect<'_>,
@@ -70,12 +70,12 @@ impl Store {
     ) {
         // Advance the position first, so that an unchanged position proves that no write was applied, even partly.
         partition.write().wrote(version);
-        let ends = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
+        let expiry = |ttl_ns: Option<u64>| deadline(ttl_ns.map(|ns| Duration::from_nanos(ns).saturating_sub(age)), now);
         match effect {
             Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
                 let of_value = age.saturating_add(Duration::from_nanos(age_ns));
-                let (deadline, written) = (ends(ttl_ns), WrittenAt::before(now, of_value));
-                self.copy_item(partition, &Item { key, value, content_type, version, deadline, written }, now);
+                let (deadline, written) = (expiry(ttl_ns), WrittenAt::before(now, of_value));
+                self.apply_item(partition, &Item { key, value, content_type, version, deadline, written }, now);
             }
             Effect::Delete { key } => {
                 let mut held = partition.write();
@@ -83,15 +83,15 @@ impl Store {
                     held.map.remove(key, now);
                 }
             }
-            Effect::Ban(selector) if guard::holds(Guard::InvalidateCopies) => {
-                partition.write().map.ban(selector, version);
+            Effect::Invalidate(selector) if guard::holds(Guard::InvalidateCopies) => {
+                partition.write().map.invalidate(selector, version);
             }
-            Effect::Ban(_) => {}
-            Effect::Arrived { prefix, upto } => partition.write().outbox.arrived(prefix, upto),
+            Effect::Invalidate(_) => {}
+            Effect::Flushed { prefix, upto } => partition.write().outbox.mark_flushed(prefix, upto),
             Effect::Lifetime { key, ttl_ns } => {
                 let mut held = partition.write();
                 if live_version(&held, key, now).is_some_and(|known| known < version) {
-                    let gone = held.map.change_lifetime(key, version, ends(ttl_ns), now);
+                    let gone = held.map.change_lifetime(key, version, expiry(ttl_ns), now);
                     self.counters.gone(gone);
                 }
             }
@@ -99,7 +99,7 @@ impl Store {
     }
 
     /// Stores a replicated entry unless a newer one exists. An entry that does not fit in memory counts as evicted.
-    fn copy_item(&self, partition: &Arc<Partition>, item: &Item<'_>, now: Time) {
+    fn apply_item(&self, partition: &Arc<Partition>, item: &Item<'_>, now: Time) {
         let newer = live_version(&partition.read(), item.key, now).is_some_and(|known| known >= item.version);
         if newer {
             return;
@@ -114,48 +114,48 @@ impl Store {
     }
 
     /// Applies one chunk of an owner's snapshot to a replica. `age` is the time since the chunk was made.
-    pub(super) fn copy_chunk(&self, id: PartitionId, chunk: &Bytes, age: Duration) -> Result<(), SnapshotError> {
+    pub(super) fn apply_chunk(&self, id: PartitionId, chunk: &Bytes, age: Duration) -> Result<(), SnapshotError> {
         let now = self.clock().now();
-        let partition = self.copy(id);
-        if snapshot::each_pending(chunk, |write| partition.write().outbox.take_copied(&write))? {
+        let partition = self.replica_partition(id);
+        if snapshot::each_pending(chunk, |write| partition.write().outbox.add_synced(&write))? {
             return Ok(());
         }
-        if let Some(recalled) = snapshot::recalled(chunk, now, age)? {
-            let memory = &mut partition.write().memory;
-            recalled.into_memory(memory);
+        if let Some(recalled) = snapshot::dedup_records(chunk, now, age)? {
+            let memory = &mut partition.write().dedup;
+            recalled.merge_into(memory);
             // A chunk this old comes from a file, whose age depends on a wall clock that may have been changed. Records
             // that look expired may be recent.
-            if age > REMEMBERED_FOR {
-                memory.is_blind_until(now);
+            if age > DEDUP_RETENTION {
+                memory.mark_unrecorded_until(now);
             }
         }
-        partition.write().map.expect_older_until(now + ON_ITS_WAY);
+        partition.write().map.expect_older_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
         snapshot::each_entry(chunk, now, age, |item| {
-            self.copy_item(&partition, &item, now);
+            self.apply_item(&partition, &item, now);
             Ok(())
         })
     }
 
     /// Serves a read-only command from a replica.
-    pub(super) fn read_copy(
+    pub(super) fn read_replica(
         &self,
         (id, key): (PartitionId, &[u8]),
         command: &Command<'_>,
         encode: &Encode<'_>,
     ) -> Result<Bytes, ServiceError> {
-        let refused =
+        let rejected =
             || ServiceError::new(UNAVAILABLE, format!("only the owner of partition {id} can serve this request"));
-        let (partition, now) = (self.partition(id).ok_or_else(refused)?, self.clock().now());
+        let (partition, now) = (self.partition(id).ok_or_else(rejected)?, self.clock().now());
         let held = partition.read();
         if !held.is_readable() {
-            return Err(refused());
+            return Err(rejected());
         }
         let item = held.map.look(key, now);
         let answer = match command {
-            Command::Get => Answer::Got(item.map(|item| found(&item, now))),
-            Command::Inspect => Answer::Inspected(item.map(|item| seen(&item, now))),
-            Command::Exists => Answer::Exists(item.is_some()),
-            _ => return Err(refused()),
+            Command::Get => CacheResponse::Got(item.map(|item| found_entry(&item, now))),
+            Command::Inspect => CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))),
+            Command::Exists => CacheResponse::Exists(item.is_some()),
+            _ => return Err(rejected()),
         };
         encode(&answer)
     }
@@ -189,18 +189,18 @@ impl Store {
         self.partition(id).map(|partition| partition.read().map.weight())
     }
 
-    fn copy(&self, id: PartitionId) -> Arc<Partition> {
-        self.partition(id).unwrap_or_else(|| self.install(id, Tenure::Copied))
+    fn replica_partition(&self, id: PartitionId) -> Arc<Partition> {
+        self.partition(id).unwrap_or_else(|| self.install(id, Tenure::Replica))
     }
 }
 
 /// Records a replicated write, or its rejection, in the outbox, so that a later owner can flush it to the database.
-fn due(outbox: &mut Outbox, effect: &Effect<'_>, (prefix_len, version): (usize, Version)) {
+fn record_pending(outbox: &mut Outbox, effect: &Effect<'_>, (prefix_len, version): (usize, Version)) {
     let (key, entry) = match *effect {
         Effect::Set { key, value, content_type, .. } => (key, Some((value, content_type))),
         Effect::Delete { key } => (key, None),
-        Effect::Arrived { prefix, upto } => {
-            return outbox.refused(prefix, upto, "the reason was reported to the partition's previous owner");
+        Effect::Flushed { prefix, upto } => {
+            return outbox.mark_rejected(prefix, upto, "the reason was reported to the partition's previous owner");
         }
         _ => return,
     };

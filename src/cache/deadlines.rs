@@ -31,7 +31,7 @@ impl Deadlines {
     }
 
     /// Counts one deadline as stale.
-    pub(super) fn forget_one(&mut self) {
+    pub(super) fn mark_one_stale(&mut self) {
         self.live -= 1;
     }
 
@@ -50,9 +50,9 @@ impl Deadlines {
     }
 
     /// Compacts the heap, keeping the deadlines for which `counts` returns true.
-    pub(super) fn retain(&mut self, counts: impl Fn(Time, KeyDigest) -> bool) {
+    pub(super) fn retain(&mut self, is_live: impl Fn(Time, KeyDigest) -> bool) {
         let mut all = std::mem::take(&mut self.heap).into_vec();
-        all.retain(|Reverse((deadline, digest))| counts(*deadline, *digest));
+        all.retain(|Reverse((deadline, digest))| is_live(*deadline, *digest));
         // Setting the same deadline again creates duplicates. If kept, they would trigger another compaction at once.
         all.sort_unstable();
         all.dedup();
@@ -66,13 +66,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_given_the_same_end_again_and_again_is_noted_once_after_a_clearing() {
+    fn compaction_removes_duplicate_deadlines() {
         let mut deadlines = Deadlines::default();
         let (end, digest) = (Time::from_nanos(7), KeyDigest::default());
         for _ in 0..1000 {
             deadlines.add(end, digest);
         }
-        (0..999).for_each(|_| deadlines.forget_one());
+        (0..999).for_each(|_| deadlines.mark_one_stale());
         assert!(deadlines.is_mostly_stale());
         deadlines.retain(|_, _| true);
         assert!(!deadlines.is_mostly_stale());

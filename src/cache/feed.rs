@@ -20,43 +20,43 @@ use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{RingName, Time, Version, panics};
 
 /// The subject on which watchers announce themselves.
-pub(super) fn interest(ring: &RingName) -> String {
+pub(super) fn interest_subject(ring: &RingName) -> String {
     format!("{ring}.watch")
 }
 
 /// The wildcard subject for the changes of all nodes.
-pub(super) fn changes(ring: &RingName) -> String {
+pub(super) fn changes_subject(ring: &RingName) -> String {
     format!("{ring}.changes.*")
 }
 
 /// How long a watcher's announcement is valid.
-const WATCHED_FOR: Duration = Duration::from_secs(15);
+const WATCH_TTL: Duration = Duration::from_secs(15);
 /// Limit on buffered changes. Beyond it, changes are dropped and watchers are notified, so writers never wait.
-const WAITING_MAX_BYTES: usize = 4 * 1024 * 1024;
+const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// Approximate maximum size of a message.
 const MESSAGE_BYTES: usize = 128 * 1024;
 /// Changes within this interval are batched.
-const TOGETHER: Duration = Duration::from_millis(2);
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const LINGER: Duration = Duration::from_millis(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CAPACITY: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(super) struct Feed {
+pub(super) struct ChangeFeed {
     is_watched: AtomicBool,
-    waiting: Mutex<Waiting>,
+    buffer: Mutex<BufferedChanges>,
     wake: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct BufferedChanges {
     changes: Vec<String>,
     bytes: usize,
     missed: bool,
 }
 
-impl Feed {
+impl ChangeFeed {
     /// Records a write or delete. Call it under the partition's lock, so that changes are in version order.
-    pub(super) fn tell(&self, event: &str, write: &Write<'_>, version: Version, content_type: &[u8]) {
+    pub(super) fn record_change(&self, event: &str, write: &Write<'_>, version: Version, content_type: &[u8]) {
         if !self.is_watched() {
             return;
         }
@@ -68,7 +68,7 @@ impl Feed {
         ));
     }
 
-    pub(super) fn tell_invalidated(&self, selector: Selector<'_>, write: &Write<'_>, version: Version) {
+    pub(super) fn record_invalidation(&self, selector: Selector<'_>, write: &Write<'_>, version: Version) {
         if !self.is_watched() {
             return;
         }
@@ -87,8 +87,8 @@ impl Feed {
     }
 
     fn add(&self, change: String) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        if waiting.bytes > WAITING_MAX_BYTES {
+        let mut waiting = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        if waiting.bytes > BUFFER_MAX_BYTES {
             waiting.missed = true;
             return;
         }
@@ -98,18 +98,18 @@ impl Feed {
         self.wake.notify_one();
     }
 
-    fn take(&self) -> Waiting {
-        std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
+    fn take(&self) -> BufferedChanges {
+        std::mem::take(&mut *self.buffer.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// Publishes the changes of one incarnation of a node.
-struct ChangeTeller {
+struct ChangePublisher {
     service: Arc<CacheService>,
     bus: Arc<dyn Bus>,
     subject: String,
     /// Distinguishes this incarnation from others of the same node.
-    life: u64,
+    incarnation: u64,
     number: u64,
     watched_until: Time,
 }
@@ -118,25 +118,26 @@ impl CacheService {
     /// Publishes this node's changes to the ring's watchers until the future is dropped. Run it alongside the node.
     pub async fn keep_telling(self: Arc<Self>, bus: Arc<dyn Bus>, ring: RingName) {
         let subject = format!("{ring}.changes.{}", self.node());
-        let life = self.store().number();
-        let mut teller = ChangeTeller { service: self, bus, subject, life, number: 0, watched_until: Time::ZERO };
+        let incarnation = self.store().random_u64();
+        let mut publisher =
+            ChangePublisher { service: self, bus, subject, incarnation, number: 0, watched_until: Time::ZERO };
         loop {
-            match teller.bus.subscribe(&interest(&ring), None, CAPACITY).await {
-                Ok(asked) => {
-                    if panics("change publisher", teller.run(asked)).await {
+            match publisher.bus.subscribe(&interest_subject(&ring), None, CAPACITY).await {
+                Ok(announcements) => {
+                    if panics("change publisher", publisher.run(announcements)).await {
                         // Skip a number, so that watchers see a gap.
-                        teller.number += 1;
+                        publisher.number += 1;
                     }
                 }
                 Err(error) => tracing::debug!(%error, "cannot subscribe to watch requests; retrying"),
             }
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-impl ChangeTeller {
-    async fn run(&mut self, mut asked: Subscription) {
+impl ChangePublisher {
+    async fn run(&mut self, mut announcements: Subscription) {
         let service = Arc::clone(&self.service);
         let feed = &service.store().feed;
         loop {
@@ -146,29 +147,29 @@ impl ChangeTeller {
                 // Skip a number, so that a watcher that was merely slow sees a gap.
                 self.number += 1;
             }
-            let told = tokio::select! {
-                message = asked.next() => match message {
+            let published = tokio::select! {
+                message = announcements.next() => match message {
                     Some(_) => {
-                        self.watched_until = service.now() + WATCHED_FOR;
+                        self.watched_until = service.now() + WATCH_TTL;
                         feed.is_watched.store(true, Ordering::Relaxed);
                         // Publish even without changes, so that watchers learn the current number.
-                        self.tell(feed.take()).await
+                        self.publish(feed.take()).await
                     }
                     None => return,
                 },
                 () = feed.wake.notified() => {
-                    tokio::time::sleep(TOGETHER).await;
-                    self.tell(feed.take()).await
+                    tokio::time::sleep(LINGER).await;
+                    self.publish(feed.take()).await
                 }
-                () = tokio::time::sleep(AGAIN_AFTER), if is_watched => Ok(()),
+                () = tokio::time::sleep(RETRY_INTERVAL), if is_watched => Ok(()),
             };
-            if let Err(error) = told {
+            if let Err(error) = published {
                 tracing::debug!(%error, "cannot publish changes to watchers");
             }
         }
     }
 
-    async fn tell(&mut self, Waiting { changes, mut missed, .. }: Waiting) -> Result<(), BusError> {
+    async fn publish(&mut self, BufferedChanges { changes, mut missed, .. }: BufferedChanges) -> Result<(), BusError> {
         let mut changes = changes.into_iter().peekable();
         loop {
             let mut body = String::new();
@@ -178,7 +179,7 @@ impl ChangeTeller {
                 body.push_str(&change);
             }
             self.number += 1;
-            let (node, life, number) = (self.service.node(), self.life, self.number);
+            let (node, life, number) = (self.service.node(), self.incarnation, self.number);
             let payload = format!(
                 r#"{{"node":"{node}","life":"{life:016x}","number":{number},"missed":{missed},"changes":[{body}]}}"#
             );

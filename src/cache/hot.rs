@@ -7,14 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use heavykeeper::CuckooTopK;
 
-use super::command::{Answer, Hot, Key};
+use super::command::{CacheResponse, HotKeyRate, WireKey};
 use super::execute::Encode;
-use super::store::{Store, ensure_serving, not_held};
+use super::store::{CacheStore, ensure_serving, not_held};
 use crate::service::{Grant, ServiceError};
 use crate::types::{PartitionId, Striped, Time, Version};
 
 /// One in this many requests is sampled, pseudo-randomly, so that periodic access patterns are not biased.
-const SAMPLED: u64 = 16;
+const SAMPLE_INTERVAL: u64 = 16;
 /// Rates are reported for the last complete window of this length.
 const WINDOW: Duration = Duration::from_secs(5);
 /// Number of tracked keys. With the sketch dimensions below, this takes about 100 KiB.
@@ -38,33 +38,33 @@ struct Windows {
     began: Time,
     counted: Option<Sketch>,
     /// Requests per second in the previous window.
-    told: Vec<(PartitionId, Bytes, u64)>,
+    rates: Vec<(PartitionId, Bytes, u64)>,
 }
 
 /// Deterministic pseudo-random sampling, using the mixing function of SplitMix64.
 fn is_sampled(number: u64) -> bool {
     let mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    (mixed ^ mixed >> 27).is_multiple_of(SAMPLED)
+    (mixed ^ mixed >> 27).is_multiple_of(SAMPLE_INTERVAL)
 }
 
 impl HotKeys {
     /// Counts a request for a key.
-    pub(super) fn asked(&self, partition: PartitionId, key: &[u8], now: impl FnOnce() -> Time) {
+    pub(super) fn record_request(&self, partition: PartitionId, key: &[u8], now: impl FnOnce() -> Time) {
         if is_sampled(self.requests.local().fetch_add(1, Ordering::Relaxed)) {
             let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-            windows.turn(now());
+            windows.rotate(now());
             let new = || Sketch::with_seed(KEYS_MAX, WIDTH, DEPTH, DECAY, 0);
             // Copy the key, so that it does not keep its message's buffer alive.
-            windows.counted.get_or_insert_with(new).add(&(partition, Bytes::copy_from_slice(key)), SAMPLED);
+            windows.counted.get_or_insert_with(new).add(&(partition, Bytes::copy_from_slice(key)), SAMPLE_INTERVAL);
         }
     }
 
     /// A partition's most requested keys, with their requests per second.
-    fn of(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
+    fn for_partition(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        windows.turn(now);
-        let hot = windows.told.iter().filter(|(of, ..)| *of == partition);
+        windows.rotate(now);
+        let hot = windows.rates.iter().filter(|(of, ..)| *of == partition);
         hot.map(|(_, key, per_second)| (key.clone(), *per_second)).collect()
     }
 
@@ -75,9 +75,9 @@ impl HotKeys {
 
     pub(super) fn hottest_key(&self, now: Time) -> Option<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        windows.turn(now);
+        windows.rotate(now);
         windows
-            .told
+            .rates
             .iter()
             .max_by_key(|(.., per_second)| *per_second)
             .map(|(_, key, per_second)| (key.clone(), *per_second))
@@ -85,7 +85,7 @@ impl HotKeys {
 }
 
 impl Windows {
-    fn turn(&mut self, now: Time) {
+    fn rotate(&mut self, now: Time) {
         let since = now.since(self.began);
         if since < WINDOW {
             return;
@@ -96,21 +96,22 @@ impl Windows {
         let counted = counted.into_iter().filter(|_| since < 2 * WINDOW);
         let per_second = |count: u64| (count as f64 / seconds) as u64;
         let rates = counted.map(|node| (node.item.0, node.item.1, per_second(node.count)));
-        self.told = rates.filter(|(.., per_second)| *per_second >= PER_SECOND_MIN).collect();
+        self.rates = rates.filter(|(.., per_second)| *per_second >= PER_SECOND_MIN).collect();
         self.began = now;
     }
 }
 
-impl Store {
+impl CacheStore {
     pub(super) fn hot_keys(&self, grant: &Grant, encode: &Encode<'_>) -> Result<(Bytes, Version), ServiceError> {
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         let held = partition.read();
         ensure_serving(&held, grant)?;
         let version = held.last_version();
         drop(held);
-        let hot = self.hot.of(grant.partition, self.clock().now());
-        let hot = hot.iter().map(|(key, per_second)| Hot { key: Key(key), per_second: *per_second }).collect();
-        Ok((encode(&Answer::Hot(hot))?, version))
+        let hot = self.hot.for_partition(grant.partition, self.clock().now());
+        let hot =
+            hot.iter().map(|(key, per_second)| HotKeyRate { key: WireKey(key), per_second: *per_second }).collect();
+        Ok((encode(&CacheResponse::Hot(hot))?, version))
     }
 }
 
@@ -121,19 +122,19 @@ mod tests {
     const PARTITION: PartitionId = PartitionId::new(3);
 
     #[test]
-    fn what_is_asked_for_most_is_told_with_its_rate_and_forgotten_once_it_is_cold() {
+    fn hot_key_is_reported_with_its_rate_until_it_goes_cold() {
         let (hot, at) = (HotKeys::default(), |seconds: u64| Time::ZERO + Duration::from_secs(seconds));
         for number in 0..100_000_u32 {
             let other = format!("other:{}", number % 9973);
             let key = if number % 2 == 0 { "hot" } else { &other };
-            hot.asked(PARTITION, key.as_bytes(), || at(6));
+            hot.record_request(PARTITION, key.as_bytes(), || at(6));
         }
-        assert_eq!(hot.of(PARTITION, at(7)), [], "a window is not over yet");
-        let told = hot.of(PARTITION, at(11));
-        assert_eq!(told.first().map(|(key, _)| &key[..]), Some(&b"hot"[..]), "{told:?}");
-        let rate = told[0].1;
+        assert_eq!(hot.for_partition(PARTITION, at(7)), [], "a window is not over yet");
+        let reported = hot.for_partition(PARTITION, at(11));
+        assert_eq!(reported.first().map(|(key, _)| &key[..]), Some(&b"hot"[..]), "{reported:?}");
+        let rate = reported[0].1;
         assert!((9_000..=11_000).contains(&rate), "50,000 in 5 s: {rate}");
-        assert_eq!((hot.hottest(at(11)), hot.of(PartitionId::new(4), at(11))), (rate, vec![]));
+        assert_eq!((hot.hottest(at(11)), hot.for_partition(PartitionId::new(4), at(11))), (rate, vec![]));
         assert_eq!(hot.hottest(at(17)), 0);
     }
 }

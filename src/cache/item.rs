@@ -158,7 +158,7 @@ pub(super) fn weight_of_record(record_len: u64, has_deadline: bool) -> u64 {
 }
 
 /// The maximum weight of an entry whose key, content type and value total `content_len` bytes.
-pub(super) fn heaviest(content_len: usize) -> u64 {
+pub(super) fn max_weight(content_len: usize) -> u64 {
     weight_of_record((HEAD_MAX_BYTES + content_len) as u64, true)
 }
 
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_takes_19_bytes_until_any_number_is_one_too_large_for_that() {
+    fn header_takes_19_bytes_unless_a_field_overflows_the_narrow_form() {
         let bytes = vec![7; 1 << 16];
         for larger in 0..=5 {
             let [epoch, sequence, key, content_type, value] =

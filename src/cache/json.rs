@@ -1,8 +1,9 @@
 //! The JSON request and response format, shared by the NATS and HTTP front ends.
 //!
-//! A request body is split into [`Fields`], and [`Fields::asked`] builds the command. `answer` renders the response.
-//! JSON values are kept verbatim, so numbers keep their precision; values of other content types are rendered as
-//! strings. Unknown fields are ignored unless they look like a misnamed option that affects the command.
+//! A request body is split into [`RequestFields`], and [`RequestFields::parse_command`] builds the command.
+//! `render_response` renders the response. JSON values are kept verbatim, so numbers keep their precision; values of
+//! other content types are rendered as strings. Unknown fields are ignored unless they look like a misnamed option that
+//! affects the command.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -16,15 +17,15 @@ use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::command::{Answer, Command, Found, Seen};
+use super::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
 use super::condition::{Condition, Matching};
 use super::content_type::{self, is_json, is_text};
 use super::levels;
 use super::limits::{Limits, bad_request, check_key, ttl_from_seconds};
-use super::meant::Meant;
+use super::meant::IntendedOption;
 use super::merge::ensure_object;
 use super::number::expected_number;
-use super::table::{Given, Spec, Takes, TakesTtl};
+use super::table::{CommandInput, Spec, Takes, TakesTtl};
 use super::tags;
 use crate::service::{Copies, ServiceError};
 use crate::types::{Consistency, Decimal, NodeName, PartitionId, Version};
@@ -34,7 +35,7 @@ const MISNAMED_MAX: usize = 8;
 
 /// A request's raw fields. They are parsed one by one later, so that an error can name its field.
 #[derive(Default)]
-pub(crate) struct Fields<'a> {
+pub(crate) struct RequestFields<'a> {
     command: Option<&'a RawValue>,
     key: Option<&'a RawValue>,
     value: Option<&'a RawValue>,
@@ -51,35 +52,36 @@ pub(crate) struct Fields<'a> {
     /// The value's stored content type, which for JSON consists only of the tags.
     stored_type: OnceLock<Vec<u8>>,
     /// Unknown fields that look like misnamed options.
-    misnamed: Vec<(String, Meant)>,
+    misnamed: Vec<(String, IntendedOption)>,
 }
 
 /// A parsed and validated request.
-pub(crate) struct Asked<'a> {
+pub(crate) struct ParsedRequest<'a> {
     pub(crate) command: Command<'a>,
     pub(crate) consistency: Option<Consistency>,
     /// The client's request ID, for deduplication.
-    pub(crate) name: Option<Bytes>,
+    pub(crate) request_id: Option<Bytes>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> RequestFields<'a> {
     /// Splits a request body into its fields.
     ///
     /// # Errors
     /// `bad_request` if the body is not a JSON object.
     pub(crate) fn read(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
-        let body = without_mark(body);
-        let refused = |why: &str| bad_request(format!("{operation}: expected a JSON object with a field \"key\"{why}"));
+        let body = strip_bom(body);
+        let malformed =
+            |why: &str| bad_request(format!("{operation}: expected a JSON object with a field \"key\"{why}"));
         match body.trim_ascii_start().first() {
             Some(b'{') => {}
             // Only objects are accepted, never a positional array.
-            _ => return Err(refused(&encoding_of(body).map_or(String::new(), |named| format!(": {named}")))),
+            _ => return Err(malformed(&wrong_encoding_hint(body).map_or(String::new(), |named| format!(": {named}")))),
         }
-        serde_json::from_slice(body).map_err(|error| refused(&format!(": {error}")))
+        serde_json::from_slice(body).map_err(|error| malformed(&format!(": {error}")))
     }
 
     /// Like `read`, for a request whose key is given elsewhere. The body may be empty.
-    pub(crate) fn read_beside_key(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
+    pub(crate) fn read_without_key(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
         if body.trim_ascii().is_empty() { Ok(Self::default()) } else { Self::read(operation, body) }
     }
 
@@ -104,11 +106,11 @@ impl<'a> Fields<'a> {
     ///
     /// # Errors
     /// `bad_request` or `too_large`, naming field, value and limit.
-    pub(crate) fn asked(&self, spec: &Spec, limits: &Limits) -> Result<Asked<'_>, ServiceError> {
-        self.refuse_misnamed(spec)?;
-        self.is_for_nearest()?;
+    pub(crate) fn parse_command(&self, spec: &Spec, limits: &Limits) -> Result<ParsedRequest<'_>, ServiceError> {
+        self.reject_misnamed(spec)?;
+        self.reads_from_nearest()?;
         let ttl = |field, raw: Option<&RawValue>| raw.map_or(Ok(None), |raw| ttl_of(field, raw));
-        let command = spec.command(Given {
+        let command = spec.command(CommandInput {
             value: self.value.map(|value| value.get().as_bytes()),
             content_type: self.stored_type()?,
             by: self.by.map_or(Ok(None), by_of)?,
@@ -121,12 +123,12 @@ impl<'a> Fields<'a> {
         if let Command::Merge { value, .. } = command {
             ensure_object(value)?;
         }
-        Ok(Asked { command, consistency: self.consistency()?, name: self.name()? })
+        Ok(ParsedRequest { command, consistency: self.consistency()?, request_id: self.request_id()? })
     }
 
-    fn refuse_misnamed(&self, spec: &Spec) -> Result<(), ServiceError> {
-        let new_ttl = self.new_ttl.filter(|_| !spec.new_ttl).map(|_| ("new_ttl", Meant::Ttl));
-        let tags = self.tags.filter(|raw| raw.get() != "null").map(|_| ("tags", Meant::Tags));
+    fn reject_misnamed(&self, spec: &Spec) -> Result<(), ServiceError> {
+        let new_ttl = self.new_ttl.filter(|_| !spec.new_ttl).map(|_| ("new_ttl", IntendedOption::Ttl));
+        let tags = self.tags.filter(|raw| raw.get() != "null").map(|_| ("tags", IntendedOption::Tags));
         let tags = tags.filter(|_| !spec.reads && spec.takes != Takes::Value);
         if tags.is_some() {
             return Err(bad_request(format!(
@@ -135,12 +137,12 @@ impl<'a> Fields<'a> {
             )));
         }
         let misnamed = self.misnamed.iter().map(|(name, meant)| (&**name, *meant)).chain(new_ttl);
-        let Some((name, meant)) = misnamed.into_iter().find(|(_, meant)| meant.matters_to(spec)) else { return Ok(()) };
+        let Some((name, meant)) = misnamed.into_iter().find(|(_, meant)| meant.affects(spec)) else { return Ok(()) };
         let right = match meant {
-            Meant::Ttl => "set the TTL with \"ttl\", in seconds",
-            Meant::Consistency => "set the consistency level with \"consistency\": eventual, quorum or strong",
-            Meant::Condition => "set a condition with \"if_version\" or \"if_absent\"",
-            Meant::Tags => "set tags with \"tags\", a list of strings",
+            IntendedOption::Ttl => "set the TTL with \"ttl\", in seconds",
+            IntendedOption::Consistency => "set the consistency level with \"consistency\": eventual, quorum or strong",
+            IntendedOption::Condition => "set a condition with \"if_version\" or \"if_absent\"",
+            IntendedOption::Tags => "set tags with \"tags\", a list of strings",
         };
         let name = name.escape_debug();
         Err(bad_request(format!("{}: unsupported field \"{name}\"; {right}", spec.name)))
@@ -149,7 +151,7 @@ impl<'a> Fields<'a> {
     fn stored_type(&self) -> Result<&[u8], ServiceError> {
         let Some(raw) = self.tags.filter(|raw| raw.get() != "null") else { return Ok(b"") };
         let tags: Vec<String> = serde_json::from_str(raw.get())
-            .map_err(|_| bad_request(format!("field \"tags\": expected a list of strings, got {}", described(raw))))?;
+            .map_err(|_| bad_request(format!("field \"tags\": expected a list of strings, got {}", describe(raw))))?;
         let suffix = tags::suffix(tags.iter().map(String::as_str))?;
         Ok(self.stored_type.get_or_init(|| suffix))
     }
@@ -165,14 +167,14 @@ impl<'a> Fields<'a> {
     pub(super) fn consistency(&self) -> Result<Option<Consistency>, ServiceError> {
         let Some(raw) = self.consistency.filter(|raw| raw.get() != "null") else { return Ok(None) };
         let text: String = serde_json::from_str(raw.get()).map_err(|_| {
-            let got = described(raw);
+            let got = describe(raw);
             bad_request(format!("field \"consistency\": expected \"eventual\", \"quorum\" or \"strong\", got {got}"))
         })?;
         levels::parse("field \"consistency\"", &text).map(Some)
     }
 
     /// Whether the request allows the nearest replica to serve the read.
-    pub(super) fn is_for_nearest(&self) -> Result<bool, ServiceError> {
+    pub(super) fn reads_from_nearest(&self) -> Result<bool, ServiceError> {
         match self.read_from.map(RawValue::get) {
             None | Some("null") => Ok(false),
             Some("\"nearest\"") => Ok(true),
@@ -180,35 +182,35 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(super) fn name(&self) -> Result<Option<Bytes>, ServiceError> {
+    pub(super) fn request_id(&self) -> Result<Option<Bytes>, ServiceError> {
         let name = self.request_id.filter(|raw| raw.get() != "null");
         name.map(|raw| text_of("request_id", raw).map(Bytes::from)).transpose()
     }
 }
 
-impl<'de> Deserialize<'de> for Fields<'de> {
+impl<'de> Deserialize<'de> for RequestFields<'de> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_map(Object)
+        from.deserialize_map(FieldsVisitor)
     }
 }
 
-struct Object;
+struct FieldsVisitor;
 
 /// A field name, copied only if it contains an escape.
 #[derive(Deserialize)]
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
-impl<'de> Visitor<'de> for Object {
-    type Value = Fields<'de>;
+impl<'de> Visitor<'de> for FieldsVisitor {
+    type Value = RequestFields<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields<'de>, A::Error> {
-        let mut fields = Fields::default();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RequestFields<'de>, A::Error> {
+        let mut fields = RequestFields::default();
         while let Some(Name(name)) = map.next_key()? {
-            let (place, known) = match &*name {
+            let (slot, known) = match &*name {
                 "command" => (&mut fields.command, "command"),
                 "key" => (&mut fields.key, "key"),
                 "value" => (&mut fields.value, "value"),
@@ -223,14 +225,16 @@ impl<'de> Visitor<'de> for Object {
                 "read_from" => (&mut fields.read_from, "read_from"),
                 other if other.eq_ignore_ascii_case("ttl") => (&mut fields.ttl, "ttl"),
                 other => {
-                    if let Some(meant) = Meant::by(other).filter(|_| fields.misnamed.len() < MISNAMED_MAX) {
+                    if let Some(meant) =
+                        IntendedOption::from_name(other).filter(|_| fields.misnamed.len() < MISNAMED_MAX)
+                    {
                         fields.misnamed.push((other.to_owned(), meant));
                     }
                     map.next_value::<IgnoredAny>()?;
                     continue;
                 }
             };
-            if place.replace(map.next_value()?).is_some() {
+            if slot.replace(map.next_value()?).is_some() {
                 return Err(A::Error::duplicate_field(known));
             }
         }
@@ -239,12 +243,12 @@ impl<'de> Visitor<'de> for Object {
 }
 
 /// Strips a leading UTF-8 byte order mark.
-pub(crate) fn without_mark(text: &[u8]) -> &[u8] {
+pub(crate) fn strip_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
 }
 
 /// Returns an error hint if the bytes look like UTF-16, gzip or zstd instead of UTF-8.
-pub(crate) fn encoding_of(bytes: &[u8]) -> Option<&'static str> {
+pub(crate) fn wrong_encoding_hint(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
             Some("the data is UTF-16; send UTF-8")
@@ -262,7 +266,7 @@ pub(crate) fn encoding_of(bytes: &[u8]) -> Option<&'static str> {
 pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
     let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
     parsed.map(|_| ()).map_err(|error| {
-        let why = encoding_of(value).map_or_else(|| error.to_string(), str::to_owned);
+        let why = wrong_encoding_hint(value).map_or_else(|| error.to_string(), str::to_owned);
         bad_request(format!("field \"value\" is not JSON: {why}"))
     })
 }
@@ -277,7 +281,7 @@ pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
 
 fn text_of(field: &str, raw: &RawValue) -> Result<String, ServiceError> {
     serde_json::from_str(raw.get()).map_err(|error| {
-        let (got, is_text) = (described(raw), raw.get().starts_with('"'));
+        let (got, is_text) = (describe(raw), raw.get().starts_with('"'));
         let is_half = is_text && raw.get().to_ascii_lowercase().contains("\\ud");
         let why = if is_half { "an unpaired UTF-16 surrogate".to_owned() } else { error.to_string() };
         let got = if is_text { format!("an invalid one: {why}") } else { got };
@@ -293,7 +297,7 @@ pub(super) fn ttl_of(field: &str, raw: &RawValue) -> Result<Option<Duration>, Se
     // Every JSON number parses as an `f64`; out-of-range ones become infinite.
     match text.parse::<f64>() {
         Ok(seconds) => ttl_from_seconds(seconds),
-        Err(_) => Err(bad_request(format!("field \"{field}\": expected a number of seconds, got {}", described(raw)))),
+        Err(_) => Err(bad_request(format!("field \"{field}\": expected a number of seconds, got {}", describe(raw)))),
     }
 }
 
@@ -302,7 +306,7 @@ fn by_of(raw: &RawValue) -> Result<Option<Decimal>, ServiceError> {
         return Ok(None);
     }
     number(raw.get()).map(Some).ok_or_else(|| {
-        let (expected, got) = (expected_number(raw.get()), described(raw));
+        let (expected, got) = (expected_number(raw.get()), describe(raw));
         bad_request(format!("field \"by\": expected {expected}, got {got}"))
     })
 }
@@ -322,7 +326,7 @@ fn versions_of(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
         Several(Vec<String>),
     }
     let given = serde_json::from_str(raw.get()).map_err(|_| {
-        let got = described(raw);
+        let got = describe(raw);
         bad_request(format!("field \"if_version\": expected a version such as \"4.17\", or a list of them, got {got}"))
     })?;
     let texts = match given {
@@ -338,12 +342,12 @@ fn absent_of(raw: &RawValue) -> Result<Option<Matching>, ServiceError> {
     match raw.get() {
         "true" => Ok(Some(Matching::Any)),
         "false" | "null" => Ok(None),
-        _ => Err(bad_request(format!("field \"if_absent\": expected true or false, got {}", described(raw)))),
+        _ => Err(bad_request(format!("field \"if_absent\": expected true or false, got {}", describe(raw)))),
     }
 }
 
 /// Describes a value for an error message: its JSON type, and its text if short.
-fn described(raw: &RawValue) -> String {
+fn describe(raw: &RawValue) -> String {
     let text = raw.get();
     let name = match text.as_bytes().first() {
         Some(b'"') => "a string",
@@ -357,62 +361,64 @@ fn described(raw: &RawValue) -> String {
 }
 
 /// The responding node, partition and replica counts, as reported by `inspect`.
-pub(crate) struct Place<'a> {
+pub(crate) struct ResponseOrigin<'a> {
     pub(crate) node: &'a NodeName,
     pub(crate) partition: PartitionId,
     pub(crate) copies: Copies,
 }
 
 /// Renders a response as specified in docs/reference/commands.md.
-pub(crate) fn answer(command: &Command<'_>, answer: &Answer<'_>, place: &Place<'_>) -> Bytes {
-    let node = place.node;
+pub(crate) fn render_response(command: &Command<'_>, answer: &CacheResponse<'_>, origin: &ResponseOrigin<'_>) -> Bytes {
+    let node = origin.node;
     let text = match (command, answer) {
-        (Command::GetOrSet { .. }, Answer::Got(Some(found))) => {
+        (Command::GetOrSet { .. }, CacheResponse::Got(Some(found))) => {
             return with_value(br#"{"stored":false,"value":"#, found, node, found.version);
         }
-        (Command::GetOrSet { value, content_type, .. }, Answer::Stored { version, .. }) => {
-            let found = Found { value, content_type, version: *version, age_ms: 0, remaining_ttl_ms: None };
+        (Command::GetOrSet { value, content_type, .. }, CacheResponse::Stored { version, .. }) => {
+            let found = FoundEntry { value, content_type, version: *version, age_ms: 0, remaining_ttl_ms: None };
             return with_value(br#"{"stored":true,"value":"#, &found, node, *version);
         }
-        (_, Answer::Got(Some(found))) => return with_value(FOUND, found, node, found.version),
-        (_, Answer::Replaced { old: Some(found), version }) => return with_value(FOUND, found, node, *version),
-        (_, Answer::Permitted { old: Some(found), permit, lasts_ms }) => {
+        (_, CacheResponse::Got(Some(found))) => return with_value(FOUND, found, node, found.version),
+        (_, CacheResponse::Replaced { old: Some(found), version }) => return with_value(FOUND, found, node, *version),
+        (_, CacheResponse::Permitted { old: Some(found), permit, lasts_ms }) => {
             let begin =
                 format!(r#"{{"found":true,"permit":"{permit}","permit_seconds":{},"value":"#, seconds(*lasts_ms));
             return with_value(begin.as_bytes(), found, node, found.version);
         }
-        (_, Answer::Permitted { permit, lasts_ms, .. }) => {
+        (_, CacheResponse::Permitted { permit, lasts_ms, .. }) => {
             let lasts = seconds(*lasts_ms);
             format!(r#"{{"found":false,"permit":"{permit}","permit_seconds":{lasts},"node":"{node}"}}"#)
         }
-        (Command::GiveUp { .. } | Command::Missing { .. }, Answer::Deleted { existed, .. }) => {
+        (Command::GiveUp { .. } | Command::Missing { .. }, CacheResponse::Deleted { existed, .. }) => {
             format!(r#"{{"given_up":{existed},"node":"{node}"}}"#)
         }
-        (Command::Evict { .. }, Answer::Deleted { existed, .. }) => {
+        (Command::Evict { .. }, CacheResponse::Deleted { existed, .. }) => {
             format!(r#"{{"evicted":{existed},"node":"{node}"}}"#)
         }
-        (_, Answer::Got(None)) => format!(r#"{{"found":false,"node":"{node}"}}"#),
-        (_, Answer::Replaced { old: None, version }) => {
+        (_, CacheResponse::Got(None)) => format!(r#"{{"found":false,"node":"{node}"}}"#),
+        (_, CacheResponse::Replaced { old: None, version }) => {
             format!(r#"{{"found":false,"node":"{node}","version":"{version}"}}"#)
         }
-        (_, Answer::Stored { version, .. }) => format!(r#"{{"success":true,"node":"{node}","version":"{version}"}}"#),
-        (_, Answer::Deleted { existed, .. }) => format!(r#"{{"deleted":{existed},"node":"{node}"}}"#),
-        (Command::Persist { .. }, Answer::Changed(version)) => changed("persisted", *version, node),
-        (_, Answer::Changed(version)) => changed("touched", *version, node),
-        (_, Answer::Inspected(seen)) => inspected(seen.as_ref(), place),
-        (_, Answer::Exists(exists)) => format!(r#"{{"exists":{exists},"node":"{node}"}}"#),
-        (_, Answer::Incremented { value, version }) => sum(value, node, *version),
-        (_, Answer::Sum { value, version }) => sum(value, node, *version),
+        (_, CacheResponse::Stored { version, .. }) => {
+            format!(r#"{{"success":true,"node":"{node}","version":"{version}"}}"#)
+        }
+        (_, CacheResponse::Deleted { existed, .. }) => format!(r#"{{"deleted":{existed},"node":"{node}"}}"#),
+        (Command::Persist { .. }, CacheResponse::Changed(version)) => changed("persisted", *version, node),
+        (_, CacheResponse::Changed(version)) => changed("touched", *version, node),
+        (_, CacheResponse::Inspected(seen)) => inspected(seen.as_ref(), origin),
+        (_, CacheResponse::Exists(exists)) => format!(r#"{{"exists":{exists},"node":"{node}"}}"#),
+        (_, CacheResponse::Incremented { value, version }) => sum(value, node, *version),
+        (_, CacheResponse::Sum { value, version }) => sum(value, node, *version),
         // Partition-level commands exist only in the native protocol.
         (
             _,
-            Answer::Listed { .. }
-            | Answer::Counted(_)
-            | Answer::Changes { .. }
-            | Answer::Hot(_)
-            | Answer::Digests(_)
-            | Answer::Summaries { .. }
-            | Answer::Entries { .. },
+            CacheResponse::Listed { .. }
+            | CacheResponse::Counted(_)
+            | CacheResponse::Changes { .. }
+            | CacheResponse::Hot(_)
+            | CacheResponse::Digests(_)
+            | CacheResponse::Summaries { .. }
+            | CacheResponse::Entries { .. },
         ) => String::new(),
     };
     text.into()
@@ -422,8 +428,8 @@ const FOUND: &[u8] = br#"{"found":true,"value":"#;
 
 /// Renders a response that starts with `begin` and contains a value. A non-JSON value becomes a string with a
 /// `content_type` field, plus `"encoding":"base64"` if it is not text.
-fn with_value(begin: &[u8], found: &Found<'_>, node: &NodeName, version: Version) -> Bytes {
-    let Found { value, content_type, .. } = *found;
+fn with_value(begin: &[u8], found: &FoundEntry<'_>, node: &NodeName, version: Version) -> Bytes {
+    let FoundEntry { value, content_type, .. } = *found;
     let mut body = Vec::with_capacity(value.len() + 160);
     body.extend_from_slice(begin);
     if is_json(content_type) {
@@ -463,7 +469,10 @@ fn changed(what: &str, version: Option<Version>, node: &NodeName) -> String {
 
 /// Renders an `inspect` response. Times are in seconds, and `ttl` is null if there is none. `"replicas"` is the
 /// configured count, `"in_sync"` the actual count, and `"consistency"` the level in effect.
-fn inspected(entry: Option<&Seen<'_>>, Place { node, partition, copies }: &Place<'_>) -> String {
+fn inspected(
+    entry: Option<&EntryMetadata<'_>>,
+    ResponseOrigin { node, partition, copies }: &ResponseOrigin<'_>,
+) -> String {
     let Copies { in_sync, factor, consistency } = copies;
     let copies = format!(r#""replicas":{factor},"in_sync":{in_sync},"consistency":"{consistency}""#);
     let Some(entry) = entry else {

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::json::{check_json, number, without_mark};
+use super::json::{check_json, number, strip_bom};
 use super::levels;
 use super::limits::{Limits, bad_request, ttl_from_seconds};
-use super::meant::Meant;
+use super::meant::IntendedOption;
 use super::number::expected_number;
 use super::table::{Spec, Takes, TakesTtl, find};
 use super::tags::split_tags;
@@ -42,7 +42,7 @@ pub(super) fn body(
     limits: &Limits,
 ) -> Result<Bytes, ServiceError> {
     let spec = find(operation)?;
-    refuse_misnamed(spec, headers)?;
+    reject_misnamed(spec, headers)?;
     let Spec { takes, ttl: takes_ttl, .. } = spec;
     let takes_ttl = *takes_ttl != TakesTtl::No;
     let consistency = header(headers, CONSISTENCY_HEADER).map(consistency).transpose()?.unwrap_or_default();
@@ -79,7 +79,7 @@ pub(super) fn body(
 
 /// The JSON text of the value: the payload where it is JSON, else the payload as a string.
 fn value<'a>(payload: &'a [u8], content_type: Option<&str>) -> Result<Cow<'a, [u8]>, ServiceError> {
-    let payload = without_mark(payload);
+    let payload = strip_bom(payload);
     let essence = content_type.map(|text| text.split(';').next().unwrap_or(text).trim().to_ascii_lowercase());
     match essence.as_deref() {
         Some("application/json") => check_json(payload).map(|()| Cow::Borrowed(payload)),
@@ -106,7 +106,7 @@ fn number_of(text: &[u8]) -> Result<Decimal, ServiceError> {
 }
 
 /// Rejects headers that look like misnamed options, so that they are not silently ignored.
-fn refuse_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), ServiceError> {
+fn reject_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), ServiceError> {
     let known = |name: &str| {
         let is = |other: &str| name.eq_ignore_ascii_case(other);
         is(TTL_HEADER)
@@ -115,16 +115,17 @@ fn refuse_misnamed(spec: &Spec, headers: &[(String, String)]) -> Result<(), Serv
             || is(NEW_TTL_HEADER) && spec.new_ttl
     };
     let names = headers.iter().map(|(name, _)| &**name).filter(|name| !known(name));
-    let misnamed =
-        names.filter_map(|name| Some((name, Meant::by(name).filter(|meant| meant.matters_to(spec))?))).next();
+    let misnamed = names
+        .filter_map(|name| Some((name, IntendedOption::from_name(name).filter(|meant| meant.affects(spec))?)))
+        .next();
     let Some((name, meant)) = misnamed else { return Ok(()) };
     let right = match meant {
-        Meant::Ttl => format!("set the TTL with \"{TTL_HEADER}\", in seconds"),
-        Meant::Tags => format!("set tags with \"{TAGS_HEADER}\", separated by commas"),
-        Meant::Condition => {
+        IntendedOption::Ttl => format!("set the TTL with \"{TTL_HEADER}\", in seconds"),
+        IntendedOption::Tags => format!("set tags with \"{TAGS_HEADER}\", separated by commas"),
+        IntendedOption::Condition => {
             format!("conditions are only supported as JSON fields of a request to <ring>.{}", spec.name)
         }
-        Meant::Consistency => {
+        IntendedOption::Consistency => {
             format!("set the consistency level with \"{CONSISTENCY_HEADER}\": eventual, quorum or strong")
         }
     };
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_content_type_decides_where_it_is_given() {
+    fn content_type_header_overrides_detection() {
         let with =
             |payload: &str, kind: &str| set(payload.as_bytes(), &[("content-type", kind)]).map(|(value, _)| value);
         assert_eq!(with("12", "text/plain; charset=utf-8").unwrap(), r#""12""#);
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ttl_is_a_header_in_seconds_and_what_is_none_is_refused() {
+    fn ttl_header_is_in_seconds_and_invalid_values_are_rejected() {
         let with = |ttl: &str| set(b"1", &[(TTL_HEADER, ttl)]).map(|(_, ttl)| ttl);
         assert_eq!(with("1.5").unwrap(), Some(Duration::from_millis(1500)));
         assert_eq!(with("1e2").unwrap(), Some(Duration::from_secs(100)));
@@ -215,14 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_or_over_the_limit_is_refused() {
+    fn non_utf8_and_oversized_payloads_are_rejected() {
         assert_eq!(set(b"\xff\xfe", &[]).unwrap_err().code, "bad_request");
         assert_eq!(set(&[b'a'; 39], &[]).unwrap_err().code, "too_large");
         assert!(set(&[b'a'; 38], &[]).is_ok());
     }
 
     #[test]
-    fn an_increment_takes_its_number_nothing_or_its_object() {
+    fn incr_accepts_a_number_an_empty_payload_or_an_object() {
         let of =
             |payload: &'static str, headers: &[(String, String)]| body("incr", "k", payload.into(), headers, &LIMITS);
         for (payload, expected) in [
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_others_take_their_object_without_the_key() {
+    fn other_operations_take_their_object_without_the_key() {
         let of = |payload: &'static str| body("touch", "k", payload.into(), &[], &LIMITS);
         for (payload, expected) in
             [("", r#"{"key":"k"}"#), (" { } ", r#"{"key":"k"}"#), (r#"{ "ttl":1}"#, r#"{"key":"k","ttl":1}"#)]

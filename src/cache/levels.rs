@@ -1,5 +1,5 @@
-//! Enforces consistency levels. `check` runs before a request executes and requires enough in-sync replicas. `settle`
-//! runs afterwards and waits until they have the version that the request wrote or read.
+//! Enforces consistency levels. `check` runs before a request executes and requires enough in-sync replicas.
+//! `await_replication` runs afterwards and waits until they have the version that the request wrote or read.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use crate::service::{Copies, Grant, NOT_ENOUGH_REPLICAS, ServiceError, UNKNOWN};
 use crate::types::{Consistency, Version, within};
 
 /// The partition's replica counts and the ring's default consistency level.
-pub(super) fn copies(grant: &Grant) -> Copies {
+pub(super) fn replica_status(grant: &Grant) -> Copies {
     grant.log().map_or(Copies::ONE, |log| log.copies())
 }
 
 /// Returns the effective level, or rejects the request if too few replicas are in sync. Call it before executing.
-pub(super) fn check(grant: &Grant, asked: Option<Consistency>) -> Result<Consistency, ServiceError> {
-    let copies = copies(grant);
-    let level = asked.unwrap_or(copies.consistency);
+pub(super) fn check(grant: &Grant, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
+    let copies = replica_status(grant);
+    let level = requested.unwrap_or(copies.consistency);
     if copies.suffice_for(level) {
         return Ok(level);
     }
@@ -32,25 +32,25 @@ pub(super) fn check(grant: &Grant, asked: Option<Consistency>) -> Result<Consist
 }
 
 /// Maximum time that backpressure delays a write whose level does not require waiting for replicas.
-const PACE_LIMIT: Duration = Duration::from_secs(1);
+const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(1);
 
 /// Delays a write while the unreplicated backlog uses too much memory. Otherwise the replicas would fall behind and
 /// need a full sync.
-pub(super) async fn keep_pace(grant: &Grant, version: Version) {
+pub(super) async fn throttle_for_replicas(grant: &Grant, version: Version) {
     if let Some(log) = grant.log().filter(|log| log.is_far_ahead()) {
         // Respond even after a timeout, because this level promises no replication.
-        let _ = within(PACE_LIMIT, log.committed(version)).await;
+        let _ = within(MAX_BACKPRESSURE_WAIT, log.committed(version)).await;
     }
 }
 
 /// Waits until all writes up to `version` are replicated as `level` requires. Any failure is an unknown outcome.
-pub(super) async fn settle(grant: &Grant, level: Consistency, version: Version) -> Result<(), ServiceError> {
+pub(super) async fn await_replication(grant: &Grant, level: Consistency, version: Version) -> Result<(), ServiceError> {
     if level == Consistency::Eventual {
         return Ok(());
     }
     let Some(log) = grant.log() else { return Ok(()) };
     let partition = grant.partition;
-    let _span = Span::here(SpanRole::Works, "wait for copies");
+    let _span = Span::here(SpanRole::Internal, "wait for copies");
     match log.committed(version).await {
         Ok(copies) if copies.suffice_for(level) => Ok(()),
         Ok(Copies { in_sync, factor, .. }) => Err(ServiceError::new(
@@ -68,16 +68,16 @@ pub(super) async fn settle(grant: &Grant, level: Consistency, version: Version) 
 
 /// Returns a rejection once the write that it was based on is replicated as `level` requires. A rejection reveals that
 /// write, like a read, and until then the write could still be lost.
-pub(super) async fn settle_refusal(
+pub(super) async fn confirm_rejection(
     grant: &Grant,
     level: Consistency,
-    judged_by: Version,
-    refusal: ServiceError,
+    based_on: Version,
+    rejection: ServiceError,
 ) -> ServiceError {
-    if settle(grant, level, judged_by).await.is_ok() {
-        return refusal;
+    if await_replication(grant, level, based_on).await.is_ok() {
+        return rejection;
     }
-    let (partition, code) = (grant.partition, refusal.code);
+    let (partition, code) = (grant.partition, rejection.code);
     let message = format!(
         "not executed: the request was rejected ({code}) based on a write that has not reached enough replicas of \
          partition {partition} for {level}; retry"

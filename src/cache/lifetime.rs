@@ -6,16 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::change::Effect;
-use super::command::Answer;
+use super::command::CacheResponse;
 use super::condition::Condition;
 use super::execute::{self, Encode};
 use super::item::{Item, LIFETIME_MAX_BYTES, NEVER};
-use super::modify::judged;
-use super::once::Outcome;
-use super::partition::Held;
-use super::refused::Refused;
+use super::modify::rejection_based_on;
+use super::once::DedupOutcome;
+use super::partition::PartitionData;
+use super::refused::RejectedRequest;
 use super::stats::add;
-use super::store::{Store, deadline, judge, nanos, not_held};
+use super::store::{CacheStore, check_condition, deadline, nanos, not_held};
 use super::tags::{tags_of, with_tag, without_tag};
 use super::write::Write;
 use crate::service::ServiceError;
@@ -24,7 +24,7 @@ use crate::types::{Time, Version};
 /// Marks entries whose TTL is renewed by reads. As a tag, it needs no field in records, messages or files.
 pub(super) const SLIDING: &[u8] = b"ring:sliding";
 /// A renewal is a write, so it happens only after this fraction (1/n) of the TTL has passed, not on every read.
-const RENEWED_AFTER_PART: u32 = 10;
+const RENEWAL_DIVISOR: u32 = 10;
 
 impl Write<'_> {
     fn sliding_ttl(&self) -> Option<Duration> {
@@ -40,22 +40,22 @@ impl Write<'_> {
     }
 }
 
-impl Store {
+impl CacheStore {
     /// Renews a sliding entry before a read. Skipped without a valid lease, when a node must make no writes of its own.
     pub(super) fn slide(&self, read: &Write<'_>) {
         let Some(ttl) = read.sliding_ttl().filter(|_| read.grant.is_current()) else { return };
         let (Some(partition), now) = (self.partition(read.grant.partition), self.clock().now()) else { return };
-        let is_due = |held: &Held| {
+        let is_due = |held: &PartitionData| {
             let sliding =
                 held.map.look(read.key, now).filter(|item| tags_of(item.content_type).any(|tag| tag == SLIDING));
-            sliding.and_then(|item| item.remaining(now)).is_some_and(|left| left < ttl - ttl / RENEWED_AFTER_PART)
+            sliding.and_then(|item| item.remaining(now)).is_some_and(|left| left < ttl - ttl / RENEWAL_DIVISOR)
         };
         if !is_due(&partition.read()) {
             return;
         }
         let mut held = partition.write();
         if is_due(&held) && read.ensure_serving(&held, now).is_ok() {
-            self.write_lifetime(&mut held, &Write { named: None, ..*read }, (Some(ttl), None), now);
+            self.write_lifetime(&mut held, &Write { dedup_key: None, ..*read }, (Some(ttl), None), now);
         }
     }
 
@@ -66,7 +66,7 @@ impl Store {
         write: &Write<'_>,
         ttl: Option<Duration>,
         condition: &Condition,
-    ) -> Result<(Option<Version>, Version), Refused> {
+    ) -> Result<(Option<Version>, Version), RejectedRequest> {
         let (Write { grant, key, .. }, now) = (*write, self.clock().now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         if ttl.is_some() {
@@ -75,7 +75,7 @@ impl Store {
         let mut held = partition.write();
         write.ensure_serving(&held, now)?;
         match write.executed_before(&held)? {
-            Some((version, Outcome::Nothing { entry })) => return Ok((entry, version)),
+            Some((version, DedupOutcome::Nothing { entry })) => return Ok((entry, version)),
             Some((version, _)) => return Ok((Some(version), version)),
             None => {}
         }
@@ -84,7 +84,7 @@ impl Store {
             return Ok((None, upto.unwrap_or(held.last_version())));
         };
         let (found, has_none) = (item.version, item.deadline == NEVER);
-        judge(&held, condition, Some(found))?;
+        check_condition(&held, condition, Some(found))?;
         if ttl.is_none() && has_none {
             let upto = write.changed_nothing(&mut held, now, Some(found));
             return Ok((Some(found), upto.unwrap_or(found)));
@@ -96,7 +96,7 @@ impl Store {
     /// Changes a live entry's expiry and returns the version of that write.
     pub(super) fn change_lifetime(
         &self,
-        held: &mut Held,
+        held: &mut PartitionData,
         write: &Write<'_>,
         ttl: Option<Duration>,
         now: Time,
@@ -109,7 +109,7 @@ impl Store {
     /// Writes the new expiry, and replaces the stored content type if `retyped` is given.
     fn write_lifetime(
         &self,
-        held: &mut Held,
+        held: &mut PartitionData,
         write: &Write<'_>,
         (ttl, retyped): (Option<Duration>, Option<&[u8]>),
         now: Time,
@@ -118,7 +118,7 @@ impl Store {
         let content_type = retyped.unwrap_or(content_type);
         // Replicate the whole entry, so that it is restored on a replica where it has already expired.
         let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: nanos(written.age(now)) };
-        let change = write.change(Outcome::Lifetime, &effect);
+        let change = write.prepare(DedupOutcome::Lifetime, &effect);
         let tags = if self.feed.is_watched() { content_type.to_vec() } else { Vec::new() };
         let version = held.next_version(write.grant.epoch());
         let (key, deadline) = (write.key, deadline(ttl, now));
@@ -129,8 +129,8 @@ impl Store {
             }
             None => held.map.change_lifetime(key, version, deadline, now),
         };
-        write.changed(held, version, now, change);
-        self.feed.tell("touch", write, version, &tags);
+        write.commit(held, version, now, change);
+        self.feed.record_change("touch", write, version, &tags);
         self.counters.gone(gone);
         Some(version)
     }
@@ -141,7 +141,7 @@ impl Store {
         write: &Write<'_>,
         ttl: Duration,
         encode: &Encode<'_>,
-    ) -> Result<(Bytes, Version), Refused> {
+    ) -> Result<(Bytes, Version), RejectedRequest> {
         let (Write { grant, key, .. }, now) = (*write, self.clock().now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         self.prepare_room(&partition, LIFETIME_MAX_BYTES, now);
@@ -149,11 +149,11 @@ impl Store {
         write.ensure_serving(&held, now)?;
         let found = held.map.get(key, now);
         add(if found.is_some() { self.counters.hits.local() } else { self.counters.misses.local() }, 1);
-        let Some(item) = found else { return Ok((encode(&Answer::Got(None))?, held.last_version())) };
+        let Some(item) = found else { return Ok((encode(&CacheResponse::Got(None))?, held.last_version())) };
         let version = held.next_version(grant.epoch());
         let renewed = Item { version, deadline: now + ttl, ..item };
-        let answer = encode(&Answer::Got(Some(execute::found(&renewed, now))));
-        let answer = answer.map_err(judged(&held, Some(item)))?;
+        let answer = encode(&CacheResponse::Got(Some(execute::found_entry(&renewed, now))));
+        let answer = answer.map_err(rejection_based_on(&held, Some(item)))?;
         self.change_lifetime(&mut held, write, Some(ttl), now);
         Ok((answer, version))
     }

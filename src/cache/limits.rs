@@ -16,7 +16,7 @@ pub const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
 pub(crate) const MAX_PERMIT: Duration = Duration::from_secs(300);
 
 /// Space reserved in a message for the key, envelope, headers and response fields.
-const AROUND_VALUE_BYTES: usize = MAX_KEY_BYTES + 4096;
+const MESSAGE_OVERHEAD_BYTES: usize = MAX_KEY_BYTES + 4096;
 
 /// Error code for an invalid request.
 pub(super) const BAD_REQUEST: &str = ErrorCode::BadRequest.as_str();
@@ -52,7 +52,7 @@ impl Limits {
     /// The limits for a NATS server with this `max_payload`. A value must fit in one message together with its
     /// overhead.
     pub fn within_payload(max_payload_bytes: usize) -> Self {
-        Self { max_value_bytes: MAX_VALUE_BYTES.min(max_payload_bytes.saturating_sub(AROUND_VALUE_BYTES)) }
+        Self { max_value_bytes: MAX_VALUE_BYTES.min(max_payload_bytes.saturating_sub(MESSAGE_OVERHEAD_BYTES)) }
     }
 
     /// Checks the size of a value.
@@ -68,8 +68,8 @@ impl Limits {
     }
 
     /// Checks the size of a JSON response, in which escaping or base64 can inflate a non-JSON value.
-    pub(super) fn check_answer(&self, answer: &[u8]) -> Result<(), ServiceError> {
-        let (size, limit) = (answer.len(), self.max_value_bytes + AROUND_VALUE_BYTES);
+    pub(super) fn check_response(&self, response: &[u8]) -> Result<(), ServiceError> {
+        let (size, limit) = (response.len(), self.max_value_bytes + MESSAGE_OVERHEAD_BYTES);
         if size <= limit {
             return Ok(());
         }
@@ -99,7 +99,7 @@ pub fn check_key(key: &[u8]) -> Result<(), ServiceError> {
 pub fn ttl_from_seconds(seconds: f64) -> Result<Option<Duration>, ServiceError> {
     // Also false for NaN.
     if !(0.0..=MAX_TTL_SECONDS as f64).contains(&seconds) {
-        return Err(ttl_refused(seconds));
+        return Err(ttl_out_of_range(seconds));
     }
     // Round up, so that a tiny TTL does not turn into no TTL.
     let ttl = Duration::from_millis((seconds * 1000.0).ceil() as u64);
@@ -120,7 +120,7 @@ pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
     Ok(())
 }
 
-fn ttl_refused(given: f64) -> ServiceError {
+fn ttl_out_of_range(given: f64) -> ServiceError {
     bad_request(format!("field \"ttl\": {given:?} s is outside 0 to {MAX_TTL_SECONDS} s (10 years)"))
 }
 
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_are_taken_up_to_their_limit_and_refused_with_size_and_limit_beyond() {
+    fn oversized_keys_and_values_are_rejected_with_size_and_limit() {
         assert!(check_key(b"k").is_ok() && check_key(&[7; MAX_KEY_BYTES]).is_ok());
         assert_eq!(check_key(b"").unwrap_err().code, BAD_REQUEST);
         let long = check_key(&[7; MAX_KEY_BYTES + 1]).unwrap_err();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn times_to_live_are_taken_with_fractions_and_refused_when_negative_absurd_or_no_number() {
+    fn ttl_accepts_fractions_and_rejects_negative_huge_and_nan() {
         assert_eq!(ttl_from_seconds(0.0).unwrap(), None);
         assert_eq!(ttl_from_seconds(-0.0).unwrap(), None);
         assert_eq!(ttl_from_seconds(1.5).unwrap(), Some(Duration::from_millis(1500)));

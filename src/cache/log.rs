@@ -10,16 +10,16 @@ use crate::types::{Time, Version};
 /// Approximate number of segments in a full log: few enough for large allocations, and enough that the segments being
 /// filled and emptied waste little.
 const SEGMENTS: u64 = 64;
-const SEGMENT_BYTES_LEAST: u64 = 4 * 1024;
-const SEGMENT_BYTES_MOST: u64 = 256 * 1024;
+const MIN_SEGMENT_BYTES: u64 = 4 * 1024;
+const MAX_SEGMENT_BYTES: u64 = 256 * 1024;
 /// A record larger than this fraction (1/n) of a segment gets its own segment, so that shared segments fill well.
-const OWN_SEGMENT_PART: usize = 8;
+const OWN_SEGMENT_DIVISOR: usize = 8;
 /// Dead bytes are tolerated up to this fraction (1/n) of the live bytes. Tolerating more means less copying.
-const DEAD_PART: u64 = 12;
+const DEAD_BYTES_DIVISOR: u64 = 12;
 
 /// The location of a record in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct RecordLocation {
     segment: u32,
     offset: u32,
     /// The record length shifted left by one, with bit 0 set if the entry has a deadline. Packed because there is one
@@ -27,7 +27,7 @@ pub(super) struct Place {
     len_and_flag: u32,
 }
 
-impl Place {
+impl RecordLocation {
     fn of(item: &Item<'_>, segment: u32, offset: usize) -> Self {
         let len_and_flag = (item.record_len() as u32) << 1 | u32::from(item.deadline != NEVER);
         Self { segment, offset: offset as u32, len_and_flag }
@@ -50,7 +50,7 @@ struct Segment {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Log {
+pub(super) struct SegmentLog {
     segments: Vec<Segment>,
     /// Indexes of unused segments.
     vacant: Vec<u32>,
@@ -62,14 +62,14 @@ pub(super) struct Log {
     segment_bytes: usize,
 }
 
-impl Log {
+impl SegmentLog {
     /// Sizes future segments for this capacity.
     pub(super) fn size_for(&mut self, capacity: u64) {
-        let size = (capacity / SEGMENTS).clamp(SEGMENT_BYTES_LEAST, SEGMENT_BYTES_MOST);
+        let size = (capacity / SEGMENTS).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
         self.segment_bytes = size.next_power_of_two() as usize;
     }
 
-    pub(super) fn append(&mut self, item: &Item<'_>) -> Place {
+    pub(super) fn append(&mut self, item: &Item<'_>) -> RecordLocation {
         let len = item.record_len();
         let index = self.segment_for(len);
         let segment = &mut self.segments[index as usize];
@@ -77,43 +77,48 @@ impl Log {
         item.write(&mut segment.bytes);
         segment.live += len;
         self.live += len as u64;
-        Place::of(item, index, offset)
+        RecordLocation::of(item, index, offset)
     }
 
     /// Reads a record, which must not have been released.
-    pub(super) fn read(&self, place: Place) -> Item<'_> {
-        let from = place.offset as usize;
-        Item::read(&self.segments[place.segment as usize].bytes[from..from + place.len() as usize])
+    pub(super) fn read(&self, location: RecordLocation) -> Item<'_> {
+        let from = location.offset as usize;
+        Item::read(&self.segments[location.segment as usize].bytes[from..from + location.len() as usize])
     }
 
     /// Changes a record's version and deadline, and returns its possibly new location.
-    pub(super) fn rewrite_lifetime(&mut self, place: Place, version: Version, deadline: Time) -> Place {
-        let from = place.offset as usize;
-        let record = &mut self.segments[place.segment as usize].bytes[from..from + place.len() as usize];
+    pub(super) fn rewrite_lifetime(
+        &mut self,
+        location: RecordLocation,
+        version: Version,
+        deadline: Time,
+    ) -> RecordLocation {
+        let from = location.offset as usize;
+        let record = &mut self.segments[location.segment as usize].bytes[from..from + location.len() as usize];
         if rewrite_lifetime(record, version, deadline) {
-            return place;
+            return location;
         }
         let record = record.to_vec();
-        self.release(place);
+        self.release(location);
         self.append(&Item { version, deadline, ..Item::read(&record) })
     }
 
     /// Marks a record as dead, and frees its segment if no live records remain.
-    pub(super) fn release(&mut self, place: Place) {
-        let segment = &mut self.segments[place.segment as usize];
-        segment.live -= place.len() as usize;
-        self.live -= place.len();
-        self.dead += place.len();
+    pub(super) fn release(&mut self, location: RecordLocation) {
+        let segment = &mut self.segments[location.segment as usize];
+        segment.live -= location.len() as usize;
+        self.live -= location.len();
+        self.dead += location.len();
         if segment.live == 0 {
-            self.vacate(place.segment);
+            self.vacate(location.segment);
         }
     }
 
     /// If there are too many dead bytes, removes the segment with the most and returns it. The locations of all its
-    /// records become invalid; the caller must re-add the live ones with [`Log::append`].
-    pub(super) fn take_sparse(&mut self) -> Option<Taken> {
+    /// records become invalid; the caller must re-add the live ones with [`SegmentLog::append`].
+    pub(super) fn take_sparse(&mut self) -> Option<DetachedSegment> {
         // Count dead records and not unused space, so that each step makes progress and compaction terminates.
-        if self.dead <= self.live / DEAD_PART + self.segment_bytes as u64 {
+        if self.dead <= self.live / DEAD_BYTES_DIVISOR + self.segment_bytes as u64 {
             return None;
         }
         let index = (0..self.segments.len() as u32)
@@ -122,7 +127,7 @@ impl Log {
         let live = self.segments[index as usize].live as u64;
         let bytes = self.vacate(index);
         self.live -= live;
-        Some(Taken { segment: index, bytes })
+        Some(DetachedSegment { segment: index, bytes })
     }
 
     fn dead_in(&self, index: u32) -> usize {
@@ -142,7 +147,7 @@ impl Log {
 
     /// A segment with room for a record of this length.
     fn segment_for(&mut self, len: usize) -> u32 {
-        if len > self.segment_bytes / OWN_SEGMENT_PART {
+        if len > self.segment_bytes / OWN_SEGMENT_DIVISOR {
             return self.add_segment(len);
         }
         if let Some(open) = self.open {
@@ -169,14 +174,14 @@ impl Log {
 
 /// A segment removed from the log for compaction.
 #[derive(Debug)]
-pub(super) struct Taken {
+pub(super) struct DetachedSegment {
     segment: u32,
     bytes: Vec<u8>,
 }
 
-impl Taken {
+impl DetachedSegment {
     /// All its records, including dead ones, with their former locations.
-    pub(super) fn records(&self) -> impl Iterator<Item = (Place, Item<'_>)> {
+    pub(super) fn records(&self) -> impl Iterator<Item = (RecordLocation, Item<'_>)> {
         let mut offset = 0;
         std::iter::from_fn(move || {
             let rest = &self.bytes[offset..];
@@ -184,9 +189,9 @@ impl Taken {
                 return None;
             }
             let item = Item::read(rest);
-            let place = Place::of(&item, self.segment, offset);
-            offset += place.len() as usize;
-            Some((place, item))
+            let location = RecordLocation::of(&item, self.segment, offset);
+            offset += location.len() as usize;
+            Some((location, item))
         })
     }
 }
@@ -207,7 +212,7 @@ mod tests {
         Item { key, value, content_type: b"", version: Version::default(), deadline: NEVER, written }
     }
 
-    fn compact(log: &mut Log, places: &mut HashMap<u8, (Place, usize)>) {
+    fn compact(log: &mut SegmentLog, places: &mut HashMap<u8, (RecordLocation, usize)>) {
         while let Some(taken) = log.take_sparse() {
             for (place, item) in taken.records() {
                 let (current, _) = places.get_mut(&item.key[0]).unwrap();
@@ -224,7 +229,7 @@ mod tests {
         fn dead_bytes_stay_few_and_live_records_stay_whole(
             writes in prop::collection::vec((0u8..50, 0usize..3000), 1..600),
         ) {
-            let (mut log, mut places) = (Log::default(), HashMap::new());
+            let (mut log, mut places) = (SegmentLog::default(), HashMap::new());
             log.size_for(0);
             for (key, len) in writes {
                 let value = vec![key; len];
@@ -233,7 +238,7 @@ mod tests {
                     log.release(old);
                 }
                 compact(&mut log, &mut places);
-                prop_assert!(log.dead <= log.live / DEAD_PART + log.segment_bytes as u64);
+                prop_assert!(log.dead <= log.live / DEAD_BYTES_DIVISOR + log.segment_bytes as u64);
             }
             for (key, (place, len)) in &places {
                 let (key, value) = ([*key], vec![*key; *len]);

@@ -14,10 +14,10 @@ use quick_cache::unsync::Cache;
 use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::bans::{Bans, Selector};
+use super::bans::{Invalidations, Selector};
 use super::deadlines::Deadlines;
 use super::item::{Item, NEVER, weight_of_record};
-use super::log::{Log, Place};
+use super::log::{RecordLocation, SegmentLog};
 use super::prehashed::Prehashed;
 use super::recent::key_hash;
 use crate::types::{Time, Version};
@@ -40,8 +40,8 @@ pub(super) struct KeyDigest([u32; 3]);
 
 struct ByWeight;
 
-impl Weighter<KeyDigest, Place> for ByWeight {
-    fn weight(&self, _digest: &KeyDigest, place: &Place) -> u64 {
+impl Weighter<KeyDigest, RecordLocation> for ByWeight {
+    fn weight(&self, _digest: &KeyDigest, place: &RecordLocation) -> u64 {
         weight_of_record(place.len(), place.has_deadline())
     }
 }
@@ -49,18 +49,18 @@ impl Weighter<KeyDigest, Place> for ByWeight {
 /// Collects evicted entries, so that the counters, log and expiry index can be updated. It is shared because a capacity
 /// change reports evictions in no other way. The mutex is never contended, because the map has one writer at a time.
 #[derive(Clone, Default)]
-struct Collect(Arc<Mutex<Vec<(KeyDigest, Place)>>>);
+struct EvictionCollector(Arc<Mutex<Vec<(KeyDigest, RecordLocation)>>>);
 
-impl Collect {
-    fn take(&self) -> Vec<(KeyDigest, Place)> {
+impl EvictionCollector {
+    fn take(&self) -> Vec<(KeyDigest, RecordLocation)> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Lifecycle<KeyDigest, Place> for Collect {
+impl Lifecycle<KeyDigest, RecordLocation> for EvictionCollector {
     type RequestState = ();
 
-    fn on_evict(&self, (): &mut (), digest: KeyDigest, place: Place) {
+    fn on_evict(&self, (): &mut (), digest: KeyDigest, place: RecordLocation) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push((digest, place));
     }
 }
@@ -71,11 +71,11 @@ impl Hash for KeyDigest {
     }
 }
 
-type Entries = Cache<KeyDigest, Place, ByWeight, BuildHasherDefault<Prehashed>, Collect>;
+type EntryTable = Cache<KeyDigest, RecordLocation, ByWeight, BuildHasherDefault<Prehashed>, EvictionCollector>;
 
 /// Counts of removed entries, by cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Gone {
+pub(super) struct RemovalCounts {
     /// Live entries removed to free memory.
     pub(super) evicted: u64,
     /// Entries whose TTL had passed.
@@ -90,7 +90,7 @@ pub(super) enum Liveness {
     Invalidated,
 }
 
-impl Gone {
+impl RemovalCounts {
     fn count(&mut self, was: Liveness) {
         self.evicted += u64::from(was == Liveness::Live);
         self.expired += u64::from(was == Liveness::Expired);
@@ -98,25 +98,25 @@ impl Gone {
 }
 
 pub(super) struct BoundedMap {
-    entries: Entries,
-    log: Log,
-    out: Collect,
+    entries: EntryTable,
+    log: SegmentLog,
+    evicted: EvictionCollector,
     deadlines: Deadlines,
     seed: u64,
     capacity: u64,
     built_for: u64,
     resizes: u32,
-    bans: Bans,
+    invalidations: Invalidations,
     /// The invalidation sweep in progress.
-    walk: Option<Walk>,
+    sweep_pass: Option<InvalidationPass>,
     /// Older entries may still arrive from a snapshot until this time, so invalidations must stay active.
-    whole_from: Time,
+    sweep_not_before: Time,
     /// Whether a live entry has ever been evicted.
     has_evicted: bool,
 }
 
 /// An incremental pass over all entries.
-struct Walk {
+struct InvalidationPass {
     left: Vec<KeyDigest>,
     /// The newest invalidation when the pass began.
     upto: Version,
@@ -125,19 +125,19 @@ struct Walk {
 impl BoundedMap {
     /// Creates a map with zero capacity; resize it before use. `seed` seeds the key hashes.
     pub(super) fn new(seed: u64) -> Self {
-        let out = Collect::default();
+        let out = EvictionCollector::default();
         Self {
             entries: build(1, ASSUMED_WEIGHT, out.clone()),
-            log: Log::default(),
-            out,
+            log: SegmentLog::default(),
+            evicted: out,
             deadlines: Deadlines::default(),
             seed,
             capacity: 0,
             built_for: 0,
             resizes: 0,
-            bans: Bans::default(),
-            walk: None,
-            whole_from: Time::ZERO,
+            invalidations: Invalidations::default(),
+            sweep_pass: None,
+            sweep_not_before: Time::ZERO,
             has_evicted: false,
         }
     }
@@ -166,7 +166,7 @@ impl BoundedMap {
     /// The live entry with this key.
     pub(super) fn get(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
         let place = *self.entries.get(&self.digest(key))?;
-        Some(self.log.read(place)).filter(|item| item.key == key && !self.is_over(item, now))
+        Some(self.log.read(place)).filter(|item| item.key == key && !self.is_dead(item, now))
     }
 
     /// The live entry with this key; does not count as a use of it.
@@ -182,61 +182,64 @@ impl BoundedMap {
     /// The live entry with this digest; does not count as a use of it.
     pub(super) fn peek(&self, digest: KeyDigest, now: Time) -> Option<Item<'_>> {
         let place = *self.entries.peek(&digest)?;
-        Some(self.log.read(place)).filter(|item| !self.is_over(item, now))
+        Some(self.log.read(place)).filter(|item| !self.is_dead(item, now))
     }
 
     /// Whether a stored entry is expired or invalidated.
-    fn is_over(&self, item: &Item<'_>, now: Time) -> bool {
-        item.is_expired(now) || self.bans.cover(item)
+    fn is_dead(&self, item: &Item<'_>, now: Time) -> bool {
+        item.is_expired(now) || self.invalidations.covers(item)
     }
 
     /// Invalidates the matching entries written before `version`.
-    pub(super) fn ban(&mut self, selector: Selector<'_>, version: Version) {
-        self.bans.add(selector, version);
+    pub(super) fn invalidate(&mut self, selector: Selector<'_>, version: Version) {
+        self.invalidations.add(selector, version);
     }
 
     /// Keeps invalidations active until `moment`, so that they also cover snapshot entries that are still in flight.
     pub(super) fn expect_older_until(&mut self, moment: Time) {
-        self.whole_from = moment;
+        self.sweep_not_before = moment;
     }
 
-    pub(super) fn has_many_bans(&self) -> bool {
-        self.bans.are_many()
+    pub(super) fn has_many_invalidations(&self) -> bool {
+        self.invalidations.needs_sweep()
     }
 
     /// Whether the sweeper must run before another invalidation is accepted.
-    pub(super) fn has_too_many_bans(&self) -> bool {
-        self.bans.are_full()
+    pub(super) fn has_too_many_invalidations(&self) -> bool {
+        self.invalidations.is_full()
     }
 
     /// Scans up to `max_looked_at` entries, removes the invalidated ones, and returns the number scanned. A complete
     /// pass retires all invalidations that existed when it began.
-    pub(super) fn sweep_banned(&mut self, now: Time, max_looked_at: usize) -> usize {
-        if self.bans.is_empty() || now < self.whole_from {
+    pub(super) fn sweep_invalidated(&mut self, now: Time, max_scanned: usize) -> usize {
+        if self.invalidations.is_empty() || now < self.sweep_not_before {
             return 0;
         }
-        let mut walk = self.walk.take().unwrap_or_else(|| Walk { left: self.digests(), upto: self.bans.newest() });
-        let looked_at = max_looked_at.min(walk.left.len());
-        for digest in walk.left.split_off(walk.left.len() - looked_at) {
+        let mut walk = self
+            .sweep_pass
+            .take()
+            .unwrap_or_else(|| InvalidationPass { left: self.digests(), upto: self.invalidations.newest() });
+        let scanned = max_scanned.min(walk.left.len());
+        for digest in walk.left.split_off(walk.left.len() - scanned) {
             if let Some(place) = self.entries.peek(&digest).copied()
-                && self.bans.cover(&self.log.read(place))
+                && self.invalidations.covers(&self.log.read(place))
             {
                 self.entries.remove(&digest);
-                self.forget(place, now);
+                self.release_entry(place, now);
             }
         }
         if walk.left.is_empty() {
-            self.bans.retire(walk.upto);
+            self.invalidations.retire(walk.upto);
         } else {
-            self.walk = Some(walk);
+            self.sweep_pass = Some(walk);
         }
-        self.tidy();
-        looked_at
+        self.compact();
+        scanned
     }
 
     /// Inserts or replaces an entry. Returns the counts of entries removed for it, and whether it was admitted.
-    pub(super) fn insert(&mut self, item: &Item<'_>, now: Time) -> (Gone, bool) {
-        let mut gone = Gone::default();
+    pub(super) fn insert(&mut self, item: &Item<'_>, now: Time) -> (RemovalCounts, bool) {
+        let mut gone = RemovalCounts::default();
         let digest = self.digest(item.key);
         // An entry that grows in place can evict itself. A second, fresh insert frees the space first.
         let (mut admitted, replaced) = self.insert_once(digest, item, now, &mut gone);
@@ -248,7 +251,7 @@ impl BoundedMap {
         if admitted && item.deadline != NEVER {
             self.deadlines.add(item.deadline, digest);
         }
-        self.tidy();
+        self.compact();
         self.has_evicted |= gone.evicted > 0 || !admitted;
         (gone, admitted)
     }
@@ -259,17 +262,17 @@ impl BoundedMap {
     }
 
     /// Returns whether the entry was admitted, and whether it replaced a live one.
-    fn insert_once(&mut self, digest: KeyDigest, item: &Item<'_>, now: Time, gone: &mut Gone) -> (bool, bool) {
+    fn insert_once(&mut self, digest: KeyDigest, item: &Item<'_>, now: Time, gone: &mut RemovalCounts) -> (bool, bool) {
         let place = self.log.append(item);
         self.entries.insert(digest, place);
         let (mut admitted, mut replaced) = (true, false);
-        for (old_digest, old) in self.out.take() {
+        for (old_digest, old) in self.evicted.take() {
             if old == place {
                 admitted = false;
                 self.log.release(place);
                 continue;
             }
-            let was = self.forget(old, now);
+            let was = self.release_entry(old, now);
             // The entry it replaces was not evicted.
             if old_digest != digest || was != Liveness::Live {
                 gone.count(was);
@@ -288,8 +291,8 @@ impl BoundedMap {
             return None;
         }
         self.entries.remove(&digest);
-        let was = self.forget(place, now);
-        self.tidy();
+        let was = self.release_entry(place, now);
+        self.compact();
         Some(was)
     }
 
@@ -300,21 +303,21 @@ impl BoundedMap {
         let Some(place) = found.and_then(|digest| self.entries.remove(&digest)).map(|(_, place)| place) else {
             return false;
         };
-        self.forget(place, now);
-        self.tidy();
+        self.release_entry(place, now);
+        self.compact();
         true
     }
 
     /// Sets a live entry's version and deadline; counts as a use of it. Returns the counts of entries removed if the
     /// added weight exceeds the capacity.
-    pub(super) fn change_lifetime(&mut self, key: &[u8], version: Version, deadline: Time, now: Time) -> Gone {
+    pub(super) fn change_lifetime(&mut self, key: &[u8], version: Version, deadline: Time, now: Time) -> RemovalCounts {
         if self.look(key, now).is_none() {
-            return Gone::default();
+            return RemovalCounts::default();
         }
         let digest = self.digest(key);
         if let Some(mut place) = self.entries.get_mut(&digest) {
             if place.has_deadline() {
-                self.deadlines.forget_one();
+                self.deadlines.mark_one_stale();
             }
             *place = self.log.rewrite_lifetime(*place, version, deadline);
         }
@@ -324,8 +327,8 @@ impl BoundedMap {
         if self.weight() > self.capacity {
             return self.resize(self.capacity, now);
         }
-        self.tidy();
-        Gone::default()
+        self.compact();
+        RemovalCounts::default()
     }
 
     /// Removes up to `max_entries` expired entries, earliest deadline first, and returns their number.
@@ -337,16 +340,16 @@ impl BoundedMap {
                 && self.log.read(place).deadline == deadline
             {
                 self.entries.remove(&digest);
-                self.forget(place, now);
+                self.release_entry(place, now);
                 swept += 1;
             }
         }
-        self.tidy();
+        self.compact();
         swept
     }
 
     /// Changes the capacity, evicting what no longer fits.
-    pub(super) fn resize(&mut self, capacity: u64, now: Time) -> Gone {
+    pub(super) fn resize(&mut self, capacity: u64, now: Time) -> RemovalCounts {
         self.capacity = capacity;
         self.resizes += 1;
         self.log.size_for(capacity);
@@ -358,43 +361,43 @@ impl BoundedMap {
         if grows_far || shrank_far || self.resizes >= RESIZES_UNTIL_REBUILD || self.tables_too_large() {
             self.rebuild();
         }
-        self.account_out(now)
+        self.collect_evicted(now)
     }
 
     /// Rebuilds the tables if they are far too large for their contents.
-    pub(super) fn shrink_tables(&mut self, now: Time) -> Gone {
+    pub(super) fn shrink_tables(&mut self, now: Time) -> RemovalCounts {
         if self.tables_too_large() {
             self.rebuild();
         }
-        self.account_out(now)
+        self.collect_evicted(now)
     }
 
-    fn account_out(&mut self, now: Time) -> Gone {
-        let mut gone = Gone::default();
-        for (_, place) in self.out.take() {
-            gone.count(self.forget(place, now));
+    fn collect_evicted(&mut self, now: Time) -> RemovalCounts {
+        let mut gone = RemovalCounts::default();
+        for (_, place) in self.evicted.take() {
+            gone.count(self.release_entry(place, now));
         }
-        self.tidy();
+        self.compact();
         self.has_evicted |= gone.evicted > 0;
         gone
     }
 
     /// Releases an entry that has left the tables from the expiry index and the log.
-    fn forget(&mut self, place: Place, now: Time) -> Liveness {
+    fn release_entry(&mut self, place: RecordLocation, now: Time) -> Liveness {
         let was = match self.log.read(place) {
             item if item.is_expired(now) => Liveness::Expired,
-            item if self.bans.cover(&item) => Liveness::Invalidated,
+            item if self.invalidations.covers(&item) => Liveness::Invalidated,
             _ => Liveness::Live,
         };
         if place.has_deadline() {
-            self.deadlines.forget_one();
+            self.deadlines.mark_one_stale();
         }
         self.log.release(place);
         was
     }
 
     /// Drops stale deadlines, and moves live records out of sparse segments so that those can be freed.
-    fn tidy(&mut self) {
+    fn compact(&mut self) {
         if self.deadlines.is_mostly_stale() {
             let (entries, log) = (&self.entries, &self.log);
             self.deadlines.retain(|deadline, digest| {
@@ -419,7 +422,7 @@ impl BoundedMap {
 
     fn tables_too_large(&self) -> bool {
         // The tables also hold the evicted-key history.
-        let sized_for = self.entries.len() + to_remember(self.capacity, self.average_weight());
+        let sized_for = self.entries.len() + ghost_capacity(self.capacity, self.average_weight());
         self.entries.memory_used().total() > TABLE_BYTES_IGNORED + TABLE_BYTES_PER_ENTRY * sized_for
     }
 
@@ -429,7 +432,7 @@ impl BoundedMap {
 
     /// Moves all entries into tables sized for the current capacity and average weight.
     fn rebuild(&mut self) {
-        let entries = build(self.capacity, self.average_weight(), self.out.clone());
+        let entries = build(self.capacity, self.average_weight(), self.evicted.clone());
         let mut old = std::mem::replace(&mut self.entries, entries);
         for (digest, place) in old.drain() {
             self.entries.insert(digest, place);
@@ -439,12 +442,12 @@ impl BoundedMap {
 }
 
 /// The size of the evicted-key history: half the number of entries that fit.
-fn to_remember(capacity: u64, average_weight: u64) -> usize {
+fn ghost_capacity(capacity: u64, average_weight: u64) -> usize {
     (usize::try_from(capacity / average_weight.max(1)).unwrap_or(usize::MAX) / 2).max(32)
 }
 
-fn build(capacity: u64, average_weight: u64, out: Collect) -> Entries {
-    let remembered = to_remember(capacity, average_weight);
+fn build(capacity: u64, average_weight: u64, out: EvictionCollector) -> EntryTable {
+    let remembered = ghost_capacity(capacity, average_weight);
     let options = OptionsBuilder::new()
         .estimated_items_capacity(remembered)
         .weight_capacity(capacity.max(1))

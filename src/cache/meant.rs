@@ -12,7 +12,7 @@ use crate::service::ServiceError;
 
 /// The option that an unknown name appears to mean.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Meant {
+pub(crate) enum IntendedOption {
     Ttl,
     Condition,
     Tags,
@@ -54,9 +54,9 @@ const CONSISTENCY: &[&str] =
     &["consistency", "consistencylevel", "writeconsistency", "readconsistency", "writeconcern", "readconcern", "acks"];
 const TAGS: &[&str] = &["tag", "tags", "cachetag", "cachetags", "surrogatekey", "surrogatekeys"];
 
-impl Meant {
+impl IntendedOption {
     /// Classifies a name, ignoring case and punctuation.
-    pub(crate) fn by(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         // Runs for every header of every write, so it does not allocate. No known name exceeds the buffer.
         let (mut letters, mut length) = ([0; 32], 0);
         for letter in name.bytes().filter(u8::is_ascii_alphanumeric) {
@@ -71,7 +71,7 @@ impl Meant {
     }
 
     /// Whether the option would affect this command.
-    pub(crate) fn matters_to(self, spec: &Spec) -> bool {
+    pub(crate) fn affects(self, spec: &Spec) -> bool {
         match self {
             Self::Ttl => spec.ttl != TakesTtl::No,
             Self::Condition => !spec.reads,
@@ -83,24 +83,24 @@ impl Meant {
 
 /// Rejects a parameter or header that accompanies a JSON body and names an option that only a field can set. It is
 /// tolerated if `json` has that field too.
-pub(crate) fn refuse_beside<'n>(
+pub(crate) fn reject_options_outside_body<'n>(
     spec: &Spec,
     json: &[u8],
     given: impl IntoIterator<Item = (&'n str, &'n str)>,
 ) -> Result<(), ServiceError> {
-    for (place, name) in given {
-        let fields: &[&str] = match Meant::by(name).filter(|meant| meant.matters_to(spec)) {
-            Some(Meant::Ttl) => &["ttl"],
-            Some(Meant::Condition) => &["if_absent", "if_version"],
-            Some(Meant::Tags) => &["tags"],
-            Some(Meant::Consistency) => &["consistency"],
+    for (kind, name) in given {
+        let fields: &[&str] = match IntendedOption::from_name(name).filter(|meant| meant.affects(spec)) {
+            Some(IntendedOption::Ttl) => &["ttl"],
+            Some(IntendedOption::Condition) => &["if_absent", "if_version"],
+            Some(IntendedOption::Tags) => &["tags"],
+            Some(IntendedOption::Consistency) => &["consistency"],
             None => continue,
         };
         let has: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).unwrap_or_default();
         if !fields.iter().any(|field| has.contains_key(*field)) {
             let (name, fields) = (name.escape_debug(), fields.join("\" or \""));
             return Err(ServiceError::bad_request(format!(
-                "{place} \"{name}\" is not supported here; set the field \"{fields}\" in the command instead"
+                "{kind} \"{name}\" is not supported here; set the field \"{fields}\" in the command instead"
             )));
         }
     }
@@ -112,21 +112,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_other_systems_are_known_however_they_are_written() {
+    fn option_names_of_other_systems_are_recognised_in_any_spelling() {
         for (name, meant) in [
-            ("expiresAt", Some(Meant::Ttl)),
-            ("new-ttl", Some(Meant::Ttl)),
-            ("Nats-Ring-New-Ttl", Some(Meant::Ttl)),
-            ("Nats-TTL", Some(Meant::Ttl)),
-            ("ifAbsent", Some(Meant::Condition)),
-            ("NX", Some(Meant::Condition)),
-            ("Surrogate-Key", Some(Meant::Tags)),
-            ("Nats-Ring-Tag", Some(Meant::Tags)),
-            ("consistencyLevel", Some(Meant::Consistency)),
+            ("expiresAt", Some(IntendedOption::Ttl)),
+            ("new-ttl", Some(IntendedOption::Ttl)),
+            ("Nats-Ring-New-Ttl", Some(IntendedOption::Ttl)),
+            ("Nats-TTL", Some(IntendedOption::Ttl)),
+            ("ifAbsent", Some(IntendedOption::Condition)),
+            ("NX", Some(IntendedOption::Condition)),
+            ("Surrogate-Key", Some(IntendedOption::Tags)),
+            ("Nats-Ring-Tag", Some(IntendedOption::Tags)),
+            ("consistencyLevel", Some(IntendedOption::Consistency)),
             ("comment", None),
             ("version", None),
         ] {
-            assert_eq!(Meant::by(name), meant, "{name}");
+            assert_eq!(IntendedOption::from_name(name), meant, "{name}");
         }
     }
 }

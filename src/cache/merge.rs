@@ -83,40 +83,40 @@ pub(super) fn joined(first: &[u8], second: &[u8]) -> Option<Vec<u8>> {
 
 /// An object's fields in order. For a duplicate name, the last value wins.
 #[derive(Default)]
-struct Fields<'a>(Vec<(String, &'a RawValue)>);
+struct OrderedFields<'a>(Vec<(String, &'a RawValue)>);
 
-fn object(value: &RawValue) -> Result<Option<Fields<'_>>, ServiceError> {
+fn object(value: &RawValue) -> Result<Option<OrderedFields<'_>>, ServiceError> {
     if !value.get().starts_with('{') {
         return Ok(None);
     }
     serde_json::from_str(value.get()).map(Some).map_err(|error| bad_request(format!("merge: {error}")))
 }
 
-impl<'de> Deserialize<'de> for Fields<'de> {
+impl<'de> Deserialize<'de> for OrderedFields<'de> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct All;
-        impl<'de> Visitor<'de> for All {
-            type Value = Fields<'de>;
+        struct OrderedFieldsVisitor;
+        impl<'de> Visitor<'de> for OrderedFieldsVisitor {
+            type Value = OrderedFields<'de>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields<'de>, A::Error> {
-                let (mut fields, mut places) = (Vec::<(String, &RawValue)>::new(), HashMap::new());
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields<'de>, A::Error> {
+                let (mut fields, mut indexes) = (Vec::<(String, &RawValue)>::new(), HashMap::new());
                 while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
-                    match places.get(&name) {
-                        Some(place) => fields[*place] = (name, value),
+                    match indexes.get(&name) {
+                        Some(index) => fields[*index] = (name, value),
                         None => {
-                            places.insert(name.clone(), fields.len());
+                            indexes.insert(name.clone(), fields.len());
                             fields.push((name, value));
                         }
                     }
                 }
-                Ok(Fields(fields))
+                Ok(OrderedFields(fields))
             }
         }
-        from.deserialize_map(All)
+        from.deserialize_map(OrderedFieldsVisitor)
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
 
     /// The cases of RFC 7396, appendix A, plus an absent target.
     #[test]
-    fn a_patch_does_what_its_standard_says() {
+    fn merge_patch_follows_rfc_7396() {
         for (target, patch, result) in [
             (r#"{"a":"b"}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#),
             (r#"{"a":"b"}"#, r#"{"b":"c"}"#, r#"{"a":"b","b":"c"}"#),

@@ -88,7 +88,7 @@ mod write;
 pub use backing::{BackingStore, LoadStats, Loader, MAX_LOADED_AT_ONCE, Turn, WriteError, Writer, Written};
 pub use batch::MAX_BATCH;
 pub use client::CacheClient;
-pub(crate) use client::{answer_of, inspected};
+pub(crate) use client::{decode_inspect_reply, decode_response};
 pub use condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
 pub use content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
 pub(crate) use limits::MAX_PERMIT;

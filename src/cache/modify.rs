@@ -9,21 +9,21 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::change::Effect;
-use super::command::Answer;
+use super::command::CacheResponse;
 use super::condition::Condition;
 use super::content_type;
-use super::execute::{Encode, found};
-use super::item::{Item, heaviest};
+use super::execute::{Encode, found_entry};
+use super::item::{Item, max_weight};
 use super::lifetime::SLIDING;
 use super::limits::{Limits, bad_request};
 use super::merge::{joined, merged};
 use super::number::expected_number;
-use super::once::Outcome;
-use super::partition::Held;
-use super::permits::Loaded;
-use super::refused::Refused;
+use super::once::DedupOutcome;
+use super::partition::PartitionData;
+use super::permits::LoadedValue;
+use super::refused::RejectedRequest;
 use super::stats::add;
-use super::store::{NewValue, Store, judge, judge_or_permit, not_held};
+use super::store::{CacheStore, NewValue, check_condition, check_condition_or_permit, not_held};
 use super::tags::{type_of, without_tag};
 use super::write::Write;
 use crate::service::ServiceError;
@@ -47,35 +47,35 @@ pub(super) enum Modification<'a> {
 }
 
 /// The entry that results from a modification.
-struct Next<'a> {
+struct ModifiedEntry<'a> {
     value: Cow<'a, [u8]>,
     content_type: Cow<'a, [u8]>,
     ttl: Option<Duration>,
 }
 
 impl<'a> Modification<'a> {
-    fn next(&self, write: &Write<'_>, item: Option<&Item<'_>>, now: Time) -> Result<Next<'a>, ServiceError> {
+    fn next(&self, write: &Write<'_>, item: Option<&Item<'_>>, now: Time) -> Result<ModifiedEntry<'a>, ServiceError> {
         let remaining = |ttl: Option<Duration>| match item {
             Some(item) => ttl.or_else(|| item.remaining(now)),
             None => write.ttl_or_default(ttl),
         };
-        let as_it_is = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
+        let current_type = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
         let mut next = match *self {
             Self::Increment { by, ttl } => {
                 let sum = sum(item, Decimal::from(by), true)?;
-                Next { value: digits(sum), content_type: as_it_is(), ttl: remaining(ttl) }
+                ModifiedEntry { value: digits(sum), content_type: current_type(), ttl: remaining(ttl) }
             }
             Self::Add { by, ttl, new_ttl } => {
                 let ttl = remaining(if item.is_none() { ttl.or(new_ttl) } else { ttl });
-                Next { value: digits(sum(item, by, false)?), content_type: as_it_is(), ttl }
+                ModifiedEntry { value: digits(sum(item, by, false)?), content_type: current_type(), ttl }
             }
             Self::Append(new) => {
                 let value = match item {
                     Some(item) => Cow::Owned(appended(item, &new)?),
                     None => Cow::Borrowed(new.bytes),
                 };
-                let content_type = if item.is_some() { as_it_is() } else { Cow::Borrowed(new.content_type) };
-                Next { value, content_type, ttl: remaining(new.ttl) }
+                let content_type = if item.is_some() { current_type() } else { Cow::Borrowed(new.content_type) };
+                ModifiedEntry { value, content_type, ttl: remaining(new.ttl) }
             }
             Self::Merge(patch) => {
                 let target = item.map(json_of).transpose()?;
@@ -85,11 +85,11 @@ impl<'a> Modification<'a> {
                     .filter(|item| content_type::is_json(item.content_type))
                     .map_or_else(|| tagged[type_of(tagged).len()..].to_vec(), |item| item.content_type.to_vec());
                 let value = merged(target, patch.bytes)?.into();
-                Next { value, content_type: content_type.into(), ttl: remaining(patch.ttl) }
+                ModifiedEntry { value, content_type: content_type.into(), ttl: remaining(patch.ttl) }
             }
             Self::Replace(new) => {
                 let ttl = write.ttl_or_default(new.ttl);
-                Next { value: Cow::Borrowed(new.bytes), content_type: Cow::Borrowed(new.content_type), ttl }
+                ModifiedEntry { value: Cow::Borrowed(new.bytes), content_type: Cow::Borrowed(new.content_type), ttl }
             }
         };
         if let Some(fixed) = self.ttl().and_then(|_| without_tag(&next.content_type, SLIDING)) {
@@ -106,15 +106,23 @@ impl<'a> Modification<'a> {
         }
     }
 
-    fn answer<'n>(&self, before: Option<&Item<'n>>, next: &Next<'_>, version: Version, now: Time) -> Answer<'n> {
+    fn response<'n>(
+        &self,
+        before: Option<&Item<'n>>,
+        next: &ModifiedEntry<'_>,
+        version: Version,
+        now: Time,
+    ) -> CacheResponse<'n> {
         match self {
-            Self::Increment { .. } => Answer::Incremented { value: number(&next.value).unwrap_or_default(), version },
+            Self::Increment { .. } => {
+                CacheResponse::Incremented { value: number(&next.value).unwrap_or_default(), version }
+            }
             Self::Add { .. } => {
                 let value = number(&next.value).unwrap_or(Decimal::from(0));
-                Answer::Sum { value, version }
+                CacheResponse::Sum { value, version }
             }
-            Self::Append(_) | Self::Merge(_) => Answer::Stored { version, created: before.is_none() },
-            Self::Replace(_) => Answer::Replaced { old: before.map(|item| found(item, now)), version },
+            Self::Append(_) | Self::Merge(_) => CacheResponse::Stored { version, created: before.is_none() },
+            Self::Replace(_) => CacheResponse::Replaced { old: before.map(|item| found_entry(item, now)), version },
         }
     }
 
@@ -126,85 +134,92 @@ impl<'a> Modification<'a> {
         }
     }
 
-    fn outcome(&self, created: bool, next: &Next<'_>) -> Outcome {
+    fn outcome(&self, created: bool, next: &ModifiedEntry<'_>) -> DedupOutcome {
         match self {
             Self::Increment { .. } | Self::Add { .. } => {
-                number::<i64>(&next.value).map_or(Outcome::Stored { created }, Outcome::Incremented)
+                number::<i64>(&next.value).map_or(DedupOutcome::Stored { created }, DedupOutcome::Incremented)
             }
-            _ => Outcome::Stored { created },
+            _ => DedupOutcome::Stored { created },
         }
     }
 
     /// Reconstructs the response for a retry. Dedup records hold no values, so this fails if the response can no longer
     /// be derived.
-    fn repeated(
+    fn replay_response(
         &self,
-        held: &Held,
+        held: &PartitionData,
         write: &Write<'_>,
         now: Time,
-    ) -> Result<Option<(Answer<'static>, Version)>, ServiceError> {
+    ) -> Result<Option<(CacheResponse<'static>, Version)>, ServiceError> {
         let Some((version, outcome)) = write.executed_before(held)? else { return Ok(None) };
         let answer = match (self, outcome) {
-            (Self::Increment { .. }, Outcome::Incremented(value)) => Answer::Incremented { value, version },
-            (Self::Add { .. }, Outcome::Incremented(value)) => Answer::Sum { value: Decimal::from(value), version },
-            (Self::Append(_) | Self::Merge(_), Outcome::Stored { created }) => Answer::Stored { version, created },
-            (Self::Replace(_), Outcome::Stored { created: true }) => Answer::Replaced { old: None, version },
+            (Self::Increment { .. }, DedupOutcome::Incremented(value)) => CacheResponse::Incremented { value, version },
+            (Self::Add { .. }, DedupOutcome::Incremented(value)) => {
+                CacheResponse::Sum { value: Decimal::from(value), version }
+            }
+            (Self::Append(_) | Self::Merge(_), DedupOutcome::Stored { created }) => {
+                CacheResponse::Stored { version, created }
+            }
+            (Self::Replace(_), DedupOutcome::Stored { created: true }) => {
+                CacheResponse::Replaced { old: None, version }
+            }
             (Self::Add { .. }, _) => {
                 let item = held.map.look(write.key, now).filter(|item| item.version == version);
-                let value = item.and_then(|item| number(item.value)).ok_or_else(not_kept)?;
-                Answer::Sum { value, version }
+                let value = item.and_then(|item| number(item.value)).ok_or_else(response_gone)?;
+                CacheResponse::Sum { value, version }
             }
-            _ => return Err(not_kept()),
+            _ => return Err(response_gone()),
         };
         Ok(Some((answer, version)))
     }
 }
 
 /// The error for a retry whose original response is no longer available.
-fn not_kept() -> ServiceError {
+fn response_gone() -> ServiceError {
     ServiceError::new(
         ErrorCode::AnswerGone,
         "already executed: an earlier attempt succeeded, but its response is no longer available",
     )
 }
 
-impl Store {
+impl CacheStore {
     /// Applies a modification to an entry if the condition holds.
     pub(super) fn modify(
         &self,
         write: &Write<'_>,
         (what, condition): (&Modification<'_>, &Condition),
         (limits, encode): (&Limits, &Encode<'_>),
-    ) -> Result<(Bytes, Version), Refused> {
+    ) -> Result<(Bytes, Version), RejectedRequest> {
         let Write { grant, key, .. } = *write;
         let now = self.clock().now();
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let loaded = Loaded { key, content_type: what.content_type(), now };
-        let look = |held: &Held| {
+        let loaded = LoadedValue { key, content_type: what.content_type(), now };
+        let evaluate = |held: &PartitionData| {
             write.ensure_serving(held, now)?;
-            if let Some((answer, version)) = what.repeated(held, write, now)? {
-                return Ok::<_, Refused>(Err((encode(&answer)?, version)));
+            if let Some((answer, version)) = what.replay_response(held, write, now)? {
+                return Ok::<_, RejectedRequest>(Err((encode(&answer)?, version)));
             }
             let item = held.map.look(key, now);
-            judge_or_permit(held, loaded, condition, item.map(|item| item.version))?;
-            let next = what.next(write, item.as_ref(), now).map_err(judged(held, item))?;
-            limits.check_value(&next.value).map_err(judged(held, item))?;
+            check_condition_or_permit(held, loaded, condition, item.map(|item| item.version))?;
+            let next = what.next(write, item.as_ref(), now).map_err(rejection_based_on(held, item))?;
+            limits.check_value(&next.value).map_err(rejection_based_on(held, item))?;
             let version = held.next_version(grant.epoch());
             // Encode before changing anything, so that an encoding failure leaves the entry untouched.
-            let answer = encode(&what.answer(item.as_ref(), &next, version, now)).map_err(judged(held, item))?;
+            let answer =
+                encode(&what.response(item.as_ref(), &next, version, now)).map_err(rejection_based_on(held, item))?;
             let outcome = what.outcome(item.is_none(), &next);
             Ok(Ok((next, answer, outcome)))
         };
-        let next = match look(&partition.read())? {
+        let next = match evaluate(&partition.read())? {
             Ok((next, ..)) => next,
             Err(repeated) => return Ok(repeated),
         };
         let content_len = key.len() + next.content_type.len() + next.value.len() + DIGITS_BYTES;
         self.ensure_can_ever_fit(content_len, next.value.len())?;
-        self.prepare_room(&partition, heaviest(content_len), now);
+        self.prepare_room(&partition, max_weight(content_len), now);
         let mut held = partition.write();
-        let (next, answer, outcome) = match look(&held)? {
-            Ok(looked) => looked,
+        let (next, answer, outcome) = match evaluate(&held)? {
+            Ok(evaluated) => evaluated,
             Err(repeated) => return Ok(repeated),
         };
         let value = NewValue { bytes: &next.value, content_type: &next.content_type, ttl: next.ttl };
@@ -213,45 +228,48 @@ impl Store {
     }
 
     /// Removes and returns an entry if the condition holds.
-    pub(super) fn take_out(
+    pub(super) fn take_entry(
         &self,
         write: &Write<'_>,
         condition: &Condition,
         encode: &Encode<'_>,
-    ) -> Result<(Bytes, Version), Refused> {
+    ) -> Result<(Bytes, Version), RejectedRequest> {
         let (Write { grant, key, .. }, now) = (*write, self.clock().now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         let mut held = partition.write();
         write.ensure_serving(&held, now)?;
         match write.executed_before(&held)? {
-            Some((version, Outcome::Deleted { existed: false } | Outcome::Nothing { .. })) => {
-                return Ok((encode(&Answer::Replaced { old: None, version })?, version));
+            Some((version, DedupOutcome::Deleted { existed: false } | DedupOutcome::Nothing { .. })) => {
+                return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
             }
-            Some(_) => return Err(not_kept().into()),
+            Some(_) => return Err(response_gone().into()),
             None => {}
         }
         let Some(item) = held.map.look(key, now) else {
             add(self.counters.misses.local(), 1);
             held.permits.end(key);
             let version = write.changed_nothing(&mut held, now, None).unwrap_or(held.last_version());
-            return Ok((encode(&Answer::Replaced { old: None, version })?, version));
+            return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
         };
-        judge(&held, condition, Some(item.version))?;
+        check_condition(&held, condition, Some(item.version))?;
         let version = held.next_version(grant.epoch());
-        let answer =
-            encode(&Answer::Replaced { old: Some(found(&item, now)), version }).map_err(judged(&held, Some(item)))?;
+        let answer = encode(&CacheResponse::Replaced { old: Some(found_entry(&item, now)), version })
+            .map_err(rejection_based_on(&held, Some(item)))?;
         held.map.remove(key, now);
-        write.done(&mut held, version, now, Outcome::Deleted { existed: true }, &Effect::Delete { key });
+        write.done(&mut held, version, now, DedupOutcome::Deleted { existed: true }, &Effect::Delete { key });
         held.permits.end(key);
-        self.feed.tell("delete", write, version, b"");
+        self.feed.record_change("delete", write, version, b"");
         add(self.counters.hits.local(), 1);
         Ok((answer, version))
     }
 }
 
 /// Marks an error as based on the entry's version, or on the partition's last version if there is no entry.
-pub(super) fn judged(held: &Held, item: Option<Item<'_>>) -> impl FnOnce(ServiceError) -> Refused + use<> {
-    Refused::by(item.map_or(held.last_version(), |item| item.version))
+pub(super) fn rejection_based_on(
+    held: &PartitionData,
+    item: Option<Item<'_>>,
+) -> impl FnOnce(ServiceError) -> RejectedRequest + use<> {
+    RejectedRequest::by(item.map_or(held.last_version(), |item| item.version))
 }
 
 fn digits(sum: Decimal) -> Cow<'static, [u8]> {
@@ -299,7 +317,7 @@ fn number_of(item: &Item<'_>, integers_only: bool) -> Result<Decimal, ServiceErr
 }
 
 /// Appends between plain text (as `curl` stores it) and a JSON string (as the CLI does). The entry keeps its format.
-fn texts_joined(item: &Item<'_>, new: &NewValue<'_>) -> Option<Vec<u8>> {
+fn append_mixed_text(item: &Item<'_>, new: &NewValue<'_>) -> Option<Vec<u8>> {
     let string = |content_type, value| {
         serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))
     };
@@ -313,8 +331,8 @@ fn texts_joined(item: &Item<'_>, new: &NewValue<'_>) -> Option<Vec<u8>> {
 fn appended(item: &Item<'_>, new: &NewValue<'_>) -> Result<Vec<u8>, ServiceError> {
     let is_json = [(item.content_type, item.value), (new.content_type, new.bytes)]
         .map(|(content_type, value)| content_type::is_json_text(content_type, value));
-    if is_json != [true; 2] && !content_type::is_alike(item.content_type, new.content_type) {
-        if let Some(text) = texts_joined(item, new) {
+    if is_json != [true; 2] && !content_type::same_media_type(item.content_type, new.content_type) {
+        if let Some(text) = append_mixed_text(item, new) {
             return Ok(text);
         }
         let (before, brought) = (content_type::as_str(item.content_type), content_type::as_str(new.content_type));

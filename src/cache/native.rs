@@ -82,7 +82,7 @@ fn decode_body<'a, T: Deserialize<'a>>(rest: &'a [u8]) -> Result<T, ServiceError
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::cache::command::{Answer, Found};
+    use crate::cache::command::{CacheResponse, FoundEntry};
     use crate::cache::condition::{Condition, Matching};
     use crate::types::{Epoch, Version};
 
@@ -94,14 +94,19 @@ mod tests {
         let set = Command::Set { value: b"\"Alice\"", content_type: b"text/html", ttl_ms: Some(1500), condition };
         let bytes = encode(&set, 7).unwrap();
         assert_eq!(decode::<Command<'_>>(&bytes).unwrap(), set);
-        let got =
-            Answer::Got(Some(Found { value: b"1", content_type: b"", version, age_ms: 7, remaining_ttl_ms: None }));
+        let got = CacheResponse::Got(Some(FoundEntry {
+            value: b"1",
+            content_type: b"",
+            version,
+            age_ms: 7,
+            remaining_ttl_ms: None,
+        }));
         let bytes = encode(&got, 1).unwrap();
-        assert_eq!(decode::<Answer<'_>>(&bytes).unwrap(), got);
+        assert_eq!(decode::<CacheResponse<'_>>(&bytes).unwrap(), got);
     }
 
     #[test]
-    fn unknown_formats_unknown_operations_and_cut_or_padded_messages_are_refused() {
+    fn unknown_truncated_and_padded_messages_are_rejected() {
         let set = Command::Set { value: b"12", content_type: b"", ttl_ms: None, condition: Condition::NONE };
         let set = encode(&set, 2).unwrap();
         let mut padded = set.to_vec();
@@ -114,9 +119,9 @@ mod tests {
             (&padded, "trailing bytes"),
         ];
         for (payload, names) in cases {
-            let refused = decode::<Command<'_>>(payload).unwrap_err();
-            assert_eq!(refused.code, "bad_request");
-            assert!(refused.message.contains(names), "{refused}");
+            let error = decode::<Command<'_>>(payload).unwrap_err();
+            assert_eq!(error.code, "bad_request");
+            assert!(error.message.contains(names), "{error}");
         }
     }
 }

@@ -15,24 +15,24 @@ use super::command::as_bytes;
 use crate::types::{PartitionId, Version};
 
 /// Memory overhead of a write, beyond its key and value.
-const AROUND_BYTES: usize = 160;
+const WRITE_OVERHEAD_BYTES: usize = 160;
 /// Number of database rejections retained for callers that are still waiting.
-const REFUSALS_MAX: usize = 1024;
+const REJECTIONS_MAX: usize = 1024;
 
 /// Node-wide accounting of pending writes, for both owned and replicated partitions.
 #[derive(Debug, Default)]
-pub(super) struct OnItsWay {
+pub(super) struct PendingWrites {
     bytes: AtomicU64,
     /// Pending bytes per prefix, so that a slow database does not block writes to another.
     by_prefix: Mutex<BTreeMap<Box<[u8]>, Arc<AtomicU64>>>,
     /// Notified whenever the pending bytes decrease.
-    pub(super) less: Notify,
+    pub(super) shrunk: Notify,
     /// Partitions with writes to flush.
     busy: Mutex<BTreeSet<PartitionId>>,
     wanted: Notify,
 }
 
-impl OnItsWay {
+impl PendingWrites {
     pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -47,7 +47,7 @@ impl OnItsWay {
         Arc::clone(shares.entry(prefix.into()).or_default())
     }
 
-    pub(super) fn look_at(&self, partition: PartitionId) {
+    pub(super) fn schedule_flush(&self, partition: PartitionId) {
         self.busy.lock().unwrap_or_else(PoisonError::into_inner).insert(partition);
         self.wanted.notify_one();
     }
@@ -63,15 +63,15 @@ impl OnItsWay {
         }
     }
 
-    fn gone(&self, (share, bytes): (&AtomicU64, u64)) {
+    fn release(&self, (share, bytes): (&AtomicU64, u64)) {
         share.fetch_sub(bytes, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.less.notify_waiters();
+        self.shrunk.notify_waiters();
     }
 }
 
 /// A value and its content type.
-type Value = (Box<[u8]>, Box<[u8]>);
+type OutboxValue = (Box<[u8]>, Box<[u8]>);
 
 /// A borrowed value and content type, or `None` for a deletion.
 pub(super) type Written<'a> = Option<(&'a [u8], &'a [u8])>;
@@ -81,13 +81,13 @@ struct QueuedWrite {
     key: Box<[u8]>,
     /// Version of the oldest unflushed write of the key, which this write supersedes.
     since: Version,
-    entry: Option<Value>,
+    entry: Option<OutboxValue>,
 }
 
 impl QueuedWrite {
     fn bytes(&self) -> u64 {
         let entry = self.entry.as_ref().map_or(0, |(value, content_type)| value.len() + content_type.len());
-        (AROUND_BYTES + 2 * self.key.len() + entry) as u64
+        (WRITE_OVERHEAD_BYTES + 2 * self.key.len() + entry) as u64
     }
 }
 
@@ -108,10 +108,10 @@ pub(super) struct PendingWrite<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum WriteFate {
-    OnItsWay,
-    Arrived,
-    Refused(String),
+pub(super) enum WriteStatus {
+    Pending,
+    Flushed,
+    Rejected(String),
 }
 
 /// A write to send to the database.
@@ -120,7 +120,7 @@ pub(super) struct DueWrite {
     pub(super) version: Version,
     pub(super) key: Box<[u8]>,
     /// Value and content type, or `None` for a deletion.
-    pub(super) entry: Option<Value>,
+    pub(super) entry: Option<OutboxValue>,
 }
 
 /// A pending write that the database has rejected.
@@ -138,11 +138,11 @@ struct Queue {
     pending: BTreeMap<Version, QueuedWrite>,
     by_key: BTreeMap<Box<[u8]>, Version>,
     /// Every write up to this version is in the database or was rejected by it.
-    arrived: Version,
+    flushed: Version,
     /// The database has rejected this write, the oldest pending one, for this reason. It stays pending until the owner
     /// has logged the rejection.
     rejected: Option<(Version, String)>,
-    refused: VecDeque<(Box<[u8]>, Version, Version, String)>,
+    recent_rejections: VecDeque<(Box<[u8]>, Version, Version, String)>,
     /// Node-wide pending bytes for this prefix.
     share: Arc<AtomicU64>,
 }
@@ -154,11 +154,11 @@ pub(super) struct Outbox {
     partition: PartitionId,
     /// Notified whenever a write is flushed or rejected.
     pub(super) settled: Arc<Notify>,
-    all: Arc<OnItsWay>,
+    all: Arc<PendingWrites>,
 }
 
 impl Outbox {
-    pub(super) fn new(partition: PartitionId, all: Arc<OnItsWay>) -> Self {
+    pub(super) fn new(partition: PartitionId, all: Arc<PendingWrites>) -> Self {
         Self { queues: BTreeMap::new(), partition, settled: Arc::default(), all }
     }
 
@@ -167,7 +167,7 @@ impl Outbox {
         // Another owner may have flushed the rejected write in the meantime.
         self.queues.values_mut().for_each(|queue| queue.rejected = None);
         if !self.is_empty() {
-            self.all.look_at(self.partition);
+            self.all.schedule_flush(self.partition);
         }
     }
 
@@ -182,21 +182,21 @@ impl Outbox {
 
     /// Queues a write at the owner and schedules a flush.
     pub(super) fn add(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
-        self.take_in(prefix, (version, version), key, entry);
-        self.all.look_at(self.partition);
+        self.enqueue(prefix, (version, version), key, entry);
+        self.all.schedule_flush(self.partition);
     }
 
     /// Queues a write at a replica, without scheduling a flush.
     pub(super) fn follow(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
-        self.take_in(prefix, (version, version), key, entry);
+        self.enqueue(prefix, (version, version), key, entry);
     }
 
-    fn take_in(&mut self, prefix: &[u8], (version, since): (Version, Version), key: &[u8], entry: Written<'_>) {
+    fn enqueue(&mut self, prefix: &[u8], (version, since): (Version, Version), key: &[u8], entry: Written<'_>) {
         if !self.queues.contains_key(prefix) {
             self.queues.insert(prefix.into(), Queue { share: self.all.share(prefix), ..Queue::default() });
         }
         let Some(queue) = self.queues.get_mut(prefix) else { return };
-        if version <= queue.arrived || queue.by_key.get(key).is_some_and(|known| *known >= version) {
+        if version <= queue.flushed || queue.by_key.get(key).is_some_and(|known| *known >= version) {
             return;
         }
         let before = queue.by_key.insert(key.into(), version).and_then(|version| queue.pending.remove(&version));
@@ -244,18 +244,18 @@ impl Outbox {
     }
 
     /// Advances the watermark: every write up to `upto` is in the database.
-    pub(super) fn arrived(&mut self, prefix: &[u8], upto: Version) {
+    pub(super) fn mark_flushed(&mut self, prefix: &[u8], upto: Version) {
         let all = &self.all;
         let new = || Queue { share: all.share(prefix), ..Queue::default() };
         let queue = self.queues.entry(prefix.into()).or_insert_with(new);
-        queue.arrived = queue.arrived.max(upto);
+        queue.flushed = queue.flushed.max(upto);
         let later = queue.pending.split_off(&Version { sequence: upto.sequence + 1, ..upto });
         let mut bytes = 0;
         for pending in std::mem::replace(&mut queue.pending, later).into_values() {
             queue.by_key.remove(&pending.key);
             bytes += pending.bytes();
         }
-        self.all.gone((&queue.share, bytes));
+        self.all.release((&queue.share, bytes));
         self.settled.notify_waiters();
     }
 
@@ -276,40 +276,47 @@ impl Outbox {
     }
 
     /// The versions of the writes that were rejected recently.
-    pub(super) fn refused_versions(&self) -> BTreeSet<Version> {
-        self.queues.values().flat_map(|queue| queue.refused.iter().map(|(_, _, version, _)| *version)).collect()
+    pub(super) fn rejected_versions(&self) -> BTreeSet<Version> {
+        self.queues
+            .values()
+            .flat_map(|queue| queue.recent_rejections.iter().map(|(_, _, version, _)| *version))
+            .collect()
     }
 
     /// Removes a write that the database has rejected, and records the reason.
-    pub(super) fn refused(&mut self, prefix: &[u8], version: Version, reason: &str) {
+    pub(super) fn mark_rejected(&mut self, prefix: &[u8], version: Version, reason: &str) {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         if let Some(pending) = queue.pending.remove(&version) {
             queue.by_key.remove(&pending.key);
-            self.all.gone((&queue.share, pending.bytes()));
-            queue.refused.truncate(REFUSALS_MAX - 1);
-            queue.refused.push_front((pending.key, pending.since, version, reason.to_owned()));
+            self.all.release((&queue.share, pending.bytes()));
+            queue.recent_rejections.truncate(REJECTIONS_MAX - 1);
+            queue.recent_rejections.push_front((pending.key, pending.since, version, reason.to_owned()));
         }
         self.settled.notify_waiters();
     }
 
     /// The status of the write of `key` at `version`.
-    pub(super) fn fate(&self, prefix: &[u8], key: &[u8], version: Version) -> WriteFate {
-        let Some(queue) = self.queues.get(prefix) else { return WriteFate::Arrived };
+    pub(super) fn status(&self, prefix: &[u8], key: &[u8], version: Version) -> WriteStatus {
+        let Some(queue) = self.queues.get(prefix) else { return WriteStatus::Flushed };
         let refused = queue
-            .refused
+            .recent_rejections
             .iter()
             .find(|(refused, since, upto, _)| **refused == *key && (*since..=*upto).contains(&version));
         if let Some((.., reason)) = refused {
-            return WriteFate::Refused(reason.clone());
+            return WriteStatus::Rejected(reason.clone());
         }
         let pending = queue.by_key.get(key).and_then(|version| queue.pending.get(version));
-        if pending.is_some_and(|pending| pending.since <= version) { WriteFate::OnItsWay } else { WriteFate::Arrived }
+        if pending.is_some_and(|pending| pending.since <= version) {
+            WriteStatus::Pending
+        } else {
+            WriteStatus::Flushed
+        }
     }
 
     /// Serialises all pending writes for a full sync.
-    pub(super) fn for_copy(&self) -> Vec<Vec<u8>> {
+    pub(super) fn for_full_sync(&self) -> Vec<Vec<u8>> {
         let writes = self.queues.iter().flat_map(|(prefix, queue)| queue.pending.iter().map(|one| (&**prefix, one)));
-        let told = |(prefix, (version, pending)): (&[u8], (&Version, &QueuedWrite))| {
+        let encode = |(prefix, (version, pending)): (&[u8], (&Version, &QueuedWrite))| {
             let (value, content_type) = pending.entry.as_ref().map_or((&[][..], &[][..]), |(a, b)| (a, b));
             let (version, since, exists) = (*version, pending.since, pending.entry.is_some());
             postcard::to_stdvec(&PendingWrite {
@@ -322,20 +329,20 @@ impl Outbox {
                 content_type,
             })
         };
-        writes.map(told).filter_map(Result::ok).collect()
+        writes.map(encode).filter_map(Result::ok).collect()
     }
 
     /// Adds a pending write received in a full sync.
-    pub(super) fn take_copied(&mut self, write: &PendingWrite<'_>) {
+    pub(super) fn add_synced(&mut self, write: &PendingWrite<'_>) {
         let entry = write.exists.then_some((write.value, write.content_type));
-        self.take_in(write.prefix, (write.version, write.since), write.key, entry);
+        self.enqueue(write.prefix, (write.version, write.since), write.key, entry);
     }
 }
 
 impl Drop for Outbox {
     fn drop(&mut self) {
         for queue in self.queues.values() {
-            self.all.gone((&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum()));
+            self.all.release((&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum()));
         }
         // Wake the waiters, which then find that the partition is gone.
         self.settled.notify_waiters();
@@ -361,44 +368,44 @@ mod tests {
     }
 
     #[test]
-    fn of_a_key_the_last_write_goes_and_whoever_waits_for_an_earlier_one_waits_for_that() {
-        let all = Arc::new(OnItsWay::default());
+    fn only_the_latest_write_of_a_key_is_flushed_and_earlier_writes_share_its_status() {
+        let all = Arc::new(PendingWrites::default());
         let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&all));
         for (sequence, key) in [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")] {
             outbox.add(b"p:", (at(sequence), key.as_bytes()), value(key));
         }
-        let fate = |outbox: &Outbox, key: &str, sequence| outbox.fate(b"p:", key.as_bytes(), at(sequence));
+        let fate = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), at(sequence));
         assert_eq!(keys(&outbox.due(b"p:", (9, 9999))), [(2, "p:b"), (3, "p:a"), (4, "p:c")]);
         assert_eq!(keys(&outbox.due(b"p:", (9, 1))), [(2, "p:b")], "one at least");
-        outbox.arrived(b"p:", at(2));
-        assert_eq!((fate(&outbox, "p:b", 2), fate(&outbox, "p:a", 1)), (WriteFate::Arrived, WriteFate::OnItsWay));
-        outbox.refused(b"p:", at(3), "no");
+        outbox.mark_flushed(b"p:", at(2));
+        assert_eq!((fate(&outbox, "p:b", 2), fate(&outbox, "p:a", 1)), (WriteStatus::Flushed, WriteStatus::Pending));
+        outbox.mark_rejected(b"p:", at(3), "no");
         assert_eq!(
             (fate(&outbox, "p:a", 1), fate(&outbox, "p:a", 3)),
-            (WriteFate::Refused("no".into()), WriteFate::Refused("no".into()))
+            (WriteStatus::Rejected("no".into()), WriteStatus::Rejected("no".into()))
         );
         assert_eq!((outbox.pending(b"p:a"), outbox.pending(b"p:c")), (None, Some(value("p:c"))));
         outbox.add(b"p:", (at(4), b"p:c"), None);
         assert_eq!(outbox.pending(b"p:c"), Some(value("p:c")), "told twice");
-        outbox.arrived(b"p:", at(9));
+        outbox.mark_flushed(b"p:", at(9));
         assert!(outbox.is_empty() && all.bytes() == 0);
         outbox.add(b"p:", (at(8), b"p:d"), None);
         assert!(outbox.is_empty(), "it was told late");
     }
 
     #[test]
-    fn a_copy_that_is_begun_gets_all_of_it_and_what_is_let_go_is_counted_no_more() {
-        let all = Arc::new(OnItsWay::default());
+    fn a_full_sync_carries_all_pending_writes_and_dropping_releases_their_bytes() {
+        let all = Arc::new(PendingWrites::default());
         let mut outbox = Outbox::new(PartitionId::new(0), Arc::clone(&all));
         outbox.add(b"", (at(1), b"a"), value("1"));
         outbox.add(b"", (at(2), b"a"), value("2"));
         outbox.add(b"b:", (at(3), b"b:1"), None);
         let mut copy = Outbox::new(PartitionId::new(0), Arc::clone(&all));
-        for write in outbox.for_copy() {
-            copy.take_copied(&postcard::from_bytes(&write).unwrap());
+        for write in outbox.for_full_sync() {
+            copy.add_synced(&postcard::from_bytes(&write).unwrap());
         }
         assert_eq!((copy.pending(b"a"), copy.pending(b"b:1")), (Some(value("2")), Some(None)));
-        assert_eq!(copy.fate(b"", b"a", at(1)), WriteFate::OnItsWay);
+        assert_eq!(copy.status(b"", b"a", at(1)), WriteStatus::Pending);
         drop(copy);
         drop(outbox);
         assert_eq!(all.bytes(), 0);

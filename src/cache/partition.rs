@@ -6,8 +6,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::map::BoundedMap;
-use super::once::Memory;
-use super::outbox::{OnItsWay, Outbox};
+use super::once::DedupTable;
+use super::outbox::{Outbox, PendingWrites};
 use super::permits::Permits;
 use super::recent::RecentWrites;
 use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
@@ -21,7 +21,7 @@ pub(super) enum Tenure {
     /// Owned at this epoch, or handed off since and not yet discarded.
     Owned(FencingToken),
     /// A replica of another node's partition.
-    Copied,
+    Replica,
 }
 
 impl Tenure {
@@ -34,7 +34,7 @@ impl Tenure {
         match self {
             Self::Restored(restored) => restored == token,
             // The issuer of the grant has checked that the replica is current.
-            Self::Copied => true,
+            Self::Replica => true,
             Self::Owned(owned) => {
                 let same_history = owned.ring == token.ring
                     && owned.generation == token.generation
@@ -47,13 +47,13 @@ impl Tenure {
 
 /// The state protected by a partition's lock.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct PartitionData {
     pub(super) map: BoundedMap,
     tenure: Tenure,
     /// Version of the last write applied to the map.
     last: Version,
     /// Deduplication records of writes with a request ID.
-    pub(super) memory: Memory,
+    pub(super) dedup: DedupTable,
     pub(super) permits: Permits,
     /// Recently written keys, for near caches.
     pub(super) recent: RecentWrites,
@@ -63,7 +63,7 @@ pub(super) struct Held {
     log: Option<Weak<dyn ChangeLog>>,
 }
 
-impl Held {
+impl PartitionData {
     /// Whether this node serves the partition at `epoch`.
     pub(super) fn serves(&self, epoch: Epoch) -> bool {
         matches!(&self.tenure, Tenure::Owned(token) if token.epoch == epoch)
@@ -78,8 +78,8 @@ impl Held {
     }
 
     /// Whether another node owns the partition.
-    pub(super) fn is_copy(&self) -> bool {
-        self.tenure == Tenure::Copied
+    pub(super) fn is_replica(&self) -> bool {
+        self.tenure == Tenure::Replica
     }
 
     /// Whether the data is a consistent state of the partition, rather than a transfer in progress.
@@ -99,25 +99,25 @@ impl Held {
             self.tenure = Tenure::Owned(grant.token.clone());
             self.outbox.begin();
         }
-        self.memory.is_named_from(now);
+        self.dedup.mark_ids_from(now);
         true
     }
 
     /// Uses the grant's replication log from now on.
-    pub(super) fn is_copied_by(&mut self, grant: &Grant) {
+    pub(super) fn attach_log(&mut self, grant: &Grant) {
         self.log = grant.weak_log();
     }
 
     /// Returns a future that resolves once all replicas have every write up to `upto`, or fails if the grant has ended.
     /// `None` if the partition is not replicated.
-    pub(super) fn copied(&self, upto: Version) -> Option<BoxFuture<'static, Result<Copies, NotCommitted>>> {
+    pub(super) fn replicated(&self, upto: Version) -> Option<BoxFuture<'static, Result<Copies, NotCommitted>>> {
         let log = self.log.as_ref()?;
         Some(log.upgrade().map_or_else(|| std::future::ready(Err(NotCommitted)).boxed(), |log| log.committed(upto)))
     }
 
     /// Turns the partition into a replica.
     pub(super) fn follow(&mut self) {
-        self.tenure = Tenure::Copied;
+        self.tenure = Tenure::Replica;
         self.permits.end_all();
         self.recent.end();
     }
@@ -141,32 +141,36 @@ impl Held {
 #[derive(Debug)]
 pub(super) struct Partition {
     pub(super) id: PartitionId,
-    held: RwLock<Held>,
+    data: RwLock<PartitionData>,
     /// The store's count of memory releases when this partition was last denied memory. While the count is unchanged,
     /// asking again is pointless.
-    refused_at: Mutex<Option<u64>>,
+    denied_at: Mutex<Option<u64>>,
 }
 
 impl Partition {
     /// Creates an empty partition. Unless it is owned, its write history is unknown until its data arrives.
-    pub(super) fn new(id: PartitionId, tenure: Tenure, (seed, now): (u64, Time), all: &Arc<OnItsWay>) -> Self {
-        let memory = if matches!(tenure, Tenure::Owned(_)) { Memory::default() } else { Memory::beginning(now) };
+    pub(super) fn new(id: PartitionId, tenure: Tenure, (seed, now): (u64, Time), all: &Arc<PendingWrites>) -> Self {
+        let memory = if matches!(tenure, Tenure::Owned(_)) {
+            DedupTable::default()
+        } else {
+            DedupTable::with_unknown_history(now)
+        };
         let (map, last) = (BoundedMap::new(seed), Version::default());
         let (permits, recent) = Default::default();
         let outbox = Outbox::new(id, Arc::clone(all));
-        let held = Held { map, tenure, last, memory, permits, recent, outbox, log: None };
-        Self { id, held: RwLock::new(held), refused_at: Mutex::new(None) }
+        let held = PartitionData { map, tenure, last, dedup: memory, permits, recent, outbox, log: None };
+        Self { id, data: RwLock::new(held), denied_at: Mutex::new(None) }
     }
 
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, Held> {
-        self.held.read().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, PartitionData> {
+        self.data.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn write(&self) -> RwLockWriteGuard<'_, Held> {
-        self.held.write().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn write(&self) -> RwLockWriteGuard<'_, PartitionData> {
+        self.data.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn refused_at(&self) -> MutexGuard<'_, Option<u64>> {
-        self.refused_at.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn denied_at(&self) -> MutexGuard<'_, Option<u64>> {
+        self.denied_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,7 +17,7 @@ use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, RequestId, Time, Version};
 
 /// Marks a permit's number as a version that no entry can have, so that a permit can be used in any condition.
-const NO_ENTRY: u64 = 1 << 63;
+const PERMIT_BIT: u64 = 1 << 63;
 /// Maximum outstanding permits per partition.
 const PERMITS_MAX: usize = 4096;
 /// Maximum negatively cached keys per partition. Beyond this, other keys are dropped.
@@ -26,7 +26,7 @@ const MISSING_MAX: usize = 1024;
 const TAGS_MAX: usize = 4096;
 /// An expired permit can still store its value for this long, unless another permit was issued: until then nothing
 /// newer has been loaded.
-const GOOD_AFTERWARDS: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct Permit {
@@ -40,25 +40,25 @@ struct Permit {
 }
 
 impl Permit {
-    fn is_good(&self, now: Time) -> bool {
-        now < self.until + GOOD_AFTERWARDS
+    fn is_valid(&self, now: Time) -> bool {
+        now < self.until + GRACE_PERIOD
     }
 }
 
 /// The load permits of one partition, by key.
 #[derive(Debug, Default)]
 pub(super) struct Permits {
-    out: BTreeMap<Box<[u8]>, Permit>,
+    outstanding: BTreeMap<Box<[u8]>, Permit>,
     /// Tags invalidated while permits were outstanding, with sequence numbers.
     tags: VecDeque<(u64, Box<[u8]>)>,
-    tags_ever: u64,
+    tag_sequence: u64,
     /// Negative cache: keys known not to exist, with their expiry.
     missing: BTreeMap<Box<[u8]>, Time>,
 }
 
 /// A value about to be stored.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Loaded<'a> {
+pub(super) struct LoadedValue<'a> {
     pub(super) key: &'a [u8],
     /// Includes the entry's tags.
     pub(super) content_type: &'a [u8],
@@ -66,9 +66,9 @@ pub(super) struct Loaded<'a> {
 }
 
 /// A request for a permit.
-pub(super) struct Applicant<'a> {
+pub(super) struct PermitRequest<'a> {
     pub(super) key: &'a [u8],
-    pub(super) name: Option<RequestId>,
+    pub(super) request_id: Option<RequestId>,
     /// Start time and duration of the permit.
     pub(super) lasts: (Time, Duration),
     pub(super) epoch: Epoch,
@@ -78,25 +78,30 @@ pub(super) struct Applicant<'a> {
 
 impl Permits {
     /// Issues a permit, or returns `None` if another caller holds it.
-    pub(super) fn ask(&mut self, by: &Applicant<'_>) -> Result<Option<Version>, ServiceError> {
+    pub(super) fn acquire(&mut self, by: &PermitRequest<'_>) -> Result<Option<Version>, ServiceError> {
         let (now, lasts) = by.lasts;
-        if let Some(permit) = self.out.get(by.key).filter(|permit| permit.until > now) {
-            let again = permit.holder.is_some() && permit.holder == by.name;
+        if let Some(permit) = self.outstanding.get(by.key).filter(|permit| permit.until > now) {
+            let again = permit.holder.is_some() && permit.holder == by.request_id;
             return Ok(again.then_some(permit.number));
         }
         self.end(by.key);
-        if self.out.len() >= PERMITS_MAX {
-            self.out.retain(|_, permit| permit.until > now);
+        if self.outstanding.len() >= PERMITS_MAX {
+            self.outstanding.retain(|_, permit| permit.until > now);
         }
-        if self.out.len() >= PERMITS_MAX {
+        if self.outstanding.len() >= PERMITS_MAX {
             let message =
                 format!("not executed: {PERMITS_MAX} keys of this partition are already being loaded; retry later");
             return Err(ServiceError::new(ErrorCode::Overloaded, message));
         }
-        let number = Version { epoch: by.epoch, sequence: by.number | NO_ENTRY };
-        let permit =
-            Permit { number, holder: by.name, until: now + lasts, since: self.tags_ever, ended: Arc::default() };
-        self.out.insert(by.key.into(), permit);
+        let number = Version { epoch: by.epoch, sequence: by.number | PERMIT_BIT };
+        let permit = Permit {
+            number,
+            holder: by.request_id,
+            until: now + lasts,
+            since: self.tag_sequence,
+            ended: Arc::default(),
+        };
+        self.outstanding.insert(by.key.into(), permit);
         Ok(Some(number))
     }
 
@@ -106,7 +111,7 @@ impl Permits {
     }
 
     /// Negatively caches the key. A write or invalidation clears this, just as it revokes a permit.
-    pub(super) fn is_missing_until(&mut self, key: &[u8], (now, until): (Time, Time)) {
+    pub(super) fn mark_missing(&mut self, key: &[u8], (now, until): (Time, Time)) {
         if self.missing.len() >= MISSING_MAX {
             self.missing.retain(|_, until| *until > now);
         }
@@ -119,14 +124,18 @@ impl Permits {
     /// Whether the condition names the key's valid permit.
     pub(super) fn hold(&self, condition: &Condition, key: &[u8], now: Time) -> bool {
         let Some(Matching::OneOf(versions)) = &condition.if_match else { return false };
-        let permit = if self.out.is_empty() { None } else { self.out.get(key) };
-        permit.is_some_and(|permit| permit.is_good(now) && versions.contains(&permit.number))
+        let permit = if self.outstanding.is_empty() { None } else { self.outstanding.get(key) };
+        permit.is_some_and(|permit| permit.is_valid(now) && versions.contains(&permit.number))
     }
 
     /// Whether the value may be stored under the permit that the condition names.
-    pub(super) fn satisfy(&self, condition: &Condition, Loaded { key, content_type, now }: Loaded<'_>) -> bool {
+    pub(super) fn satisfy(
+        &self,
+        condition: &Condition,
+        LoadedValue { key, content_type, now }: LoadedValue<'_>,
+    ) -> bool {
         self.hold(condition, key, now) && {
-            let since = self.out.get(key).map_or(0, |permit| permit.since);
+            let since = self.outstanding.get(key).map_or(0, |permit| permit.since);
             let mut invalidated = self.tags.iter().filter(|(number, _)| *number >= since);
             !invalidated.any(|(_, tag)| tags_of(content_type).any(|known| known == &**tag))
         }
@@ -138,33 +147,33 @@ impl Permits {
             Selector::Prefix(prefix) => self.missing.retain(|key, _| !key.starts_with(prefix)),
             Selector::All | Selector::Tag(_) => self.missing.clear(),
         }
-        if self.out.is_empty() {
+        if self.outstanding.is_empty() {
             return;
         }
         match selector {
             Selector::Tag(tag) if self.tags.len() < TAGS_MAX => {
-                self.tags.push_back((self.tags_ever, tag.into()));
-                self.tags_ever += 1;
+                self.tags.push_back((self.tag_sequence, tag.into()));
+                self.tag_sequence += 1;
             }
             Selector::All | Selector::Tag(_) => self.end_all(),
             Selector::Prefix(prefix) => {
-                let keys: Vec<_> = self.out.keys().filter(|key| key.starts_with(prefix)).cloned().collect();
+                let keys: Vec<_> = self.outstanding.keys().filter(|key| key.starts_with(prefix)).cloned().collect();
                 keys.iter().for_each(|key| self.end(key));
             }
         }
     }
 
     /// If the key is being loaded, returns a notifier for the end of the load and the permit's expiry.
-    pub(super) fn under_way(&self, key: &[u8], now: Time) -> Option<(Arc<Notify>, Time)> {
-        let permit = self.out.get(key).filter(|permit| permit.until > now)?;
+    pub(super) fn in_flight(&self, key: &[u8], now: Time) -> Option<(Arc<Notify>, Time)> {
+        let permit = self.outstanding.get(key).filter(|permit| permit.until > now)?;
         Some((Arc::clone(&permit.ended), permit.until))
     }
 
     /// Drops expired state. Call periodically.
     pub(super) fn expire(&mut self, now: Time) {
-        self.out.retain(|_, permit| permit.is_good(now));
+        self.outstanding.retain(|_, permit| permit.is_valid(now));
         self.missing.retain(|_, until| *until > now);
-        let oldest = self.out.values().map(|permit| permit.since).min().unwrap_or(u64::MAX);
+        let oldest = self.outstanding.values().map(|permit| permit.since).min().unwrap_or(u64::MAX);
         while self.tags.front().is_some_and(|(number, _)| *number < oldest) {
             self.tags.pop_front();
         }
@@ -174,8 +183,8 @@ impl Permits {
         if !self.missing.is_empty() {
             self.missing.remove(key);
         }
-        if !self.out.is_empty()
-            && let Some(permit) = self.out.remove(key)
+        if !self.outstanding.is_empty()
+            && let Some(permit) = self.outstanding.remove(key)
         {
             permit.ended.notify_waiters();
         }
@@ -184,13 +193,13 @@ impl Permits {
     pub(super) fn end_all(&mut self) {
         self.tags.clear();
         self.missing.clear();
-        std::mem::take(&mut self.out).into_values().for_each(|permit| permit.ended.notify_waiters());
+        std::mem::take(&mut self.outstanding).into_values().for_each(|permit| permit.ended.notify_waiters());
     }
 }
 
 /// Whether this is the number of a permit, not the version of an entry.
 pub(super) fn is_permit(version: &Version) -> bool {
-    version.sequence & NO_ENTRY != 0
+    version.sequence & PERMIT_BIT != 0
 }
 
 #[cfg(test)]
@@ -207,11 +216,13 @@ mod tests {
 
     fn ask(permits: &mut Permits, key: &str, now: u64, name: Option<RequestId>) -> Option<Version> {
         let lasts = (at(now), LASTS);
-        permits.ask(&Applicant { key: key.as_bytes(), name, lasts, epoch: Epoch::new(3), number: now }).unwrap()
+        permits
+            .acquire(&PermitRequest { key: key.as_bytes(), request_id: name, lasts, epoch: Epoch::new(3), number: now })
+            .unwrap()
     }
 
     #[test]
-    fn one_permit_holds_for_a_key_until_it_ends_and_who_asks_again_gets_the_same() {
+    fn a_key_has_one_permit_at_a_time_and_a_retry_gets_the_same_one() {
         let (mut permits, name) = (Permits::default(), Some(RequestId::draw(&Chance::seeded(1))));
         let first = ask(&mut permits, "a", 1, name).unwrap();
         assert!(is_permit(&first));
@@ -224,16 +235,16 @@ mod tests {
         let second = ask(&mut permits, "a", 11, None).unwrap();
         assert!(!permits.hold(&with(first), b"a", at(12)) && permits.hold(&with(second), b"a", at(12)));
         permits.expire(at(80));
-        assert!(permits.hold(&with(second), b"a", at(80)) && permits.out.len() == 1);
+        assert!(permits.hold(&with(second), b"a", at(80)) && permits.outstanding.len() == 1);
         permits.end(b"a");
         assert!(!permits.hold(&with(second), b"a", at(80)));
     }
 
     #[test]
-    fn a_key_that_is_known_not_to_exist_is_so_until_its_time_is_over_or_it_is_written() {
+    fn a_negative_entry_lasts_until_it_expires_or_the_key_is_written() {
         let mut permits = Permits::default();
-        permits.is_missing_until(b"a", (at(1), at(5)));
-        permits.is_missing_until(b"b", (at(1), at(5)));
+        permits.mark_missing(b"a", (at(1), at(5)));
+        permits.mark_missing(b"b", (at(1), at(5)));
         assert!(
             permits.is_missing(b"a", at(4)) && !permits.is_missing(b"a", at(5)) && !permits.is_missing(b"c", at(1))
         );
@@ -242,13 +253,13 @@ mod tests {
         permits.invalidate(Selector::Prefix(b"b"));
         assert!(!permits.is_missing(b"b", at(2)));
         for number in 0..MISSING_MAX as u64 + 5 {
-            permits.is_missing_until(&number.to_be_bytes(), (at(1), at(5)));
+            permits.mark_missing(&number.to_be_bytes(), (at(1), at(5)));
         }
         assert_eq!(permits.missing.len(), MISSING_MAX);
     }
 
     #[test]
-    fn what_is_invalidated_meanwhile_is_not_stored_and_all_else_is() {
+    fn only_values_invalidated_during_their_load_are_rejected() {
         let mut permits = Permits::default();
         let asked: Vec<_> = ["shop:1", "shop:2", "page:1"].map(|key| ask(&mut permits, key, 1, None).unwrap()).into();
         permits.invalidate(Selector::Prefix(b"shop:2"));
@@ -256,7 +267,7 @@ mod tests {
         let tagged = crate::cache::tags::suffix(["red"]).unwrap();
         let other = crate::cache::tags::suffix(["blue"]).unwrap();
         let may = |permits: &Permits, number: usize, key: &str, content_type: &[u8]| {
-            let loaded = Loaded { key: key.as_bytes(), content_type, now: at(2) };
+            let loaded = LoadedValue { key: key.as_bytes(), content_type, now: at(2) };
             permits.satisfy(&Condition::if_version(asked[number]), loaded)
         };
         assert_eq!(
@@ -265,7 +276,7 @@ mod tests {
         );
         assert!(!may(&permits, 1, "shop:2", b"") && may(&permits, 2, "page:1", b""));
         let later = ask(&mut permits, "shop:3", 1, None).unwrap();
-        let loaded = Loaded { key: b"shop:3", content_type: &tagged, now: at(2) };
+        let loaded = LoadedValue { key: b"shop:3", content_type: &tagged, now: at(2) };
         assert!(permits.satisfy(&Condition::if_version(later), loaded), "invalidated before it began to load");
         permits.invalidate(Selector::All);
         assert!(!may(&permits, 2, "page:1", b"") && permits.tags.is_empty());

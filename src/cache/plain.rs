@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::command::{Answer, Command, Found, Seen};
+use super::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
 use super::condition::Condition;
-use super::json::{self, Fields, Place};
+use super::json::{self, RequestFields, ResponseOrigin};
 use super::limits::{Limits, bad_request};
 use super::replies::{CacheEntry, EntryInfo};
 use super::table::find;
@@ -54,7 +54,7 @@ pub struct IncrementRequest {
 /// # Errors
 /// `bad_request` or `too_large`, naming the field.
 pub fn parse_key(operation: &str, body: &[u8]) -> Result<Bytes, ServiceError> {
-    Fields::read(operation, body)?.key(operation)
+    RequestFields::read(operation, body)?.key(operation)
 }
 
 /// The body of a `set`.
@@ -74,9 +74,9 @@ pub fn parse_get_or_set(body: &[u8], limits: &Limits) -> Result<SetRequest, Serv
 }
 
 fn parse_value(operation: &str, body: &[u8], limits: &Limits) -> Result<SetRequest, ServiceError> {
-    let fields = Fields::read(operation, body)?;
+    let fields = RequestFields::read(operation, body)?;
     let key = fields.key(operation)?;
-    match fields.asked(find(operation)?, limits)?.command {
+    match fields.parse_command(find(operation)?, limits)?.command {
         Command::Set { value, ttl_ms, condition, .. } => {
             let ttl = ttl_ms.map(Duration::from_millis);
             Ok(SetRequest { key, value: Bytes::copy_from_slice(value), ttl, condition })
@@ -94,7 +94,7 @@ fn parse_value(operation: &str, body: &[u8], limits: &Limits) -> Result<SetReque
 /// # Errors
 /// `bad_request`, naming the field.
 pub fn parse_condition(operation: &str, body: &[u8]) -> Result<Condition, ServiceError> {
-    Fields::read_beside_key(operation, body)?.condition()
+    RequestFields::read_without_key(operation, body)?.condition()
 }
 
 /// The body of a `touch`.
@@ -102,7 +102,7 @@ pub fn parse_condition(operation: &str, body: &[u8]) -> Result<Condition, Servic
 /// # Errors
 /// `bad_request`, naming the field.
 pub fn parse_touch(body: &[u8]) -> Result<TouchRequest, ServiceError> {
-    match Fields::read("touch", body)?.asked(find("touch")?, &Limits::default())?.command {
+    match RequestFields::read("touch", body)?.parse_command(find("touch")?, &Limits::default())?.command {
         Command::Touch { ttl_ms, condition } => Ok(TouchRequest { ttl: Duration::from_millis(ttl_ms), condition }),
         _ => Err(bad_request("touch: the TTL is missing")),
     }
@@ -113,7 +113,7 @@ pub fn parse_touch(body: &[u8]) -> Result<TouchRequest, ServiceError> {
 /// # Errors
 /// `bad_request`, naming the field.
 pub fn parse_increment(body: &[u8]) -> Result<IncrementRequest, ServiceError> {
-    match Fields::read("incr", body)?.asked(find("incr")?, &Limits::default())?.command {
+    match RequestFields::read("incr", body)?.parse_command(find("incr")?, &Limits::default())?.command {
         Command::Add { by, ttl_ms, .. } => {
             let by = by.to_i64().ok_or_else(|| bad_request(format!("field \"by\": expected an integer, got {by}")))?;
             Ok(IncrementRequest { by, ttl: ttl_ms.map(Duration::from_millis) })
@@ -127,7 +127,7 @@ pub fn parse_increment(body: &[u8]) -> Result<IncrementRequest, ServiceError> {
 /// # Errors
 /// `bad_request` if the level is invalid.
 pub fn parse_consistency(operation: &str, body: &[u8]) -> Result<Option<Consistency>, ServiceError> {
-    Fields::read_beside_key(operation, body)?.consistency()
+    RequestFields::read_without_key(operation, body)?.consistency()
 }
 
 /// Parses the optional request ID in the body of any operation. Retries with the same ID are executed once.
@@ -145,60 +145,68 @@ pub fn parse_request_id(operation: &str, key: &[u8], body: &[u8]) -> Result<Opti
 /// # Errors
 /// `bad_request` if the field is not a string.
 pub fn parse_request_name(operation: &str, body: &[u8]) -> Result<Option<Bytes>, ServiceError> {
-    Fields::read_beside_key(operation, body)?.name()
+    RequestFields::read_without_key(operation, body)?.request_id()
 }
 
-fn answered(command: &Command<'_>, answer: &Answer<'_>, node: &NodeName) -> Bytes {
-    json::answer(command, answer, &Place { node, partition: PartitionId::new(0), copies: Copies::ONE })
+fn encode_response(command: &Command<'_>, answer: &CacheResponse<'_>, node: &NodeName) -> Bytes {
+    json::render_response(
+        command,
+        answer,
+        &ResponseOrigin { node, partition: PartitionId::new(0), copies: Copies::ONE },
+    )
 }
 
 /// `{"found":true,"value":…,"node":…,"version":…}`. A value that is not JSON is a string, with its `content_type` beside
 /// it, and `"encoding":"base64"` where it is not text.
 pub fn found(entry: &CacheEntry, node: &NodeName) -> Bytes {
     let (value, content_type, version) = (&entry.value[..], entry.content_type.stored(), entry.version);
-    let found = Found { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
-    answered(&Command::Get, &Answer::Got(Some(found)), node)
+    let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
+    encode_response(&Command::Get, &CacheResponse::Got(Some(found)), node)
 }
 
 /// `{"found":false,"node":…}`.
 pub fn not_found(node: &NodeName) -> Bytes {
-    answered(&Command::Get, &Answer::Got(None), node)
+    encode_response(&Command::Get, &CacheResponse::Got(None), node)
 }
 
 /// `{"success":true,"node":…,"version":…}`.
 pub fn stored(node: &NodeName, version: Version) -> Bytes {
-    answered(&Command::Get, &Answer::Stored { version, created: true }, node)
+    encode_response(&Command::Get, &CacheResponse::Stored { version, created: true }, node)
 }
 
 /// `{"deleted":…,"node":…}`.
 pub fn deleted(existed: bool, node: &NodeName) -> Bytes {
-    answered(&Command::Get, &Answer::Deleted { existed, version: Version::default() }, node)
+    encode_response(&Command::Get, &CacheResponse::Deleted { existed, version: Version::default() }, node)
 }
 
 /// `{"touched":true,"node":…,"version":…}`; without a version where there was no entry.
 pub fn touched(version: Option<Version>, node: &NodeName) -> Bytes {
-    answered(&Command::Get, &Answer::Changed(version), node)
+    encode_response(&Command::Get, &CacheResponse::Changed(version), node)
 }
 
 /// `{"persisted":true,"node":…,"version":…}`; without a version where there was no entry.
 pub fn persisted(version: Option<Version>, node: &NodeName) -> Bytes {
-    answered(&Command::Persist { condition: Condition::NONE }, &Answer::Changed(version), node)
+    encode_response(&Command::Persist { condition: Condition::NONE }, &CacheResponse::Changed(version), node)
 }
 
 /// `{"value":…,"node":…,"version":…}`.
 pub fn incremented(value: i64, node: &NodeName, version: Version) -> Bytes {
-    answered(&Command::Get, &Answer::Sum { value: Decimal::from(value), version }, node)
+    encode_response(&Command::Get, &CacheResponse::Sum { value: Decimal::from(value), version }, node)
 }
 
 /// The response to `inspect`: an entry's metadata without its value.
 pub fn inspected(entry: Option<&EntryInfo>, partition: PartitionId, node: &NodeName, copies: &Copies) -> Bytes {
     let milliseconds = |span: Duration| span.as_millis() as u64;
-    let seen = entry.map(|entry| Seen {
+    let seen = entry.map(|entry| EntryMetadata {
         bytes: entry.bytes,
         content_type: entry.content_type.stored(),
         version: entry.version,
         age_ms: milliseconds(entry.age),
         remaining_ttl_ms: entry.remaining_ttl.map(milliseconds),
     });
-    json::answer(&Command::Inspect, &Answer::Inspected(seen), &Place { node, partition, copies: *copies })
+    json::render_response(
+        &Command::Inspect,
+        &CacheResponse::Inspected(seen),
+        &ResponseOrigin { node, partition, copies: *copies },
+    )
 }

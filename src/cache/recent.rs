@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::partition::Held;
-use super::store::{Store, ensure_serving, not_held};
+use super::partition::PartitionData;
+use super::store::{CacheStore, ensure_serving, not_held};
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
 /// Maximum writes tracked per partition. A near cache that has missed more starts over.
 const WRITES_MAX: usize = 1024;
 /// How long tracking continues after a poll.
-const ASKED_FOR: Duration = Duration::from_secs(15);
+const TRACK_AFTER_POLL: Duration = Duration::from_secs(15);
 
 /// Identifies a key in poll responses. Keys that collide are invalidated together.
 pub(super) fn key_hash(key: &[u8]) -> u64 {
@@ -65,18 +65,18 @@ impl RecentWrites {
 
     /// Returns the hashes of the keys written since `place`, or `None` if they are unknown or `place` is not in this
     /// history. Starts or extends tracking.
-    fn since(&mut self, place: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
-        let until = now + ASKED_FOR;
+    fn since(&mut self, position: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
+        let until = now + TRACK_AFTER_POLL;
         let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.until) else {
             self.0 = Some(Writes { after: last, writes: VecDeque::new(), until });
             return None;
         };
         recent.until = until;
-        let place = place?;
-        let from = match recent.writes.binary_search_by_key(&place, |(version, _)| *version) {
+        let position = position?;
+        let from = match recent.writes.binary_search_by_key(&position, |(version, _)| *version) {
             Ok(at) => at + 1,
             // Any other unknown position may be a write that was lost with the previous owner.
-            Err(_) if place == recent.after => 0,
+            Err(_) if position == recent.after => 0,
             Err(_) => return None,
         };
         let mut keys: Vec<u64> = recent.writes.range(from..).map(|(_, hash)| *hash).collect();
@@ -86,24 +86,24 @@ impl RecentWrites {
     }
 }
 
-impl Held {
-    fn changes_since(&mut self, place: Option<Version>, now: Time) -> (Option<Vec<u64>>, Version) {
+impl PartitionData {
+    fn changes_since(&mut self, position: Option<Version>, now: Time) -> (Option<Vec<u64>>, Version) {
         let last = self.last_version();
-        (self.recent.since(place, last, now), last)
+        (self.recent.since(position, last, now), last)
     }
 }
 
-impl Store {
+impl CacheStore {
     /// Returns the keys written to a partition since `place`, and the current position.
     pub(super) fn changes_since(
         &self,
         grant: &Grant,
-        place: Option<Version>,
+        position: Option<Version>,
     ) -> Result<(Option<Vec<u64>>, Version), ServiceError> {
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         let mut held = partition.write();
         ensure_serving(&held, grant)?;
-        Ok(held.changes_since(place, self.clock().now()))
+        Ok(held.changes_since(position, self.clock().now()))
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
     const NOW: Time = Time::from_nanos(1);
 
     #[test]
-    fn who_asks_again_is_told_what_was_written_since_and_nobody_else_anything() {
+    fn only_a_repeated_poll_gets_the_keys_written_since() {
         let mut recent = RecentWrites::default();
         recent.wrote(version(4, 1), b"a");
         assert_eq!(recent.since(None, version(4, 1), NOW), None);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_is_none_of_this_history_is_not_gone_on_from() {
+    fn a_position_outside_this_history_cannot_be_resumed() {
         let mut recent = RecentWrites::default();
         recent.since(None, version(4, 9), NOW);
         recent.wrote(version(5, 1), b"a");
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded_and_ends_with_the_questions() {
+    fn tracking_is_bounded_and_stops_without_polls() {
         let mut recent = RecentWrites::default();
         recent.since(None, version(1, 0), NOW);
         let last = 2 + WRITES_MAX as u64;
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(recent.since(Some(version(1, 1)), version(1, last), NOW), None);
         let known = recent.since(Some(version(1, 2)), version(1, last), NOW);
         assert_eq!(known.map(|keys| keys.len()), Some(WRITES_MAX));
-        let later = NOW + ASKED_FOR + Duration::from_secs(1);
+        let later = NOW + TRACK_AFTER_POLL + Duration::from_secs(1);
         recent.expire(later);
         assert!(recent.0.is_none());
     }

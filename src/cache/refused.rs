@@ -5,13 +5,13 @@ use crate::types::Version;
 
 /// A rejected request. Nothing was executed.
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(super) struct RejectedRequest {
     pub(super) error: ServiceError,
     /// The write that the request was checked against, if any. The rejection counts as a read of that write.
     pub(super) by: Option<Version>,
 }
 
-impl Refused {
+impl RejectedRequest {
     /// Wraps an error caused by the state at `version`: the entry's version, or the partition's last write if there is
     /// no entry.
     pub(super) fn by(version: Version) -> impl FnOnce(ServiceError) -> Self {
@@ -19,7 +19,7 @@ impl Refused {
     }
 }
 
-impl From<ServiceError> for Refused {
+impl From<ServiceError> for RejectedRequest {
     fn from(error: ServiceError) -> Self {
         Self { error, by: None }
     }

@@ -1,7 +1,7 @@
 //! Anti-entropy: periodically compares each local replica with its owner, and fetches the entries that differ.
 //!
 //! Writes continue during a comparison and a replica may lag, so a difference counts only if it is seen twice,
-//! unchanged, some seconds apart. An entry that either side evicted is not a difference. Start at `repair_copy`.
+//! unchanged, some seconds apart. An entry that either side evicted is not a difference. Start at `repair_replica`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde::Serialize;
 
-use super::client::{CacheClient, answer_of, unexpected};
-use super::command::{Answer, Command};
+use super::client::{CacheClient, decode_response, unexpected};
+use super::command::{CacheResponse, Command};
 use super::compare::{EntrySummary, Group, bits_for};
 use super::partition::Partition;
 use super::recent::key_hash;
@@ -33,7 +33,7 @@ const IDLE: Duration = Duration::from_secs(5);
 /// entry that it is about to receive is harmless.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Extra fetches allowed when concurrent writes make a fetch unusable.
-const TRIES: usize = 10;
+const FETCH_RETRIES: usize = 10;
 /// Maximum entries per fetch.
 const ENTRIES_MAX: usize = 256;
 
@@ -81,7 +81,7 @@ impl CacheService {
                 let (service, cache) = (&self, &cache);
                 async move {
                     tokio::time::sleep(between * number).await;
-                    panics("replica repair", service.compare_copy(cache, partition)).await;
+                    panics("replica repair", service.compare_replica(cache, partition)).await;
                 }
             });
             join_all(each).await;
@@ -94,8 +94,8 @@ impl CacheService {
         RepairStats { compared: read(compared), repaired: read(repaired), fetched_bytes: read(fetched_bytes) }
     }
 
-    async fn compare_copy(&self, cache: &CacheClient, id: PartitionId) {
-        match self.repair_copy(cache, id).await {
+    async fn compare_replica(&self, cache: &CacheClient, id: PartitionId) {
+        match self.repair_replica(cache, id).await {
             Ok(0) => {}
             Ok(repaired) => {
                 tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
@@ -106,15 +106,15 @@ impl CacheService {
     }
 
     /// Returns the number of entries repaired.
-    async fn repair_copy(&self, cache: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
-        let Some(partition) = self.store().partition(id).filter(|partition| partition.read().is_copy()) else {
+    async fn repair_replica(&self, cache: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
+        let Some(partition) = self.store().partition(id).filter(|partition| partition.read().is_replica()) else {
             return Ok(0);
         };
         let entries = partition.read().map.len();
         let bits = bits_for(entries);
-        let reply = ask(cache, id, &Command::Digests { bits }).await?;
-        let Answer::Digests(theirs) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
-        let mine = self.look(&partition, move |partition, now| partition.digests(bits, now)).await?;
+        let reply = query_owner(cache, id, &Command::Digests { bits }).await?;
+        let CacheResponse::Digests(theirs) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+        let mine = self.scan(&partition, move |partition, now| partition.digests(bits, now)).await?;
         add(&self.store().repairs.compared, entries as u64);
         let groups = (0..).zip(mine.iter().zip(&theirs)).filter(|(_, (mine, theirs))| mine != theirs);
         let groups: Vec<Group> = groups.map(|(number, _)| Group { bits, number }).collect();
@@ -125,11 +125,11 @@ impl CacheService {
         tokio::time::sleep(SETTLED_AFTER).await;
         let mut lasting = self.differences(cache, &partition, &groups).await?;
         lasting.retain(|key, seen| before.get(key) == Some(seen));
-        self.mend(cache, &partition, lasting).await
+        self.repair_entries(cache, &partition, lasting).await
     }
 
     /// Scans a partition on a blocking thread, because the time grows with its size.
-    async fn look<T: Send + 'static>(
+    async fn scan<T: Send + 'static>(
         &self,
         partition: &Arc<Partition>,
         look: impl FnOnce(&Partition, crate::types::Time) -> T + Send + 'static,
@@ -147,17 +147,17 @@ impl CacheService {
     ) -> Result<Differences, CallError> {
         let mut all = Differences::new();
         for group in groups.iter().copied() {
-            let reply = ask(cache, partition.id, &Command::Summaries(group)).await?;
-            let Answer::Summaries { entries, is_complete } = answer_of(&reply)? else {
+            let reply = query_owner(cache, partition.id, &Command::Summaries(group)).await?;
+            let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
-            let (mine, am_complete) = self.look(partition, move |held, now| held.summaries(group, now)).await?;
-            all.extend(different(mine, am_complete, entries, is_complete));
+            let (mine, am_complete) = self.scan(partition, move |held, now| held.summaries(group, now)).await?;
+            all.extend(unexplained_differences(mine, am_complete, entries, is_complete));
         }
         Ok(all)
     }
 
-    async fn mend(
+    async fn repair_entries(
         &self,
         cache: &CacheClient,
         partition: &Arc<Partition>,
@@ -166,20 +166,20 @@ impl CacheService {
         let (missing, extra): (Vec<_>, Vec<_>) = differences.iter().partition(|(_, (_, theirs))| theirs.is_some());
         let mut repaired = 0;
         let mut wanted: Vec<u64> = missing.into_iter().map(|(key, _)| *key).collect();
-        for _ in 0..wanted.len().div_ceil(ENTRIES_MAX) + TRIES {
+        for _ in 0..wanted.len().div_ceil(ENTRIES_MAX) + FETCH_RETRIES {
             if wanted.is_empty() {
                 break;
             }
-            let place = partition.read().last_version();
+            let position = partition.read().last_version();
             let keys = wanted[..wanted.len().min(ENTRIES_MAX)].to_vec();
-            let reply = ask(cache, partition.id, &Command::Entries { keys }).await?;
-            let Answer::Entries { chunk } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+            let reply = query_owner(cache, partition.id, &Command::Entries { keys }).await?;
+            let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             let chunk = reply.payload.slice_ref(chunk);
             add(&self.store().repairs.fetched_bytes, chunk.len() as u64);
-            repaired += self.take((partition, place), &chunk, &differences, &mut wanted)?;
+            repaired += self.install_entries((partition, position), &chunk, &differences, &mut wanted)?;
         }
         for (_, (mine, _)) in extra {
-            repaired += usize::from(mine.is_some_and(|mine| self.let_go(partition, mine)));
+            repaired += usize::from(mine.is_some_and(|mine| self.remove_extra(partition, mine)));
         }
         add(&self.store().repairs.repaired, repaired as u64);
         Ok(repaired)
@@ -187,9 +187,9 @@ impl CacheService {
 
     /// Installs the owner's entries, unless the replica has applied a write since `place`: that write may have replaced
     /// or deleted one of them.
-    fn take(
+    fn install_entries(
         &self,
-        (partition, place): (&Arc<Partition>, Version),
+        (partition, position): (&Arc<Partition>, Version),
         chunk: &Bytes,
         differences: &Differences,
         wanted: &mut Vec<u64>,
@@ -200,7 +200,7 @@ impl CacheService {
             let seen = differences.get(&key).and_then(|(mine, _)| *mine).map(|mine| mine.version);
             self.store().prepare_room(partition, item.weight(), now);
             let mut held = partition.write();
-            if held.is_copy() && held.last_version() == place {
+            if held.is_replica() && held.last_version() == position {
                 wanted.retain(|wanted| *wanted != key);
                 let is_same = live_version(&held, item.key, now) == seen;
                 taken += usize::from(is_same && self.store().insert(&mut held, &item, now).is_ok());
@@ -212,15 +212,20 @@ impl CacheService {
     }
 
     /// Removes an entry that the owner lacks although it has evicted nothing.
-    fn let_go(&self, partition: &Arc<Partition>, mine: EntrySummary) -> bool {
+    fn remove_extra(&self, partition: &Arc<Partition>, mine: EntrySummary) -> bool {
         let now = self.now();
         let mut held = partition.write();
-        held.is_copy() && held.map.remove_hashed(mine.key, mine.version, now)
+        held.is_replica() && held.map.remove_hashed(mine.key, mine.version, now)
     }
 }
 
 /// Returns the differences that lag or eviction cannot explain.
-fn different(mine: Vec<EntrySummary>, am_complete: bool, theirs: Vec<EntrySummary>, are_complete: bool) -> Differences {
+fn unexplained_differences(
+    mine: Vec<EntrySummary>,
+    am_complete: bool,
+    theirs: Vec<EntrySummary>,
+    are_complete: bool,
+) -> Differences {
     let mut all: Differences = mine.into_iter().map(|mine| (mine.key, (Some(mine), None))).collect();
     for their in theirs {
         all.entry(their.key).or_default().1 = Some(their);
@@ -235,12 +240,12 @@ fn different(mine: Vec<EntrySummary>, am_complete: bool, theirs: Vec<EntrySummar
 }
 
 /// Sends a command to the owner of a partition.
-pub(super) async fn ask(
+pub(super) async fn query_owner(
     cache: &CacheClient,
     partition: PartitionId,
     command: &Command<'_>,
 ) -> Result<Reply, CallError> {
-    let (payload, resend) = cache.prepared(&[], command)?;
+    let (payload, resend) = cache.prepare_payload(&[], command)?;
     let (key, operation) = (Bytes::new(), command.name().to_owned());
     let call = OneCall { key, partition: Some(partition), operation, payload, resend };
     let missing =

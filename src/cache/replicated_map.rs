@@ -28,34 +28,34 @@ const UPDATES_MAX: u32 = 100;
 /// entry.
 pub struct ReplicatedMap<V> {
     cache: CacheClient,
-    begin: String,
+    prefix: String,
     ttl: Option<Duration>,
     values: PhantomData<fn() -> V>,
 }
 
 impl<V> Clone for ReplicatedMap<V> {
     fn clone(&self) -> Self {
-        Self { cache: self.cache.clone(), begin: self.begin.clone(), ttl: self.ttl, values: PhantomData }
+        Self { cache: self.cache.clone(), prefix: self.prefix.clone(), ttl: self.ttl, values: PhantomData }
     }
 }
 
 impl<V> fmt::Debug for ReplicatedMap<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplicatedMap").field("begin", &self.begin).field("ttl", &self.ttl).finish_non_exhaustive()
+        f.debug_struct("ReplicatedMap").field("begin", &self.prefix).field("ttl", &self.ttl).finish_non_exhaustive()
     }
 }
 
 impl CacheClient {
     /// The whole cache as a map from `&str` to values of this type: `cache.typed::<User>().get("user:1")`.
     pub fn typed<V: Serialize + DeserializeOwned>(&self) -> ReplicatedMap<V> {
-        ReplicatedMap { cache: self.clone(), begin: String::new(), ttl: None, values: PhantomData }
+        ReplicatedMap { cache: self.clone(), prefix: String::new(), ttl: None, values: PhantomData }
     }
 }
 
 impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// Opens the named map in the client's ring. A map need not be created: it exists once it has an entry.
     pub fn new(cache: CacheClient, name: &str) -> Self {
-        Self { cache, begin: format!("{name}:"), ttl: None, values: PhantomData }
+        Self { cache, prefix: format!("{name}:"), ttl: None, values: PhantomData }
     }
 
     /// Makes values expire `ttl` after they were stored, or last read by [`ReplicatedMap::get_and_touch`].
@@ -96,7 +96,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// # Errors
     /// As [`ReplicatedMap::get`].
     pub async fn insert_new(&self, key: &str, value: &V) -> Result<bool, CallError> {
-        unless_refused(self.store(key, value, Condition::if_absent()).await)
+        was_applied(self.store(key, value, Condition::if_absent()).await)
     }
 
     /// Removes a value and returns it. Among concurrent callers, only one receives it.
@@ -124,9 +124,9 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
             let before = found.as_ref().map(|entry| self.read(key, entry)).transpose()?;
             let next = change(before);
             let done = match &next {
-                Some(value) => unless_refused(self.store(key, value, only(version)).await)?,
+                Some(value) => was_applied(self.store(key, value, if_unchanged(version)).await)?,
                 None if version.is_none() => true,
-                None => unless_refused(self.cache.delete_if(self.key(key), only(version)).await)?,
+                None => was_applied(self.cache.delete_if(self.key(key), if_unchanged(version)).await)?,
             };
             if done {
                 return Ok(next);
@@ -134,7 +134,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         }
         let message = format!(
             "not executed: the update of '{}{key}' conflicted with other writers {UPDATES_MAX} times; retry",
-            self.begin
+            self.prefix
         );
         Err(ServiceError::new(ErrorCode::Overloaded, message).into())
     }
@@ -147,7 +147,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
         let (mut keys, mut cursor) = (Vec::new(), None);
         loop {
             let page = self.cache.keys(&self.all(), cursor.as_deref(), KEYS_PAGE).await?;
-            let names = page.keys.iter().filter_map(|key| std::str::from_utf8(key).ok()?.strip_prefix(&*self.begin));
+            let names = page.keys.iter().filter_map(|key| std::str::from_utf8(key).ok()?.strip_prefix(&*self.prefix));
             keys.extend(names.map(str::to_owned));
             cursor = page.cursor;
             if cursor.is_none() {
@@ -181,11 +181,11 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     }
 
     fn all(&self) -> Selection {
-        if self.begin.is_empty() { Selection::All } else { Selection::Prefix(self.begin.clone().into()) }
+        if self.prefix.is_empty() { Selection::All } else { Selection::Prefix(self.prefix.clone().into()) }
     }
 
     fn key(&self, key: &str) -> Bytes {
-        [&*self.begin, key].concat().into()
+        [&*self.prefix, key].concat().into()
     }
 
     async fn store(&self, key: &str, value: &V, condition: Condition) -> Result<super::SetReply, CallError> {
@@ -196,7 +196,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     fn read(&self, key: &str, entry: &CacheEntry) -> Result<V, ServiceError> {
         serde_json::from_slice(&entry.value).map_err(|error| {
             let wanted = std::any::type_name::<V>();
-            bad_request(format!("cannot decode the value of '{}{key}' as {wanted}: {error}", self.begin))
+            bad_request(format!("cannot decode the value of '{}{key}' as {wanted}: {error}", self.prefix))
         })
     }
 }
@@ -205,12 +205,12 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
 const KEYS_PAGE: usize = 1000;
 
 /// A condition that holds only while the entry has this version, or is absent for `None`.
-fn only(version: Option<Version>) -> Condition {
+fn if_unchanged(version: Option<Version>) -> Condition {
     version.map_or_else(Condition::if_absent, Condition::if_version)
 }
 
 /// Maps success to `true` and a failed precondition to `false`.
-fn unless_refused<T>(done: Result<T, CallError>) -> Result<bool, CallError> {
+fn was_applied<T>(done: Result<T, CallError>) -> Result<bool, CallError> {
     match done {
         Ok(_) => Ok(true),
         Err(CallError::Service(error)) if error.code == PRECONDITION_FAILED => Ok(false),

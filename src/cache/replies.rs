@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::client::milliseconds;
-use super::command::Seen;
+use super::command::EntryMetadata;
 use super::content_type::ContentType;
 use crate::service::ServiceError;
 use crate::types::{Decimal, NodeName, PartitionId, Version};
@@ -41,7 +41,7 @@ pub struct EntryInfo {
 }
 
 impl EntryInfo {
-    pub(super) fn of(seen: &Seen<'_>) -> Result<Self, ServiceError> {
+    pub(super) fn of(seen: &EntryMetadata<'_>) -> Result<Self, ServiceError> {
         Ok(Self {
             bytes: seen.bytes,
             content_type: ContentType::from_stored(Bytes::copy_from_slice(seen.content_type))?,

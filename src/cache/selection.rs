@@ -12,8 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
 use super::bans::Selector;
-use super::client::{CacheClient, answer_of, unexpected};
-use super::command::{Answer, Command, Position};
+use super::client::{CacheClient, decode_response, unexpected};
+use super::command::{CacheResponse, Command, ListCursor};
 use super::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
 use super::tags;
 use crate::rpc::{CallError, OneCall, Reply, cause};
@@ -65,7 +65,7 @@ pub struct HotKey {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Cursor {
     partition: u16,
-    after: Option<Position>,
+    after: Option<ListCursor>,
 }
 
 impl Cursor {
@@ -100,9 +100,9 @@ impl Selection {
 }
 
 impl CacheClient {
-    /// Lists up to `limit` keys (at most 10,000), from `cursor` or from the start. A key that exists throughout the
-    /// listing is returned at least once, even if partitions move. A key that is added or removed meanwhile may or may
-    /// not be.
+    /// Lists a page of about `limit` keys, from `cursor` or from the start. `limit` is capped at 10,000, and a page
+    /// can be longer or shorter. A key that exists throughout the listing is returned at least once, even if
+    /// partitions move. A key that is added or removed meanwhile may or may not be.
     ///
     /// # Errors
     /// The errors of any routed call, or `bad_request` if the selection or cursor is invalid.
@@ -118,8 +118,10 @@ impl CacheClient {
                 let after = at.after.filter(|_| partition == at.partition);
                 (partition, Command::List { selector: of.selector(), after, limit: left })
             };
-            for (partition, reply) in self.ask_partitions((at.partition..until).map(list)).await? {
-                let Answer::Listed { keys: found, next } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+            for (partition, reply) in self.query_partitions((at.partition..until).map(list)).await? {
+                let CacheResponse::Listed { keys: found, next } = decode_response(&reply)? else {
+                    return Err(unexpected(&reply));
+                };
                 keys.extend(found.iter().map(|key| reply.payload.slice_ref(key.0)));
                 at = Cursor { partition: partition + u16::from(next.is_none()), after: next };
                 if keys.len() >= limit && at.partition < partitions {
@@ -143,8 +145,8 @@ impl CacheClient {
         let partitions = self.partitions()?;
         let count = |partition| (partition, Command::Count(of.selector()));
         let mut all = 0;
-        for (_, reply) in self.ask_partitions((0..partitions).map(count)).await? {
-            let Answer::Counted(count) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        for (_, reply) in self.query_partitions((0..partitions).map(count)).await? {
+            let CacheResponse::Counted(count) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             all += count;
         }
         Ok(all)
@@ -167,7 +169,7 @@ impl CacheClient {
         let _writing = self.begin_writing(&Bytes::new());
         let invalidate = |partition| (partition, Command::Invalidate(of.selector()));
         invalidation_result(
-            self.ask_each((0..partitions).map(invalidate)).await?.into_values().map(|reply| reply.map(drop)),
+            self.query_each((0..partitions).map(invalidate)).await?.into_values().map(|reply| reply.map(drop)),
         )
     }
 
@@ -180,8 +182,8 @@ impl CacheClient {
     pub async fn hot_keys(&self, limit: usize) -> Result<Vec<HotKey>, CallError> {
         let partitions = self.partitions()?;
         let mut all = Vec::new();
-        for (_, reply) in self.ask_partitions((0..partitions).map(|partition| (partition, Command::Hot))).await? {
-            let Answer::Hot(hot) = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        for (_, reply) in self.query_partitions((0..partitions).map(|partition| (partition, Command::Hot))).await? {
+            let CacheResponse::Hot(hot) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             all.extend(hot.iter().map(|hot| HotKey {
                 key: reply.payload.slice_ref(hot.key.0),
                 per_second: hot.per_second,
@@ -198,9 +200,9 @@ impl CacheClient {
     #[doc(hidden)]
     pub async fn invalidate_in(&self, partition: PartitionId, of: &Selection) -> Result<Version, CallError> {
         let asked = std::iter::once((partition.get(), Command::Invalidate(of.selector())));
-        let replies = self.ask_partitions(asked).await?;
+        let replies = self.query_partitions(asked).await?;
         let reply = replies.values().next().ok_or_else(|| bad_request("no partition was queried"))?;
-        let Answer::Stored { version, .. } = answer_of(reply)? else { return Err(unexpected(reply)) };
+        let CacheResponse::Stored { version, .. } = decode_response(reply)? else { return Err(unexpected(reply)) };
         Ok(version)
     }
 
@@ -210,28 +212,30 @@ impl CacheClient {
     }
 
     /// Returns the replies by partition, or the first error.
-    async fn ask_partitions(
+    async fn query_partitions(
         &self,
-        asked: impl Iterator<Item = (u16, Command<'_>)>,
+        commands: impl Iterator<Item = (u16, Command<'_>)>,
     ) -> Result<BTreeMap<u16, Reply>, CallError> {
-        self.ask_each(asked).await?.into_iter().map(|(partition, reply)| Ok((partition, reply?))).collect()
+        self.query_each(commands).await?.into_iter().map(|(partition, reply)| Ok((partition, reply?))).collect()
     }
 
     /// The result of each partition. Fails only if nothing was sent.
-    async fn ask_each(
+    async fn query_each(
         &self,
-        asked: impl Iterator<Item = (u16, Command<'_>)>,
+        commands: impl Iterator<Item = (u16, Command<'_>)>,
     ) -> Result<BTreeMap<u16, Result<Reply, CallError>>, CallError> {
         let (mut partitions, mut calls) = (Vec::new(), Vec::new());
-        for (partition, command) in asked {
-            let (payload, resend) = self.prepared(&[], &command)?;
+        for (partition, command) in commands {
+            let (payload, resend) = self.prepare_payload(&[], &command)?;
             let (key, operation) = (Bytes::new(), command.name().to_owned());
             calls.push(OneCall { key, partition: Some(PartitionId::new(partition)), operation, payload, resend });
             partitions.push(partition);
         }
         let replies = self.call_many(calls).await.into_iter();
         let replies = partitions.into_iter().zip(replies);
-        Ok(replies.map(|(partition, reply)| (partition, reply.map_err(|error| explained(error, partition)))).collect())
+        Ok(replies
+            .map(|(partition, reply)| (partition, reply.map_err(|error| explain_old_release(error, partition))))
+            .collect())
     }
 }
 
@@ -257,7 +261,7 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
 }
 
 /// Releases up to 0.1 expect a key and return a misleading error. Replaces it with advice to upgrade.
-fn explained(error: CallError, partition: u16) -> CallError {
+fn explain_old_release(error: CallError, partition: u16) -> CallError {
     match error {
         CallError::Service(ServiceError { code, .. }) if code == BAD_REQUEST => {
             let message =
@@ -271,7 +275,7 @@ fn explained(error: CallError, partition: u16) -> CallError {
 /// A selection as JSON, or as the parameters of a URL.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Wanted {
+pub(crate) struct SelectionParams {
     pub(crate) prefix: Option<String>,
     pub(crate) tag: Option<String>,
     #[serde(default)]
@@ -289,15 +293,15 @@ fn level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Consistency>, D::E
 }
 
 /// The whole-cache operations, as plain clients name them.
-pub(crate) const SELECTING: [&str; 4] = ["keys", "count", "invalidate", "hot"];
+pub(crate) const SELECTION_OPERATIONS: [&str; 4] = ["keys", "count", "invalidate", "hot"];
 
-impl Wanted {
+impl SelectionParams {
     /// Parses a JSON request body. An empty body sets no fields.
     pub(crate) fn read(what: &str, body: &[u8]) -> Result<Self, ServiceError> {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }
-        let body = super::json::without_mark(body);
+        let body = super::json::strip_bom(body);
         let is_object = body.trim_ascii_start().starts_with(b"{");
         let read = if is_object {
             serde_json::from_slice(body)
@@ -321,7 +325,7 @@ impl Wanted {
     }
 
     /// Executes the operation and returns its JSON response. Invalidation requires an explicit selection.
-    pub(crate) async fn answer(self, client: &CacheClient, what: &str) -> Result<serde_json::Value, CallError> {
+    pub(crate) async fn execute(self, client: &CacheClient, what: &str) -> Result<serde_json::Value, CallError> {
         let selection = self.selection()?;
         let is_for = [
             ("limit", self.limit.is_some(), matches!(what, "keys" | "hot")),

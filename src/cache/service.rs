@@ -13,21 +13,21 @@ use futures::StreamExt;
 use futures::future::join_all;
 
 use super::backing::Loads;
-use super::command::{Answer, Command};
+use super::command::{CacheResponse, Command};
 use super::condition::PRECONDITION_FAILED;
-use super::json::{self, Fields, Place};
+use super::json::{self, RequestFields, ResponseOrigin};
 use super::keyed;
 use super::levels;
 use super::limits::{Limits, UNAVAILABLE, bad_request, check_key};
 use super::load;
-use super::meant::refuse_beside;
+use super::meant::reject_options_outside_body;
 use super::native;
 use super::near::NearCache;
-use super::once::Named;
-use super::refused::Refused;
+use super::once::DedupKey;
+use super::refused::RejectedRequest;
 use super::snapshot::{self, SnapshotError};
 use super::stats::{CacheStats, add};
-use super::store::Store;
+use super::store::CacheStore;
 use super::table;
 use super::write::Write;
 use crate::health::Vitals;
@@ -53,7 +53,7 @@ pub struct CacheConfig {
 }
 
 /// A decoded request. `body` is the input to its deduplication fingerprint.
-pub(super) struct Read<'r> {
+pub(super) struct DecodedRequest<'r> {
     pub(super) command: Command<'r>,
     consistency: Option<Consistency>,
     pub(super) once: Option<Once>,
@@ -62,7 +62,7 @@ pub(super) struct Read<'r> {
 
 /// The distributed cache: one bounded map per partition owned.
 pub struct CacheService {
-    store: Arc<Store>,
+    store: Arc<CacheStore>,
     process: Process,
     limits: Limits,
     node: NodeName,
@@ -87,7 +87,7 @@ impl CacheService {
     /// `nats_ring::testing`.
     pub fn within(config: CacheConfig, clock: Arc<dyn Clock>, process: Process, chance: Chance) -> Self {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
-        let store = Arc::new(Store::new(config.memory_bytes, clock, chance));
+        let store = Arc::new(CacheStore::new(config.memory_bytes, clock, chance));
         Self { store, process, limits, node: config.node, near: OnceLock::new(), loads: Loads::new(Vec::new()) }
     }
 
@@ -103,11 +103,11 @@ impl CacheService {
         &self.node
     }
 
-    pub(super) fn shared_store(&self) -> &Arc<Store> {
+    pub(super) fn shared_store(&self) -> &Arc<CacheStore> {
         &self.store
     }
 
-    pub(super) fn store(&self) -> &Store {
+    pub(super) fn store(&self) -> &CacheStore {
         &self.store
     }
 
@@ -158,18 +158,18 @@ impl CacheService {
         request: &Request,
     ) -> Result<(Bytes, Option<Version>), ServiceError> {
         let fields = self.fields(request)?;
-        let Read { command, consistency, once, body } = self.read(request, &fields)?;
+        let DecodedRequest { command, consistency, once, body } = self.decode(request, &fields)?;
         // Rare paths are boxed, because this future is created and moved for every request.
-        if command.compares()
-            && let Some(compared) = Box::pin(self.compared(grant, &command)).await
+        if command.is_anti_entropy()
+            && let Some(compared) = Box::pin(self.serve_comparison(grant, &command)).await
         {
             return compared.map(|answer| (answer, None));
         }
-        if !command.is_about_partition() {
+        if !command.targets_partition() {
             check_key(&request.key)?;
-            self.store.hot.asked(grant.partition, &request.key, || self.now());
+            self.store.hot.record_request(grant.partition, &request.key, || self.now());
         }
-        let behind = self.loads.writes(&request.key).filter(|_| command.is_written_behind());
+        let behind = self.loads.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
         if (command.needs_all_members() || behind.is_some())
             && let Some(node) = grant.log().and_then(|log| log.outdated())
         {
@@ -179,56 +179,64 @@ impl CacheService {
             );
             return Err(ServiceError::new(UNAVAILABLE, message));
         }
-        let named = once.map(|once| Named::of(request, once, body));
+        let named = once.map(|once| DedupKey::of(request, once, body));
         let is_backed = command.needs_entry() && self.loads.backs(&request.key);
-        let write = Write { grant, key: &request.key, named: named.as_ref(), behind, is_backed };
+        let write = Write { grant, key: &request.key, dedup_key: named.as_ref(), behind, is_backed };
         let level = self.level(&write, consistency)?;
-        let encode = |answer: &Answer<'_>| match request.form {
+        let encode = |answer: &CacheResponse<'_>| match request.form {
             Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
             Form::Plain => {
-                let place = Place { node: &self.node, partition: grant.partition, copies: levels::copies(grant) };
-                let text = json::answer(&command, answer, &place);
-                self.limits.check_answer(&text).map(|()| text)
+                let place = ResponseOrigin {
+                    node: &self.node,
+                    partition: grant.partition,
+                    copies: levels::replica_status(grant),
+                };
+                let text = json::render_response(&command, answer, &place);
+                self.limits.check_response(&text).map(|()| text)
             }
         };
         let mut executed = self.store.execute(&write, &command, (&self.limits, &encode));
-        if let Err(Refused { error, .. }) = &executed
+        if let Err(RejectedRequest { error, .. }) = &executed
             && error.code == PRECONDITION_FAILED
             && command.value().is_some()
             && command.condition().names_a_permit()
         {
-            self.store.end_refused(&write, command.condition());
+            self.store.release_rejected_permit(&write, command.condition());
         }
         if load::is_loading(&executed) {
             Box::pin(self.store.wait_for_load(&write)).await;
             executed = self.store.execute(&write, &command, (&self.limits, &encode));
         }
         if let Ok((_, version)) = &executed
-            && !command.reads()
+            && !command.is_read_only()
         {
-            levels::keep_pace(grant, *version).await;
+            levels::throttle_for_replicas(grant, *version).await;
         }
         match executed {
             Ok((answer, version)) => {
-                levels::settle(grant, level, version).await.map(|()| (answer, behind.map(|_| version)))
+                levels::await_replication(grant, level, version).await.map(|()| (answer, behind.map(|_| version)))
             }
-            Err(Refused { error, by: Some(version) }) => {
-                Err(Box::pin(levels::settle_refusal(grant, level, version, error)).await)
+            Err(RejectedRequest { error, by: Some(version) }) => {
+                Err(Box::pin(levels::confirm_rejection(grant, level, version, error)).await)
             }
-            Err(Refused { error, by: None }) => Err(error),
+            Err(RejectedRequest { error, by: None }) => Err(error),
         }
     }
 
     /// Parses the JSON fields of a plain request. A native request has none.
-    pub(super) fn fields<'r>(&self, request: &'r Request) -> Result<Fields<'r>, ServiceError> {
+    pub(super) fn fields<'r>(&self, request: &'r Request) -> Result<RequestFields<'r>, ServiceError> {
         match request.form {
-            Form::Native => Ok(Fields::default()),
-            Form::Plain => Fields::read_beside_key(&request.operation, &request.payload),
+            Form::Native => Ok(RequestFields::default()),
+            Form::Plain => RequestFields::read_without_key(&request.operation, &request.payload),
         }
     }
 
     /// Decodes a native or plain request.
-    pub(super) fn read<'r>(&self, request: &'r Request, fields: &'r Fields<'r>) -> Result<Read<'r>, ServiceError> {
+    pub(super) fn decode<'r>(
+        &self,
+        request: &'r Request,
+        fields: &'r RequestFields<'r>,
+    ) -> Result<DecodedRequest<'r>, ServiceError> {
         let Request { operation, key, payload, once, .. } = request;
         match request.form {
             Form::Native => {
@@ -240,26 +248,28 @@ impl CacheService {
                     )));
                 }
                 command.check(&self.limits, false)?;
-                Ok(Read { command, consistency, once: *once, body: native::body(payload) })
+                Ok(DecodedRequest { command, consistency, once: *once, body: native::body(payload) })
             }
             Form::Plain => {
-                let asked = fields.asked(table::find(operation)?, &self.limits)?;
+                let asked = fields.parse_command(table::find(operation)?, &self.limits)?;
                 let named = |name: Bytes| {
                     let id = RequestId::named(&name, operation, key);
                     let id = id.map_err(|error| bad_request(format!("field \"request_id\": {error}")))?;
                     Ok::<_, ServiceError>(Once { id, first_sent: self.now(), again: false })
                 };
-                let once = once.map_or_else(|| asked.name.map(named).transpose(), |once| Ok(Some(once)))?;
-                Ok(Read { command: asked.command, consistency: asked.consistency, once, body: payload })
+                let once = once.map_or_else(|| asked.request_id.map(named).transpose(), |once| Ok(Some(once)))?;
+                Ok(DecodedRequest { command: asked.command, consistency: asked.consistency, once, body: payload })
             }
         }
     }
 
     /// Returns the effective consistency level. A retry of an executed write is accepted even if too few replicas are
     /// now in sync.
-    fn level(&self, write: &Write<'_>, asked: Option<Consistency>) -> Result<Consistency, ServiceError> {
-        match levels::check(write.grant, asked) {
-            Err(_) if self.store.was_executed(write) => Ok(asked.unwrap_or(levels::copies(write.grant).consistency)),
+    fn level(&self, write: &Write<'_>, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
+        match levels::check(write.grant, requested) {
+            Err(_) if self.store.was_executed(write) => {
+                Ok(requested.unwrap_or(levels::replica_status(write.grant).consistency))
+            }
             checked => checked,
         }
     }
@@ -286,19 +296,19 @@ fn chunks(writer: snapshot::SnapshotWriter) -> Chunks {
 
 /// `waited` is the age of the chunks at the time `asked`.
 fn restore(
-    store: &Store,
+    store: &CacheStore,
     grant: &Grant,
     chunks: &[Bytes],
-    (asked, waited): (Time, Duration),
+    (received_at, waited): (Time, Duration),
 ) -> Result<(), SnapshotError> {
     let mut checked = snapshot::check(chunks)?;
     let partition = store.begin_restore(grant);
-    if let Some(recalled) = checked.recalled(asked, waited) {
-        recalled.into_memory(&mut partition.write().memory);
+    if let Some(recalled) = checked.dedup_records(received_at, waited) {
+        recalled.merge_into(&mut partition.write().dedup);
     }
-    checked.for_each(asked, waited, |item| {
+    checked.for_each(received_at, waited, |item| {
         // An entry that does not fit in memory counts as evicted.
-        if !item.is_expired(asked) && store.put(&partition, &item).is_err() {
+        if !item.is_expired(received_at) && store.put(&partition, &item).is_err() {
             add(&store.counters.evicted, 1);
         }
         Ok(())
@@ -329,7 +339,7 @@ impl Service for CacheService {
     }
 
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
-        self.to_be_loaded(grant, request)
+        self.prepare_backing(grant, request)
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
@@ -341,7 +351,8 @@ impl Service for CacheService {
         add(&self.store.counters.failures, u64::from(executed.is_err()));
         match executed {
             Ok((answer, version)) => {
-                let written = version.and_then(|version| self.written_through(grant.partition, &request.key, version));
+                let written =
+                    version.and_then(|version| self.await_write_through(grant.partition, &request.key, version));
                 (Ok(answer), written)
             }
             Err(error) => (Err(error), None),
@@ -357,11 +368,15 @@ impl Service for CacheService {
     }
 
     fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
-        Fields::read(operation, payload)?.key(operation)
+        RequestFields::read(operation, payload)?.key(operation)
     }
 
     fn check_headers(&self, operation: &str, payload: &[u8], headers: &[(String, String)]) -> Result<(), ServiceError> {
-        refuse_beside(table::find(operation)?, payload, headers.iter().map(|(name, _)| ("header", name.as_str())))
+        reject_options_outside_body(
+            table::find(operation)?,
+            payload,
+            headers.iter().map(|(name, _)| ("header", name.as_str())),
+        )
     }
 
     fn keyed_payload(
@@ -380,14 +395,14 @@ impl Service for CacheService {
     }
 
     async fn copy_snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        Ok(chunks(self.writer(grant, max_bytes)?.of_copy()))
+        Ok(chunks(self.writer(grant, max_bytes)?.for_replica()))
     }
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let (store, grant) = (self.store.clone(), grant.clone());
         // Read the clock here: on a busy machine the blocking thread starts late, and that must not extend any TTL.
-        let asked = store.clock().now();
-        Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, (asked, waited))).await??)
+        let received_at = store.clock().now();
+        Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, (received_at, waited))).await??)
     }
 
     async fn discard(&self, partition: PartitionId) {
@@ -411,34 +426,34 @@ impl Service for CacheService {
     }
 
     fn copy_changes(&self, partition: PartitionId, changes: &[Change]) -> Result<(), BoxError> {
-        Ok(self.store.copy_changes(partition, changes)?)
+        Ok(self.store.apply_changes(partition, changes)?)
     }
 
     fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
-        Ok(self.store.copy_chunk(partition, &chunk, age)?)
+        Ok(self.store.apply_chunk(partition, &chunk, age)?)
     }
 
     fn read_copy(&self, partition: PartitionId, request: &Request, usual: Consistency) -> Result<Bytes, ServiceError> {
         check_key(&request.key)?;
         let fields = self.fields(request)?;
-        let Read { command, consistency, .. } = self.read(request, &fields)?;
+        let DecodedRequest { command, consistency, .. } = self.decode(request, &fields)?;
         if consistency.unwrap_or(usual) > Consistency::Eventual {
             return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
         }
-        let place = Place { node: &self.node, partition, copies: Copies::ONE };
+        let place = ResponseOrigin { node: &self.node, partition, copies: Copies::ONE };
         if self.loads.backs(&request.key) && self.store.held_version(partition, &request.key).is_none() {
             return Err(ServiceError::new(
                 UNAVAILABLE,
                 "the key is not in this replica, and only the owner can load it",
             ));
         }
-        self.store.read_copy((partition, &request.key), &command, &|answer| match request.form {
+        self.store.read_replica((partition, &request.key), &command, &|answer| match request.form {
             Form::Native => native::encode(&answer.without_tags(), answer.value_len()),
             // Only the owner knows the number of replicas.
             Form::Plain if matches!(command, Command::Inspect) => {
                 Err(ServiceError::new(UNAVAILABLE, "only the owner can serve this request"))
             }
-            Form::Plain => Ok(json::answer(&command, answer, &place)),
+            Form::Plain => Ok(json::render_response(&command, answer, &place)),
         })
     }
 

@@ -6,53 +6,54 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::store::Store;
+use super::store::CacheStore;
 use crate::types::Time;
 
 /// The ring is guaranteed the limit divided by this.
-const RING_PART: u64 = 8;
+const RING_SHARE_DIVISOR: u64 = 8;
 /// Deduplication records aim to stay within the limit divided by this.
-const NAMES_PART: u64 = 12;
+const DEDUP_SHARE_DIVISOR: u64 = 12;
 
 /// The ring's memory use, and the spare memory available to it.
 #[derive(Debug, Default)]
-pub(super) struct Beside {
-    kept_bytes: AtomicU64,
+pub(super) struct RingReservation {
+    retained_bytes: AtomicU64,
     /// The unused part of the limit.
     unused_bytes: AtomicU64,
 }
 
-impl Beside {
-    pub(super) fn leaves(&self, bytes: u64) {
+impl RingReservation {
+    pub(super) fn set_unused(&self, bytes: u64) {
         self.unused_bytes.store(bytes, Ordering::Relaxed);
     }
 }
 
-impl Store {
+impl CacheStore {
     /// Records the ring's memory use and returns its allowance.
     pub(super) fn share(&self, kept_bytes: u64) -> u64 {
-        self.beside.kept_bytes.store(kept_bytes, Ordering::Relaxed);
-        self.bound_bytes / RING_PART + self.beside.unused_bytes.load(Ordering::Relaxed)
+        self.reservation.retained_bytes.store(kept_bytes, Ordering::Relaxed);
+        self.bound_bytes / RING_SHARE_DIVISOR + self.reservation.unused_bytes.load(Ordering::Relaxed)
     }
 
     /// Updates the reservation for deduplication records and ring data, evicting entries if necessary.
-    pub(super) fn make_room_beside(&self, now: Time) {
+    pub(super) fn update_reservation(&self, now: Time) {
         let partitions = self.partitions();
-        let each = self.bound_bytes / NAMES_PART / (partitions.len().max(1) as u64);
-        let mut names_bytes = 0;
+        let each = self.bound_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
+        let mut dedup_bytes = 0;
         for partition in partitions {
-            let memory = &mut partition.write().memory;
-            memory.stay_within(each);
-            names_bytes += memory.bytes();
+            let memory = &mut partition.write().dedup;
+            memory.set_budget(each);
+            dedup_bytes += memory.bytes();
         }
-        let kept_bytes = self.beside.kept_bytes.load(Ordering::Relaxed).min(self.bound_bytes / RING_PART);
+        let kept_bytes =
+            self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.bound_bytes / RING_SHARE_DIVISOR);
         let mut budget = self.budget();
         let free_before = budget.free();
-        let shrunk = budget.reserve(names_bytes + kept_bytes);
+        let shrunk = budget.reserve(dedup_bytes + kept_bytes);
         self.shrink(&budget, shrunk, now);
         if budget.free() > free_before {
             self.freed.fetch_add(1, Ordering::SeqCst);
         }
-        self.beside.leaves(budget.free());
+        self.reservation.set_unused(budget.free());
     }
 }

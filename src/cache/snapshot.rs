@@ -27,7 +27,7 @@ use super::command::as_bytes;
 use super::content_type;
 use super::item::{Item, NEVER, WrittenAt};
 use super::map::KeyDigest;
-use super::once::{Executed, Memory, Outcome, Remembered};
+use super::once::{DedupOutcome, DedupRecord, DedupTable, ExecutedWrite};
 use super::outbox::PendingWrite;
 use super::partition::Partition;
 use crate::types::{Clock, Time, Version};
@@ -38,12 +38,12 @@ const TRAILER: u8 = 1;
 const PENDING: u8 = 2;
 const CHECKSUM_BYTES: usize = 8;
 /// Target chunk size. Several chunks are in flight at once, and requests queue behind them.
-const AIM_BYTES: usize = 128 * 1024;
+const TARGET_CHUNK_BYTES: usize = 128 * 1024;
 /// Worst-case encoding overhead of an entry and of a chunk, with every integer at its longest.
-const AROUND_ENTRY_BYTES: usize = 64;
-const AROUND_CHUNK_BYTES: usize = 32;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+const CHUNK_OVERHEAD_BYTES: usize = 32;
 /// Maximum encoded size of a deduplication record.
-const TOLD_BYTES: usize = 96;
+const WIRE_RECORD_BYTES: usize = 96;
 
 /// Why a snapshot could not be written or was rejected. A rejected snapshot installs nothing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -81,7 +81,7 @@ pub enum SnapshotError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct ChunkHead {
+struct SnapshotChunkHead {
     number: u32,
     age_ns: u64,
 }
@@ -95,27 +95,27 @@ struct Trailer {
 
 /// Wire form of the deduplication records: all of them, or the newest.
 #[derive(Serialize, Deserialize)]
-struct Told {
+struct WireDedupRecords {
     /// Age of the newest executed write that is not included, if there is one.
     forgotten_ns: Option<u64>,
     /// Oldest first.
-    writes: Vec<ToldWrite>,
+    writes: Vec<WireDedupRecord>,
     /// Records of no-op writes, which are encoded separately.
     #[serde(skip)]
-    changed_nothing: Vec<ToldWrite>,
+    changed_nothing: Vec<WireDedupRecord>,
 }
 
 /// Version, age in nanoseconds, and the write.
-type ToldWrite = (Version, u64, Executed);
+type WireDedupRecord = (Version, u64, ExecutedWrite);
 
 /// Received deduplication records, with times on the local clock.
-pub(super) struct Recalled {
-    all: Vec<Remembered>,
-    forgotten_until: Option<Time>,
+pub(super) struct ReceivedDedupRecords {
+    all: Vec<DedupRecord>,
+    dropped_until: Option<Time>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Entry<'a> {
+struct SnapshotEntry<'a> {
     version: Version,
     age_ns: u64,
     remaining_ns: Option<u64>,
@@ -140,12 +140,12 @@ pub(super) struct SnapshotWriter {
     entries: u64,
     done: bool,
     /// A replica applies chunks one by one, so it can take several trailers and no deduplication record is omitted.
-    of_copy: bool,
+    for_replica: bool,
     /// Pending database writes still to be sent; `None` until that phase starts.
     pending: Option<VecDeque<Vec<u8>>>,
     /// Deduplication records still to be sent, oldest first, and the time up to which records may be missing; `None`
     /// until that phase starts.
-    names: Option<(VecDeque<Remembered>, Option<Time>)>,
+    dedup: Option<(VecDeque<DedupRecord>, Option<Time>)>,
 }
 
 impl SnapshotWriter {
@@ -155,7 +155,20 @@ impl SnapshotWriter {
         let left = partition.read().map.digests();
         let (hash, chunks, entries, done) = (Xxh3::new(), 0, 0, false);
         let (of_copy, pending, names) = (false, None, None);
-        Self { partition, left, max_bytes, clock, began, hash, chunks, entries, done, of_copy, pending, names }
+        Self {
+            partition,
+            left,
+            max_bytes,
+            clock,
+            began,
+            hash,
+            chunks,
+            entries,
+            done,
+            for_replica: of_copy,
+            pending,
+            dedup: names,
+        }
     }
 
     /// Starts a snapshot of the given entries only.
@@ -164,8 +177,8 @@ impl SnapshotWriter {
     }
 
     /// Makes this a snapshot for a replica's full sync.
-    pub(super) fn of_copy(self) -> Self {
-        Self { of_copy: true, ..self }
+    pub(super) fn for_replica(self) -> Self {
+        Self { for_replica: true, ..self }
     }
 
     fn age_ns(&self, now: Time) -> u64 {
@@ -174,21 +187,21 @@ impl SnapshotWriter {
 
     fn write(&mut self) -> Result<Bytes, SnapshotError> {
         let now = self.clock.now();
-        let mut out = begin(ENTRIES, &ChunkHead { number: self.chunks, age_ns: self.age_ns(now) });
+        let mut out = begin(ENTRIES, &SnapshotChunkHead { number: self.chunks, age_ns: self.age_ns(now) });
         let empty_len = out.len();
         // The lock is held for one chunk at a time.
         let held = self.partition.read();
         while let Some(digest) = self.left.last() {
             if let Some(item) = held.map.peek(*digest, now) {
-                let size = item.key.len() + item.content_type.len() + item.value.len() + AROUND_ENTRY_BYTES;
-                if size + AROUND_CHUNK_BYTES > self.max_bytes {
+                let size = item.key.len() + item.content_type.len() + item.value.len() + ENTRY_OVERHEAD_BYTES;
+                if size + CHUNK_OVERHEAD_BYTES > self.max_bytes {
                     return Err(SnapshotError::EntryTooLarge { size, limit: self.max_bytes });
                 }
-                let full = out.len() + size > self.max_bytes.min(AIM_BYTES);
+                let full = out.len() + size > self.max_bytes.min(TARGET_CHUNK_BYTES);
                 if full && out.len() > empty_len {
                     break;
                 }
-                out = append(out, &Entry::of(&item, now));
+                out = append(out, &SnapshotEntry::of(&item, now));
                 self.entries += 1;
             }
             self.left.pop();
@@ -205,10 +218,10 @@ impl SnapshotWriter {
     /// Returns the next chunk of pending database writes, if any remain.
     fn pending(&mut self) -> Option<Bytes> {
         let partition = &self.partition;
-        let left = self.pending.get_or_insert_with(|| partition.read().outbox.for_copy().into());
+        let left = self.pending.get_or_insert_with(|| partition.read().outbox.for_full_sync().into());
         let mut out = vec![FORMAT, PENDING];
         while let Some(write) = left.front() {
-            if out.len() > 2 && out.len() + write.len() > self.max_bytes.min(AIM_BYTES) {
+            if out.len() > 2 && out.len() + write.len() > self.max_bytes.min(TARGET_CHUNK_BYTES) {
                 break;
             }
             out.extend(left.pop_front()?);
@@ -218,10 +231,10 @@ impl SnapshotWriter {
 
     fn close(&mut self, now: Time) -> Bytes {
         let trailer = Trailer { chunks: self.chunks, entries: self.entries, age_ns: self.age_ns(now) };
-        let told = self.told(now);
-        let mut out = append(begin(TRAILER, &trailer), &told);
-        if !told.changed_nothing.is_empty() {
-            out = append(out, &told.changed_nothing);
+        let records = self.next_records(now);
+        let mut out = append(begin(TRAILER, &trailer), &records);
+        if !records.changed_nothing.is_empty() {
+            out = append(out, &records.changed_nothing);
         }
         self.hash.update(&out);
         out.extend_from_slice(&self.hash.digest().to_le_bytes());
@@ -231,39 +244,39 @@ impl SnapshotWriter {
 
 impl SnapshotWriter {
     /// Takes the records for one trailer, and ends the snapshot if none remain.
-    fn told(&mut self, now: Time) -> Told {
-        let fit = self.max_bytes.saturating_sub(2 * AROUND_CHUNK_BYTES + CHECKSUM_BYTES) / TOLD_BYTES;
-        let (mut left, forgotten_until) = self.names.take().unwrap_or_else(|| {
+    fn next_records(&mut self, now: Time) -> WireDedupRecords {
+        let fit = self.max_bytes.saturating_sub(2 * CHUNK_OVERHEAD_BYTES + CHECKSUM_BYTES) / WIRE_RECORD_BYTES;
+        let (mut left, forgotten_until) = self.dedup.take().unwrap_or_else(|| {
             let held = self.partition.read();
-            let (newest, forgotten_until) = held.memory.newest(if self.of_copy { usize::MAX } else { fit });
+            let (newest, forgotten_until) = held.dedup.newest(if self.for_replica { usize::MAX } else { fit });
             // The receiver does not learn of past rejections, and would acknowledge a retry without executing it.
-            let refused = held.outbox.refused_versions();
+            let refused = held.outbox.rejected_versions();
             (newest.filter(|one| !refused.contains(&one.version)).copied().collect(), forgotten_until)
         });
-        let told = left.drain(..left.len().min(fit.max(1)));
-        let told = told.map(|one| (one.version, nanos(now.since(one.at)), one.executed));
+        let batch = left.drain(..left.len().min(fit.max(1)));
+        let batch = batch.map(|one| (one.version, nanos(now.since(one.at)), one.executed));
         let (changed_nothing, writes) =
-            told.partition(|(_, _, executed)| matches!(executed.outcome, Outcome::Nothing { .. }));
+            batch.partition(|(_, _, executed)| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
         self.done = left.is_empty();
-        self.names = Some((left, forgotten_until));
-        Told { forgotten_ns: forgotten_until.map(|until| nanos(now.since(until))), writes, changed_nothing }
+        self.dedup = Some((left, forgotten_until));
+        WireDedupRecords { forgotten_ns: forgotten_until.map(|until| nanos(now.since(until))), writes, changed_nothing }
     }
 }
 
-impl Told {
+impl WireDedupRecords {
     /// Converts ages to local times, given that the records were encoded `waited` before `now`.
-    fn at(self, now: Time, waited: Duration) -> Recalled {
+    fn at(self, now: Time, waited: Duration) -> ReceivedDedupRecords {
         let ago = |ns: u64| now - Duration::from_nanos(ns).saturating_add(waited);
-        let held = |(version, age_ns, executed)| Remembered { version, at: ago(age_ns), executed };
+        let held = |(version, age_ns, executed)| DedupRecord { version, at: ago(age_ns), executed };
         let mut all: Vec<_> = self.writes.into_iter().chain(self.changed_nothing).map(held).collect();
         all.sort_unstable_by_key(|one| one.version);
-        Recalled { all, forgotten_until: self.forgotten_ns.map(ago) }
+        ReceivedDedupRecords { all, dropped_until: self.forgotten_ns.map(ago) }
     }
 }
 
-impl Recalled {
-    pub(super) fn into_memory(self, memory: &mut Memory) {
-        memory.take_in(self.all, self.forgotten_until);
+impl ReceivedDedupRecords {
+    pub(super) fn merge_into(self, memory: &mut DedupTable) {
+        memory.merge(self.all, self.dropped_until);
     }
 }
 
@@ -280,7 +293,7 @@ impl Iterator for SnapshotWriter {
     }
 }
 
-impl<'a> Entry<'a> {
+impl<'a> SnapshotEntry<'a> {
     fn of(item: &Item<'a>, now: Time) -> Self {
         Self {
             version: item.version,
@@ -307,17 +320,17 @@ fn nanos(span: Duration) -> u64 {
 }
 
 /// A snapshot verified to be complete and intact.
-pub(super) struct Checked<'a> {
+pub(super) struct VerifiedSnapshot<'a> {
     chunks: &'a [Bytes],
     age_ns: u64,
-    told: Option<Told>,
+    records: Option<WireDedupRecords>,
 }
 
 /// Verifies all chunks first, so that no part of an incomplete snapshot is installed.
-pub(super) fn check(chunks: &[Bytes]) -> Result<Checked<'_>, SnapshotError> {
+pub(super) fn check(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>, SnapshotError> {
     let Some((last, before)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
-    let (trailer, told) = check_trailer(last, before)?;
-    let checked = Checked { chunks: before, age_ns: trailer.age_ns, told };
+    let (trailer, records) = check_trailer(last, before)?;
+    let checked = VerifiedSnapshot { chunks: before, age_ns: trailer.age_ns, records };
     let mut entries = 0;
     checked.for_each(Time::ZERO, Duration::ZERO, |_| {
         entries += 1;
@@ -330,11 +343,11 @@ pub(super) fn check(chunks: &[Bytes]) -> Result<Checked<'_>, SnapshotError> {
     Ok(checked)
 }
 
-fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<Told>), SnapshotError> {
+fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<WireDedupRecords>), SnapshotError> {
     let position = before.len();
     let damaged = |what: &str| SnapshotError::Damaged { position, what: what.to_owned() };
     // If the snapshot is truncated, the last chunk holds entries and this fails.
-    let (trailer, told, checksum) = read_trailer(last, position)?;
+    let (trailer, records, checksum) = read_trailer(last, position)?;
     if trailer.chunks as usize != position {
         return Err(SnapshotError::Missing { expected: position.min(trailer.chunks as usize) });
     }
@@ -344,11 +357,11 @@ fn check_trailer(last: &Bytes, before: &[Bytes]) -> Result<(Trailer, Option<Told
     if hash.digest().to_le_bytes() != checksum {
         return Err(damaged("the snapshot checksum does not match"));
     }
-    Ok((trailer, told))
+    Ok((trailer, records))
 }
 
 /// Parses a trailer, its deduplication records if it has that section, and the checksum.
-fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<Told>, &[u8]), SnapshotError> {
+fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<WireDedupRecords>, &[u8]), SnapshotError> {
     let damaged = |what: String| SnapshotError::Damaged { position, what };
     let body = open(chunk, TRAILER, position)?;
     let split = body.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| damaged("the chunk is too short".to_owned()))?;
@@ -357,19 +370,24 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<(Trailer, Option<Told>
     if rest.is_empty() {
         return Ok((trailer, None, checksum));
     }
-    let (mut told, rest): (Told, _) = postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+    let (mut records, rest): (WireDedupRecords, _) =
+        postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     if !rest.is_empty() {
         // Any remaining bytes are fields of a later release.
-        told.changed_nothing = postcard::from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+        records.changed_nothing = postcard::from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
     }
-    Ok((trailer, Some(told), checksum))
+    Ok((trailer, Some(records), checksum))
 }
 
 /// Returns the deduplication records of a chunk created `age` ago. Only trailers have them.
-pub(super) fn recalled(chunk: &Bytes, now: Time, age: Duration) -> Result<Option<Recalled>, SnapshotError> {
+pub(super) fn dedup_records(
+    chunk: &Bytes,
+    now: Time,
+    age: Duration,
+) -> Result<Option<ReceivedDedupRecords>, SnapshotError> {
     let [FORMAT, TRAILER, ..] = chunk.as_ref() else { return Ok(None) };
-    let (_, told, _) = read_trailer(chunk, 0)?;
-    Ok(told.map(|told| told.at(now, age)))
+    let (_, records, _) = read_trailer(chunk, 0)?;
+    Ok(records.map(|records| records.at(now, age)))
 }
 
 /// Passes each pending database write in the chunk to `take`. Returns whether it is a pending chunk.
@@ -395,10 +413,10 @@ fn open(chunk: &Bytes, tag: u8, position: usize) -> Result<&[u8], SnapshotError>
     }
 }
 
-impl Checked<'_> {
+impl VerifiedSnapshot<'_> {
     /// Takes the deduplication records, given that the last chunk was created `waited` before `now`.
-    pub(super) fn recalled(&mut self, now: Time, waited: Duration) -> Option<Recalled> {
-        self.told.take().map(|told| told.at(now, waited))
+    pub(super) fn dedup_records(&mut self, now: Time, waited: Duration) -> Option<ReceivedDedupRecords> {
+        self.records.take().map(|told| told.at(now, waited))
     }
 
     /// Passes each entry to `take`, with its times adjusted for a last chunk created `waited` before `now`. Entries
@@ -419,9 +437,9 @@ impl Checked<'_> {
 }
 
 /// Splits an entry chunk into its header and its encoded entries.
-fn chunk_head(chunk: &Bytes, position: usize) -> Result<(ChunkHead, &[u8]), SnapshotError> {
+fn chunk_head(chunk: &Bytes, position: usize) -> Result<(SnapshotChunkHead, &[u8]), SnapshotError> {
     let body = open(chunk, ENTRIES, position)?;
-    let (head, rest): (ChunkHead, _) = postcard::take_from_bytes(body)
+    let (head, rest): (SnapshotChunkHead, _) = postcard::take_from_bytes(body)
         .map_err(|error| SnapshotError::Damaged { position, what: error.to_string() })?;
     if head.number as usize != position {
         return Err(SnapshotError::Missing { expected: position });
@@ -438,14 +456,14 @@ fn entries(
 ) -> Result<(), SnapshotError> {
     let damaged = |what: String| SnapshotError::Damaged { position, what };
     while !rest.is_empty() {
-        let (entry, left): (Entry<'_>, _) =
+        let (entry, left): (SnapshotEntry<'_>, _) =
             postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
         rest = left;
         content_type::check_stored(entry.content_type).map_err(|error| damaged(error.message))?;
         let left = |remaining: u64| Duration::from_nanos(remaining.saturating_sub(waited_ns));
         let deadline = entry.remaining_ns.map_or(NEVER, |remaining| now + left(remaining));
         let written = WrittenAt::before(now, Duration::from_nanos(entry.age_ns.saturating_add(waited_ns)));
-        let Entry { key, value, content_type, version, .. } = entry;
+        let SnapshotEntry { key, value, content_type, version, .. } = entry;
         take(Item { key, value, content_type, version, deadline, written })?;
     }
     Ok(())
@@ -463,7 +481,7 @@ pub(super) fn each_entry(
         return Ok(());
     }
     let body = open(chunk, ENTRIES, 0)?;
-    let (head, rest): (ChunkHead, _) = postcard::take_from_bytes(body)
+    let (head, rest): (SnapshotChunkHead, _) = postcard::take_from_bytes(body)
         .map_err(|error| SnapshotError::Damaged { position: 0, what: error.to_string() })?;
     entries(rest, head.number as usize, now, nanos(age), take)
 }

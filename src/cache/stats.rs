@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use super::map::Gone;
+use super::map::RemovalCounts;
 use crate::types::Striped;
 
 /// Statistics of one node's cache. Counters run from the start of the process.
@@ -65,7 +65,7 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    pub(super) fn gone(&self, gone: Gone) {
+    pub(super) fn gone(&self, gone: RemovalCounts) {
         add(&self.evicted, gone.evicted);
         add(&self.expired, gone.expired);
     }

@@ -1,7 +1,7 @@
 //! The partitions held by this node, their entries, and the memory budget that they share.
 //!
 //! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await. Start at
-//! `Store::get` and `Store::set`.
+//! `CacheStore::get` and `CacheStore::set`.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,20 +10,20 @@ use std::time::Duration;
 use super::budget::Budget;
 use super::change::Effect;
 use super::condition::Condition;
-use super::feed::Feed;
+use super::feed::ChangeFeed;
 use super::hot::HotKeys;
-use super::item::{Item, NEVER, WrittenAt, heaviest};
+use super::item::{Item, NEVER, WrittenAt, max_weight};
 use super::limits::{UNAVAILABLE, too_large};
 use super::listing::Listings;
 use super::map::{BoundedMap, Liveness};
-use super::once::Outcome;
-use super::outbox::OnItsWay;
-use super::partition::{Held, Partition, Tenure};
+use super::once::DedupOutcome;
+use super::outbox::PendingWrites;
+use super::partition::{Partition, PartitionData, Tenure};
 use super::partitions::PartitionTable;
-use super::permits::Loaded;
-use super::refused::Refused;
+use super::permits::LoadedValue;
+use super::refused::RejectedRequest;
 use super::repair::RepairCounters;
-use super::sharing::Beside;
+use super::sharing::RingReservation;
 use super::stats::{self, CacheStats, Counters, add, read};
 use super::write::Write;
 use crate::service::{Grant, Memory, ServiceError};
@@ -53,16 +53,16 @@ pub(super) struct Stored {
 
 impl Stored {
     /// Rebuilds the result for a retry from its deduplication record.
-    pub(super) fn before((version, outcome): (Version, Outcome)) -> Self {
-        Self { version, created: outcome == Outcome::Stored { created: true } }
+    pub(super) fn replayed((version, outcome): (Version, DedupOutcome)) -> Self {
+        Self { version, created: outcome == DedupOutcome::Stored { created: true } }
     }
 }
 
-pub(super) struct Store {
+pub(super) struct CacheStore {
     pub(super) bound_bytes: u64,
     clock: Arc<dyn Clock>,
     /// Seeds the maps.
-    chance: Chance,
+    rng: Chance,
     table: PartitionTable,
     budget: Mutex<Budget>,
     /// Counts the times that memory became available to other partitions.
@@ -70,46 +70,46 @@ pub(super) struct Store {
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
     pub(super) counters: Counters,
-    pub(super) beside: Beside,
+    pub(super) reservation: RingReservation,
     pub(super) listings: Listings,
-    pub(super) feed: Feed,
+    pub(super) feed: ChangeFeed,
     pub(super) notes: super::vitals::CacheNotes,
     pub(super) hot: HotKeys,
     pub(super) repairs: RepairCounters,
     /// Number of requests waiting for a load.
     pub(super) waiting: AtomicUsize,
-    pub(super) on_its_way: Arc<OnItsWay>,
+    pub(super) pending_writes: Arc<PendingWrites>,
 }
 
-impl Store {
+impl CacheStore {
     pub(super) fn new(bound_bytes: u64, clock: Arc<dyn Clock>, chance: Chance) -> Self {
         Self {
             bound_bytes,
             clock,
-            chance,
+            rng: chance,
             table: PartitionTable::default(),
             budget: Mutex::new(Budget::new(bound_bytes)),
             freed: AtomicU64::new(0),
             swept_last: Mutex::new(None),
             counters: Counters::default(),
-            beside: Beside::default(),
+            reservation: RingReservation::default(),
             listings: Listings::default(),
-            feed: Feed::default(),
+            feed: ChangeFeed::default(),
             notes: Default::default(),
             hot: HotKeys::default(),
             repairs: RepairCounters::default(),
             waiting: AtomicUsize::new(0),
-            on_its_way: Arc::default(),
+            pending_writes: Arc::default(),
         }
     }
 
     /// A random number.
-    pub(super) fn number(&self) -> u64 {
-        self.chance.number()
+    pub(super) fn random_u64(&self) -> u64 {
+        self.rng.number()
     }
 
-    pub(super) fn chance(&self) -> &Chance {
-        &self.chance
+    pub(super) fn rng(&self) -> &Chance {
+        &self.rng
     }
 
     pub(super) fn clock(&self) -> &Arc<dyn Clock> {
@@ -134,7 +134,7 @@ impl Store {
         Ok((answer(found, now), version))
     }
 
-    /// Like [`Store::get`], but affects neither the statistics nor the eviction order.
+    /// Like [`CacheStore::get`], but affects neither the statistics nor the eviction order.
     pub(super) fn inspect<T>(
         &self,
         write: &Write<'_>,
@@ -156,44 +156,49 @@ impl Store {
     }
 
     /// Stores a value if the condition holds, replacing any existing entry.
-    pub(super) fn set(&self, write: &Write<'_>, value: NewValue<'_>, condition: &Condition) -> Result<Stored, Refused> {
+    pub(super) fn set(
+        &self,
+        write: &Write<'_>,
+        value: NewValue<'_>,
+        condition: &Condition,
+    ) -> Result<Stored, RejectedRequest> {
         let Write { grant, key, .. } = *write;
         let content_len = key.len() + value.content_type.len() + value.bytes.len();
         self.ensure_can_ever_fit(content_len, value.bytes.len())?;
         let now = self.clock.now();
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
-        let loaded = Loaded { key, content_type: value.content_type, now };
-        if !condition.is_none() || write.is_remembered_anyway() {
+        let loaded = LoadedValue { key, content_type: value.content_type, now };
+        if !condition.is_none() || write.records_no_op() {
             // Check early to avoid evicting entries for a write that will be rejected. The check below is
             // authoritative.
             let held = partition.read();
             write.ensure_serving(&held, now)?;
             if let Some(executed) = write.executed_before(&held)? {
-                return Ok(Stored::before(executed));
+                return Ok(Stored::replayed(executed));
             }
-            judge_or_permit(&held, loaded, condition, live_version(&held, key, now))?;
+            check_condition_or_permit(&held, loaded, condition, live_version(&held, key, now))?;
         }
-        self.prepare_room(&partition, heaviest(content_len), now);
+        self.prepare_room(&partition, max_weight(content_len), now);
         let mut held = partition.write();
         write.ensure_serving(&held, now)?;
         if let Some(executed) = write.executed_before(&held)? {
-            return Ok(Stored::before(executed));
+            return Ok(Stored::replayed(executed));
         }
         let before = live_version(&held, key, now);
-        judge_or_permit(&held, loaded, condition, before)?;
+        check_condition_or_permit(&held, loaded, condition, before)?;
         let created = before.is_none();
-        let version = self.replace(&mut held, write, value, now, Outcome::Stored { created })?;
+        let version = self.replace(&mut held, write, value, now, DedupOutcome::Stored { created })?;
         Ok(Stored { version, created })
     }
 
     /// Writes a value under the partition's lock, and returns the write's version.
     pub(super) fn replace(
         &self,
-        held: &mut Held,
+        held: &mut PartitionData,
         write: &Write<'_>,
         value: NewValue<'_>,
         now: Time,
-        outcome: Outcome,
+        outcome: DedupOutcome,
     ) -> Result<Version, ServiceError> {
         let Write { grant, key, .. } = *write;
         let version = held.next_version(grant.epoch());
@@ -203,34 +208,34 @@ impl Store {
         let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: 0 };
         write.done(held, version, now, outcome, &effect);
         held.permits.end(key);
-        self.feed.tell("set", write, version, content_type);
+        self.feed.record_change("set", write, version, content_type);
         Ok(version)
     }
 
     /// Deletes an entry if the condition holds for it. Returns whether a live entry existed, and the deletion's
     /// version.
-    pub(super) fn delete(&self, write: &Write<'_>, condition: &Condition) -> Result<(bool, Version), Refused> {
+    pub(super) fn delete(&self, write: &Write<'_>, condition: &Condition) -> Result<(bool, Version), RejectedRequest> {
         let (Write { grant, key, .. }, now) = (*write, self.clock.now());
         let partition = self.partition(grant.partition).ok_or_else(|| not_held(grant))?;
         let mut held = partition.write();
         write.ensure_serving(&held, now)?;
         if let Some((version, outcome)) = write.executed_before(&held)? {
-            return Ok((outcome == Outcome::Deleted { existed: true }, version));
+            return Ok((outcome == DedupOutcome::Deleted { existed: true }, version));
         }
         let rejection = write.rejection(&held, condition);
         if let Some(version) = live_version(&held, key, now).filter(|_| rejection.is_none()) {
-            judge(&held, condition, Some(version))?;
+            check_condition(&held, condition, Some(version))?;
         }
         let version = held.next_version(grant.epoch());
         let removed = held.map.remove(key, now);
         let existed = removed == Some(Liveness::Live);
-        write.done(&mut held, version, now, Outcome::Deleted { existed }, &Effect::Delete { key });
+        write.done(&mut held, version, now, DedupOutcome::Deleted { existed }, &Effect::Delete { key });
         if let Some(rejection) = rejection {
             write.log_rejection(&mut held, now, &rejection);
         }
         held.permits.end(key);
         if existed {
-            self.feed.tell("delete", write, version, b"");
+            self.feed.record_change("delete", write, version, b"");
         }
         add(&self.counters.expired, u64::from(removed == Some(Liveness::Expired)));
         Ok((existed, version))
@@ -241,10 +246,10 @@ impl Store {
         let now = self.clock.now();
         let there = self.partition(grant.partition).filter(|partition| partition.write().begin(grant, now));
         let partition = there.unwrap_or_else(|| self.install(grant.partition, Tenure::Owned(grant.token.clone())));
-        partition.write().is_copied_by(grant);
+        partition.write().attach_log(grant);
     }
 
-    /// Installs an empty partition, to be filled with [`Store::put`] before its grant starts.
+    /// Installs an empty partition, to be filled with [`CacheStore::put`] before its grant starts.
     pub(super) fn begin_restore(&self, grant: &Grant) -> Arc<Partition> {
         self.install(grant.partition, Tenure::Restored(grant.token.clone()))
     }
@@ -271,7 +276,7 @@ impl Store {
         self.free(id, removed);
     }
 
-    /// Removes a partition from the table. Pass it to [`Store::free`], which can be slow, to release its memory.
+    /// Removes a partition from the table. Pass it to [`CacheStore::free`], which can be slow, to release its memory.
     pub(super) fn take(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.table.remove(id)
     }
@@ -299,20 +304,20 @@ impl Store {
                     break;
                 }
             }
-            self.sweep_banned(&partition, now);
+            self.sweep_invalidated(&partition, now);
             let mut held = partition.write();
-            held.memory.expire(now);
+            held.dedup.expire(now);
             held.permits.expire(now);
             held.recent.expire(now);
             drop(held);
-            self.give_back(&partition, now);
+            self.release_unused(&partition, now);
             *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner) = Some(partition.id);
             if swept >= max_entries {
                 break;
             }
         }
         add(&self.counters.expired, swept as u64);
-        self.make_room_beside(now);
+        self.update_reservation(now);
         self.listings.expire(now);
         swept
     }
@@ -336,7 +341,7 @@ impl Store {
         for partition in self.table.all() {
             let held = partition.read();
             let (entries, with_ttl) = (held.map.len() as u64, held.map.with_deadline() as u64);
-            let whose = if held.is_copy() { &mut stats.copied } else { &mut stats.owned };
+            let whose = if held.is_replica() { &mut stats.copied } else { &mut stats.owned };
             whose.add(stats::Held { entries, with_ttl, bytes: held.map.weight() });
         }
         let mut all = stats.owned;
@@ -344,7 +349,7 @@ impl Store {
         CacheStats { entries: all.entries, with_ttl: all.with_ttl, bytes: all.bytes, ..stats }
     }
 
-    pub(super) fn insert(&self, held: &mut Held, item: &Item<'_>, now: Time) -> Result<(), ServiceError> {
+    pub(super) fn insert(&self, held: &mut PartitionData, item: &Item<'_>, now: Time) -> Result<(), ServiceError> {
         let (gone, admitted) = held.map.insert(item, now);
         self.counters.gone(gone);
         if admitted {
@@ -358,7 +363,7 @@ impl Store {
     }
 
     pub(super) fn ensure_can_ever_fit(&self, content_len: usize, value_len: usize) -> Result<(), ServiceError> {
-        let needed = BoundedMap::capacity_to_hold(heaviest(content_len));
+        let needed = BoundedMap::capacity_to_hold(max_weight(content_len));
         if needed <= self.bound_bytes {
             return Ok(());
         }
@@ -373,7 +378,7 @@ impl Store {
     /// shortfall by eviction.
     pub(super) fn prepare_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
         let must = BoundedMap::capacity_to_hold(weight);
-        let fits = |held: &Held| {
+        let fits = |held: &PartitionData| {
             let capacity = held.map.capacity();
             held.map.weight() + weight <= capacity && must <= capacity
         };
@@ -385,8 +390,8 @@ impl Store {
         add(&self.counters.expired, swept as u64);
         let (fits, wanted, large) = (fits(&held), held.map.weight() + weight, must > held.map.capacity());
         drop(held);
-        let in_vain = !large && *partition.refused_at() == Some(self.freed.load(Ordering::SeqCst));
-        if !fits && !in_vain {
+        let already_denied = !large && *partition.denied_at() == Some(self.freed.load(Ordering::SeqCst));
+        if !fits && !already_denied {
             self.grow(partition, wanted, must, now);
         }
     }
@@ -397,13 +402,13 @@ impl Store {
         let shrunk = budget.grow(partition.id, wanted.max(must), must);
         let capacity = budget.capacity(partition.id);
         self.shrink(&budget, shrunk, now);
-        self.beside.leaves(budget.free());
+        self.reservation.set_unused(budget.free());
         let mut held = partition.write();
         if capacity != held.map.capacity() {
             self.counters.gone(held.map.resize(capacity, now));
         }
         drop(held);
-        *partition.refused_at() = (capacity < wanted).then_some(freed);
+        *partition.denied_at() = (capacity < wanted).then_some(freed);
     }
 
     /// Shrinks these partitions to their current budgets.
@@ -414,11 +419,11 @@ impl Store {
         }
     }
 
-    fn give_back(&self, partition: &Arc<Partition>, now: Time) {
+    fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
         let mut budget = self.budget();
         let mut held = partition.write();
         self.counters.gone(held.map.shrink_tables(now));
-        if budget.give_back(partition.id, held.map.weight()) {
+        if budget.release_unused(partition.id, held.map.weight()) {
             self.counters.gone(held.map.resize(budget.capacity(partition.id), now));
             self.freed.fetch_add(1, Ordering::SeqCst);
         }
@@ -428,7 +433,7 @@ impl Store {
     pub(super) fn install(&self, id: PartitionId, tenure: Tenure) -> Arc<Partition> {
         self.discard(id);
         let partition =
-            Arc::new(Partition::new(id, tenure, (self.chance.number(), self.clock.now()), &self.on_its_way));
+            Arc::new(Partition::new(id, tenure, (self.rng.number(), self.clock.now()), &self.pending_writes));
         let mut budget = self.budget();
         budget.add(id);
         self.freed.fetch_add(1, Ordering::SeqCst);
@@ -462,29 +467,33 @@ pub(super) fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn live_version(held: &Held, key: &[u8], now: Time) -> Option<Version> {
+pub(super) fn live_version(held: &PartitionData, key: &[u8], now: Time) -> Option<Version> {
     held.map.look(key, now).map(|item| item.version)
 }
 
-pub(super) fn judge(held: &Held, condition: &Condition, current: Option<Version>) -> Result<(), Refused> {
-    condition.check(current).map_err(Refused::by(current.unwrap_or(held.last_version())))
-}
-
-/// Like `judge`, for a write that stores a value: the key's load permit also satisfies the condition.
-pub(super) fn judge_or_permit(
-    held: &Held,
-    loaded: Loaded<'_>,
+pub(super) fn check_condition(
+    held: &PartitionData,
     condition: &Condition,
     current: Option<Version>,
-) -> Result<(), Refused> {
-    if held.permits.satisfy(condition, loaded) { Ok(()) } else { judge(held, condition, current) }
+) -> Result<(), RejectedRequest> {
+    condition.check(current).map_err(RejectedRequest::by(current.unwrap_or(held.last_version())))
+}
+
+/// Like `check_condition`, for a write that stores a value: the key's load permit also satisfies the condition.
+pub(super) fn check_condition_or_permit(
+    held: &PartitionData,
+    loaded: LoadedValue<'_>,
+    condition: &Condition,
+    current: Option<Version>,
+) -> Result<(), RejectedRequest> {
+    if held.permits.satisfy(condition, loaded) { Ok(()) } else { check_condition(held, condition, current) }
 }
 
 pub(super) fn deadline(ttl: Option<Duration>, now: Time) -> Time {
     ttl.map_or(NEVER, |ttl| now + ttl)
 }
 
-pub(super) fn ensure_serving(held: &Held, grant: &Grant) -> Result<(), ServiceError> {
+pub(super) fn ensure_serving(held: &PartitionData, grant: &Grant) -> Result<(), ServiceError> {
     if held.serves(grant.epoch()) { Ok(()) } else { Err(not_held(grant)) }
 }
 

@@ -1,20 +1,20 @@
 //! The table of cache commands, shared by all front ends.
 //!
 //! A front end (HTTP, JSON or keyed subjects over NATS, the command line, the library) decodes a request into
-//! [`Given`], uses the command's [`Spec`] to build a [`Command`], and encodes the response.
+//! [`CommandInput`], uses the command's [`Spec`] to build a [`Command`], and encodes the response.
 
 use std::time::Duration;
 
 use super::command::Command;
 use super::condition::Condition;
 use super::limits::bad_request;
-use super::load::PERMIT_LASTS;
+use super::load::DEFAULT_PERMIT_TTL;
 use crate::service::ServiceError;
 use crate::types::Decimal;
 
 /// The arguments of a request, independent of its wire format.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Given<'a> {
+pub(crate) struct CommandInput<'a> {
     pub(crate) value: Option<&'a [u8]>,
     /// Empty for JSON.
     pub(crate) content_type: &'a [u8],
@@ -26,7 +26,7 @@ pub(crate) struct Given<'a> {
     pub(crate) condition: Condition,
 }
 
-impl<'a> Given<'a> {
+impl<'a> CommandInput<'a> {
     fn value(&self) -> &'a [u8] {
         self.value.unwrap_or_default()
     }
@@ -56,7 +56,7 @@ pub(crate) enum TakesTtl {
     No,
     Yes,
     /// The TTL is required.
-    Needed,
+    Required,
 }
 
 /// The definition of one command.
@@ -82,7 +82,7 @@ pub(crate) struct Spec {
     pub(crate) details: &'static str,
     /// Command-line examples: the arguments, then `#` and a comment.
     pub(crate) examples: &'static [&'static str],
-    make: for<'a> fn(Given<'a>) -> Command<'a>,
+    make: for<'a> fn(CommandInput<'a>) -> Command<'a>,
 }
 
 const READ: Spec = Spec {
@@ -162,7 +162,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "touch",
         about: "Set a key's TTL, counted from now",
-        ttl: TakesTtl::Needed,
+        ttl: TakesTtl::Required,
         examples: &["session:7 --ttl 30m"],
         make: |given| Command::Touch { ttl_ms: given.ttl_ms().unwrap_or(0), condition: given.condition },
         ..WRITE
@@ -231,7 +231,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
     Spec {
         name: "get-and-touch",
         about: "Get a key's value and reset its TTL",
-        ttl: TakesTtl::Needed,
+        ttl: TakesTtl::Required,
         condition: false,
         examples: &["session:7 --ttl 30m       # expires 30 minutes after the last read"],
         make: |given| Command::GetAndTouch { ttl_ms: given.ttl_ms().unwrap_or(0) },
@@ -300,7 +300,7 @@ pub(crate) static COMMANDS: [Spec; 17] = [
             "report:7 --ttl 1m --json | jq -r .permit",
         ],
         make: |given| Command::GetOrLoad {
-            lasts_ms: given.ttl_ms().unwrap_or(PERMIT_LASTS.as_millis() as u64),
+            lasts_ms: given.ttl_ms().unwrap_or(DEFAULT_PERMIT_TTL.as_millis() as u64),
             refresh_ms: given.refresh.map(milliseconds),
         },
         ..WRITE
@@ -351,12 +351,12 @@ impl Spec {
     ///
     /// # Errors
     /// `bad_request` if a required argument is missing, or a significant one would be ignored.
-    pub(crate) fn command<'a>(&self, given: Given<'a>) -> Result<Command<'a>, ServiceError> {
+    pub(crate) fn command<'a>(&self, given: CommandInput<'a>) -> Result<Command<'a>, ServiceError> {
         let name = self.name;
         if self.takes == Takes::Value && given.value.is_none() {
             return Err(bad_request(format!("{name}: field \"value\" is missing; it can be any JSON value")));
         }
-        if self.ttl == TakesTtl::Needed && given.ttl.is_none() {
+        if self.ttl == TakesTtl::Required && given.ttl.is_none() {
             return Err(bad_request(format!(
                 "{name}: field \"ttl\" is missing or 0; specify a positive number of seconds, or use persist to \
                  remove the TTL"
@@ -382,13 +382,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_makes_the_command_of_its_name_and_says_what_that_takes() {
+    fn every_spec_builds_its_command_and_declares_its_arguments() {
         let (ttl, condition) = (Some(Duration::from_millis(5)), Condition::if_absent());
         for spec in &COMMANDS {
             let condition = if spec.condition { condition.clone() } else { Condition::NONE };
-            let given = Given { value: Some(b"1"), ttl, condition: condition.clone(), ..Given::default() };
+            let given =
+                CommandInput { value: Some(b"1"), ttl, condition: condition.clone(), ..CommandInput::default() };
             let command = spec.command(given).unwrap();
-            assert_eq!((command.name(), command.reads()), (spec.name, spec.reads));
+            assert_eq!((command.name(), command.is_read_only()), (spec.name, spec.reads));
             assert_eq!(command.condition(), &condition, "{}", spec.name);
             assert_eq!(command.value().is_some(), spec.takes == Takes::Value, "{}", spec.name);
             assert_eq!(command.ttls_ms()[0].is_some(), spec.ttl != TakesTtl::No, "{}", spec.name);
@@ -398,11 +399,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_would_be_ignored_is_refused() {
-        let refused = |name: &str, given: Given<'_>| find(name).unwrap().command(given).unwrap_err().message;
-        assert!(refused("append", Given::default()).contains("\"value\" is missing"));
-        assert!(refused("get-and-touch", Given::default()).contains("\"ttl\" is missing"));
+    fn missing_or_unsupported_arguments_are_rejected() {
+        let refused = |name: &str, given: CommandInput<'_>| find(name).unwrap().command(given).unwrap_err().message;
+        assert!(refused("append", CommandInput::default()).contains("\"value\" is missing"));
+        assert!(refused("get-and-touch", CommandInput::default()).contains("\"ttl\" is missing"));
         let condition = Condition::if_absent();
-        assert!(refused("incr", Given { condition, ..Given::default() }).contains("conditions are not supported"));
+        assert!(
+            refused("incr", CommandInput { condition, ..CommandInput::default() })
+                .contains("conditions are not supported")
+        );
     }
 }

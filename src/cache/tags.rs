@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_stand_behind_the_type_and_both_are_read_apart() {
+    fn tags_follow_the_content_type_and_are_read_separately() {
         let stored = [&b"text/html"[..], &suffix(["user:1", "é"]).unwrap()].concat();
         assert_eq!(type_of(&stored), b"text/html");
         assert_eq!(tags_of(&stored).collect::<Vec<_>>(), [&b"user:1"[..], "é".as_bytes()]);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_tag_or_one_too_many_is_refused() {
+    fn invalid_or_too_many_tags_are_rejected() {
         for bad in ["", "a\n", "a\u{1f}b"] {
             assert!(suffix([bad]).unwrap_err().message.contains("invalid tag"), "{bad:?}");
         }

@@ -50,5 +50,5 @@ pub(super) fn of(cache: &CacheService) -> Vitals {
     let CacheStats { entries, bytes, hits, misses, evicted, .. } = cache.stats();
     let hottest = cache.store().hot.hottest_key(cache.now());
     let hottest = hottest.map(|(key, per_second)| (String::from_utf8_lossy(&key).into_owned(), per_second));
-    Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: cache.database_trouble() }
+    Vitals { entries, bytes, hits, misses, evicted, hottest, database_trouble: cache.database_problem() }
 }

@@ -13,14 +13,14 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Interval, MissedTickBehavior, Sleep};
 
-use super::feed::{changes, interest};
+use super::feed::{changes_subject, interest_subject};
 use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{RingName, Version};
 
 /// Interval at which the watcher announces itself to the nodes.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time allowed for an announcement to reach every node.
-const HEARD_WITHIN: Duration = Duration::from_millis(300);
+const ANNOUNCE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum buffered messages, each of up to 128 KiB.
 const CAPACITY: usize = 512;
 /// A node that ignores this many announcements is presumed dead, and its last changes may be lost.
@@ -106,27 +106,27 @@ struct NodeMessage {
 }
 
 /// The last message seen from a node.
-struct TellingNode {
-    life: String,
+struct FeedPosition {
+    incarnation: String,
     number: u64,
     /// The watcher's announcement round at the time. Every node responds to each announcement.
     round: u64,
 }
 
 /// An event to deliver after a delay.
-type Soon = (Pin<Box<Sleep>>, EntryEvent);
+type DelayedEvent = (Pin<Box<Sleep>>, EntryEvent);
 
 /// A stream of the changes to a ring's entries since the watch was opened.
 pub struct EntryWatch {
     bus: Arc<dyn Bus>,
     interest: String,
     messages: Subscription,
-    ask: Interval,
+    announce_timer: Interval,
     round: u64,
     connects: u64,
-    soon: Option<Soon>,
+    soon: Option<DelayedEvent>,
     is_ready: bool,
-    nodes: HashMap<String, TellingNode>,
+    nodes: HashMap<String, FeedPosition>,
     /// The newest version of each partition.
     newest: HashMap<u16, Version>,
     due: VecDeque<EntryEvent>,
@@ -139,8 +139,8 @@ impl fmt::Debug for EntryWatch {
 }
 
 /// Delays an event until every node has received the announcement.
-fn soon(event: EntryEvent) -> Option<Soon> {
-    Some((Box::pin(tokio::time::sleep(HEARD_WITHIN)), event))
+fn soon(event: EntryEvent) -> Option<DelayedEvent> {
+    Some((Box::pin(tokio::time::sleep(ANNOUNCE_DELAY)), event))
 }
 
 impl EntryWatch {
@@ -149,16 +149,16 @@ impl EntryWatch {
     /// # Errors
     /// [`BusError`] if NATS is unavailable.
     pub async fn open(bus: Arc<dyn Bus>, ring: &RingName) -> Result<Self, BusError> {
-        let messages = bus.subscribe(&changes(ring), None, CAPACITY).await?;
+        let messages = bus.subscribe(&changes_subject(ring), None, CAPACITY).await?;
         bus.flush().await?;
-        let interest = interest(ring);
+        let interest = interest_subject(ring);
         bus.publish(Message { subject: interest.clone(), ..Message::default() }).await?;
-        let mut ask = tokio::time::interval(ASK_EVERY);
-        ask.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut announce_timer = tokio::time::interval(ANNOUNCE_INTERVAL);
+        announce_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (connects, soon) = (bus.connects(), soon(EntryEvent::Watching));
         let (nodes, newest, due) = Default::default();
         let is_ready = false;
-        Ok(Self { bus, interest, messages, ask, round: 0, connects, soon, is_ready, nodes, newest, due })
+        Ok(Self { bus, interest, messages, announce_timer, round: 0, connects, soon, is_ready, nodes, newest, due })
     }
 
     /// Returns the next event, or `None` once the connection is permanently closed. Call it again promptly, because a
@@ -180,8 +180,8 @@ impl EntryWatch {
                     self.is_ready = true;
                     self.due.extend(self.soon.take().map(|(_, event)| event));
                 }
-                _ = self.ask.tick() => self.say_so().await,
-                message = self.messages.next() => self.take(&message?),
+                _ = self.announce_timer.tick() => self.announce().await,
+                message = self.messages.next() => self.on_message(&message?),
             }
         }
     }
@@ -191,7 +191,7 @@ impl EntryWatch {
         !self.nodes.is_empty()
     }
 
-    async fn say_so(&mut self) {
+    async fn announce(&mut self) {
         let subject = self.interest.clone();
         if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
             tracing::debug!(%error, "cannot announce the watch to the nodes");
@@ -200,24 +200,24 @@ impl EntryWatch {
         let (before, round) = (self.nodes.len(), self.round);
         self.nodes.retain(|_, heard| heard.round + SILENT_ROUNDS > round);
         let connects = self.bus.connects();
-        let is_anew = std::mem::replace(&mut self.connects, connects) != connects;
-        if self.is_ready && (is_anew || self.nodes.len() < before) {
+        let reconnected = std::mem::replace(&mut self.connects, connects) != connects;
+        if self.is_ready && (reconnected || self.nodes.len() < before) {
             self.soon = soon(EntryEvent::Missed);
         }
     }
 
-    fn take(&mut self, message: &Message) {
+    fn on_message(&mut self, message: &Message) {
         let Ok(NodeMessage { node, life, number, missed, changes }) = serde_json::from_slice(&message.payload) else {
             tracing::debug!(subject = message.subject, "ignored a watch message that this release cannot decode");
             return;
         };
-        let heard = TellingNode { life: life.clone(), number, round: self.round };
-        let is_whole = match self.nodes.insert(node, heard) {
-            Some(before) => before.life == life && number == before.number + 1,
+        let position = FeedPosition { incarnation: life.clone(), number, round: self.round };
+        let is_contiguous = match self.nodes.insert(node, position) {
+            Some(before) => before.incarnation == life && number == before.number + 1,
             // The node joined later, and did not know of the watcher from its start.
             None => !self.is_ready,
         };
-        if missed || !is_whole {
+        if missed || !is_contiguous {
             self.due.push_back(EntryEvent::Missed);
         }
         let mut invalidated = BTreeSet::new();

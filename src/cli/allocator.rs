@@ -13,16 +13,16 @@ use crate::container::resident_bytes;
 const DECAYS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
 /// How long freed pages are retained while there is headroom. Releasing them at once accounted for two fifths of the
 /// cost of a batch of reads.
-const KEPT_MS: isize = 1000;
+const RETAIN_MS: isize = 1000;
 /// Headroom needed below the memory limit: more than a node can take in between two checks.
-const ROOM_BYTES: u64 = 192 * 1024 * 1024;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const HEADROOM_BYTES: u64 = 192 * 1024 * 1024;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Growth between two checks that indicates that the cache is filling. Hash tables double meanwhile, and their unused
 /// half costs no memory only on fresh pages.
 const FILLING_BYTES: u64 = 256 * 1024;
 /// jemalloc releases pages only during allocator calls, so an idle node needs a periodic purge.
-const PURGE_EVERY_LOOKS: u64 = 50;
+const PURGE_EVERY_CHECKS: u64 = 50;
 
 /// Makes jemalloc release freed pages to the system at once instead of after ten seconds, which the memory limit relies
 /// on. Call it first in `main`. On Linux it also disables transparent huge pages for the process, whatever the
@@ -37,16 +37,16 @@ pub fn give_freed_memory_back_at_once() {
 
 /// Lets jemalloc reuse freed pages while the process is well below `memory_bytes` and the entries are not growing.
 /// Never returns.
-pub(super) async fn keep_freed_memory_while_there_is_room(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
+pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
     let (mut is_kept, mut held_bytes) = (false, 0);
-    for look in (0..PURGE_EVERY_LOOKS).cycle() {
+    for look in (0..PURGE_EVERY_CHECKS).cycle() {
         let is_filling = std::mem::replace(&mut held_bytes, entries_bytes()) + FILLING_BYTES < held_bytes;
-        let has_room = resident_bytes().is_some_and(|resident| resident + ROOM_BYTES < memory_bytes);
+        let has_room = resident_bytes().is_some_and(|resident| resident + HEADROOM_BYTES < memory_bytes);
         let keeps = has_room && !is_filling && look > 0;
         if std::mem::replace(&mut is_kept, keeps) != keeps {
-            let _ = set_decays(if keeps { KEPT_MS } else { 0 });
+            let _ = set_decays(if keeps { RETAIN_MS } else { 0 });
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_are_known_and_taken() {
+    fn jemalloc_accepts_the_decay_options() {
         set_decays(0).unwrap();
         for decay in DECAYS {
             let read: isize = format!("arenas.{decay}\0").name().read().unwrap();

@@ -11,7 +11,7 @@ use super::help::{HTTP, MEMORY, NATS, OBSERVABILITY, RING};
 use super::memory;
 use super::nats_args::NatsArgs;
 use super::renamed::RenamedArgs;
-use crate::config::{Added, AddedSettings, Config, Settings};
+use crate::config::{AddedConfig, AddedSettings, Config, Settings};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -220,7 +220,7 @@ impl ServeArgs {
     ///
     /// # Errors
     /// [`Failure`] if a setting is invalid.
-    pub(super) fn into_config(self) -> Result<(Config, Added), Failure> {
+    pub(super) fn into_config(self) -> Result<(Config, AddedConfig), Failure> {
         let none = || Ok((Settings::default(), AddedSettings::default()));
         let (file, added_in_file) = self.config.as_deref().map_or_else(none, Settings::read_file)?;
         let added = AddedSettings {
@@ -265,7 +265,7 @@ impl ServeArgs {
             ..self.nats.settings()
         };
         let mut settings = given.or(file);
-        settings.memory = settings.memory.or_else(|| memory::fitting(added.near_cache_bytes()));
+        settings.memory = settings.memory.or_else(|| memory::container_default(added.near_cache_bytes()));
         let config = Config::new(settings)?;
         let added = added.check(&config)?;
         Ok((config, added))
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_command_all_flags_of_a_node_stand_at_the_top() {
+    fn the_top_level_accepts_the_same_flags_as_serve() {
         let program = Cli::command();
         let flags = |command: &clap::Command| -> Vec<String> {
             command.get_arguments().filter_map(|arg| arg.get_long().map(str::to_owned)).collect()

@@ -11,7 +11,7 @@ const USER: &str = "NATS_RING_NATS_USER";
 const PASSWORD: &str = "NATS_RING_NATS_PASSWORD";
 /// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
 /// another program: Kubernetes sets some for a service with this name.
-const ALIKE: f64 = 0.75;
+const TYPO_SIMILARITY_MIN: f64 = 0.75;
 /// The only short flags: `-h` and `-V`.
 const SHORT_FLAGS: &[u8] = b"hV";
 
@@ -54,7 +54,7 @@ pub(super) fn negative_value(message: &str, arguments: &[OsString]) -> Option<St
 /// The command that the arguments name, such as `nats-ring dev kill`.
 pub(super) fn command_path(arguments: &[OsString], program: &Command) -> String {
     let (mut command, mut path) = (program, program.get_name().to_owned());
-    for word in in_order(with_two_dashes(arguments), program).iter().skip(1) {
+    for word in command_first(with_two_dashes(arguments), program).iter().skip(1) {
         let Some(subcommand) = command.find_subcommand(word) else { break };
         command = subcommand;
         path = format!("{path} {}", command.get_name());
@@ -63,9 +63,9 @@ pub(super) fn command_path(arguments: &[OsString], program: &Command) -> String 
 }
 
 /// Moves the command before any leading flags: `nats-ring --json status` becomes `nats-ring status --json`.
-pub(super) fn in_order(arguments: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
+pub(super) fn command_first(arguments: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    if let Some(command) = command_behind_flags(&arguments, program) {
+    if let Some(command) = command_after_flags(&arguments, program) {
         let name = arguments.remove(command);
         arguments.insert(1, name);
     }
@@ -73,7 +73,7 @@ pub(super) fn in_order(arguments: impl IntoIterator<Item = OsString>, program: &
 }
 
 /// The index of the command, if flags precede it.
-fn command_behind_flags(arguments: &[OsString], program: &Command) -> Option<usize> {
+fn command_after_flags(arguments: &[OsString], program: &Command) -> Option<usize> {
     let mut at = 1;
     while let Some(flag) = arguments.get(at)?.to_str()?.strip_prefix("--").filter(|name| !name.is_empty()) {
         let takes_next = !flag.contains('=') && takes_value(find(program, flag)?, arguments.get(at + 1)?, program);
@@ -112,16 +112,19 @@ fn is_unset(name: &str) -> bool {
 }
 
 /// Returns a warning for each variable that looks like a misspelt setting.
-pub(super) fn slips(program: &Command) -> Vec<String> {
+pub(super) fn typo_warnings(program: &Command) -> Vec<String> {
     let known: Vec<&str> = program.get_arguments().filter_map(|argument| argument.get_env()?.to_str()).collect();
     let given = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    given.filter_map(|name| slip(&name, &known)).collect()
+    given.filter_map(|name| typo_warning(&name, &known)).collect()
 }
 
-fn slip(name: &str, known: &[&str]) -> Option<String> {
+fn typo_warning(name: &str, known: &[&str]) -> Option<String> {
     let own = name.strip_prefix(PREFIX).filter(|_| !known.contains(&name))?;
-    let alike = |other: &&str| strsim::normalized_damerau_levenshtein(own, other.trim_start_matches(PREFIX));
-    let nearest = known.iter().max_by(|a, b| alike(a).total_cmp(&alike(b))).filter(|other| alike(other) >= ALIKE)?;
+    let similarity = |other: &&str| strsim::normalized_damerau_levenshtein(own, other.trim_start_matches(PREFIX));
+    let nearest = known
+        .iter()
+        .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
+        .filter(|other| similarity(other) >= TYPO_SIMILARITY_MIN)?;
     Some(format!("ignoring unknown variable {name}: did you mean {nearest}?"))
 }
 
@@ -135,9 +138,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_before_a_command_are_taken_as_behind_it_and_all_else_stays() {
+    fn leading_flags_move_after_the_command_and_other_lines_are_unchanged() {
         let ordered = |line: &str| {
-            let words = in_order(line.split(' ').map(OsString::from), &Cli::command());
+            let words = command_first(line.split(' ').map(OsString::from), &Cli::command());
             words.into_iter().map(|word| word.into_string().unwrap_or_default()).collect::<Vec<_>>().join(" ")
         };
         for (given, meant) in [
@@ -206,12 +209,12 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_is_nearly_a_setting_is_told_with_the_one_that_is() {
+    fn a_misspelt_variable_is_reported_with_a_suggestion() {
         let known = ["NATS_RING_MEMORY", "NATS_RING_NATS_USER", "NATS_RING_HTTP"];
-        let told = slip("NATS_RING_MEMMORY", &known);
-        assert!(told.is_some_and(|told| told.ends_with("did you mean NATS_RING_MEMORY?")));
+        let warning = typo_warning("NATS_RING_MEMMORY", &known);
+        assert!(warning.is_some_and(|warning| warning.ends_with("did you mean NATS_RING_MEMORY?")));
         for fine in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
-            assert_eq!(slip(fine, &known), None, "{fine}");
+            assert_eq!(typo_warning(fine, &known), None, "{fine}");
         }
     }
 }

@@ -11,23 +11,23 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 
 /// Far larger than any expected response.
-const ANSWER_MAX_BYTES: usize = 4 << 20;
+const RESPONSE_MAX_BYTES: usize = 4 << 20;
 
 /// HTTP client. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(in crate::cli) struct Http {
+pub(in crate::cli) struct NodeHttpClient {
     client: Client<HttpConnector, Full<Bytes>>,
     limit: Duration,
     headers: Vec<(&'static str, String)>,
 }
 
 #[derive(Debug)]
-pub(in crate::cli) struct Answer {
+pub(in crate::cli) struct HttpResponse {
     pub(in crate::cli) status: u16,
     pub(in crate::cli) body: Bytes,
 }
 
-impl Http {
+impl NodeHttpClient {
     /// `limit` bounds each request, including connection setup.
     pub(in crate::cli) fn new(limit: Duration) -> Self {
         let mut connector = HttpConnector::new();
@@ -41,19 +41,35 @@ impl Http {
         self
     }
 
-    pub(in crate::cli) async fn get(&self, node: impl Display, path: &str) -> Result<Answer, String> {
+    pub(in crate::cli) async fn get(&self, node: impl Display, path: &str) -> Result<HttpResponse, String> {
         self.request(node, Method::GET, path, Bytes::new()).await
     }
 
-    pub(in crate::cli) async fn post(&self, node: impl Display, path: &str, json: String) -> Result<Answer, String> {
+    pub(in crate::cli) async fn post(
+        &self,
+        node: impl Display,
+        path: &str,
+        json: String,
+    ) -> Result<HttpResponse, String> {
         self.request(node, Method::POST, path, json.into()).await
     }
 
-    pub(in crate::cli) async fn put(&self, node: impl Display, path: &str, json: Bytes) -> Result<Answer, String> {
+    pub(in crate::cli) async fn put(
+        &self,
+        node: impl Display,
+        path: &str,
+        json: Bytes,
+    ) -> Result<HttpResponse, String> {
         self.request(node, Method::PUT, path, json).await
     }
 
-    async fn request(&self, node: impl Display, method: Method, path: &str, body: Bytes) -> Result<Answer, String> {
+    async fn request(
+        &self,
+        node: impl Display,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<HttpResponse, String> {
         let request = Request::builder().method(method).uri(format!("http://{node}{path}"));
         let request = self.headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
         let request = request.header("content-type", "application/json").body(Full::new(body));
@@ -61,10 +77,10 @@ impl Http {
         let exchange = async {
             let response = self.client.request(request).await.map_err(|error| error.to_string())?;
             let status = response.status().as_u16();
-            let body = Limited::new(response.into_body(), ANSWER_MAX_BYTES).collect().await;
-            Ok(Answer { status, body: body.map_err(|error| error.to_string())?.to_bytes() })
+            let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect().await;
+            Ok(HttpResponse { status, body: body.map_err(|error| error.to_string())?.to_bytes() })
         };
-        let answer = tokio::time::timeout(self.limit, exchange).await;
-        answer.unwrap_or_else(|_| Err(format!("no response within {:?}", self.limit)))
+        let result = tokio::time::timeout(self.limit, exchange).await;
+        result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.limit)))
     }
 }

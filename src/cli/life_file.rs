@@ -14,35 +14,35 @@ use super::exit::{Code, Failure};
 use crate::types::{NodeId, RingName};
 
 /// The total wait (12 s) exceeds the 10 s for which a node drains after its parent exits.
-const TRIES: u32 = 120;
-const PAUSE: Duration = Duration::from_millis(100);
+const LOCK_ATTEMPTS: u32 = 120;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Contents of the file while the node holds a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct WrittenLife {
+pub(super) struct IncarnationRecord {
     pub(super) ring: RingName,
     pub(super) node: NodeId,
 }
 
 /// The open file, exclusively locked.
-pub(super) struct LifeFile(File);
+pub(super) struct IncarnationFile(File);
 
 fn fail(path: &Path, what: impl std::fmt::Display) -> Failure {
     Failure::new(Code::Usage, format!("cannot use life file '{}': {what}; check --life-file", path.display()))
 }
 
-impl LifeFile {
+impl IncarnationFile {
     /// Creates and locks the file for this process. Waits for the lock, because a previous node may still be exiting if
     /// only it or only its parent was killed.
     ///
     /// # Errors
     /// Fails if the file cannot be opened for writing, or another running node keeps it locked.
-    pub(super) async fn own(path: &Path) -> Result<Self, Failure> {
-        for _ in 0..TRIES {
-            if let Some(own) = Self::locked(path, true)? {
+    pub(super) async fn acquire(path: &Path) -> Result<Self, Failure> {
+        for _ in 0..LOCK_ATTEMPTS {
+            if let Some(own) = Self::try_open_locked(path, true)? {
                 return Ok(own);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
         }
         let message =
             format!("life file '{}' is locked by another running node: use one file per node", path.display());
@@ -53,11 +53,11 @@ impl LifeFile {
     ///
     /// # Errors
     /// Fails if the file does not exist or cannot be opened.
-    pub(super) fn left(path: &Path) -> Result<Option<Self>, Failure> {
-        Self::locked(path, false)
+    pub(super) fn open_if_exited(path: &Path) -> Result<Option<Self>, Failure> {
+        Self::try_open_locked(path, false)
     }
 
-    fn locked(path: &Path, create: bool) -> Result<Option<Self>, Failure> {
+    fn try_open_locked(path: &Path, create: bool) -> Result<Option<Self>, Failure> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(create).open(path).map_err(|error| fail(path, error))?;
         match file.try_lock() {
@@ -68,15 +68,15 @@ impl LifeFile {
     }
 
     /// Records the incarnation. `None` empties the file, meaning that the node has left the ring.
-    pub(super) fn write(&mut self, life: Option<&WrittenLife>) -> std::io::Result<()> {
-        let text = life.map(serde_json::to_string).transpose()?.unwrap_or_default();
+    pub(super) fn write(&mut self, record: Option<&IncarnationRecord>) -> std::io::Result<()> {
+        let text = record.map(serde_json::to_string).transpose()?.unwrap_or_default();
         self.0.rewind()?;
         self.0.set_len(0)?;
         self.0.write_all(text.as_bytes())
     }
 
     /// Returns the recorded incarnation, or `None` if the node had left the ring.
-    pub(super) fn read(&mut self) -> std::io::Result<Option<WrittenLife>> {
+    pub(super) fn read(&mut self) -> std::io::Result<Option<IncarnationRecord>> {
         let mut text = String::new();
         self.0.rewind()?;
         self.0.read_to_string(&mut text)?;
@@ -93,19 +93,21 @@ mod tests {
     use crate::types::{Incarnation, NodeName};
 
     #[tokio::test(start_paused = true)]
-    async fn only_who_finds_no_process_reads_which_life_it_was_in() {
+    async fn incarnation_is_readable_only_after_the_lock_is_released() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("life");
-        assert!(LifeFile::left(&path).is_err(), "there is none");
-        let mut own = LifeFile::own(&path).await.unwrap();
+        assert!(IncarnationFile::open_if_exited(&path).is_err(), "there is none");
+        let mut own = IncarnationFile::acquire(&path).await.unwrap();
         let incarnation = Incarnation { start: 7, id: Uuid::nil() };
         let node = NodeId { node: NodeName::new("a").unwrap(), incarnation };
-        let life = WrittenLife { ring: RingName::new("r").unwrap(), node };
-        own.write(Some(&life)).unwrap();
-        assert!(LifeFile::left(&path).unwrap().is_none() && LifeFile::own(&path).await.is_err());
+        let record = IncarnationRecord { ring: RingName::new("r").unwrap(), node };
+        own.write(Some(&record)).unwrap();
+        assert!(
+            IncarnationFile::open_if_exited(&path).unwrap().is_none() && IncarnationFile::acquire(&path).await.is_err()
+        );
         drop(own);
-        assert_eq!(LifeFile::left(&path).unwrap().unwrap().read().unwrap(), Some(life));
-        LifeFile::own(&path).await.unwrap().write(None).unwrap();
-        assert_eq!(LifeFile::left(&path).unwrap().unwrap().read().unwrap(), None);
+        assert_eq!(IncarnationFile::open_if_exited(&path).unwrap().unwrap().read().unwrap(), Some(record));
+        IncarnationFile::acquire(&path).await.unwrap().write(None).unwrap();
+        assert_eq!(IncarnationFile::open_if_exited(&path).unwrap().unwrap().read().unwrap(), None);
     }
 }

@@ -20,7 +20,7 @@ const QUIETER: [&str; 2] = ["off", "error"];
 
 /// Translates level names common in other programs, such as `warning`. `EnvFilter` would treat them as targets and log
 /// nothing.
-fn levels(wanted: &str) -> String {
+fn normalise_levels(wanted: &str) -> String {
     let known = |word: &str| {
         match word.trim().to_lowercase().as_str() {
             "warning" => "warn",
@@ -43,7 +43,7 @@ fn levels(wanted: &str) -> String {
 ///
 /// # Errors
 /// Returns a [`Failure`] if `RUST_LOG` is invalid.
-pub(super) fn start_if_asked() -> Result<(), Failure> {
+pub(super) fn start_if_enabled() -> Result<(), Failure> {
     if std::env::var_os(VARIABLE).is_some() { start(LogFormat::Text) } else { Ok(()) }
 }
 
@@ -53,7 +53,7 @@ pub(super) fn start_if_asked() -> Result<(), Failure> {
 /// Returns a [`Failure`] if `RUST_LOG` is invalid.
 pub(super) fn start(format: LogFormat) -> Result<(), Failure> {
     let wanted = std::env::var(VARIABLE).ok().filter(|text| !text.trim().is_empty());
-    let wanted = wanted.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), levels);
+    let wanted = wanted.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), normalise_levels);
     let client = if QUIETER.contains(&wanted.trim()) { &wanted } else { CLIENT_FILTER };
     let filter = EnvFilter::try_new(format!("{ATTEMPTS_FILTER},{client},{wanted}")).map_err(|error| {
         Failure::new(
@@ -74,17 +74,17 @@ pub(super) fn start(format: LogFormat) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::levels;
+    use super::normalise_levels;
 
     #[test]
-    fn levels_have_the_names_that_people_know() {
+    fn common_level_aliases_are_accepted() {
         for (given, meant) in [
             ("warning", "warn"),
             ("Warning,nats_ring=VERBOSE", "warn,nats_ring=debug"),
             ("info,async_nats=off", "info,async_nats=off"),
             ("nats_ring::cli", "nats_ring::cli"),
         ] {
-            assert_eq!(levels(given), meant);
+            assert_eq!(normalise_levels(given), meant);
         }
     }
 }

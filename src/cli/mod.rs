@@ -44,7 +44,7 @@ use clap::{CommandFactory, FromArgMatches};
 pub use allocator::give_freed_memory_back_at_once;
 pub use exit::{Code, Failure};
 
-use crate::config::{Added, Config};
+use crate::config::{AddedConfig, Config};
 use args::{Cli, Command};
 
 /// Runs the program and returns its exit code.
@@ -55,7 +55,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             Command::Serve(args) => args.into_config().and_then(|(config, added)| run_node(&arguments, config, added)),
             Command::Client(command) => {
                 // A misspelt variable could make the command act on the wrong ring.
-                for slip in arguments::slips(&Cli::command()) {
+                for slip in arguments::typo_warnings(&Cli::command()) {
                     let _ = writeln!(io::stderr(), "nats-ring: {slip}");
                 }
                 commands::run(*command).map(|()| ExitCode::SUCCESS)
@@ -63,7 +63,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             Command::Dev(args) => dev::dev(*args).map(|()| ExitCode::SUCCESS),
             Command::Demo(args) => dev::demo(args).map(|()| ExitCode::SUCCESS),
         },
-        Err(said) => usage(&said, &arguments).map(|()| ExitCode::SUCCESS),
+        Err(error) => usage(&error, &arguments).map(|()| ExitCode::SUCCESS),
     };
     ended.unwrap_or_else(|failure| {
         // stderr may be closed.
@@ -74,7 +74,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
     let program = arguments::without_empty_variables(Cli::command());
-    let arguments = arguments::in_order(arguments::with_two_dashes(arguments), &program);
+    let arguments = arguments::command_first(arguments::with_two_dashes(arguments), &program);
     let mut matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
         // Help is rendered only on request. The second parse selects the command and the form.
         ErrorKind::DisplayHelp => help::install(Cli::command()).try_get_matches_from(&arguments).err().unwrap_or(error),
@@ -83,14 +83,14 @@ fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))
 }
 
-fn run_node(arguments: &[OsString], config: Config, added: Added) -> Result<ExitCode, Failure> {
+fn run_node(arguments: &[OsString], config: Config, added: AddedConfig) -> Result<ExitCode, Failure> {
     logging::start(config.log_format)?;
     let no_runtime = |error| Failure::internal("cannot start the async runtime", error);
-    if added.watched && !parent::is_there() {
+    if added.supervise && !parent::is_supervised() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
         return runtime.block_on(parent::run(arguments, &config));
     }
-    arguments::slips(&Cli::command()).iter().for_each(|slip| tracing::warn!("{slip}"));
+    arguments::typo_warnings(&Cli::command()).iter().for_each(|slip| tracing::warn!("{slip}"));
     let runtime = tokio::runtime::Runtime::new().map_err(no_runtime)?;
     let ended = {
         #[cfg(feature = "otlp")]
@@ -104,15 +104,15 @@ fn run_node(arguments: &[OsString], config: Config, added: Added) -> Result<Exit
 }
 
 /// Prints the help or version if requested. Converts any other parse error into a one-line usage failure.
-fn usage(said: &Error, arguments: &[OsString]) -> Result<(), Failure> {
-    if matches!(said.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
-        return match said.print() {
+fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), Failure> {
+    if matches!(parse_error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
+        return match parse_error.print() {
             // A closed pipe (`| head`) is not an error.
             Err(error) if error.kind() != BrokenPipe => Err(Failure::internal("cannot print the help", error)),
             _ => Ok(()),
         };
     }
-    let text = said.to_string();
+    let text = parse_error.to_string();
     // Drop clap's trailing hints, which read badly on one line.
     let ends = |line: &str| line.starts_with("Usage:") || line.starts_with("tip:");
     let lines = text.lines().map(str::trim).take_while(|line| !ends(line));

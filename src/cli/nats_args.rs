@@ -103,14 +103,14 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_alone_make_a_connection() {
+    fn flags_produce_connect_options() {
         let made = options(&["--nats", "tls://a,b", "--nats-tls-first", "--nats-inbox-prefix", "_INBOX.me"]).unwrap();
         assert_eq!((made.servers, made.wait), (vec!["tls://a".to_owned(), "b".to_owned()], Duration::from_secs(7)));
         assert_eq!((made.tls.first, made.inbox_prefix.as_deref()), (true, Some("_INBOX.me")));
     }
 
     #[test]
-    fn what_cannot_be_used_is_a_usage_failure() {
+    fn invalid_flags_are_a_usage_failure() {
         for wrong in [&["--nats-key", "a.key"][..], &["--context", "a/b"], &["--nats-user", "a"]] {
             assert_eq!(options(wrong).unwrap_err().code, Code::Usage, "{wrong:?}");
         }

@@ -25,10 +25,10 @@ use crate::connect::Tls;
 use crate::rpc::record_spans;
 use crate::types::{BootClock, Clock, Throttle};
 
-const EXPORT_LIMIT: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time by which flushing the last spans can delay the exit.
-const FLUSH_LIMIT: Duration = Duration::from_secs(2);
-const ANSWER_MAX_BYTES: usize = 64 * 1024;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_MAX_BYTES: usize = 64 * 1024;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Exports spans until dropped. Must be dropped outside the runtime, and before the runtime shuts down.
@@ -54,7 +54,7 @@ impl Export {
 impl Drop for Export {
     fn drop(&mut self) {
         // `CollectorClient` has already logged any failure.
-        let _ = self.0.shutdown_with_timeout(FLUSH_LIMIT);
+        let _ = self.0.shutdown_with_timeout(FLUSH_TIMEOUT);
     }
 }
 
@@ -90,7 +90,7 @@ impl CollectorClient {
         let client_certificate =
             file("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE").zip(file("OTEL_EXPORTER_OTLP_CLIENT_KEY"));
         let tls = Tls { ca_file: file("OTEL_EXPORTER_OTLP_CERTIFICATE"), client_certificate, ..Tls::default() }
-            .read_here()?;
+            .load_client_config()?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
         Ok(Self {
             client: Client::builder(TokioExecutor::new()).build(connector),
@@ -103,18 +103,18 @@ impl CollectorClient {
         let client = self.client.clone();
         let exchange = async move {
             let (head, body) = client.request(request.map(Full::new)).await?.into_parts();
-            Ok(Response::from_parts(head, Limited::new(body, ANSWER_MAX_BYTES).collect().await?.to_bytes()))
+            Ok(Response::from_parts(head, Limited::new(body, RESPONSE_MAX_BYTES).collect().await?.to_bytes()))
         };
-        self.runtime.spawn(async { tokio::time::timeout(EXPORT_LIMIT, exchange).await }).await??
+        self.runtime.spawn(async { tokio::time::timeout(EXPORT_TIMEOUT, exchange).await }).await??
     }
 }
 
 #[async_trait]
 impl HttpClient for CollectorClient {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let answer = self.exchange(request).await;
-        let reason = match &answer {
-            Ok(response) if response.status().is_success() => return answer,
+        let result = self.exchange(request).await;
+        let reason = match &result {
+            Ok(response) if response.status().is_success() => return result,
             Ok(response) => format!("the collector returned {}", response.status()),
             Err(error) => {
                 let causes = std::iter::successors(error.source(), |cause| cause.source());
@@ -128,6 +128,6 @@ impl HttpClient for CollectorClient {
                  (usually port 4318), not its gRPC address"
             );
         }
-        answer
+        result
     }
 }

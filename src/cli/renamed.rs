@@ -74,13 +74,14 @@ impl Renamed {
         };
         let variable = |name: &Spelling| std::env::var(name.variable).ok().filter(|value| !value.is_empty());
         let (new, old) = (&self.new, &self.old);
-        let from_flags = self.agreed(&format!("--{}", new.flag), flag(new), &format!("--{}", old.flag), flag(old))?;
-        let from_variables = self.agreed(new.variable, variable(new), old.variable, variable(old))?;
+        let from_flags =
+            self.reconcile(&format!("--{}", new.flag), flag(new), &format!("--{}", old.flag), flag(old))?;
+        let from_variables = self.reconcile(new.variable, variable(new), old.variable, variable(old))?;
         Ok(from_flags.or(from_variables))
     }
 
     /// Returns the value given under either name. Fails if both are given and differ.
-    fn agreed(
+    fn reconcile(
         &self,
         new_name: &str,
         new: Option<String>,

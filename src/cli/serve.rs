@@ -19,27 +19,29 @@ use tokio_util::task::AbortOnDropHandle;
 use super::allocator;
 use super::exit::{Code, Failure};
 use super::memory;
-use super::parent::{Parent, Voice};
+use super::parent::{IncarnationReporter, Parent};
 use super::signals::Signals;
-use super::start::{self, Started};
+use super::start::{self, StartedNode};
 use super::stores;
 use crate::cache::CacheClient;
-use crate::config::{Added, Config, HttpLogin};
+use crate::config::{AddedConfig, Config, HttpLogin};
 use crate::container::is_container;
 use crate::http::front::{Answers, Front, count_events};
-use crate::http::{self, Access, App, AppState, Apps, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub};
+use crate::http::{
+    self, Access, App, AppSlot, AppState, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub,
+};
 use crate::node::Ring;
 use crate::ring::Event;
 use crate::service::Service;
 
 /// Time allowed for in-flight HTTP requests to finish after the node has left.
-const HTTP_STOP_LIMIT: Duration = Duration::from_secs(5);
+const HTTP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Drain timeout after the parent has exited, because no supervisor is left to kill a stuck node.
-const UNWATCHED_LIMIT: Duration = Duration::from_secs(10);
+const ORPHAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The HTTP server. It listens from startup, and reports the node as unavailable until `app` is set.
-struct Door {
+struct HttpFrontEnd {
     serving: JoinHandle<ServeEnd>,
     app: watch::Sender<Option<App>>,
     /// Credentials required from clients.
@@ -48,63 +50,63 @@ struct Door {
     leaving: CancellationToken,
     stop: CancellationToken,
     /// How long to keep serving after a shutdown signal before draining (`--drain-delay`).
-    delay: Duration,
+    drain_delay: Duration,
     /// Size in bytes and maximum staleness of the near cache.
     near_cache: Option<(u64, Duration)>,
 }
 
-impl Door {
-    fn open(listener: TcpListener, added: &Added) -> Result<Self, Failure> {
+impl HttpFrontEnd {
+    fn open(listener: TcpListener, added: &AddedConfig) -> Result<Self, Failure> {
         let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
-        let (app, apps) = Apps::coming();
-        let limits = ConnectionLimits { drain_timeout: HTTP_STOP_LIMIT, ..ConnectionLimits::default() };
+        let (app, apps) = AppSlot::pending();
+        let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
         let ends = (leaving.clone(), stop.clone().cancelled_owned());
         let serving = tokio::spawn(http::serve_over(listener, (apps, http_tls(added)?), limits, ends));
         let (login, delay, near_cache) = (added.http_login.clone(), added.drain_delay, added.near_cache);
-        Ok(Self { serving, app, login, leaving, stop, delay, near_cache })
+        Ok(Self { serving, app, login, leaving, stop, drain_delay: delay, near_cache })
     }
 }
 
 /// Runs a node until it is stopped or leaves the ring by itself.
-pub(super) async fn serve(config: Config, added: Added) -> Result<(), Failure> {
+pub(super) async fn serve(config: Config, added: AddedConfig) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
-    memory::tell(config.memory_bytes + added.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
-    let (mut parent, unwatched) = Parent::split(Parent::find());
-    let mut unwatched = pin!(unwatched);
+    memory::log_limit(config.memory_bytes + added.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
+    let (mut parent, parent_exited) = Parent::split(Parent::find());
+    let mut parent_exited = pin!(parent_exited);
     if let Some(file) = &added.life_file {
         parent.write_to(file, &config.platform).await?;
     }
     let listener = start::bind(config.http).await?;
     let address =
         listener.local_addr().map_err(|error| Failure::internal("cannot determine the HTTP address", error))?;
-    tell_of_reach(address, &added);
-    let door = Door::open(listener, &added)?;
+    warn_about_exposure(address, &added);
+    let front_end = HttpFrontEnd::open(listener, &added)?;
     let started = tokio::select! {
         started = start::start(&config, added, address) => started?,
         signal = signals.next() => {
             tracing::info!(signal, "stopped before joining the ring");
             return Ok(());
         }
-        () = &mut unwatched => return Ok(()),
+        () = &mut parent_exited => return Ok(()),
     };
     let (cache, weighed) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
-    let keeping = allocator::keep_freed_memory_while_there_is_room(config.memory_bytes, move || weighed.stats().bytes);
+    let keeping = allocator::tune_page_retention(config.memory_bytes, move || weighed.stats().bytes);
     let _keeping = AbortOnDropHandle::new(tokio::spawn(keeping));
-    let ended = live(started, door, address, (signals, &mut parent, unwatched)).await;
-    let ended = ended.and_then(|()| match cache.writes_left_behind() {
+    let ended = run_until_left(started, front_end, address, (signals, &mut parent, parent_exited)).await;
+    let ended = ended.and_then(|()| match cache.abandoned_writes() {
         0 => Ok(()),
         // The pending writes are persisted with the replicas, for the next process.
         _ if config.keep.is_some() => Ok(()),
-        writes => Err(Failure::new(Code::DrainIncomplete, left_behind(writes))),
+        writes => Err(Failure::new(Code::DrainIncomplete, lost_writes_message(writes))),
     });
     // An interrupted node still holds its lease, which the parent must end.
     if !ended.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
-        parent.tell(None).await;
+        parent.report(None).await;
     }
     ended
 }
 
-fn left_behind(writes: u64) -> String {
+fn lost_writes_message(writes: u64) -> String {
     format!(
         "{writes} writes are lost: the backing database did not accept them before the last node holding them stopped; \
          see the log for the cause, and use --data-dir to preserve pending writes across restarts"
@@ -112,7 +114,7 @@ fn left_behind(writes: u64) -> String {
 }
 
 /// Warns if HTTP on this address is unreachable, unauthenticated or unencrypted.
-fn tell_of_reach(address: SocketAddr, added: &Added) {
+fn warn_about_exposure(address: SocketAddr, added: &AddedConfig) {
     if address.ip().is_loopback() {
         if is_container() {
             // A container's loopback interface is not reachable from outside.
@@ -136,7 +138,7 @@ fn tell_of_reach(address: SocketAddr, added: &Added) {
 
 /// Request bodies do not count towards `--memory` and are copied while being handled, so a small node buffers fewer
 /// bytes at once.
-fn request_limits(node: &Started) -> RequestLimits {
+fn request_limits(node: &StartedNode) -> RequestLimits {
     let (usual, bound_bytes) =
         (RequestLimits::default(), node.cache.memory().map_or(u64::MAX, |memory| memory.bound_bytes));
     RequestLimits {
@@ -145,7 +147,7 @@ fn request_limits(node: &Started) -> RequestLimits {
     }
 }
 
-fn http_tls(added: &Added) -> Result<Option<Arc<TlsFiles>>, Failure> {
+fn http_tls(added: &AddedConfig) -> Result<Option<Arc<TlsFiles>>, Failure> {
     let Some((certificate, key)) = added.http_tls.clone() else { return Ok(None) };
     let wrong = |reason| {
         Failure::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))
@@ -154,43 +156,43 @@ fn http_tls(added: &Added) -> Result<Option<Arc<TlsFiles>>, Failure> {
 }
 
 /// Starts the background tasks and serves until the node has left. HTTP keeps forwarding requests during the drain.
-async fn live(
-    node: Started,
-    mut door: Door,
+async fn run_until_left(
+    node: StartedNode,
+    mut front_end: HttpFrontEnd,
     address: SocketAddr,
-    (mut signals, parent, unwatched): (Signals, &mut Voice, impl Future<Output = ()>),
+    (mut signals, parent, parent_exited): (Signals, &mut IncarnationReporter, impl Future<Output = ()>),
 ) -> Result<(), Failure> {
-    door.app.send_replace(Some(app(&door, &node)));
+    front_end.app.send_replace(Some(app(&front_end, &node)));
     tracing::info!(%address, node = %node.ring.status().node, "http listening");
     tokio::spawn(count_events(&node.ring, Arc::clone(&node.metrics)));
     let sweeper = tokio::spawn(Arc::clone(&node.cache).keep_sweeping());
-    let teller = Arc::clone(&node.cache).keep_telling(node.ring.bus(), node.ring.status().ring);
-    let _teller = AbortOnDropHandle::new(tokio::spawn(teller));
+    let publisher = Arc::clone(&node.cache).keep_telling(node.ring.bus(), node.ring.status().ring);
+    let _publisher = AbortOnDropHandle::new(tokio::spawn(publisher));
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
     let _loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).keep_loading(client.clone())));
     let _listening = stores::listen(&node.stores, &client)?;
     let ring = node.ring.downgrade();
-    node.cache.knows_who_stays(move || ring.upgrade().is_none_or(|ring| ring.others_stay()));
+    node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_stay()));
     let status = node.ring.status();
-    let agreeing = stores::keep_comparing(node.ring.bus(), status.ring, status.node, node.stores.clone());
+    let agreeing = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
     let _agreeing = AbortOnDropHandle::new(tokio::spawn(agreeing));
     let ring = node.ring.clone();
     let comparing = Arc::clone(&node.cache).keep_comparing(client, move || ring.copies_held());
     let _comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
     let ended = tokio::select! {
-        ended = until_ended(&node.ring, &mut signals, unwatched, (&door.leaving, door.delay)) => ended,
-        () = tell_lives(&node.ring, parent) => Ok(()),
-        stopped = &mut door.serving => {
+        ended = wait_until_left(&node.ring, &mut signals, parent_exited, (&front_end.leaving, front_end.drain_delay)) => ended,
+        () = report_incarnations(&node.ring, parent) => Ok(()),
+        stopped = &mut front_end.serving => {
             sweeper.abort();
             let left = node.ring.shutdown().await;
             return Err(http_stopped(stopped, left.is_ok()));
         }
     };
-    door.stop.cancel();
+    front_end.stop.cancel();
     tokio::select! {
-        finished = tokio::time::timeout(HTTP_STOP_LIMIT, &mut door.serving) => {
+        finished = tokio::time::timeout(HTTP_STOP_TIMEOUT, &mut front_end.serving) => {
             if finished.is_err() {
-                tracing::warn!(limit = ?HTTP_STOP_LIMIT, "stopping with HTTP requests still in flight");
+                tracing::warn!(limit = ?HTTP_STOP_TIMEOUT, "stopping with HTTP requests still in flight");
             }
         }
         _ = signals.next() => {}
@@ -201,13 +203,13 @@ async fn live(
 }
 
 /// Reports each new incarnation to the parent. Never returns.
-async fn tell_lives(ring: &Ring, parent: &mut Voice) {
-    let (mut events, mut told) = (ring.events(), None);
+async fn report_incarnations(ring: &Ring, parent: &mut IncarnationReporter) {
+    let (mut events, mut reported) = (ring.events(), None);
     loop {
-        let life = ring.life();
-        if life != told {
-            parent.tell(life.as_ref()).await;
-            told = life;
+        let incarnation = ring.life();
+        if incarnation != reported {
+            parent.report(incarnation.as_ref()).await;
+            reported = incarnation;
         }
         if matches!(events.recv().await, Err(RecvError::Closed)) {
             std::future::pending::<()>().await;
@@ -216,10 +218,10 @@ async fn tell_lives(ring: &Ring, parent: &mut Voice) {
 }
 
 /// Waits until the node has left the ring. Starts a drain on a signal or when the parent exits.
-async fn until_ended(
+async fn wait_until_left(
     ring: &Ring,
     signals: &mut Signals,
-    unwatched: impl Future<Output = ()>,
+    parent_exited: impl Future<Output = ()>,
     (leaving, delay): (&CancellationToken, Duration),
 ) -> Result<(), Failure> {
     let limit = tokio::select! {
@@ -228,9 +230,9 @@ async fn until_ended(
             tracing::info!(signal, "draining; to stop immediately, send another signal after one second");
             Duration::MAX
         }
-        () = unwatched => {
+        () = parent_exited => {
             tracing::warn!("the supervising parent process exited; draining");
-            UNWATCHED_LIMIT
+            ORPHAN_DRAIN_TIMEOUT
         }
     };
     leaving.cancel();
@@ -277,7 +279,7 @@ fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> Failure {
 }
 
 /// Builds the HTTP application for a started node.
-fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> App {
+fn app(HttpFrontEnd { login, leaving, near_cache, .. }: &HttpFrontEnd, node: &StartedNode) -> App {
     let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
     let client = match *near_cache {
         Some((max_bytes, max_staleness)) => {
@@ -290,7 +292,7 @@ fn app(Door { login, leaving, near_cache, .. }: &Door, node: &Started) -> App {
         }
         None => client,
     };
-    node.cache.reads_through(&client);
+    node.cache.register_near_cache(&client);
     let (cache, metrics) = (Arc::clone(&node.cache), Arc::clone(&node.metrics));
     node.ring.answer_queries(Arc::new(Answers { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
     let front = Front { ring: node.ring.clone(), cache, metrics };

@@ -10,7 +10,7 @@ use super::exit::Failure;
 
 /// Signals this soon after the last are ignored as duplicates, because a terminal and a wrapper process may both
 /// deliver the same one.
-const SAME_WITHIN: Duration = Duration::from_secs(1);
+const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// All shutdown signals, as one stream.
 pub(super) struct Signals {
@@ -39,7 +39,7 @@ impl Signals {
                 Some(()) = next(&mut self.hang_up) => "HUP",
             };
             let now = Instant::now();
-            if self.last.is_none_or(|last| now - last >= SAME_WITHIN) {
+            if self.last.is_none_or(|last| now - last >= DEBOUNCE) {
                 self.last = Some(now);
                 return name;
             }
@@ -73,7 +73,7 @@ mod tests {
     use super::is_ignored;
 
     #[test]
-    fn a_signal_that_nohup_has_ignored_is_known_by_its_bit() {
+    fn ignored_signals_are_read_from_the_mask() {
         let status = |mask| format!("Name:\tnats-ring\nSigIgn:\t{mask}\nSigCgt:\tffffffffffffffff\n");
         assert_eq!(is_ignored(&status("0000000000001001"), 1), Some(true));
         assert_eq!(is_ignored(&status("0000000000001000"), 1), Some(false));

@@ -12,7 +12,7 @@ use super::exit::{Code, Failure};
 use super::login;
 use super::stores;
 use crate::cache::{CacheConfig, CacheService, Limits};
-use crate::config::{Added, Config, StoreConfig};
+use crate::config::{AddedConfig, Config, StoreConfig};
 use crate::connect::{ConnectOptions, Connections};
 use crate::http::front::{Counting, queries};
 use crate::http::{self, BindError};
@@ -23,14 +23,14 @@ use crate::types::BootClock;
 
 /// How long to wait for a port that is in use.
 const PORT_WAIT: Duration = Duration::from_secs(3);
-const PORT_PAUSE: Duration = Duration::from_millis(50);
+const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum budget for staging incoming partition transfers.
 const STAGING_BYTES_MIN: u64 = 32 * 1024 * 1024;
 /// Divisor for the share of `--memory` (1/16) that is reserved for requests and heap fragmentation.
-const PROCESS_PART: u64 = 16;
+const OVERHEAD_DIVISOR: u64 = 16;
 
 /// Components of a started node.
-pub(super) struct Started {
+pub(super) struct StartedNode {
     pub(super) ring: Ring,
     pub(super) cache: Arc<CacheService>,
     pub(super) metrics: Arc<Metrics>,
@@ -44,7 +44,7 @@ pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     let bound = loop {
         match http::bind(address).await {
             // A process that was just killed may still hold the port.
-            Err(BindError::Taken { .. }) if Instant::now() < deadline => sleep(PORT_PAUSE).await,
+            Err(BindError::Taken { .. }) if Instant::now() < deadline => sleep(PORT_RETRY_INTERVAL).await,
             bound => break bound,
         }
     };
@@ -55,7 +55,7 @@ pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
 }
 
 /// Connects to NATS, opens the ring's bucket and starts the node. `address` is the bound HTTP address.
-pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) -> Result<Started, Failure> {
+pub(super) async fn start(config: &Config, added: AddedConfig, address: SocketAddr) -> Result<StartedNode, Failure> {
     let metrics = Arc::new(Metrics::new(&CacheService::commands()));
     let timing = Timing::for_lease(config.lease);
     let options = ConnectOptions {
@@ -65,7 +65,7 @@ pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) ->
     };
     let nats = Connections::open(&options).await?;
     let cache = CacheConfig {
-        memory_bytes: config.memory_bytes - config.memory_bytes / PROCESS_PART,
+        memory_bytes: config.memory_bytes - config.memory_bytes / OVERHEAD_DIVISOR,
         max_value_bytes: Limits::within_payload(nats.max_payload()).max_value_bytes,
         node: config.node.clone(),
     };
@@ -91,7 +91,7 @@ pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) ->
             evicted_delay: config.evicted_delay,
             ..Returning::default()
         })
-        .keep_every(added.keep_every)
+        .keep_every(added.snapshot_interval)
         .journal(added.journal)
         .degraded_above(added.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
         .staging_bytes(staging_bytes(config.memory_bytes))
@@ -99,7 +99,7 @@ pub(super) async fn start(config: &Config, added: Added, address: SocketAddr) ->
         .observer(Arc::new(Counting(Arc::clone(&metrics))))
         .start(cache.clone())
         .await?;
-    Ok(Started { ring, cache, metrics, stores: added.stores })
+    Ok(StartedNode { ring, cache, metrics, stores: added.stores })
 }
 
 /// State is staged before a handoff only when there are no replicas, so the memory that replicas would use is available

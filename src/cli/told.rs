@@ -10,23 +10,23 @@ use crate::types::NodeName;
 const PARTITIONS_NAMED: usize = 8;
 
 /// Waiting partitions share a line if they wait for the same thing and lost the same nodes.
-type Same<'a> = (WaitsFor, Vec<&'a NodeName>);
+type WaitGroupKey<'a> = (WaitsFor, Vec<&'a NodeName>);
 
 /// Formats a sync's progress, omitting unknown parts: `1.2 MB of 4.5 MB, 900.0 kB/s, 4 s left`.
 pub(super) fn progress(learner: &LearnerStatus) -> String {
     let LearnerStatus { copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *learner;
     match total_bytes {
         None if copied_bytes == 0 => "not started".to_owned(),
-        total_bytes => far(copied_bytes, total_bytes, bytes_per_second, remaining_seconds),
+        total_bytes => format_progress(copied_bytes, total_bytes, bytes_per_second, remaining_seconds),
     }
 }
 
-fn far(copied: u64, total: Option<u64>, per_second: Option<u64>, remaining_seconds: Option<f64>) -> String {
+fn format_progress(copied: u64, total: Option<u64>, per_second: Option<u64>, remaining_seconds: Option<f64>) -> String {
     let mut text = bytes(copied);
     for part in [
         total.map(|total| format!(" of {}", bytes(total))),
         per_second.map(|rate| format!(", {}/s", bytes(rate))),
-        remaining_seconds.map(|seconds| format!(", {} left", span(seconds))),
+        remaining_seconds.map(|seconds| format!(", {} left", format_seconds(seconds))),
     ] {
         text.push_str(&part.unwrap_or_default());
     }
@@ -34,24 +34,24 @@ fn far(copied: u64, total: Option<u64>, per_second: Option<u64>, remaining_secon
 }
 
 /// Summarises all syncs: `14 in progress: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`. Returns `None` if there are none.
-pub(super) fn copies_together(copies: &CopiesUnderWay) -> Option<String> {
+pub(super) fn sync_summary(copies: &CopiesUnderWay) -> Option<String> {
     let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *copies;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
     // The size of a sync is unknown until it starts.
     let of =
         if copies.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
-    let far = || format!(": {}{of}", far(copied_bytes, Some(total_bytes), rate, remaining_seconds));
-    (learners > 0).then(|| format!("{learners} in progress{}", if total_bytes > 0 { far() } else { String::new() }))
+    let details = || format!(": {}{of}", format_progress(copied_bytes, Some(total_bytes), rate, remaining_seconds));
+    (learners > 0).then(|| format!("{learners} in progress{}", if total_bytes > 0 { details() } else { String::new() }))
 }
 
 /// `17: node-1 -> node-3  1.2 MB of 4.5 MB, …`.
-pub(super) fn copy_line(CopyStatus { partition, from, learner }: &CopyStatus) -> String {
+pub(super) fn sync_line(CopyStatus { partition, from, learner }: &CopyStatus) -> String {
     format!("{partition}: {from} -> {}  {}", learner.node, progress(learner))
 }
 
 /// One line each for the first `listed_max` syncs, then a count of the rest.
-pub(super) fn copy_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
-    let listed = copies.listed.iter().take(listed_max).map(copy_line);
+pub(super) fn sync_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
+    let listed = copies.listed.iter().take(listed_max).map(sync_line);
     let more = copies.learners.saturating_sub(copies.listed.len().min(listed_max));
     listed.chain((more > 0 && listed_max > 0).then(|| format!("and {more} more"))).collect()
 }
@@ -59,7 +59,10 @@ pub(super) fn copy_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<Stri
 /// `serves requests that all replicas confirm, for another 21 s`.
 pub(super) fn while_suspended(suspended: Suspended) -> String {
     match suspended.serves_with_copies {
-        true => format!("serves requests that all replicas confirm, for another {}", span(suspended.remaining_seconds)),
+        true => format!(
+            "serves requests that all replicas confirm, for another {}",
+            format_seconds(suspended.remaining_seconds)
+        ),
         false => "serves no requests".to_owned(),
     }
 }
@@ -74,22 +77,22 @@ pub(super) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String> {
 pub(super) fn waits(waits: &Waits) -> String {
     let lost = names(&waits.lost);
     let until = match (waits.what, waits.remaining_seconds) {
-        (WaitsFor::EmptyStart, Some(seconds)) => format!("waiting another {}", span(seconds)),
+        (WaitsFor::EmptyStart, Some(seconds)) => format!("waiting another {}", format_seconds(seconds)),
         _ => "waiting until the loss is accepted".to_owned(),
     };
     format!("all replicas lost ({lost}); {until}; {}", waits.hint)
 }
 
 /// One line per group of waiting partitions, then a count of those not listed.
-pub(super) fn waiting_lines(told: &Told) -> Vec<String> {
-    let mut groups: Vec<(Same<'_>, Vec<&Waiting>)> = Vec::new();
-    for one in &told.waiting {
+pub(super) fn waiting_lines(reports: &Told) -> Vec<String> {
+    let mut groups: Vec<(WaitGroupKey<'_>, Vec<&Waiting>)> = Vec::new();
+    for one in &reports.waiting {
         let mut lost: Vec<&NodeName> = one.waits.lost.iter().collect();
         lost.sort_unstable();
-        let same = (one.waits.what, lost);
-        match groups.iter_mut().find(|(of, _)| *of == same) {
+        let key = (one.waits.what, lost);
+        match groups.iter_mut().find(|(of, _)| *of == key) {
             Some((_, members)) => members.push(one),
-            None => groups.push((same, vec![one])),
+            None => groups.push((key, vec![one])),
         }
     }
     let line = |(_, members): &(_, Vec<&Waiting>)| {
@@ -103,7 +106,7 @@ pub(super) fn waiting_lines(told: &Told) -> Vec<String> {
         let word = if members.len() == 1 { "partition" } else { "partitions" };
         format!("{word} {}{more}: {text}", numbers.join(" "))
     };
-    let more = told.waiting_partitions.saturating_sub(told.waiting.len());
+    let more = reports.waiting_partitions.saturating_sub(reports.waiting.len());
     groups.iter().map(line).chain((more > 0).then(|| format!("and {more} more partitions"))).collect()
 }
 
@@ -117,7 +120,7 @@ fn bytes(count: u64) -> String {
 }
 
 /// Formats seconds, with one decimal below 10 s.
-pub(super) fn span(seconds: f64) -> String {
+pub(super) fn format_seconds(seconds: f64) -> String {
     if seconds < 10.0 { format!("{seconds:.1} s") } else { format!("{seconds:.0} s") }
 }
 
@@ -144,23 +147,23 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_a_total_and_a_line_each_up_to_so_many() {
+    fn syncs_have_a_summary_and_a_bounded_list() {
         let copies =
             CopiesUnderWay::of([copy(17, 1_200_000, Some(4_500_000)), copy(18, 0, None), copy(19, 0, None)], 64);
         assert_eq!(
-            copies_together(&copies).unwrap(),
+            sync_summary(&copies).unwrap(),
             "3 in progress: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left (started syncs only)"
         );
         let first = "17: node-1 -> node-3  1.2 MB of 4.5 MB, 900.0 kB/s, 3.6 s left";
-        assert_eq!(copy_lines(&copies, 2), [first, "18: node-1 -> node-3  not started", "and 1 more"]);
-        assert_eq!((copies_together(&CopiesUnderWay::default()), copy_lines(&copies, 0)), (None, Vec::new()));
+        assert_eq!(sync_lines(&copies, 2), [first, "18: node-1 -> node-3  not started", "and 1 more"]);
+        assert_eq!((sync_summary(&CopiesUnderWay::default()), sync_lines(&copies, 0)), (None, Vec::new()));
     }
 
     #[test]
-    fn partitions_that_wait_for_the_same_share_a_line_that_says_what_to_do() {
+    fn partitions_with_the_same_wait_share_a_line_with_a_hint() {
         let waiting = |partition, waits| Waiting { partition: PartitionId::new(partition), waits };
         let lost = || vec![name("a"), name("b")];
-        let told = Told {
+        let reports = Told {
             waiting_partitions: 6,
             waiting: vec![
                 waiting(1, Waits::until_empty_start(lost(), 21.4)),
@@ -170,12 +173,12 @@ mod tests {
             ],
             ..Told::default()
         };
-        let lines = waiting_lines(&told);
+        let lines = waiting_lines(&reports);
         assert!(
             lines[0]
                 == format!(
                     "partitions 1 4: all replicas lost (a, b); waiting another 21 s; {}",
-                    told.waiting[0].waits.hint
+                    reports.waiting[0].waits.hint
                 )
         );
         assert!(lines[1].starts_with("partitions 2 3: all replicas lost (a, b); waiting until the loss is accepted"));
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspended_node_is_told_with_what_it_does() {
+    fn suspended_nodes_show_whether_they_serve() {
         let nodes = [(true, 20.96), (false, 0.0)].map(|(serves_with_copies, remaining_seconds)| SuspendedNode {
             node: name("a"),
             suspended: Suspended { serves_with_copies, remaining_seconds },

@@ -17,36 +17,36 @@ use crate::coord::{Followed, Follower, Key, Meta, Record, Revision, StoreIdentit
 use crate::rpc::{RouteTable, Router, RouterParts};
 use crate::types::{Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
 
-/// Initial backoff between attempts to read the ring's metadata. It doubles up to `LAST_PAUSE`.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LAST_PAUSE: Duration = Duration::from_secs(2);
+/// Initial backoff between attempts to read the ring's metadata. It doubles up to `MAX_BACKOFF`.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-type Owner = Option<(NodeId, Epoch)>;
+type RouteOwner = Option<(NodeId, Epoch)>;
 
 /// State shared between calls and the background task.
 pub(super) struct Routing {
     parts: ClientParts,
-    router: RwLock<Shaped>,
+    router: RwLock<ConfiguredRouter>,
     /// Whether the owners have been loaded at least once.
-    seen: watch::Sender<bool>,
+    loaded: watch::Sender<bool>,
 }
 
 /// A router, with the partition count and key hash that it was built for.
 #[derive(Clone)]
-struct Shaped {
+struct ConfiguredRouter {
     partitions: PartitionCount,
     key_hash: KeyHash,
     router: Arc<Router>,
 }
 
 /// The ring's metadata and the identity of the store that holds it.
-pub(super) struct Found {
+pub(super) struct FoundRing {
     pub(super) meta: Meta,
     pub(super) identity: StoreIdentity,
 }
 
 /// Reason why the ring's metadata must be read again.
-enum Ended {
+enum FollowEnd {
     Reset(String),
     Meta(Box<Meta>),
 }
@@ -65,8 +65,8 @@ struct Claims {
 impl Claims {
     /// Returns the route changes for a snapshot. In the first snapshot, a missing claim means that the partition has no
     /// owner. A later one may come from a lagging server, so missing claims are ignored.
-    fn snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, Owner)> {
-        let mut changes: Vec<(PartitionId, Owner)> = Vec::new();
+    fn snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, RouteOwner)> {
+        let mut changes: Vec<(PartitionId, RouteOwner)> = Vec::new();
         if !std::mem::replace(&mut self.snapshot_seen, true) {
             changes.extend(partitions.ids().map(|partition| (partition, None)));
         }
@@ -74,7 +74,7 @@ impl Claims {
         changes
     }
 
-    fn change(&mut self, update: Update) -> Option<(PartitionId, Owner)> {
+    fn change(&mut self, update: Update) -> Option<(PartitionId, RouteOwner)> {
         let (Key::Own(partition), Record::Own(claim)) = (update.key, update.record) else { return None };
         if self.revisions.get(&partition).is_some_and(|known| *known >= update.revision) {
             return None;
@@ -88,8 +88,8 @@ impl Claims {
 
 impl Routing {
     pub(super) fn new(parts: ClientParts, meta: &Meta) -> Arc<Self> {
-        let router = RwLock::new(shaped(&parts, meta));
-        Arc::new(Self { parts, router, seen: watch::Sender::new(false) })
+        let router = RwLock::new(build_router(&parts, meta));
+        Arc::new(Self { parts, router, loaded: watch::Sender::new(false) })
     }
 
     pub(super) fn router(&self) -> Arc<Router> {
@@ -101,24 +101,24 @@ impl Routing {
     }
 
     /// Waits until the owners have been loaded.
-    pub(super) async fn until_seen(&self) {
+    pub(super) async fn wait_until_loaded(&self) {
         // Cannot fail: `self` owns the sender.
-        let _ = self.seen.subscribe().wait_for(|seen| *seen).await;
+        let _ = self.loaded.subscribe().wait_for(|seen| *seen).await;
     }
 
     /// Follows the ring until the future is dropped. Catches panics, because nothing else would restart this task.
-    pub(super) async fn keep_following(self: Arc<Self>, first: Found) {
+    pub(super) async fn keep_following(self: Arc<Self>, first: FoundRing) {
         let ring = &self.parts.ring;
         let mut found = first;
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
             let began = self.parts.clock.now();
             match AssertUnwindSafe(self.follow(&found)).catch_unwind().await {
-                Ok(Ended::Reset(reason)) => tracing::warn!(
+                Ok(FollowEnd::Reset(reason)) => tracing::warn!(
                     %ring, reason,
                     "the ring's metadata was lost or rolled back"
                 ),
-                Ok(Ended::Meta(meta)) => {
+                Ok(FollowEnd::Meta(meta)) => {
                     tracing::info!(
                         %ring, generation = %meta.generation,
                         "the ring's metadata changed; following the new generation"
@@ -126,18 +126,18 @@ impl Routing {
                 }
                 Err(_) => tracing::error!(%ring, "the task that follows the ring panicked; restarting it"),
             }
-            if self.parts.clock.now().since(began) > LAST_PAUSE {
-                pause = FIRST_PAUSE;
+            if self.parts.clock.now().since(began) > MAX_BACKOFF {
+                backoff = INITIAL_BACKOFF;
             }
-            found = self.find_again(&mut pause).await;
+            found = self.find_again(&mut backoff).await;
         }
     }
 
     /// Retries with backoff until the ring's metadata can be read.
-    async fn find_again(&self, pause: &mut Duration) -> Found {
+    async fn find_again(&self, backoff: &mut Duration) -> FoundRing {
         loop {
-            tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
-            *pause = (*pause * 2).min(LAST_PAUSE);
+            tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+            *backoff = (*backoff * 2).min(MAX_BACKOFF);
             match self.parts.find().await {
                 Ok(Some(found)) => {
                     self.adopt(&found.meta);
@@ -153,51 +153,51 @@ impl Routing {
     fn adopt(&self, meta: &Meta) {
         let mut current = self.router.write().unwrap_or_else(PoisonError::into_inner);
         if (current.partitions, current.key_hash) != (meta.partitions, meta.key_hash) {
-            *current = shaped(&self.parts, meta);
+            *current = build_router(&self.parts, meta);
         }
     }
 
     /// Applies claim updates until the store is reset or the ring's metadata changes.
-    async fn follow(&self, found: &Found) -> Ended {
+    async fn follow(&self, found: &FoundRing) -> FollowEnd {
         let mut follower = Follower::new(Arc::clone(&self.parts.store), WatchScope::Routes, found.identity.clone())
             .with_chance(self.parts.chance.clone());
         let router = self.router();
         let mut claims = Claims::default();
         let replicas = Arc::clone(&claims.replicas);
-        router.set_holders(Arc::new(move |partition| {
+        router.set_in_sync_lookup(Arc::new(move |partition| {
             replicas.read().unwrap_or_else(PoisonError::into_inner).get(&partition).cloned().unwrap_or_default()
         }));
         while let Some(followed) = follower.next().await {
             let updates = match &followed {
                 Followed::Snapshot(updates) => updates.as_slice(),
                 Followed::Change(update) => std::slice::from_ref(update.as_ref()),
-                Followed::Reset(reason) => return Ended::Reset(reason.clone()),
+                Followed::Reset(reason) => return FollowEnd::Reset(reason.clone()),
             };
-            if let Some(meta) = another_meta(updates, &found.meta) {
-                return Ended::Meta(Box::new(meta));
+            if let Some(meta) = changed_meta(updates, &found.meta) {
+                return FollowEnd::Meta(Box::new(meta));
             }
             match followed {
                 Followed::Snapshot(updates) => {
                     router.table().update(claims.snapshot(found.meta.partitions, updates));
-                    self.seen.send_replace(true);
+                    self.loaded.send_replace(true);
                 }
                 Followed::Change(update) => router.table().update(claims.change(*update)),
                 Followed::Reset(_) => {}
             }
         }
-        Ended::Reset("the watch ended".to_owned())
+        FollowEnd::Reset("the watch ended".to_owned())
     }
 }
 
-fn shaped(parts: &ClientParts, meta: &Meta) -> Shaped {
+fn build_router(parts: &ClientParts, meta: &Meta) -> ConfiguredRouter {
     let (partitions, key_hash) = (meta.partitions, meta.key_hash);
     let table = RouteTable::new(parts.ring.clone(), partitions);
     let (bus, clock, chance) = (Arc::clone(&parts.bus), Arc::clone(&parts.clock), parts.chance.clone());
     let router = Router::new(RouterParts { bus, table, clock, chance, key_hash, partitions });
-    Shaped { partitions, key_hash, router: Arc::new(router) }
+    ConfiguredRouter { partitions, key_hash, router: Arc::new(router) }
 }
 
-fn another_meta(updates: &[Update], known: &Meta) -> Option<Meta> {
+fn changed_meta(updates: &[Update], known: &Meta) -> Option<Meta> {
     updates.iter().find_map(|update| match &update.record {
         Record::Meta(meta) if meta != known => Some(meta.clone()),
         _ => None,
@@ -206,11 +206,11 @@ fn another_meta(updates: &[Update], known: &Meta) -> Option<Meta> {
 
 impl ClientParts {
     /// Reads the ring's metadata. Returns `None` if the ring does not exist.
-    pub(super) async fn find(&self) -> Result<Option<Found>, super::ClientError> {
+    pub(super) async fn find(&self) -> Result<Option<FoundRing>, super::ClientError> {
         let unusable = |reason: String| super::ClientError::Store { ring: self.ring.clone(), reason };
         let identity = self.store.identity().await.map_err(|error| unusable(error.to_string()))?;
         let found = read_meta(&*self.store).await.map_err(|error| super::ClientError::of(&self.ring, error))?;
-        Ok(found.map(|(_, meta)| Found { meta, identity }))
+        Ok(found.map(|(_, meta)| FoundRing { meta, identity }))
     }
 }
 
@@ -230,14 +230,14 @@ mod tests {
         Update { key, revision: Revision(revision), record: Record::Own(claim) }
     }
 
-    fn epochs(changes: &[(PartitionId, Owner)]) -> Vec<(u16, Option<u64>)> {
-        let epoch = |owner: &Owner| owner.as_ref().map(|(_, epoch)| epoch.get());
+    fn epochs(changes: &[(PartitionId, RouteOwner)]) -> Vec<(u16, Option<u64>)> {
+        let epoch = |owner: &RouteOwner| owner.as_ref().map(|(_, epoch)| epoch.get());
         changes.iter().map(|(partition, owner)| (partition.get(), epoch(owner))).collect()
     }
 
     /// A reopened watch may be served by a server that lags behind the updates already seen.
     #[test]
-    fn of_a_later_snapshot_only_what_is_newer_counts_and_absence_proves_nothing() {
+    fn later_snapshots_apply_only_newer_claims_and_ignore_missing_ones() {
         let two = PartitionCount::new(2).unwrap();
         let mut claims = Claims::default();
         let first = claims.snapshot(two, vec![update(1, 5, 5)]);

@@ -93,10 +93,10 @@ pub struct ClientParts {
 /// Cheap to clone. The background task stops when the last clone is dropped, or on [`RingClient::close`].
 #[derive(Clone)]
 pub struct RingClient {
-    inner: Arc<Inner>,
+    inner: Arc<RingClientInner>,
 }
 
-struct Inner {
+struct RingClientInner {
     ring: RingName,
     routing: Arc<Routing>,
     stop: CancellationToken,
@@ -143,9 +143,10 @@ impl RingClient {
         let (following, stopped) = (Arc::clone(&routing).keep_following(found), stop.clone());
         tasks.spawn(async move { stopped.run_until_cancelled(following).await });
         tasks.close();
-        let client =
-            Self { inner: Arc::new(Inner { ring, routing, _stop_on_drop: stop.clone().drop_guard(), stop, tasks }) };
-        match tokio::time::timeout(FIRST_READ_TIMEOUT, client.inner.routing.until_seen()).await {
+        let client = Self {
+            inner: Arc::new(RingClientInner { ring, routing, _stop_on_drop: stop.clone().drop_guard(), stop, tasks }),
+        };
+        match tokio::time::timeout(FIRST_READ_TIMEOUT, client.inner.routing.wait_until_loaded()).await {
             Ok(()) => Ok(client),
             Err(_) => {
                 let reason = format!("partition owners were not loaded within {FIRST_READ_TIMEOUT:?}");

@@ -31,7 +31,7 @@ macro_rules! added {
 
             /// Merges two layers, taking values from `lower` only where `self` has none.
             pub(crate) fn or(self, mut lower: Self) -> Self {
-                lower.forget_other_logins(&self);
+                lower.clear_overridden_logins(&self);
                 let stores = if self.stores.is_empty() { lower.stores } else { self.stores };
                 Self { $($field: self.$field.or(lower.$field),)* stores }
             }
@@ -40,29 +40,29 @@ macro_rules! added {
 }
 
 added! {
-    keep_every "snapshot-interval" "How often copies are written down whole.",
-    watched "supervise" "Whether a small process watches the node.",
-    life_file "life-file" "Where the node says which life it is in.",
-    drain_delay "drain-delay" "How long a node goes on as it is once it is asked to end.",
-    http_token "http-token" "What whoever asks over HTTP has to show.",
-    http_user "http-user" "Or as whom,",
-    http_password "http-password" "with which password.",
-    http_cert "http-cert" "Certificate of the node's HTTP.",
-    http_key "http-key" "Its private key.",
-    near_cache "near-cache" "What the node keeps of what it read from others.",
-    max_staleness "max-staleness" "How old its answers may be.",
-    journal "journal" "For how long what happens is written down.",
-    degraded_above "degraded-above" "From which utilisation on the node is degraded.",
-    otlp "otlp" "Where spans are sent.",
+    keep_every "snapshot-interval" "Interval between snapshots of the replicas.",
+    watched "supervise" "Whether a parent process supervises the node.",
+    life_file "life-file" "File that records the node's current incarnation.",
+    drain_delay "drain-delay" "Time between a shutdown signal and the drain.",
+    http_token "http-token" "Bearer token that HTTP clients must send.",
+    http_user "http-user" "User name for HTTP basic authentication.",
+    http_password "http-password" "Password for HTTP basic authentication.",
+    http_cert "http-cert" "Certificate file for HTTPS.",
+    http_key "http-key" "Private key file for HTTPS.",
+    near_cache "near-cache" "Size of the near cache.",
+    max_staleness "max-staleness" "Maximum staleness of a near cache hit.",
+    journal "journal" "Retention time of the journal.",
+    degraded_above "degraded-above" "Utilisation above which the node is degraded.",
+    otlp "otlp" "URL of the OTLP collector.",
 }
 
 /// The additional settings, validated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Added {
+pub(crate) struct AddedConfig {
     /// Snapshot interval, which also enables the write-ahead log. If `None`, replicas are saved only on drain.
-    pub(crate) keep_every: Option<Duration>,
+    pub(crate) snapshot_interval: Option<Duration>,
     /// Whether a parent process supervises the node and reports its crash.
-    pub(crate) watched: bool,
+    pub(crate) supervise: bool,
     /// File that records the node's current incarnation.
     pub(crate) life_file: Option<PathBuf>,
     /// On shutdown, how long to fail `/ready` but keep serving, so that load balancers can remove the node.
@@ -110,7 +110,7 @@ impl AddedSettings {
     }
 
     /// An HTTP authentication method in `upper` replaces the other method in this layer.
-    fn forget_other_logins(&mut self, upper: &Self) {
+    fn clear_overridden_logins(&mut self, upper: &Self) {
         if upper.http_token.is_some() {
             (self.http_user, self.http_password) = (None, None);
         }
@@ -123,14 +123,14 @@ impl AddedSettings {
     ///
     /// # Errors
     /// Returns [`ConfigError::Invalid`] for the first invalid setting.
-    pub(crate) fn check(self, config: &Config) -> Result<Added, ConfigError> {
+    pub(crate) fn check(self, config: &Config) -> Result<AddedConfig, ConfigError> {
         let given = self.keep_every.clone().unwrap_or_default();
-        let keep_every = parse::optional("keep-every", self.keep_every, parse::keep_every)?;
+        let keep_every = parse::optional("keep-every", self.keep_every, parse::snapshot_interval)?;
         if keep_every.is_some() && config.keep.is_none() {
             let limit = "requires --data-dir".to_owned();
             return Err(ConfigError::Invalid { field: "keep-every", given, limit });
         }
-        let half = |field, limit: &str| {
+        let invalid_redacted = |field, limit: &str| {
             let (given, limit) = ("…".to_owned(), limit.to_owned());
             Err(ConfigError::Invalid { field, given, limit })
         };
@@ -142,17 +142,17 @@ impl AddedSettings {
             (Some(token), None, None) if is_sendable(&token) => HttpLogin::Token(token),
             (None, Some(user), Some(password)) if !user.contains(':') => HttpLogin::UserPassword(user, password),
             (Some(_), ..) => {
-                return half(
+                return invalid_redacted(
                     "http-token",
                     "expected printable ASCII characters; cannot be combined with http-user or http-password",
                 );
             }
-            _ => return half("http-user", "set both http-user (without a colon) and http-password"),
+            _ => return invalid_redacted("http-user", "set both http-user (without a colon) and http-password"),
         };
         let http_tls = match (self.http_cert, self.http_key) {
             (None, None) => None,
             (Some(certificate), Some(key)) => Some((parse::path(&certificate), parse::path(&key))),
-            _ => return half("http-cert", "set both http-cert and http-key (PEM files)"),
+            _ => return invalid_redacted("http-cert", "set both http-cert and http-key (PEM files)"),
         };
         if self.near_cache.is_none()
             && let Some(given) = self.max_staleness.clone()
@@ -160,18 +160,23 @@ impl AddedSettings {
             let limit = "requires --near-cache, such as 64MiB".to_owned();
             return Err(ConfigError::Invalid { field: "max-staleness", given, limit });
         }
-        let max_staleness = parse::given("max-staleness", self.max_staleness, "1s", parse::max_staleness)?;
+        let max_staleness = parse::or_default("max-staleness", self.max_staleness, "1s", parse::max_staleness)?;
         let near_cache = parse::optional("near-cache", self.near_cache, parse::near_cache)?;
-        Ok(Added {
+        Ok(AddedConfig {
             stores: store::checked(self.stores)?,
             journal: parse::optional("journal", self.journal, parse::journal)?,
             near_cache: near_cache.filter(|bytes| *bytes > 0).map(|bytes| (bytes, max_staleness)),
-            degraded_above_percent: parse::given("degraded-above", self.degraded_above, "90%", parse::degraded_above)?,
+            degraded_above_percent: parse::or_default(
+                "degraded-above",
+                self.degraded_above,
+                "90%",
+                parse::degraded_above,
+            )?,
             otlp: parse::optional("otlp", self.otlp, parse::otlp)?,
-            keep_every,
-            watched: parse::given("watched", self.watched, "true", parse::truth)?,
+            snapshot_interval: keep_every,
+            supervise: parse::or_default("watched", self.watched, "true", parse::boolean)?,
             life_file: parse::optional("life-file", self.life_file, parse::file)?,
-            drain_delay: parse::given("drain-delay", self.drain_delay, "0s", parse::drain_delay)?,
+            drain_delay: parse::or_default("drain-delay", self.drain_delay, "0s", parse::drain_delay)?,
             http_login,
             http_tls,
         })

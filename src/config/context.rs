@@ -36,7 +36,7 @@ struct Context {
 }
 
 /// Prefixes of references to externally stored secrets.
-const KEPT_ELSEWHERE: [&str; 3] = ["op://", "nsc://", "env://"];
+const SECRET_REF_PREFIXES: [&str; 3] = ["op://", "nsc://", "env://"];
 
 /// Reads the named context as a settings layer.
 pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
@@ -47,15 +47,15 @@ pub(super) fn read(name: &str) -> Result<Settings, ConfigError> {
     })?;
     // Report only the line and column, because an excerpt could contain a password.
     let context: Context =
-        serde_json::from_str(&text).map_err(|error| fail(format!("{}: {}", file.display(), told(&error))))?;
-    if let Some((field, instead)) = context.not_honoured() {
+        serde_json::from_str(&text).map_err(|error| fail(format!("{}: {}", file.display(), describe_error(&error))))?;
+    if let Some((field, instead)) = context.unsupported_field() {
         return Err(fail(format!("{field} is not supported; {instead}")));
     }
     Ok(context.settings())
 }
 
 /// Describes a parse error without quoting the file.
-fn told(error: &serde_json::Error) -> String {
+fn describe_error(error: &serde_json::Error) -> String {
     let what = if error.is_data() { "a field has the wrong type" } else { "invalid JSON" };
     format!("{what} (line {}, column {})", error.line(), error.column())
 }
@@ -72,16 +72,16 @@ fn file(name: &str) -> Result<PathBuf, String> {
 
 impl Context {
     /// Returns the first unsupported field that is set, and the suggested alternative.
-    fn not_honoured(&self) -> Option<(&'static str, &'static str)> {
+    fn unsupported_field(&self) -> Option<(&'static str, &'static str)> {
         let elsewhere = "put the secret in a file and use --nats-creds or --nats-nkey";
         let server = "use --nats to connect directly to a server in that JetStream domain or account";
-        let refused = [
+        let unsupported = [
             (!self.socks_proxy.is_empty(), "socks_proxy", "use --nats with directly reachable servers"),
             (!self.nsc.is_empty(), "nsc", "write the credentials to a file with 'nsc generate creds'"),
             (!self.user_jwt.is_empty(), "user_jwt", elsewhere),
             (!self.user_seed.is_empty(), "user_seed", elsewhere),
-            (kept_elsewhere(&self.creds), "creds", elsewhere),
-            (kept_elsewhere(&self.nkey), "nkey", elsewhere),
+            (is_secret_ref(&self.creds), "creds", elsewhere),
+            (is_secret_ref(&self.nkey), "nkey", elsewhere),
             (!self.jetstream_domain.is_empty(), "jetstream_domain", server),
             (!self.jetstream_api_prefix.is_empty(), "jetstream_api_prefix", server),
             (
@@ -90,7 +90,7 @@ impl Context {
                 "use PEM files with --nats-cert and --nats-key",
             ),
         ];
-        refused.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, instead)| (field, instead))
+        unsupported.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, instead)| (field, instead))
     }
 
     /// If several authentication methods are set, picks the same one as the `nats` CLI.
@@ -119,6 +119,6 @@ impl Context {
     }
 }
 
-fn kept_elsewhere(text: &str) -> bool {
-    KEPT_ELSEWHERE.iter().any(|begin| text.starts_with(begin))
+fn is_secret_ref(text: &str) -> bool {
+    SECRET_REF_PREFIXES.iter().any(|prefix| text.starts_with(prefix))
 }

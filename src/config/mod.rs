@@ -16,10 +16,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use added::{Added, AddedSettings, HttpLogin};
+pub(crate) use added::{AddedConfig, AddedSettings, HttpLogin};
 pub use nats::{DEFAULT_NATS, NatsConfig, NatsLogin, NatsTls};
 pub use settings::Settings;
-pub(crate) use store::{Lookup, StoreConfig, StoreMode, Stores};
+pub(crate) use store::{Lookup, StoreConfig, StoreConfigs, StoreMode};
 
 use crate::types::{Consistency, Factor, KeyHash, NodeName, OnLoss, PartitionCount, RingName};
 
@@ -102,30 +102,30 @@ impl Config {
         let nats = NatsConfig::new(settings.clone())?;
         Ok(Self {
             nats,
-            node: parse::given("node", settings.node, "node-1", parse::name)?,
-            http: parse::given("http", settings.http, ":8080", parse::http_address)?,
+            node: parse::or_default("node", settings.node, "node-1", parse::name)?,
+            http: parse::or_default("http", settings.http, ":8080", parse::http_address)?,
             partitions: settings
                 .partitions
                 .map_or(Ok(PartitionCount::DEFAULT), |text| parse::checked("partitions", &text, parse::partitions))?,
             key_hash: settings
                 .key_hash
                 .map_or(Ok(KeyHash::default()), |text| parse::checked("key-hash", &text, parse::key_hash))?,
-            platform: parse::given("platform", settings.platform, "cache-platform", parse::name)?,
+            platform: parse::or_default("platform", settings.platform, "cache-platform", parse::name)?,
             zone: parse::optional("zone", settings.zone, parse::zone)?,
-            weight: parse::given("weight", settings.weight, "1", parse::weight)?,
-            lease: parse::given("lease", settings.lease, "3s", parse::lease)?,
-            memory_bytes: parse::given("memory", settings.memory, "1GiB", parse::memory)?,
+            weight: parse::or_default("weight", settings.weight, "1", parse::weight)?,
+            lease: parse::or_default("lease", settings.lease, "3s", parse::lease)?,
+            memory_bytes: parse::or_default("memory", settings.memory, "1GiB", parse::memory)?,
             replicas: parse::optional("replicas", settings.replicas, parse::replicas)?,
             consistency: parse::optional("consistency", settings.consistency, parse::consistency)?,
             on_loss: parse::optional("on-loss", settings.on_loss, parse::on_loss)?,
-            copy_parallel: parse::given("copy-parallel", settings.copy_parallel, "4", parse::copy_parallel)?,
-            copy_bytes_per_second: parse::given("copy-rate", settings.copy_rate, "100MB", parse::copy_rate)?,
-            return_delay: parse::given("return-delay", settings.return_delay, "30s", parse::return_delay)?,
-            evicted_delay: parse::given("evicted-delay", settings.evicted_delay, "0s", parse::return_delay)?,
+            copy_parallel: parse::or_default("copy-parallel", settings.copy_parallel, "4", parse::copy_parallel)?,
+            copy_bytes_per_second: parse::or_default("copy-rate", settings.copy_rate, "100MB", parse::copy_rate)?,
+            return_delay: parse::or_default("return-delay", settings.return_delay, "30s", parse::return_delay)?,
+            evicted_delay: parse::or_default("evicted-delay", settings.evicted_delay, "0s", parse::return_delay)?,
             keep: parse::optional("keep", settings.keep, parse::folder)?,
             kv_replicas: parse::optional("kv-replicas", settings.kv_replicas, parse::kv_replicas)?,
-            wait: parse::given("wait", settings.wait, "30s", parse::wait)?,
-            log_format: parse::given("log-format", settings.log_format, "text", parse::log_format)?,
+            wait: parse::or_default("wait", settings.wait, "30s", parse::wait)?,
+            log_format: parse::or_default("log-format", settings.log_format, "text", parse::log_format)?,
         })
     }
 }
@@ -145,7 +145,7 @@ fn invalid(field: &str, given: &str, limit: &str) -> String {
 /// Whether the values given under a setting's new and old names are equivalent. `setting` is the new name.
 pub(crate) fn is_same_value(setting: &str, a: &str, b: &str) -> bool {
     let (a, b) = (a.trim(), b.trim());
-    a == b || setting == "supervise" && parse::truth(a).is_ok_and(|a| parse::truth(b) == Ok(a))
+    a == b || setting == "supervise" && parse::boolean(a).is_ok_and(|a| parse::boolean(b) == Ok(a))
 }
 
 /// An invalid configuration. The message is one line that says what to change.

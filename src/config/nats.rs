@@ -98,7 +98,7 @@ impl NatsConfig {
         let tls = NatsTls {
             ca_file: settings.nats_ca.as_deref().map(parse::path),
             client_certificate,
-            first: parse::given("nats-tls-first", settings.nats_tls_first.clone(), "false", parse::truth)?,
+            first: parse::or_default("nats-tls-first", settings.nats_tls_first.clone(), "false", parse::boolean)?,
         };
         let inbox_prefix = settings.nats_inbox_prefix.as_deref();
         Ok(Self {
@@ -107,7 +107,7 @@ impl NatsConfig {
             inbox_prefix: inbox_prefix
                 .map(|text| parse::checked("nats-inbox-prefix", text, parse::inbox_prefix))
                 .transpose()?,
-            servers: parse::given("nats", settings.nats, DEFAULT_NATS, parse::servers)?,
+            servers: parse::or_default("nats", settings.nats, DEFAULT_NATS, parse::servers)?,
         })
     }
 }

@@ -18,7 +18,7 @@ const WEIGHT: RangeInclusive<u32> = 1..=1000;
 const MEMORY_MIN: ByteSize = ByteSize::mib(16);
 const COPY_PARALLEL: RangeInclusive<usize> = 1..=64;
 const COPY_RATE_MIN: ByteSize = ByteSize::kb(100);
-const KEEP_EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(3600);
+const SNAPSHOT_INTERVAL: std::ops::RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(3600);
 const NEAR_CACHE_MIN: ByteSize = ByteSize::mib(1);
 const MAX_STALENESS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(60);
 const STORE_SPAN_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
@@ -35,7 +35,7 @@ const SHOWN_MAX_CHARS: usize = 80;
 type Parsed<T> = Result<T, String>;
 
 /// Parses a setting, using `default` if it is unset.
-pub(super) fn given<T>(
+pub(super) fn or_default<T>(
     field: &'static str,
     text: Option<String>,
     default: &str,
@@ -95,7 +95,7 @@ pub(super) fn path(text: &str) -> PathBuf {
     }
 }
 
-pub(super) fn truth(text: &str) -> Parsed<bool> {
+pub(super) fn boolean(text: &str) -> Parsed<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
         "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
@@ -191,8 +191,8 @@ pub(super) fn return_delay(text: &str) -> Parsed<Duration> {
     duration(text, "expected 0s (off) to 1h, such as 30s or 2m".to_owned(), |delay| *delay <= RETURN_DELAY_MAX)
 }
 
-pub(super) fn keep_every(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 10s to 1h, such as 60s".to_owned(), |every| KEEP_EVERY.contains(every))
+pub(super) fn snapshot_interval(text: &str) -> Parsed<Duration> {
+    duration(text, "expected 10s to 1h, such as 60s".to_owned(), |every| SNAPSHOT_INTERVAL.contains(every))
 }
 
 pub(super) fn drain_delay(text: &str) -> Parsed<Duration> {

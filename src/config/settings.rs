@@ -10,7 +10,7 @@ use super::{AddedSettings, ConfigError, is_same_value, store, text};
 use crate::text_file;
 
 /// Settings whose values are always strings, even if they look like numbers or booleans.
-const NAMES: [&str; 10] = [
+const STRING_SETTINGS: [&str; 10] = [
     "node",
     "platform",
     "zone",
@@ -124,13 +124,14 @@ impl Settings {
         };
         let text = text_file::read(path).map_err(&fail)?;
         let read = config::Config::builder().add_source(File::from_str(&text, format)).build();
-        read.and_then(|read| apart(read, &text)).map_err(|error| fail(with_all_names(&one_line(&error.to_string()))))
+        read.and_then(|read| split_settings(read, &text))
+            .map_err(|error| fail(with_all_names(&one_line(&error.to_string()))))
     }
 
     /// Merges two layers, taking values from `lower` only where `self` has none.
     #[must_use]
     pub fn or(self, mut lower: Self) -> Self {
-        lower.forget_other_logins(&self);
+        lower.clear_overridden_logins(&self);
         merged!(
             self,
             lower,
@@ -171,7 +172,7 @@ impl Settings {
 
     /// An authentication method in `upper` replaces any other method in this layer. The user and password may come from
     /// different layers.
-    fn forget_other_logins(&mut self, upper: &Self) {
+    fn clear_overridden_logins(&mut self, upper: &Self) {
         let whole = upper.nats_token.is_some() || upper.nats_creds.is_some() || upper.nats_nkey.is_some();
         if whole {
             (self.nats_user, self.nats_password) = (None, None);
@@ -184,12 +185,12 @@ impl Settings {
 
 /// Splits a parsed file into `Settings` and `AddedSettings`. The latter's keys are removed first, because `Settings`
 /// rejects unknown keys.
-fn apart(read: config::Config, text: &str) -> Result<(Settings, AddedSettings), config::ConfigError> {
+fn split_settings(read: config::Config, text: &str) -> Result<(Settings, AddedSettings), config::ConfigError> {
     let (mut all, mut added) = (read.collect()?, AddedSettings::default());
     for (new, old) in RENAMED {
         merge_old_name(&mut all, new, old)?;
     }
-    for name in NAMES {
+    for name in STRING_SETTINGS {
         if let Some(value) = all.remove(name) {
             all.insert(name.to_owned(), text::as_written(text, name, value));
         }

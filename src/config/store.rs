@@ -13,7 +13,7 @@ use super::{ConfigError, Settings, parse};
 
 /// Characters to percent-encode in a substituted URL component. The colon is exempt, so that a variable can hold
 /// `host:port`.
-const NOT_IN_A_PART: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
+const URL_COMPONENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 
 /// One store's unvalidated settings.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
@@ -92,9 +92,9 @@ impl fmt::Debug for StoreConfig {
 }
 
 /// All stores defined in a settings file.
-pub(crate) struct Stores(pub(crate) Vec<StoreConfig>);
+pub(crate) struct StoreConfigs(pub(crate) Vec<StoreConfig>);
 
-impl Stores {
+impl StoreConfigs {
     /// Reads a settings file and validates only its stores.
     ///
     /// # Errors
@@ -142,7 +142,7 @@ impl StoreSettings {
         let mode = match self.mode.as_deref().unwrap_or("read") {
             "read" => StoreMode::Read,
             "write-through" => StoreMode::WriteThrough,
-            "write-behind" => StoreMode::WriteBehind(parse::given(
+            "write-behind" => StoreMode::WriteBehind(parse::or_default(
                 "store.write-delay",
                 self.write_delay,
                 "200ms",
@@ -164,21 +164,21 @@ impl StoreSettings {
                 "change notifications require PostgreSQL",
             ));
         }
-        let span = |field, text: Option<String>, default| parse::given(field, text, default, parse::store_span);
+        let span = |field, text: Option<String>, default| parse::or_default(field, text, default, parse::store_span);
         let connections = self.connections.unwrap_or(4);
         if !(1..=100).contains(&connections) {
             return Err(wrong("store.connections", connections.to_string(), "expected a number from 1 to 100"));
         }
         Ok(StoreConfig {
-            url: with_variables(&self.url, variable)?,
+            url: expand_variables(&self.url, variable)?,
             prefix: self.prefix,
             lookup,
             content_type: self.content_type,
-            ttl: parse::given("store.ttl", self.ttl, "10m", parse::store_ttl)?,
+            ttl: parse::or_default("store.ttl", self.ttl, "10m", parse::store_ttl)?,
             while_revalidate: span("store.stale-while-revalidate", self.stale_while_revalidate, "0s")?,
             if_error: span("store.stale-if-error", self.stale_if_error, "0s")?,
             missing_for: span("store.missing-for", self.missing_for, "1s")?,
-            timeout: parse::given("store.timeout", self.timeout, "3s", parse::store_timeout)?,
+            timeout: parse::or_default("store.timeout", self.timeout, "3s", parse::store_timeout)?,
             connections: connections as usize,
             mode,
             notify: self.notify,
@@ -187,7 +187,7 @@ impl StoreSettings {
 }
 
 /// Expands each `${NAME}` from the environment. The value is percent-encoded unless it is the whole URL.
-fn with_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, ConfigError> {
+fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, ConfigError> {
     let wrong = |given: &str, limit: &str| ConfigError::Invalid {
         field: "store.url",
         given: given.to_owned(),
@@ -204,7 +204,7 @@ fn with_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Resul
         if url.trim() == format!("${{{name}}}") || url.trim().starts_with("sqlite:") {
             out.push_str(value);
         } else {
-            out.extend(utf8_percent_encode(value, NOT_IN_A_PART));
+            out.extend(utf8_percent_encode(value, URL_COMPONENT));
         }
         rest = after;
     }
@@ -217,17 +217,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_a_whole_address_or_parts_of_one() {
+    fn variables_expand_to_a_whole_url_or_an_encoded_component() {
         let variable = |name: &str| match name {
             "URL" => Some("postgres://a:b@c/d\n".to_owned()),
             "PASSWORD" => Some("p@ss/word".to_owned()),
             _ => None,
         };
-        assert_eq!(with_variables("${URL}", variable).unwrap(), "postgres://a:b@c/d");
-        let parts = with_variables("postgres://app:${PASSWORD}@db/shop", variable).unwrap();
+        assert_eq!(expand_variables("${URL}", variable).unwrap(), "postgres://a:b@c/d");
+        let parts = expand_variables("postgres://app:${PASSWORD}@db/shop", variable).unwrap();
         assert_eq!(parts, "postgres://app:p%40ss%2Fword@db/shop");
-        assert_eq!(with_variables("sqlite:${FILE}", |_| Some("/a b/c.db".into())).unwrap(), "sqlite:/a b/c.db");
-        assert!(with_variables("${NONE}", variable).unwrap_err().to_string().contains("${NONE}"));
-        assert!(with_variables("x${URL", variable).is_err());
+        assert_eq!(expand_variables("sqlite:${FILE}", |_| Some("/a b/c.db".into())).unwrap(), "sqlite:/a b/c.db");
+        assert!(expand_variables("${NONE}", variable).unwrap_err().to_string().contains("${NONE}"));
+        assert!(expand_variables("x${URL", variable).is_err());
     }
 }

@@ -8,12 +8,12 @@ pub(super) fn as_written(text: &str, setting: &str, value: Value) -> Value {
     if !matches!(value.kind, ValueKind::I64(_) | ValueKind::U64(_) | ValueKind::Float(_) | ValueKind::Boolean(_)) {
         return value;
     }
-    let written = text.lines().find_map(|line| token_behind(line, setting));
+    let written = text.lines().find_map(|line| value_token(line, setting));
     written.map_or(value, |token| Value::new(None, token))
 }
 
 /// Returns the token that follows the key `setting` on a TOML, YAML or JSON line.
-fn token_behind<'a>(line: &'a str, setting: &str) -> Option<&'a str> {
+fn value_token<'a>(line: &'a str, setting: &str) -> Option<&'a str> {
     let (before, after) = line.split_once(setting)?;
     let begins = before.trim_end_matches(['"', '\'']).trim_end();
     let after = after.trim_start_matches(['"', '\'']).trim_start().strip_prefix([':', '='])?;
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_that_is_a_name_stays_as_it_was_written() {
+    fn numeric_names_keep_their_spelling() {
         for (line, written) in [
             ("zone: 1.10", "1.10"),
             ("zone: 007 # James", "007"),
@@ -35,10 +35,10 @@ mod tests {
             ("{\"weight\": 2, \"zone\":true}", "true"),
             ("zone = 0x1F\r", "0x1F"),
         ] {
-            assert_eq!(token_behind(line, "zone"), Some(written), "{line}");
+            assert_eq!(value_token(line, "zone"), Some(written), "{line}");
         }
         for other in ["# zone: 2", "my-zone: 3", "zones: 3", "zone:"] {
-            assert_eq!(token_behind(other, "zone"), None, "{other}");
+            assert_eq!(value_token(other, "zone"), None, "{other}");
         }
     }
 }

@@ -15,12 +15,12 @@ struct Acknowledgement {
 }
 
 /// Returns the stream's name if `answer` is a publish acknowledgement, whether positive or negative.
-pub(super) fn acknowledging_stream(answer: &[u8]) -> Option<String> {
+pub(super) fn acknowledging_stream(response: &[u8]) -> Option<String> {
     // Responses between nodes do not start with `{`, and JSON responses to clients have different fields.
-    if answer.first() != Some(&b'{') || answer.len() > LENGTH_MAX {
+    if response.first() != Some(&b'{') || response.len() > LENGTH_MAX {
         return None;
     }
-    serde_json::from_slice(answer).ok().map(|Acknowledgement { stream, .. }| stream)
+    serde_json::from_slice(response).ok().map(|Acknowledgement { stream, .. }| stream)
 }
 
 #[cfg(test)]
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_stream_answers_names_it_and_nothing_else_does() {
+    fn only_acknowledgements_yield_a_stream_name() {
         let streams = [
             r#"{"stream":"ORDERS", "seq":17}"#,
             r#"{"stream":"ORDERS","domain":"hub","seq":17,"duplicate":true}"#,

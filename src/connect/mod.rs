@@ -32,13 +32,13 @@ pub use async_nats;
 pub(crate) use bundle::{Bundler, Outbound, SEND_TIMEOUT};
 pub use error::{ConnectError, SERVER_VERSION_MIN};
 pub(crate) use inbox::Inbox;
-pub(crate) use listener::{Arrived, Heard, Listener};
+pub(crate) use listener::{Listener, ListenerSubscription, RawMessage};
 pub use options::{ConnectOptions, Credentials};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub use tls::Tls;
-use told::Told;
+use told::ConnectionEvents;
 pub(crate) use version::{check_version, loses_keys};
-pub(crate) use waiting::{Answerer, InboxError};
+pub(crate) use waiting::{ExpectedResponder, InboxError};
 
 /// How long to wait for JetStream on a client supplied by the caller.
 const OWN_CLIENT_WAIT: Duration = Duration::from_secs(30);
@@ -54,14 +54,14 @@ const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection to a supported NATS server. Cheap to clone; closed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Connection {
-    inner: Arc<Inner>,
+    inner: Arc<ConnectionInner>,
 }
 
-struct Inner {
+struct ConnectionInner {
     client: Client,
     inbox: Inbox,
-    link: link::Link,
-    told: Arc<Told>,
+    link: link::LinkMonitor,
+    events: Arc<ConnectionEvents>,
     wait: Duration,
     clustered: bool,
 }
@@ -74,8 +74,8 @@ impl Connection {
     pub async fn open(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let started = Instant::now();
         let connection = Self::open_core(options).await?;
-        let servers = options::shown(&options.login()?.0);
-        check_jetstream(connection.client(), &connection.inner.told, &servers, options.wait, started).await?;
+        let servers = options::format_addresses(&options.login()?.0);
+        check_jetstream(connection.client(), &connection.inner.events, &servers, options.wait, started).await?;
         Ok(connection)
     }
 
@@ -86,28 +86,28 @@ impl Connection {
     /// As [`Connection::open`].
     pub async fn open_core(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let (addresses, login) = options.login()?;
-        let told = Told::new(&options.name);
-        let client_options = told.by(options.client_options(&login, &addresses).await?);
+        let events = ConnectionEvents::new(&options.name);
+        let client_options = events.install(options.client_options(&login, &addresses).await?);
 
-        let client = reach(options.wait, &login, &addresses, client_options).await?;
+        let client = connect_with_retry(options.wait, &login, &addresses, client_options).await?;
         check_version(&client.server_info().version)?;
-        let inbox = Inbox::open(client.clone(), Arc::clone(&told)).await;
+        let inbox = Inbox::open(client.clone(), Arc::clone(&events)).await;
         let inbox = inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?;
-        let link = link::Link::follow(client.clone(), Arc::clone(&told));
+        let link = link::LinkMonitor::follow(client.clone(), Arc::clone(&events));
         let clustered = client.server_info().cluster.is_some();
-        Ok(Self { inner: Arc::new(Inner { client, inbox, link, told, wait: options.wait, clustered }) })
+        Ok(Self { inner: Arc::new(ConnectionInner { client, inbox, link, events, wait: options.wait, clustered }) })
     }
 
     /// Wraps a client that the caller created and may continue to use.
     async fn over(client: Client, name: &str) -> Result<Self, ConnectError> {
         check_version(&client.server_info().version)?;
-        let (told, wait) = (Told::new(name), OWN_CLIENT_WAIT);
-        check_jetstream(&client, &told, name, wait, Instant::now()).await?;
-        let inbox = Inbox::open(client.clone(), Arc::clone(&told)).await;
+        let (events, wait) = (ConnectionEvents::new(name), OWN_CLIENT_WAIT);
+        check_jetstream(&client, &events, name, wait, Instant::now()).await?;
+        let inbox = Inbox::open(client.clone(), Arc::clone(&events)).await;
         let inbox = inbox.map_err(|error| ConnectError::Client(format!("NATS client: {error}")))?;
-        let link = link::Link::follow(client.clone(), Arc::clone(&told));
+        let link = link::LinkMonitor::follow(client.clone(), Arc::clone(&events));
         let clustered = client.server_info().cluster.is_some();
-        Ok(Self { inner: Arc::new(Inner { client, inbox, link, told, wait, clustered }) })
+        Ok(Self { inner: Arc::new(ConnectionInner { client, inbox, link, events, wait, clustered }) })
     }
 
     /// Version of the connected server.
@@ -155,15 +155,15 @@ impl Connection {
 
     /// Completes once the server has reported a permission violation that mentions `what`. A denied request itself gets
     /// no response.
-    pub(crate) async fn forbids(&self, what: &str) {
-        while !self.inner.told.forbidden().is_some_and(|said| said.contains(what)) {
+    pub(crate) async fn wait_for_denial(&self, what: &str) {
+        while !self.inner.events.permissions_violation().is_some_and(|message| message.contains(what)) {
             tokio::time::sleep(FORBIDDEN_EVERY).await;
         }
     }
 
     /// How often the client reported that a subscription's messages were dropped unread.
     pub(crate) fn slow_consumers(&self) -> u64 {
-        self.inner.told.slow()
+        self.inner.events.slow_consumers()
     }
 }
 
@@ -174,21 +174,21 @@ impl std::fmt::Debug for Connection {
 }
 
 /// Retries until a server accepts the connection, rejects it permanently, or `wait` elapses.
-async fn reach(
+async fn connect_with_retry(
     wait: Duration,
     login: &Credentials,
     addresses: &[ServerAddr],
     client_options: async_nats::ConnectOptions,
 ) -> Result<Client, ConnectError> {
-    let (servers, started) = (options::shown(addresses), Instant::now());
-    let mut report = Report::new(format!("waiting for NATS at {servers}"));
+    let (servers, started) = (options::format_addresses(addresses), Instant::now());
+    let mut report = WaitLog::new(format!("waiting for NATS at {servers}"));
     loop {
         let error = match client_options.clone().connect(addresses).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
         let (servers, mut reason) = (servers.clone(), error.to_string());
-        if refused(&error) {
+        if is_auth_failure(&error) {
             return Err(ConnectError::Authorization { servers, kind: format!("{login:?}") });
         }
         if let Some(reason) = tls::failure(&error) {
@@ -211,27 +211,28 @@ async fn reach(
 }
 
 /// Whether the server rejected the credentials, so that a retry is pointless.
-fn refused(error: &async_nats::ConnectError) -> bool {
+fn is_auth_failure(error: &async_nats::ConnectError) -> bool {
     if matches!(error.kind(), ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication) {
         return true;
     }
-    let said = error.source().and_then(|source| source.downcast_ref::<async_nats::ServerError>());
+    let server_error = error.source().and_then(|source| source.downcast_ref::<async_nats::ServerError>());
     // Matches errors such as "user authentication revoked". An authentication timeout only means that the server is
     // slow.
-    said.map(|said| said.to_string().to_lowercase())
-        .is_some_and(|said| said.contains("authentication") && !said.contains("timeout"))
+    server_error
+        .map(|server_error| server_error.to_string().to_lowercase())
+        .is_some_and(|server_error| server_error.contains("authentication") && !server_error.contains("timeout"))
 }
 
 /// Waits for JetStream by requesting the account statistics, the cheapest request that needs it to work.
 async fn check_jetstream(
     client: &Client,
-    told: &Told,
+    events: &ConnectionEvents,
     servers: &str,
     wait: Duration,
     started: Instant,
 ) -> Result<(), ConnectError> {
     let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
-    let mut report = Report::new(format!("waiting for JetStream at {servers}"));
+    let mut report = WaitLog::new(format!("waiting for JetStream at {servers}"));
     loop {
         let error = match jetstream.query_account().await {
             Ok(_) => return Ok(()),
@@ -239,7 +240,7 @@ async fn check_jetstream(
         };
         let servers = servers.to_owned();
         // Permission violations are reported asynchronously, not in the response.
-        if let Some(reason) = told.forbidden() {
+        if let Some(reason) = events.permissions_violation() {
             return Err(ConnectError::Forbidden { servers, reason });
         }
         // In a cluster, the request may arrive before the servers have found each other.
@@ -267,12 +268,12 @@ async fn pause(deadline: Instant) {
 }
 
 /// Logs progress while waiting: immediately, then every `REPORT_EVERY`.
-struct Report {
+struct WaitLog {
     what: String,
     last: Option<Instant>,
 }
 
-impl Report {
+impl WaitLog {
     fn new(what: String) -> Self {
         Self { what, last: None }
     }

@@ -130,12 +130,12 @@ impl ConnectOptions {
     /// URLs. `async_nats` ignores the user and password in a URL, but logs both.
     pub(super) fn login(&self) -> Result<(Vec<ServerAddr>, Credentials), ConnectError> {
         let addresses = self.addresses()?;
-        let mut named: Vec<Credentials> = addresses.iter().filter_map(named_in_url).collect();
+        let mut named: Vec<Credentials> = addresses.iter().filter_map(url_credentials).collect();
         named.dedup();
         if let (Credentials::None, [_, _, ..]) = (&self.credentials, &named[..]) {
             let reason =
                 "the server URLs name different users: give one set of credentials separately from the URLs".to_owned();
-            return Err(ConnectError::BadUrl { url: shown(&addresses), reason });
+            return Err(ConnectError::BadUrl { url: format_addresses(&addresses), reason });
         }
         let login = match (&self.credentials, named.pop()) {
             (Credentials::None, Some(named)) => named,
@@ -196,13 +196,13 @@ async fn with_credentials(
 }
 
 /// Formats addresses for messages: host and port, never a password.
-pub(super) fn shown(addresses: &[ServerAddr]) -> String {
+pub(super) fn format_addresses(addresses: &[ServerAddr]) -> String {
     let texts: Vec<_> = addresses.iter().map(|a| format!("{}:{}", a.host(), a.port())).collect();
     texts.join(", ")
 }
 
 /// Extracts credentials from the `user:password@` or `token@` part of a URL.
-fn named_in_url(address: &ServerAddr) -> Option<Credentials> {
+fn url_credentials(address: &ServerAddr) -> Option<Credentials> {
     let plain = |text: &str| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
     let user = plain(address.username()?);
     Some(match address.password() {
@@ -246,11 +246,11 @@ mod tests {
     #[test]
     fn a_comma_separated_list_becomes_one_address_per_server() {
         let options = ConnectOptions::new(["nats://a:1, b:2", "c"]);
-        assert_eq!(shown(&options.addresses().unwrap()), "a:1, b:2, c:4222");
+        assert_eq!(format_addresses(&options.addresses().unwrap()), "a:1, b:2, c:4222");
     }
 
     #[test]
-    fn servers_are_shown_as_given_but_for_their_users() {
+    fn servers_are_displayed_without_credentials() {
         let shown = ConnectOptions::new(["nats://me:s/e@c@a:1,tls://token@b", "c:2,nats://d"]).servers_without_users();
         assert_eq!(shown, "nats://a:1,tls://b,c:2,nats://d");
         assert_eq!(ConnectOptions::new(["me:secret@a:1"]).servers_without_users(), "a:1");
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_of_a_url_is_taken_from_it_unless_another_login_is_given() {
+    fn url_credentials_are_used_unless_explicit_ones_are_given() {
         let url = "tls://me:p%40ss@[::1]:4333,nats://me:p%40ss@b,c";
         let (addresses, login) = ConnectOptions::new([url]).login().unwrap();
         let texts: Vec<_> = addresses.iter().map(ServerAddr::as_url_str).collect();
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_that_name_two_users_are_refused_without_naming_them() {
+    fn conflicting_url_credentials_are_rejected_without_leaking_them() {
         let error = ConnectOptions::new(["nats://me:one@a,nats://me:two@b"]).login().unwrap_err();
         assert!(matches!(&error, ConnectError::BadUrl { url, .. } if url == "a:4222, b:4222"), "{error}");
     }

@@ -35,8 +35,8 @@ impl Connections {
         let named = |what: &str| ConnectOptions { name: format!("{} {what}", options.name), ..options.clone() };
         let data_options = ConnectOptions { subscription_capacity: SUBSCRIPTION_CAPACITY, ..named("data") };
         let (data, heartbeat) = (Connection::open(&data_options).await?, Connection::open(&named("heartbeat")).await?);
-        server_change::watch_over(&heartbeat, &data, options.reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
-        let listener = Some(Listener::beside(data.clone(), named("requests")));
+        server_change::spawn_monitor(&heartbeat, &data, options.reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
+        let listener = Some(Listener::new(data.clone(), named("requests")));
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
     }
 
@@ -56,7 +56,7 @@ impl Connections {
         let (data, heartbeat) =
             (Connection::over(data, "its own client").await?, Connection::over(heartbeat, "its own client").await?);
         let reconnect_delay_max = ConnectOptions::new([""]).reconnect_delay_max;
-        server_change::watch_over(&heartbeat, &data, reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
+        server_change::spawn_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
         Ok(Self { data, heartbeat, listener: None, reconnect_delay_max })
     }
 

@@ -31,7 +31,7 @@ pub struct Tls {
 
 impl Tls {
     /// Whether TLS is required, explicitly or by another setting.
-    pub(super) fn is_demanded(&self) -> bool {
+    pub(super) fn is_required(&self) -> bool {
         self.required || self.first || self.ca_file.is_some() || self.client_certificate.is_some()
     }
 
@@ -41,7 +41,7 @@ impl Tls {
         &self,
         options: async_nats::ConnectOptions,
     ) -> Result<async_nats::ConnectOptions, ConnectError> {
-        let mut options = options.require_tls(self.is_demanded());
+        let mut options = options.require_tls(self.is_required());
         if self.first {
             options = options.tls_first();
         }
@@ -54,8 +54,8 @@ impl Tls {
             check(key, PRIVATE_KEY, "private key")?;
             options = options.add_client_certificate(certificate.clone(), key.clone());
         }
-        if self.files().any(|file| pem::is_marked(file)) {
-            options = options.tls_client_config(self.read_here().map_err(ConnectError::Client)?);
+        if self.files().any(|file| pem::has_bom(file)) {
+            options = options.tls_client_config(self.load_client_config().map_err(ConnectError::Client)?);
         }
         Ok(options)
     }
@@ -67,7 +67,7 @@ impl Tls {
 
     /// Builds the TLS configuration directly, for files that the client's parser does not understand. The files are
     /// read once, whereas the client would reread them on every connect.
-    pub(crate) fn read_here(&self) -> Result<ClientConfig, String> {
+    pub(crate) fn load_client_config(&self) -> Result<ClientConfig, String> {
         let mut roots = RootCertStore::empty();
         match &self.ca_file {
             Some(file) => roots.add_parsable_certificates(pem::certificates(file)?),

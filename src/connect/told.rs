@@ -13,61 +13,61 @@ use tokio::sync::Notify;
 use crate::types::{BootClock, Clock, Throttle};
 
 /// Log throttle for server errors, which the server repeats for every rejected message.
-const REFUSAL_EVERY: Duration = Duration::from_secs(5);
+const SERVER_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Log throttle for a stream that captures the ring's subjects.
-const STREAM_EVERY: Duration = Duration::from_secs(60);
+const STREAM_CAPTURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Log throttle for having no other server to change to.
-const ALONE_EVERY: Duration = Duration::from_secs(60);
+const NO_OTHER_SERVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Event state of one connection.
-pub(super) struct Told {
+pub(super) struct ConnectionEvents {
     connection: String,
-    slow: AtomicU64,
+    slow_consumers: AtomicU64,
     /// Set during a deliberate server change.
     leaving: AtomicBool,
     changed: Notify,
-    reason: Mutex<Option<String>>,
-    refusals: Throttle,
-    alone: Throttle,
-    streams: Throttle,
+    last_error: Mutex<Option<String>>,
+    server_error_log: Throttle,
+    no_other_server_log: Throttle,
+    stream_capture_log: Throttle,
 }
 
-impl Told {
+impl ConnectionEvents {
     pub(super) fn new(connection: &str) -> Arc<Self> {
         Arc::new(Self {
             connection: connection.to_owned(),
-            slow: AtomicU64::new(0),
+            slow_consumers: AtomicU64::new(0),
             leaving: AtomicBool::new(false),
             changed: Notify::new(),
-            reason: Mutex::default(),
-            refusals: Throttle::new(REFUSAL_EVERY),
-            alone: Throttle::new(ALONE_EVERY),
-            streams: Throttle::new(STREAM_EVERY),
+            last_error: Mutex::default(),
+            server_error_log: Throttle::new(SERVER_ERROR_LOG_INTERVAL),
+            no_other_server_log: Throttle::new(NO_OTHER_SERVER_LOG_INTERVAL),
+            stream_capture_log: Throttle::new(STREAM_CAPTURE_LOG_INTERVAL),
         })
     }
 
     /// Installs the event callback that updates this state.
-    pub(super) fn by(self: &Arc<Self>, options: ConnectOptions) -> ConnectOptions {
-        let told = Arc::clone(self);
+    pub(super) fn install(self: &Arc<Self>, options: ConnectOptions) -> ConnectOptions {
+        let events = Arc::clone(self);
         options.event_callback(move |event| {
-            told.take(event);
+            events.handle(event);
             std::future::ready(())
         })
     }
 
-    fn take(&self, event: Event) {
+    fn handle(&self, event: Event) {
         match event {
             Event::SlowConsumer(_) => {
-                self.slow.fetch_add(1, Ordering::Relaxed);
+                self.slow_consumers.fetch_add(1, Ordering::Relaxed);
                 return;
             }
             Event::ServerError(error) => {
-                if let Some(held_back) = self.refusals.pass(BootClock.now()) {
+                if let Some(held_back) = self.server_error_log.pass(BootClock.now()) {
                     tracing::warn!(connection = self.connection, %error, held_back, "NATS reported an error");
                 }
-                self.set_reason(error.to_string());
+                self.set_last_error(error.to_string());
             }
-            Event::ClientError(error) => self.set_reason(error.to_string()),
+            Event::ClientError(error) => self.set_last_error(error.to_string()),
             Event::LameDuckMode => {
                 tracing::info!(connection = self.connection, "the NATS server is about to shut down (lame duck mode)")
             }
@@ -76,8 +76,8 @@ impl Told {
         self.changed.notify_one();
     }
 
-    fn set_reason(&self, reason: String) {
-        *self.reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
+    fn set_last_error(&self, reason: String) {
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
     }
 
     /// Name of the connection, as server monitoring shows it.
@@ -86,8 +86,8 @@ impl Told {
     }
 
     /// Number of times that a subscription dropped unread messages.
-    pub(super) fn slow(&self) -> u64 {
-        self.slow.load(Ordering::Relaxed)
+    pub(super) fn slow_consumers(&self) -> u64 {
+        self.slow_consumers.load(Ordering::Relaxed)
     }
 
     /// Whether a deliberate server change is in progress, in which case a disconnect need not be reported.
@@ -100,8 +100,8 @@ impl Told {
     }
 
     /// Warns that the server should be left but no other is known.
-    pub(super) fn alone(&self, server: &str, why: &str) {
-        if self.alone.pass(BootClock.now()).is_some() {
+    pub(super) fn warn_no_other_server(&self, server: &str, why: &str) {
+        if self.no_other_server_log.pass(BootClock.now()).is_some() {
             tracing::warn!(
                 connection = self.connection,
                 server,
@@ -111,8 +111,8 @@ impl Told {
     }
 
     /// Logs that a stream replied to a request meant for a node.
-    pub(super) fn stream_answered(&self, stream: &str) {
-        if let Some(held_back) = self.streams.pass(BootClock.now()) {
+    pub(super) fn log_stream_capture(&self, stream: &str) {
+        if let Some(held_back) = self.stream_capture_log.pass(BootClock.now()) {
             tracing::error!(
                 connection = self.connection,
                 stream,
@@ -129,17 +129,17 @@ impl Told {
     }
 
     /// The last error reported by the server or the client.
-    pub(super) fn last_reason(&self) -> Option<String> {
-        self.reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn last_error(&self) -> Option<String> {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The last error, if it is a permissions violation. The server does not reply to such a request.
-    pub(super) fn forbidden(&self) -> Option<String> {
-        self.last_reason().filter(|said| said.to_lowercase().contains("permissions violation"))
+    pub(super) fn permissions_violation(&self) -> Option<String> {
+        self.last_error().filter(|error| error.to_lowercase().contains("permissions violation"))
     }
 
     /// Clears the last error once it has been handled.
-    pub(super) fn forget_reason(&self) {
-        *self.reason.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    pub(super) fn clear_last_error(&self) {
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }

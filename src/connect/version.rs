@@ -2,13 +2,13 @@
 
 use super::{ConnectError, SERVER_VERSION_MIN};
 
-type Version = (u64, u64, u64);
+type ServerVersion = (u64, u64, u64);
 
 /// Inclusive range of releases that, on restart, lose keys of a bucket with a history of one. A rewritten claim is then
 /// not found by its subject, and its owner can no longer write it.
-const LOSE_KEYS: (Version, Version) = ((2, 12, 7), (2, 12, 9));
+const LOSE_KEYS: (ServerVersion, ServerVersion) = ((2, 12, 7), (2, 12, 9));
 
-fn numbers(version: &str) -> Option<Version> {
+fn parse_version(version: &str) -> Option<ServerVersion> {
     let mut numbers = version.split(['.', '-']).map(|part| part.parse::<u64>().ok());
     let mut next = || numbers.next().flatten();
     Some((next()?, next()?, next()?))
@@ -16,7 +16,7 @@ fn numbers(version: &str) -> Option<Version> {
 
 /// Fails if the version is unparsable or older than the supported minimum.
 pub(crate) fn check_version(found: &str) -> Result<(), ConnectError> {
-    match numbers(found) {
+    match parse_version(found) {
         Some(version) if version >= SERVER_VERSION_MIN => Ok(()),
         _ => Err(ConnectError::ServerTooOld { found: found.to_owned() }),
     }
@@ -25,7 +25,7 @@ pub(crate) fn check_version(found: &str) -> Result<(), ConnectError> {
 /// Returns a warning with a remedy if this version loses keys on restart.
 pub(crate) fn loses_keys(version: &str) -> Option<String> {
     let (first, last) = LOSE_KEYS;
-    numbers(version).filter(|found| (first..=last).contains(found)).map(|_| {
+    parse_version(version).filter(|found| (first..=last).contains(found)).map(|_| {
         format!(
             "NATS server {version} loses keys from the ring's bucket when it restarts, which leaves partitions \
              unwritable: upgrade it to 2.12.10 or later, and first see docs/guides/upgrading.md for the files to remove"
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_before_2_11_0_are_refused_by_name() {
+    fn servers_before_2_11_0_are_rejected_with_their_version() {
         for old in ["2.10.25", "2.9.10", "1.99.99", "", "unknown"] {
             assert_eq!(check_version(old), Err(ConnectError::ServerTooOld { found: old.to_owned() }));
         }
@@ -52,7 +52,10 @@ mod tests {
     #[test]
     fn the_three_releases_that_lose_keys_are_known_and_no_others() {
         for bad in ["2.12.7", "2.12.8", "2.12.9"] {
-            assert!(loses_keys(bad).is_some_and(|told| told.contains(bad) && told.contains("2.12.10")), "{bad}");
+            assert!(
+                loses_keys(bad).is_some_and(|warning| warning.contains(bad) && warning.contains("2.12.10")),
+                "{bad}"
+            );
         }
         for good in ["2.12.6", "2.12.10", "2.11.11", "2.14.0", "unknown"] {
             assert_eq!(loses_keys(good), None, "{good}");

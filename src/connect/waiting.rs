@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// The expected sender of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answerer {
+pub(crate) enum ExpectedResponder {
     /// A node or other subscriber. Acknowledgements from a stream that also captures the subject are ignored.
     Listener,
     /// JetStream, or this connection itself.
@@ -34,13 +34,13 @@ pub(crate) enum InboxError {
 
 impl InboxError {
     /// Converts the result of a publish. `None` means that the publish timed out.
-    pub(super) fn of_sending(sent: Option<Result<(), PublishError>>) -> Result<(), Self> {
+    pub(super) fn from_publish(sent: Option<Result<(), PublishError>>) -> Result<(), Self> {
         let sent = sent.ok_or_else(|| Self::NotSent("the send queue stayed full".to_owned()))?;
         sent.map_err(|error| Self::NotSent(error.to_string()))
     }
 }
 
-type Waiters = HashMap<u64, (Answerer, oneshot::Sender<Result<Message, InboxError>>), RandomState>;
+type Waiters = HashMap<u64, (ExpectedResponder, oneshot::Sender<Result<Message, InboxError>>), RandomState>;
 
 #[derive(Default)]
 pub(super) struct WaitingRequests {
@@ -58,17 +58,17 @@ impl WaitingRequests {
         self.next_token.fetch_add(tokens, Ordering::Relaxed)
     }
 
-    pub(super) fn add(&self, token: u64, answerer: Answerer) -> WaitingRequest<'_> {
-        let (sender, answer) = oneshot::channel();
-        self.waiters().insert(token, (answerer, sender));
-        WaitingRequest { all: self, token, answer }
+    pub(super) fn add(&self, token: u64, responder: ExpectedResponder) -> WaitingRequest<'_> {
+        let (sender, response) = oneshot::channel();
+        self.waiters().insert(token, (responder, sender));
+        WaitingRequest { all: self, token, response }
     }
 
-    pub(super) fn answerer(&self, token: u64) -> Option<Answerer> {
+    pub(super) fn responder(&self, token: u64) -> Option<ExpectedResponder> {
         self.waiters().get(&token).map(|(answerer, _)| *answerer)
     }
 
-    pub(super) fn end(&self, token: u64, result: Result<Message, InboxError>) {
+    pub(super) fn complete(&self, token: u64, result: Result<Message, InboxError>) {
         let waiter = self.waiters().remove(&token);
         if let Some((_, sender)) = waiter {
             // The requester may have just given up.
@@ -77,7 +77,7 @@ impl WaitingRequests {
     }
 
     pub(super) fn fail(&self, tokens: Range<u64>, error: &InboxError) {
-        tokens.for_each(|token| self.end(token, Err(error.clone())));
+        tokens.for_each(|token| self.complete(token, Err(error.clone())));
     }
 
     pub(super) fn len(&self) -> usize {
@@ -89,19 +89,19 @@ impl WaitingRequests {
 pub(super) struct WaitingRequest<'a> {
     all: &'a WaitingRequests,
     token: u64,
-    answer: oneshot::Receiver<Result<Message, InboxError>>,
+    response: oneshot::Receiver<Result<Message, InboxError>>,
 }
 
 impl WaitingRequest<'_> {
-    pub(super) async fn answer(&mut self, deadline: Instant) -> Result<Message, InboxError> {
-        let answer = tokio::time::timeout_at(deadline, &mut self.answer).await;
-        answer.ok().and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
+    pub(super) async fn response(&mut self, deadline: Instant) -> Result<Message, InboxError> {
+        let response = tokio::time::timeout_at(deadline, &mut self.response).await;
+        response.ok().and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }
 }
 
 impl Drop for WaitingRequest<'_> {
     fn drop(&mut self) {
-        if !self.answer.is_terminated() {
+        if !self.response.is_terminated() {
             self.all.waiters().remove(&self.token);
         }
     }

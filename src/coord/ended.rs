@@ -61,13 +61,13 @@ mod tests {
     const SOON: Duration = Duration::from_secs(1);
 
     #[tokio::test]
-    async fn the_lease_of_this_life_is_ended_and_that_of_the_next_one_stays() {
+    async fn only_the_lease_of_the_given_incarnation_is_revoked() {
         let store = MemStore::new(1);
-        let life =
+        let node_id =
             |start| NodeId { node: NodeName::new("a").unwrap(), incarnation: Incarnation { start, id: Uuid::nil() } };
         let write = async |start, expected| {
             let lease = Lease {
-                incarnation: life(start).incarnation,
+                incarnation: node_id(start).incarnation,
                 state: LeaseState::Live,
                 beat: 0,
                 lease_ms: 9,
@@ -75,15 +75,15 @@ mod tests {
             };
             store.cas("lease.a", expected, Record::Lease(lease).encode(), SOON).await.unwrap()
         };
-        assert_eq!(end_lease(&store, &life(1), SOON).await, Ok(false), "there is none");
+        assert_eq!(end_lease(&store, &node_id(1), SOON).await, Ok(false), "there is none");
         write(2, Revision::NONE).await;
-        assert_eq!(end_lease(&store, &life(1), SOON).await, Ok(false), "that is over already");
-        assert_eq!(end_lease(&store, &life(2), SOON).await, Ok(true));
+        assert_eq!(end_lease(&store, &node_id(1), SOON).await, Ok(false), "that is over already");
+        assert_eq!(end_lease(&store, &node_id(2), SOON).await, Ok(true));
         let last = store.get("lease.a").await.unwrap().unwrap();
-        let Record::Lease(lease) = Record::decode(&Key::Lease(life(2).node), &last.value.unwrap()).unwrap() else {
+        let Record::Lease(lease) = Record::decode(&Key::Lease(node_id(2).node), &last.value.unwrap()).unwrap() else {
             panic!()
         };
-        assert_eq!((lease.incarnation, lease.state), (life(2).incarnation, LeaseState::Evicted));
-        assert_eq!(end_lease(&store, &life(2), SOON).await, Ok(false), "once is enough");
+        assert_eq!((lease.incarnation, lease.state), (node_id(2).incarnation, LeaseState::Evicted));
+        assert_eq!(end_lease(&store, &node_id(2), SOON).await, Ok(false), "once is enough");
     }
 }

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::types::Chance;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LAST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Timeout for reading `meta` or a snapshot.
 const META_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,16 +51,16 @@ pub struct Follower {
     identity: StoreIdentity,
     position: Position,
     items: Option<Peekable<WatchStream>>,
-    pause: Duration,
-    chance: Chance,
-    over: bool,
+    backoff: Duration,
+    rng: Chance,
+    finished: bool,
 }
 
 impl Follower {
     /// Watches the keys of `scope` in the store incarnation given by `identity`.
     pub fn new(store: Arc<dyn Store>, scope: WatchScope, identity: StoreIdentity) -> Self {
-        let (position, chance) = (Position::default(), Chance::real());
-        Self { store, scope, identity, position, items: None, pause: FIRST_PAUSE, chance, over: false }
+        let (position, rng) = (Position::default(), Chance::real());
+        Self { store, scope, identity, position, items: None, backoff: MIN_BACKOFF, rng, finished: false }
     }
 
     /// Shares the position that the caller's other watches have reached.
@@ -71,13 +71,13 @@ impl Follower {
 
     /// Sets the random number generator used for jitter.
     #[must_use]
-    pub fn with_chance(self, chance: Chance) -> Self {
-        Self { chance, ..self }
+    pub fn with_chance(self, rng: Chance) -> Self {
+        Self { rng, ..self }
     }
 
     /// Returns the next item, or `None` after a reset.
     pub async fn next(&mut self) -> Option<Followed> {
-        while !self.over {
+        while !self.finished {
             let item = match &mut self.items {
                 Some(items) => items.next().await,
                 None => match self.store.watch_from(self.scope.clone(), self.position.clone()).await {
@@ -93,7 +93,7 @@ impl Follower {
             };
             let followed = match item {
                 Some(item) => self.read(item),
-                None => self.lost().await,
+                None => self.on_watch_lost().await,
             };
             if followed.is_some() {
                 return followed;
@@ -103,35 +103,35 @@ impl Follower {
     }
 
     /// Takes up to `most` claim changes that are already queued, so that a lagging consumer can batch them.
-    pub(crate) fn waiting_claims(&mut self, most: usize) -> Vec<Update> {
+    pub(crate) fn waiting_claims(&mut self, max: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
         let waiting = || match Pin::new(&mut *items).next_if(is_claim).now_or_never()?? {
             WatchItem::Change(entry) => Some(read_entry(entry)),
             _ => None,
         };
-        std::iter::from_fn(waiting).take(most).flatten().collect()
+        std::iter::from_fn(waiting).take(max).flatten().collect()
     }
 
     /// Handles a lost watch: yields a reset if the store's identity changed, and otherwise backs off.
-    async fn lost(&mut self) -> Option<Followed> {
+    async fn on_watch_lost(&mut self) -> Option<Followed> {
         self.items = None;
         if self.store.identity().await.is_ok_and(|identity| identity != self.identity) {
-            self.over = true;
+            self.finished = true;
             return Some(Followed::Reset(
                 "the bucket's 'meta' record changed: the bucket was recreated or rolled back".to_owned(),
             ));
         }
         // Jitter keeps the watchers from all retrying at once.
-        tokio::time::sleep(self.chance.jittered(self.pause)).await;
-        self.pause = (self.pause * 2).min(LAST_PAUSE);
+        tokio::time::sleep(self.rng.jittered(self.backoff)).await;
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         None
     }
 
     fn read(&mut self, item: WatchItem) -> Option<Followed> {
-        self.pause = FIRST_PAUSE;
-        if let Some(error) = newer_ring(&item) {
-            self.over = true;
+        self.backoff = MIN_BACKOFF;
+        if let Some(error) = unsupported_format(&item) {
+            self.finished = true;
             return Some(Followed::Reset(error.to_string()));
         }
         match item {
@@ -144,7 +144,7 @@ impl Follower {
                 None
             }
             WatchItem::Reset(reason) => {
-                self.over = true;
+                self.finished = true;
                 Some(Followed::Reset(reason))
             }
         }
@@ -153,7 +153,7 @@ impl Follower {
 
 /// Returns an error if `item` contains a `meta` record in an unsupported format. Continuing would show only the records
 /// that newer nodes have not yet rewritten.
-fn newer_ring(item: &WatchItem) -> Option<RecordError> {
+fn unsupported_format(item: &WatchItem) -> Option<RecordError> {
     let entries = match item {
         WatchItem::Snapshot(entries) => entries.as_slice(),
         WatchItem::Change(entry) => std::slice::from_ref(entry),

@@ -134,7 +134,7 @@ pub enum WatchScope {
 
 impl WatchScope {
     /// Whether a watch of this scope follows the key.
-    pub(crate) fn has(&self, key: &str) -> bool {
+    pub(crate) fn contains(&self, key: &str) -> bool {
         let lease = key.strip_prefix("lease.");
         match self {
             Self::Ring => {

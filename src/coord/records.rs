@@ -12,7 +12,7 @@ use crate::types::{Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, Pa
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u32 = 1;
 /// The prefix of every value that this version encodes.
-const OURS: &[u8] = b"{\"format\":1,";
+const FORMAT_PREFIX: &[u8] = b"{\"format\":1,";
 
 /// A key of the ring's bucket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -317,7 +317,7 @@ pub enum RecordError {
 }
 
 #[derive(Serialize)]
-struct Outgoing<'a, T> {
+struct VersionedRecord<'a, T> {
     format: u32,
     #[serde(flatten)]
     body: &'a T,
@@ -328,15 +328,15 @@ struct FormatOnly {
     format: u32,
 }
 
-fn write<T: Serialize>(body: &T) -> Bytes {
+fn encode_body<T: Serialize>(body: &T) -> Bytes {
     // Plain data with string keys: serialising it cannot fail.
-    serde_json::to_vec(&Outgoing { format: FORMAT, body }).unwrap_or_default().into()
+    serde_json::to_vec(&VersionedRecord { format: FORMAT, body }).unwrap_or_default().into()
 }
 
-fn read<T: DeserializeOwned>(key: &Key, value: &[u8]) -> Result<T, RecordError> {
+fn decode_body<T: DeserializeOwned>(key: &Key, value: &[u8]) -> Result<T, RecordError> {
     let malformed = |source| RecordError::Malformed { key: key.text(), source };
     // Fast path: every version so far writes `format` first, which saves a separate parse.
-    if !value.starts_with(OURS) {
+    if !value.starts_with(FORMAT_PREFIX) {
         let FormatOnly { format } = serde_json::from_slice(value).map_err(malformed)?;
         if format != FORMAT {
             return Err(RecordError::Format { key: key.text(), found: format });
@@ -354,14 +354,14 @@ impl Record {
     /// Encodes the record as a KV value.
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Meta(body) => write(body),
-            Self::Config(Ok(body)) => write(body),
+            Self::Meta(body) => encode_body(body),
+            Self::Config(Ok(body)) => encode_body(body),
             // An undecodable configuration is never written back.
             Self::Config(Err(_)) => Bytes::new(),
-            Self::Lease(body) => write(body),
-            Self::Member(body) => write(body),
-            Self::Plan(body) => write(body),
-            Self::Own(body) => write(body),
+            Self::Lease(body) => encode_body(body),
+            Self::Member(body) => encode_body(body),
+            Self::Plan(body) => encode_body(body),
+            Self::Own(body) => encode_body(body),
         }
     }
 
@@ -371,14 +371,16 @@ impl Record {
     /// [`RecordError`] if the value is not JSON of the expected shape, or has another format.
     pub fn decode(key: &Key, value: &[u8]) -> Result<Self, RecordError> {
         Ok(match key {
-            Key::Meta => Self::Meta(read(key, value)?),
+            Key::Meta => Self::Meta(decode_body(key, value)?),
             Key::Config => Self::Config(
-                read::<RingConfig>(key, value).map(RingConfig::without_format).map_err(|error| error.to_string()),
+                decode_body::<RingConfig>(key, value)
+                    .map(RingConfig::without_format)
+                    .map_err(|error| error.to_string()),
             ),
-            Key::Lease(_) => Self::Lease(read(key, value)?),
-            Key::Member(_) => Self::Member(read(key, value)?),
-            Key::Plan => Self::Plan(read(key, value)?),
-            Key::Own(_) => Self::Own(read(key, value)?),
+            Key::Lease(_) => Self::Lease(decode_body(key, value)?),
+            Key::Member(_) => Self::Member(decode_body(key, value)?),
+            Key::Plan => Self::Plan(decode_body(key, value)?),
+            Key::Own(_) => Self::Own(decode_body(key, value)?),
         })
     }
 }
@@ -411,10 +413,10 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_read_wherever_its_format_stands() {
+    fn the_format_field_may_appear_anywhere_in_a_record() {
         let key = Key::Own(PartitionId::new(7));
         let text = String::from_utf8(claim().encode().to_vec()).unwrap();
-        assert!(text.as_bytes().starts_with(OURS));
+        assert!(text.as_bytes().starts_with(FORMAT_PREFIX));
         let last = text.replace("\"format\":1,", "").replace("\"held\"}", "\"held\",\"format\": 1}");
         assert_eq!(Record::decode(&key, last.as_bytes()).unwrap(), claim());
         let none = text.replace("\"format\":1,", "");
@@ -422,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_another_format_is_refused_by_name() {
+    fn a_record_of_another_format_is_rejected_with_its_format() {
         let key = Key::Own(PartitionId::new(7));
         let newer = String::from_utf8(claim().encode().to_vec()).unwrap().replace("\"format\":1", "\"format\":2");
         let error = Record::decode(&key, newer.as_bytes()).unwrap_err();
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_config_keeps_what_it_does_not_know_when_something_else_is_changed() {
+    fn a_config_preserves_unknown_fields() {
         let text = r#"{"format":1,"paused":true,"pins":{"17":"b"},"later":{"limit":3}}"#;
         let mut read = config(text).unwrap();
         assert_eq!((read.paused, read.cordoned.len()), (true, 0));
@@ -450,15 +452,15 @@ mod tests {
     }
 
     #[test]
-    fn a_config_that_cannot_be_read_says_why_and_is_no_error_of_the_record() {
+    fn an_invalid_config_decodes_to_a_record_with_an_error() {
         assert_eq!(config(r#"{"format":1}"#).unwrap(), RingConfig::default());
         for bad in ["", "{}", "[]", r#"{"format":1,"paused":"yes"}"#, r#"{"format":1,"cordoned":["a b"]}"#] {
             assert!(config(bad).unwrap_err().contains("'config'"), "{bad}");
         }
         assert!(config(r#"{"format":2}"#).unwrap_err().contains("format 2"));
         for bad in ["0", "8", "256", "\"3\"", "-1"] {
-            let refused = config(&format!("{{\"format\":1,\"replicas\":{bad}}}")).unwrap_err();
-            assert!(refused.contains("'config'"), "{refused}");
+            let error = config(&format!("{{\"format\":1,\"replicas\":{bad}}}")).unwrap_err();
+            assert!(error.contains("'config'"), "{error}");
         }
         assert!(config(r#"{"format":1,"replicas":8}"#).unwrap_err().contains("from 1 to 7"));
         assert!(config(r#"{"format":1,"consistency":"most"}"#).is_err());
@@ -466,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn what_operators_say_of_copies_is_read_and_written_and_has_defaults() {
+    fn replication_settings_round_trip_and_have_defaults() {
         let text = r#"{"format":1,"paused":false,"cordoned":[],"pins":{},"replicas":2,"consistency":"quorum","on_loss":"wait"}"#;
         let read = config(text).unwrap();
         assert_eq!((read.factor().get(), read.consistency, read.on_loss), (2, Consistency::Quorum, OnLoss::Wait));
@@ -477,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_read_back_as_they_are_spelled() {
+    fn keys_round_trip() {
         let node = NodeName::new("node-1").unwrap();
         for key in [
             Key::Meta,

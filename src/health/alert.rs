@@ -156,17 +156,17 @@ struct RaisedAlert {
 
 /// Holds one entry per kind, so its size is bounded however often alerts flap.
 #[derive(Default)]
-pub(crate) struct AlertBook {
+pub(crate) struct AlertTracker {
     holds_since: BTreeMap<AlertKind, Time>,
     raised: BTreeMap<AlertKind, RaisedAlert>,
 }
 
-impl AlertBook {
+impl AlertTracker {
     /// Updates the alerts from all conditions that currently hold, each with its detail text.
     pub(crate) fn update(&mut self, now: Time, conditions: &BTreeMap<AlertKind, String>) -> Vec<AlertChange> {
         self.holds_since.retain(|kind, _| conditions.contains_key(kind));
         let mut changes: Vec<_> =
-            conditions.iter().filter_map(|(kind, detail)| self.holds(now, *kind, detail)).collect();
+            conditions.iter().filter_map(|(kind, detail)| self.observe(now, *kind, detail)).collect();
         for (kind, alert) in &mut self.raised {
             if alert.is_active && now.since(alert.seen_at) >= RESOLVED_AFTER {
                 alert.is_active = false;
@@ -177,7 +177,7 @@ impl AlertBook {
         changes
     }
 
-    fn holds(&mut self, now: Time, kind: AlertKind, detail: &str) -> Option<AlertChange> {
+    fn observe(&mut self, now: Time, kind: AlertKind, detail: &str) -> Option<AlertChange> {
         let detail: String = detail.chars().take(DETAIL_MAX_CHARS).collect();
         let since = *self.holds_since.entry(kind).or_insert(now);
         match self.raised.get_mut(&kind) {
@@ -217,8 +217,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lasts_is_raised_once_outlives_a_gap_and_is_listed_for_an_hour() {
-        let (mut book, node) = (AlertBook::default(), NodeName::new("a").unwrap());
+    fn a_persistent_condition_is_raised_once_survives_a_gap_and_is_listed_for_an_hour() {
+        let (mut book, node) = (AlertTracker::default(), NodeName::new("a").unwrap());
         let hot = BTreeMap::from([(AlertKind::HotKey, "k".to_owned())]);
         let (mut changes, mut listed) = (Vec::new(), Vec::new());
         for second in 0..4000 {

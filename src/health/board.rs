@@ -57,14 +57,14 @@ pub(crate) struct HealthReport {
 }
 
 impl HealthReport {
-    fn good_for(&self) -> Duration {
+    fn validity(&self) -> Duration {
         Duration::from_millis(self.good_for_ms.into())
     }
 
     /// The report's alerts, aged by `age`. If the report has expired, they count as resolved at the time it was
     /// received.
     fn alerts_after(&self, age: Duration) -> impl Iterator<Item = Alert> {
-        let ended = (age > self.good_for()).then_some(0);
+        let ended = (age > self.validity()).then_some(0);
         let aged = self.alerts.iter().map(move |alert| Alert {
             raised_seconds_ago: alert.raised_seconds_ago.saturating_add(age.as_secs()),
             resolved_seconds_ago: alert.resolved_seconds_ago.or(ended).map(|ago| ago.saturating_add(age.as_secs())),
@@ -79,8 +79,8 @@ type Reports = BTreeMap<NodeName, (Time, HealthReport)>;
 #[derive(Debug, Default)]
 pub(crate) struct HealthBoard(RwLock<Reports>);
 
-fn fresh_load((heard, report): &(Time, HealthReport), now: Time) -> Option<&NodeLoad> {
-    (now.since(*heard) <= report.good_for()).then_some(&report.load)
+fn fresh_load((received_at, report): &(Time, HealthReport), now: Time) -> Option<&NodeLoad> {
+    (now.since(*received_at) <= report.validity()).then_some(&report.load)
 }
 
 impl HealthBoard {
@@ -91,7 +91,7 @@ impl HealthBoard {
     pub(crate) fn put(&self, now: Time, report: HealthReport) {
         let mut reports = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if !reports.contains_key(&report.load.node) {
-            reports.retain(|_, (heard, _)| now.since(*heard) < LISTED_FOR);
+            reports.retain(|_, (received_at, _)| now.since(*received_at) < LISTED_FOR);
             if reports.len() >= NODES_MAX {
                 return;
             }
@@ -102,20 +102,23 @@ impl HealthBoard {
     pub(crate) fn health(&self, now: Time) -> Health {
         let reports = self.reports();
         let mut alerts: Vec<Alert> =
-            reports.values().flat_map(|(heard, report)| report.alerts_after(now.since(*heard))).collect();
+            reports.values().flat_map(|(received_at, report)| report.alerts_after(now.since(*received_at))).collect();
         alerts.sort_by_key(|alert| (alert.resolved_seconds_ago, alert.raised_seconds_ago));
-        Health { alerts, load: reports.values().filter_map(|heard| fresh_load(heard, now)).cloned().collect() }
+        Health {
+            alerts,
+            load: reports.values().filter_map(|received_at| fresh_load(received_at, now)).cloned().collect(),
+        }
     }
 
     pub(crate) fn degraded(&self, now: Time) -> BTreeSet<NodeName> {
         let reports = self.reports();
-        let loads = reports.values().filter_map(|heard| fresh_load(heard, now));
+        let loads = reports.values().filter_map(|entry| fresh_load(entry, now));
         loads.filter(|load| load.degraded.is_some()).map(|load| load.node.clone()).collect()
     }
 
     /// The node's quantised load: 0 if it is lightly loaded or unknown, [`u8::MAX`] if it is degraded.
     pub(crate) fn load_step(&self, node: &NodeName, now: Time) -> u8 {
-        match self.reports().get(node).and_then(|heard| fresh_load(heard, now)) {
+        match self.reports().get(node).and_then(|entry| fresh_load(entry, now)) {
             Some(NodeLoad { degraded: Some(_), .. }) => u8::MAX,
             // Only CPU counts, because reads use no extra memory.
             Some(load) => ((load.cpu * f64::from(LOAD_STEPS)) as u8).min(LOAD_STEPS - 1),

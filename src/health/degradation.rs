@@ -11,10 +11,10 @@ use crate::types::Time;
 pub const DEGRADED_ABOVE: f64 = 0.9;
 /// Recovery threshold as a fraction of the limit: 85% for a limit of 90%. A full cache in a container of the
 /// recommended size stays below it.
-const RECOVERS_BELOW_PART: f64 = 85.0 / 90.0;
+const RECOVERY_FRACTION: f64 = 85.0 / 90.0;
 /// Number of one-second readings averaged, because a throttled container produces outliers.
 const READINGS: usize = 10;
-const CALM_FOR: Duration = Duration::from_secs(30);
+const RECOVERY_DELAY: Duration = Duration::from_secs(30);
 /// Number of seconds with an error, within the window, that degrade a node. Seconds are counted because one fault is
 /// often reported for many partitions at once.
 const ERRORS_MAX: usize = 5;
@@ -25,18 +25,18 @@ pub(crate) struct Degradation {
     above: Option<f64>,
     readings: VecDeque<Usage>,
     errors: VecDeque<Time>,
-    troubled_at: Time,
+    last_unhealthy_at: Time,
     reason: Option<String>,
 }
 
 impl Degradation {
     pub(crate) fn new(above: Option<f64>) -> Self {
         let readings = VecDeque::from([Usage::default(); READINGS]);
-        Self { above, readings, errors: VecDeque::new(), troubled_at: Time::ZERO, reason: None }
+        Self { above, readings, errors: VecDeque::new(), last_unhealthy_at: Time::ZERO, reason: None }
     }
 
     /// Records one second's usage and last error. Returns the reason if the node is degraded.
-    pub(crate) fn judge(&mut self, now: Time, usage: Usage, error: Option<&str>) -> Option<String> {
+    pub(crate) fn evaluate(&mut self, now: Time, usage: Usage, error: Option<&str>) -> Option<String> {
         let above = self.above?;
         self.readings.pop_front();
         self.readings.push_back(usage);
@@ -45,14 +45,14 @@ impl Degradation {
         let mean = |of: fn(&Usage) -> f64| self.readings.iter().map(of).sum::<f64>() / READINGS as f64;
         let (cpu, memory) = (mean(|usage| usage.cpu), mean(|usage| usage.memory));
         let (what, used) = if cpu >= memory { ("CPU", cpu) } else { ("memory", memory) };
-        if error.is_some() || used >= above * RECOVERS_BELOW_PART {
-            self.troubled_at = now;
+        if error.is_some() || used >= above * RECOVERY_FRACTION {
+            self.last_unhealthy_at = now;
         }
         if let Some(error) = error.filter(|_| self.errors.len() >= ERRORS_MAX) {
             self.reason = Some(format!("{} errors in the last minute, most recently: {error}", self.errors.len()));
         } else if used > above {
             self.reason = Some(format!("the node used {:.0} % of its {what} limit over {READINGS} s", used * 100.0));
-        } else if now.since(self.troubled_at) >= CALM_FOR {
+        } else if now.since(self.last_unhealthy_at) >= RECOVERY_DELAY {
             self.reason = None;
         }
         self.reason.clone()
@@ -69,14 +69,14 @@ mod tests {
         let span = |&(seconds, cpu, error): &(u64, f64, Option<&str>)| {
             (0..seconds).fold(false, |_, _| {
                 now = now + Duration::from_secs(1);
-                node.judge(now, Usage { cpu, memory: 0.1 }, error).is_some()
+                node.evaluate(now, Usage { cpu, memory: 0.1 }, error).is_some()
             })
         };
         spans.iter().map(span).collect()
     }
 
     #[test]
-    fn a_burst_degrades_nobody_and_recovery_takes_half_a_minute_well_below_the_limit() {
+    fn a_burst_does_not_degrade_and_recovery_takes_30_seconds_well_below_the_limit() {
         let spans = [(5, 1.0), (10, 0.2), (10, 0.95), (300, 0.88), (25, 0.5), (10, 0.5), (300, 0.88)];
         let spans = spans.map(|(seconds, cpu)| (seconds, cpu, None));
         assert_eq!(after(Some(0.9), &spans), [false, false, true, true, true, false, false]);

@@ -8,7 +8,7 @@ use crate::container;
 use crate::types::Time;
 
 /// Limits are reread, because a container's limits can change while it runs.
-const LIMITS_GOOD_FOR: Duration = Duration::from_secs(10);
+const LIMITS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Resource usage of a process, as fractions from 0 to 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -26,13 +26,13 @@ impl Usage {
     }
 }
 
-struct Allowance {
+struct ResourceLimits {
     cores: f64,
     memory_bytes: Option<u64>,
     read_at: Time,
 }
 
-impl Allowance {
+impl ResourceLimits {
     fn read(now: Time) -> Self {
         let memory_bytes = container::memory_limit().into_iter().chain(container::machine_memory_bytes()).min();
         Self { cores: container::cores(), memory_bytes, read_at: now }
@@ -41,25 +41,25 @@ impl Allowance {
 
 /// Samples resource usage. Each CPU reading covers the time since the previous one.
 pub(crate) struct Meter {
-    allowance: Allowance,
+    limits: ResourceLimits,
     last: (Time, Duration),
 }
 
 impl Meter {
     pub(crate) fn new(now: Time) -> Self {
-        Self { allowance: Allowance::read(now), last: (now, processor_time()) }
+        Self { limits: ResourceLimits::read(now), last: (now, processor_time()) }
     }
 
     pub(crate) fn read(&mut self, now: Time) -> Usage {
-        if now.since(self.allowance.read_at) >= LIMITS_GOOD_FOR {
-            self.allowance = Allowance::read(now);
+        if now.since(self.limits.read_at) >= LIMITS_REFRESH_INTERVAL {
+            self.limits = ResourceLimits::read(now);
         }
         let (then, used_then) = std::mem::replace(&mut self.last, (now, processor_time()));
         let used = self.last.1.saturating_sub(used_then);
-        let memory = container::resident_bytes().zip(self.allowance.memory_bytes);
+        let memory = container::resident_bytes().zip(self.limits.memory_bytes);
         Usage {
-            cpu: share(used.as_secs_f64(), now.since(then).as_secs_f64() * self.allowance.cores),
-            memory: memory.map_or(0.0, |(resident, limit)| share(resident as f64, limit as f64)),
+            cpu: fraction(used.as_secs_f64(), now.since(then).as_secs_f64() * self.limits.cores),
+            memory: memory.map_or(0.0, |(resident, limit)| fraction(resident as f64, limit as f64)),
         }
     }
 }
@@ -70,6 +70,6 @@ fn processor_time() -> Duration {
 }
 
 /// `part / whole`, capped at 1 and rounded to three decimals.
-fn share(part: f64, whole: f64) -> f64 {
+fn fraction(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { ((part / whole).min(1.0) * 1000.0).round() / 1000.0 } else { 0.0 }
 }

@@ -11,7 +11,7 @@ mod meter;
 mod rules;
 
 pub use alert::{Alert, AlertKind};
-pub(crate) use alert::{AlertBook, AlertChange};
+pub(crate) use alert::{AlertChange, AlertTracker};
 pub use board::{Health, NodeLoad};
 pub(crate) use board::{HealthBoard, HealthReport, LOAD_STEPS};
 pub use degradation::DEGRADED_ABOVE;
@@ -19,4 +19,4 @@ pub(crate) use degradation::Degradation;
 pub(crate) use meter::Meter;
 pub use meter::Usage;
 pub use rules::Vitals;
-pub(crate) use rules::{AlertRules, RingSigns};
+pub(crate) use rules::{AlertRules, RingSignals};

@@ -12,10 +12,10 @@ const MARGIN_WINDOW: usize = 15;
 const LOW_MARGINS_MAX: usize = 3;
 const MEMORY_SHORT_ABOVE: f64 = 0.9;
 /// A full cache evicts constantly. It counts as too small if it evicts over 1/N of its entries in a minute.
-const EVICTED_PART: u64 = 10;
-/// A key is hot from this request rate, if that is also at least 1/`HOT_PART` of the node's reads.
+const EVICTED_DIVISOR: u64 = 10;
+/// A key is hot from this request rate, if that is also at least 1/`HOT_DIVISOR` of the node's reads.
 const HOT_PER_SECOND: u64 = 1000;
-const HOT_PART: u64 = 10;
+const HOT_DIVISOR: u64 = 10;
 
 /// Statistics that a service reports for alerts and the journal. Counters are cumulative since process start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct Vitals {
 
 /// A node's view of the ring, as input to the rules.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RingSigns {
+pub(crate) struct RingSignals {
     /// Serving members, including draining ones.
     pub(crate) active: usize,
     /// Members that failed without leaving.
@@ -55,11 +55,11 @@ pub(crate) struct RingSigns {
     pub(crate) lease_margin: Option<Duration>,
     pub(crate) lease: Duration,
     /// The reason that replicas cannot be written to the data directory.
-    pub(crate) keep_trouble: Option<String>,
+    pub(crate) persistence_error: Option<String>,
 }
 
 /// One second's sample.
-struct Second {
+struct AlertSample {
     is_margin_low: bool,
     evicted: u64,
     reads: u64,
@@ -69,25 +69,25 @@ struct Second {
 #[derive(Default)]
 pub(crate) struct AlertRules {
     /// Newest first.
-    past: VecDeque<Second>,
+    history: VecDeque<AlertSample>,
 }
 
 impl AlertRules {
     /// Returns the conditions that hold, each with its detail text. Call once a second.
     pub(crate) fn conditions(
         &mut self,
-        ring: &RingSigns,
+        ring: &RingSignals,
         vitals: &Vitals,
         load: &NodeLoad,
     ) -> BTreeMap<AlertKind, String> {
-        self.past.truncate(WINDOW);
-        self.past.push_front(Second {
+        self.history.truncate(WINDOW);
+        self.history.push_front(AlertSample {
             is_margin_low: ring.lease_margin.is_some_and(|margin| margin < ring.lease / 4),
             evicted: vitals.evicted,
             reads: vitals.hits + vitals.misses,
             move_progress: (ring.moves_due, ring.copied_bytes),
         });
-        let RingSigns { active, unreachable, zones, under_replicated, .. } = *ring;
+        let RingSignals { active, unreachable, zones, under_replicated, .. } = *ring;
         let detail = |kind| match kind {
             AlertKind::ClusterUnhealthy => {
                 (active < unreachable).then(|| format!("{active} of {} nodes are active", active + unreachable))
@@ -102,18 +102,18 @@ impl AlertRules {
             AlertKind::HotKey => self.hot_key(vitals),
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),
-            AlertKind::KeepFailing => ring.keep_trouble.clone(),
+            AlertKind::KeepFailing => ring.persistence_error.clone(),
         };
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }
 
-    fn move_stuck(&self, RingSigns { moves_due, copied_bytes, .. }: &RingSigns) -> Option<String> {
-        let stands = *moves_due > 0 && self.past.get(1)?.move_progress == (*moves_due, *copied_bytes);
-        stands.then(|| format!("{moves_due} partitions are waiting to move to other nodes, with no progress"))
+    fn move_stuck(&self, RingSignals { moves_due, copied_bytes, .. }: &RingSignals) -> Option<String> {
+        let stalled = *moves_due > 0 && self.history.get(1)?.move_progress == (*moves_due, *copied_bytes);
+        stalled.then(|| format!("{moves_due} partitions are waiting to move to other nodes, with no progress"))
     }
 
-    fn margin_low(&self, ring: &RingSigns) -> Option<String> {
-        let low = self.past.iter().take(MARGIN_WINDOW).filter(|second| second.is_margin_low).count();
+    fn margin_low(&self, ring: &RingSignals) -> Option<String> {
+        let low = self.history.iter().take(MARGIN_WINDOW).filter(|second| second.is_margin_low).count();
         (low >= LOW_MARGINS_MAX).then(|| match ring.lease_margin {
             Some(Duration::ZERO) => "the node is suspended: JetStream is not acknowledging its heartbeats".to_owned(),
             _ => format!("heartbeats are late: the remaining lease repeatedly fell below {:?}", ring.lease / 4),
@@ -124,15 +124,15 @@ impl AlertRules {
         if load.memory > MEMORY_SHORT_ABOVE {
             return Some(format!("the process uses {:.0} % of its memory limit", load.memory * 100.0));
         }
-        let (evicted, entries) = (vitals.evicted.saturating_sub(self.past.back()?.evicted), vitals.entries);
-        (evicted > entries / EVICTED_PART)
+        let (evicted, entries) = (vitals.evicted.saturating_sub(self.history.back()?.evicted), vitals.entries);
+        (evicted > entries / EVICTED_DIVISOR)
             .then(|| format!("{evicted} live entries were evicted in the last minute; the node holds {entries}"))
     }
 
     fn hot_key(&self, vitals: &Vitals) -> Option<String> {
         let (key, per_second) = vitals.hottest.as_ref()?;
-        let reads = self.past.front()?.reads.saturating_sub(self.past.get(1)?.reads);
-        (*per_second >= HOT_PER_SECOND.max(reads / HOT_PART))
+        let reads = self.history.front()?.reads.saturating_sub(self.history.get(1)?.reads);
+        (*per_second >= HOT_PER_SECOND.max(reads / HOT_DIVISOR))
             .then(|| format!("{per_second} requests per second for '{key}'"))
     }
 }

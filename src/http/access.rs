@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use super::ApiError;
 use crate::types::ErrorCode;
 
-const OPEN_TO_ALL: [&str; 2] = ["/health", "/ready"];
+const PUBLIC_PATHS: [&str; 2] = ["/health", "/ready"];
 
 /// The credentials that a request must present.
 #[derive(Clone)]
@@ -26,22 +26,23 @@ pub(crate) enum Access {
 }
 
 impl Access {
-    pub(super) fn admits(&self, headers: &HeaderMap) -> bool {
-        let shown = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes).unwrap_or_default();
-        let (scheme, shown) = shown.split_at(shown.iter().position(|byte| *byte == b' ').unwrap_or(shown.len()));
+    pub(super) fn is_authorised(&self, headers: &HeaderMap) -> bool {
+        let header = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes).unwrap_or_default();
+        let (scheme, header) = header.split_at(header.iter().position(|byte| *byte == b' ').unwrap_or(header.len()));
         match self {
             Self::Token(token) => {
-                scheme.eq_ignore_ascii_case(b"bearer") && is_same(shown.trim_ascii(), token.as_bytes())
+                scheme.eq_ignore_ascii_case(b"bearer") && constant_time_eq(header.trim_ascii(), token.as_bytes())
             }
             Self::User { name, password } => {
-                let given = BASE64.decode(shown.trim_ascii()).unwrap_or_default();
-                scheme.eq_ignore_ascii_case(b"basic") && is_same(&given, format!("{name}:{password}").as_bytes())
+                let given = BASE64.decode(header.trim_ascii()).unwrap_or_default();
+                scheme.eq_ignore_ascii_case(b"basic")
+                    && constant_time_eq(&given, format!("{name}:{password}").as_bytes())
             }
         }
     }
 
     /// The `WWW-Authenticate` challenge.
-    fn asks_for(&self) -> HeaderValue {
+    fn challenge(&self) -> HeaderValue {
         HeaderValue::from_static(match self {
             Self::Token(_) => "Bearer realm=\"nats-ring\"",
             Self::User { .. } => "Basic realm=\"nats-ring\", charset=\"UTF-8\"",
@@ -50,17 +51,17 @@ impl Access {
 }
 
 /// Compares in a time that does not depend on where the first difference is.
-fn is_same(one: &[u8], other: &[u8]) -> bool {
+fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     one.len() == other.len() && one.iter().zip(other).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
 
 /// Wraps `app` in the authentication check.
-pub(super) fn admitting(app: Router, access: Access) -> Router {
-    app.layer(from_fn_with_state(Arc::new(access), admit))
+pub(super) fn require_auth(app: Router, access: Access) -> Router {
+    app.layer(from_fn_with_state(Arc::new(access), authenticate))
 }
 
-async fn admit(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
-    if OPEN_TO_ALL.contains(&request.uri().path()) || access.admits(request.headers()) {
+async fn authenticate(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
+    if PUBLIC_PATHS.contains(&request.uri().path()) || access.is_authorised(request.headers()) {
         return next.run(request).await;
     }
     let message = match (request.headers().contains_key(AUTHORIZATION), &*access) {
@@ -70,9 +71,9 @@ async fn admit(State(access): State<Arc<Access>>, request: Request, next: Next) 
             "invalid user or password; send both with Basic authentication in the Authorization header"
         }
     };
-    let mut refused = ApiError::new(ErrorCode::Unauthorized, message).into_response();
-    refused.headers_mut().insert(WWW_AUTHENTICATE, access.asks_for());
-    refused
+    let mut response = ApiError::new(ErrorCode::Unauthorized, message).into_response();
+    response.headers_mut().insert(WWW_AUTHENTICATE, access.challenge());
+    response
 }
 
 #[cfg(test)]
@@ -83,7 +84,7 @@ mod tests {
     #[test]
     fn only_the_right_token_or_user_is_admitted() {
         let admits = |access: &Access, shown: &str| {
-            access.admits(&[(AUTHORIZATION, HeaderValue::from_str(shown).unwrap())].into_iter().collect())
+            access.is_authorised(&[(AUTHORIZATION, HeaderValue::from_str(shown).unwrap())].into_iter().collect())
         };
         let token = Access::Token("secret".to_owned());
         assert!(admits(&token, "Bearer secret") && admits(&token, "bearer  secret"));
@@ -95,6 +96,6 @@ mod tests {
         {
             assert!(!admits(&token, wrong) && !admits(&user, wrong), "{wrong}");
         }
-        assert!(!token.admits(&HeaderMap::new()));
+        assert!(!token.is_authorised(&HeaderMap::new()));
     }
 }

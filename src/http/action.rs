@@ -1,7 +1,7 @@
 //! Entry commands that have no HTTP method of their own: `POST /v1/keys/{key}/{command}`, and `PATCH`.
 //!
 //! Builds the command from its row in the command table and the request's body, parameters and headers, then maps the
-//! result to an HTTP response. Start at `act`.
+//! result to an HTTP response. Start at `run_action`.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::headers::{CACHE_TAG, consistency, describe, etag, preconditions, stale_for, value};
-use super::key::{parameter, refuse_misnamed, seconds_in, ttl};
-use super::rest::{MERGE_PATCH, done, missing, with_type};
+use super::headers::{CACHE_TAG, consistency, etag, preconditions, set_entry_headers, stale_for, value};
+use super::key::{parameter, reject_misnamed, seconds_parameter, ttl};
+use super::rest::{MERGE_PATCH, empty_response, key_not_found, with_type};
 use super::{ApiError, AppState};
-use crate::cache::command::{Answer, Command, Found};
+use crate::cache::command::{CacheResponse, Command, FoundEntry};
 use crate::cache::json::number;
 use crate::cache::merge::ensure_object;
 use crate::cache::number::expected_number;
-use crate::cache::table::{COMMANDS, Given, Spec, Takes, TakesTtl};
+use crate::cache::table::{COMMANDS, CommandInput, Spec, Takes, TakesTtl};
 use crate::cache::tags::type_of;
-use crate::cache::{Condition, ContentType, answer_of};
+use crate::cache::{Condition, ContentType, decode_response};
 use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
 
@@ -37,7 +37,7 @@ pub(super) fn actions() -> impl Iterator<Item = &'static Spec> {
     COMMANDS.iter().filter(|spec| !WITH_METHOD.contains(&spec.name))
 }
 
-pub(super) async fn act(
+pub(super) async fn run_action(
     state: &AppState,
     (spec, key): (&Spec, Bytes),
     (uri, headers): (&Uri, &HeaderMap),
@@ -46,9 +46,9 @@ pub(super) async fn act(
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.bodies.read(headers, body).await?;
     if !spec.condition {
-        refuse_preconditions(spec.name, headers)?;
+        reject_preconditions(spec.name, headers)?;
     }
-    refuse_misnamed(spec, uri, headers)?;
+    reject_misnamed(spec, uri, headers)?;
     let takes_value = spec.takes == Takes::Value;
     if !takes_value && headers.contains_key(CACHE_TAG) {
         return Err(ApiError::bad_request(format!(
@@ -62,10 +62,10 @@ pub(super) async fn act(
         TakesTtl::No => None,
         // Clients send the same header when they store the loaded value, so its `max-age` applies to the entry, not the
         // permit.
-        _ if refresh.is_some() => seconds_in(uri, "ttl")?,
+        _ if refresh.is_some() => seconds_parameter(uri, "ttl")?,
         _ => ttl(uri, headers, "ttl")?,
     };
-    if spec.ttl == TakesTtl::Needed && ttl.is_none() {
+    if spec.ttl == TakesTtl::Required && ttl.is_none() {
         return Err(ApiError::bad_request(format!(
             "{}: the TTL is missing or 0; use ?ttl=<seconds> or cache-control: max-age=<seconds>, or POST to \
              …/persist to remove the TTL",
@@ -74,13 +74,13 @@ pub(super) async fn act(
     }
     let cache = state.writer(headers, consistency(headers)?)?;
     let stored_type = if takes_value { cache.stored_type(&sent) } else { Bytes::new() };
-    let command = spec.command(Given {
+    let command = spec.command(CommandInput {
         value: takes_value.then_some(&value[..]),
         content_type: &stored_type,
-        by: if spec.takes == Takes::Number { by(uri, &body.bytes)? } else { None },
+        by: if spec.takes == Takes::Number { increment(uri, &body.bytes)? } else { None },
         ttl,
-        new_ttl: if spec.new_ttl { seconds_in(uri, "new_ttl")? } else { None },
-        refresh: if spec.refresh { seconds_in(uri, "refresh")?.or(refresh) } else { None },
+        new_ttl: if spec.new_ttl { seconds_parameter(uri, "new_ttl")? } else { None },
+        refresh: if spec.refresh { seconds_parameter(uri, "refresh")?.or(refresh) } else { None },
         condition: if spec.condition { preconditions(headers)? } else { Condition::NONE },
     })?;
     if let Command::Merge { value, .. } = command
@@ -89,22 +89,24 @@ pub(super) async fn act(
         ensure_object(value)?;
     }
     let reply = cache.run(key, &command).await?;
-    let mut response = answered(&command, &reply)?;
+    let mut response = to_response(&command, &reply)?;
     // `Location` must name the entry, not the command URL.
     if let (StatusCode::CREATED, Some((resource, _))) = (response.status(), uri.path().rsplit_once('/'))
         && uri.path().ends_with(&format!("/{}", spec.name))
     {
         let name = resource.rsplit('/').next().unwrap_or_default();
-        response.headers_mut().insert(LOCATION, HeaderValue::try_from(format!("../{name}")).unwrap_or(SELF));
+        response
+            .headers_mut()
+            .insert(LOCATION, HeaderValue::try_from(format!("../{name}")).unwrap_or(CURRENT_LOCATION));
     }
     Ok(response)
 }
 
 /// Fallback `Location`, if the key is not a valid header value.
-const SELF: HeaderValue = HeaderValue::from_static(".");
+const CURRENT_LOCATION: HeaderValue = HeaderValue::from_static(".");
 
 /// The increment, from the `by` parameter or the body.
-fn by(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
+fn increment(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
     let given = parameter(uri.query().unwrap_or(""), "by")?;
     let text = String::from_utf8_lossy(body.trim_ascii());
     let (what, text) = match (&given, &text[..]) {
@@ -123,7 +125,7 @@ fn by(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
 
 /// Rejects precondition headers on operations that do not support them. Ignoring them would do what the client meant to
 /// prevent.
-pub(super) fn refuse_preconditions(operation: &str, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn reject_preconditions(operation: &str, headers: &HeaderMap) -> Result<(), ApiError> {
     match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
         Some(name) => Err(ApiError::bad_request(format!(
             "{operation}: header {name} is not supported here; use GET, PUT, PATCH or DELETE on /v1/keys/{{key}} for \
@@ -133,49 +135,53 @@ pub(super) fn refuse_preconditions(operation: &str, headers: &HeaderMap) -> Resu
     }
 }
 
-fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> {
-    match (answer_of(reply)?, command) {
-        (Answer::Got(found), _) => entry(reply, &found.ok_or_else(missing)?),
+fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> {
+    match (decode_response(reply)?, command) {
+        (CacheResponse::Got(found), _) => entry_response(reply, &found.ok_or_else(key_not_found)?),
         // The body is the old value, but the ETag is the version of the new entry.
-        (Answer::Replaced { old: Some(old), version }, _) => {
-            let mut response = with_type(Body::from(reply.payload.slice_ref(old.value)), type_in(reply, &old)?);
+        (CacheResponse::Replaced { old: Some(old), version }, _) => {
+            let mut response = with_type(Body::from(reply.payload.slice_ref(old.value)), content_type_of(reply, &old)?);
             if matches!(command, Command::GetAndSet { .. }) {
                 response.headers_mut().insert(ETAG, etag(version));
             }
             Ok(response)
         }
-        (Answer::Permitted { permit, old: Some(old), .. }, _) => {
-            let mut response = entry(reply, &old)?;
+        (CacheResponse::Permitted { permit, old: Some(old), .. }, _) => {
+            let mut response = entry_response(reply, &old)?;
             response.headers_mut().insert(PERMIT, etag(permit));
             Ok(response)
         }
-        (Answer::Permitted { permit, lasts_ms, .. }, _) => Ok(to_load(permit, lasts_ms)),
-        (Answer::Stored { version, .. }, Command::GetOrSet { value, content_type, ttl_ms }) => {
+        (CacheResponse::Permitted { permit, lasts_ms, .. }, _) => Ok(permit_response(permit, lasts_ms)),
+        (CacheResponse::Stored { version, .. }, Command::GetOrSet { value, content_type, ttl_ms }) => {
             let sent = ContentType::from_stored(Bytes::copy_from_slice(type_of(content_type)))?;
             let mut response = with_type(Body::from(Bytes::copy_from_slice(value)), sent);
-            describe(response.headers_mut(), version, Duration::ZERO, ttl_ms.map(Duration::from_millis));
+            set_entry_headers(response.headers_mut(), version, Duration::ZERO, ttl_ms.map(Duration::from_millis));
             *response.status_mut() = StatusCode::CREATED;
             Ok(response)
         }
-        (Answer::Stored { version, created }, _) => {
-            Ok(done(if created { StatusCode::CREATED } else { StatusCode::NO_CONTENT }, version))
+        (CacheResponse::Stored { version, created }, _) => {
+            Ok(empty_response(if created { StatusCode::CREATED } else { StatusCode::NO_CONTENT }, version))
         }
-        (Answer::Replaced { version, .. }, Command::GetAndSet { .. }) => Ok(done(StatusCode::CREATED, version)),
-        (Answer::Changed(Some(version)), _) => Ok(done(StatusCode::NO_CONTENT, version)),
-        (Answer::Deleted { existed: false, .. }, Command::GiveUp { .. } | Command::Missing { .. }) => {
+        (CacheResponse::Replaced { version, .. }, Command::GetAndSet { .. }) => {
+            Ok(empty_response(StatusCode::CREATED, version))
+        }
+        (CacheResponse::Changed(Some(version)), _) => Ok(empty_response(StatusCode::NO_CONTENT, version)),
+        (CacheResponse::Deleted { existed: false, .. }, Command::GiveUp { .. } | Command::Missing { .. }) => {
             Err(ApiError::new(ErrorCode::NotFound, "the permit is no longer valid, or belongs to another key"))
         }
         // Eviction succeeds whether or not the entry was cached.
-        (Answer::Deleted { version, .. }, Command::Evict { .. }) => Ok(done(StatusCode::NO_CONTENT, version)),
-        (Answer::Deleted { existed: true, version }, _) => Ok(done(StatusCode::NO_CONTENT, version)),
-        (Answer::Incremented { value, version }, _) => Ok(sum(value.to_string(), version)),
-        (Answer::Sum { value, version }, _) => Ok(sum(value.to_string(), version)),
-        _ => Err(missing()),
+        (CacheResponse::Deleted { version, .. }, Command::Evict { .. }) => {
+            Ok(empty_response(StatusCode::NO_CONTENT, version))
+        }
+        (CacheResponse::Deleted { existed: true, version }, _) => Ok(empty_response(StatusCode::NO_CONTENT, version)),
+        (CacheResponse::Incremented { value, version }, _) => Ok(sum_response(value.to_string(), version)),
+        (CacheResponse::Sum { value, version }, _) => Ok(sum_response(value.to_string(), version)),
+        _ => Err(key_not_found()),
     }
 }
 
 /// A 404 that grants a permit: the client should load the entry and store it with this ETag in `If-Match`.
-fn to_load(permit: Version, lasts_ms: u64) -> Response {
+fn permit_response(permit: Version, lasts_ms: u64) -> Response {
     let message = "key not found; load the value and PUT it with this response's ETag in If-Match";
     let seconds = lasts_ms as f64 / 1000.0;
     let missing = ApiError::new(ErrorCode::NotFound, message);
@@ -187,19 +193,19 @@ fn to_load(permit: Version, lasts_ms: u64) -> Response {
 }
 
 /// Builds the response for an entry without copying its value.
-fn entry(reply: &Reply, found: &Found<'_>) -> Result<Response, ApiError> {
-    let mut response = with_type(Body::from(reply.payload.slice_ref(found.value)), type_in(reply, found)?);
+fn entry_response(reply: &Reply, found: &FoundEntry<'_>) -> Result<Response, ApiError> {
+    let mut response = with_type(Body::from(reply.payload.slice_ref(found.value)), content_type_of(reply, found)?);
     let (age, left) = (Duration::from_millis(found.age_ms), found.remaining_ttl_ms.map(Duration::from_millis));
-    describe(response.headers_mut(), found.version, age, left);
+    set_entry_headers(response.headers_mut(), found.version, age, left);
     Ok(response)
 }
 
-fn type_in(reply: &Reply, found: &Found<'_>) -> Result<ContentType, ApiError> {
+fn content_type_of(reply: &Reply, found: &FoundEntry<'_>) -> Result<ContentType, ApiError> {
     Ok(ContentType::from_stored(reply.payload.slice_ref(found.content_type))?)
 }
 
 /// Responds with the new value as a JSON number.
-fn sum(value: String, version: Version) -> Response {
+fn sum_response(value: String, version: Version) -> Response {
     let mut response = with_type(Body::from(value), ContentType::JSON);
     response.headers_mut().insert(ETAG, etag(version));
     response

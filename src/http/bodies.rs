@@ -12,7 +12,7 @@ use crate::node::{MemberStatus, MoveStatus, PartitionStatus, Phase, PlacesKept, 
 use crate::types::{CopyRules, Epoch, NodeName, PartitionId};
 
 #[derive(Serialize)]
-struct Owner<'a> {
+struct OwnerBody<'a> {
     key: &'a str,
     partition: PartitionId,
     owner: Option<NodeName>,
@@ -29,7 +29,7 @@ struct Owner<'a> {
 }
 
 #[derive(Serialize)]
-struct Stats<'a> {
+struct StatsBody<'a> {
     cache: Value,
     ring: RingStats<'a>,
     node: NodeStats<'a>,
@@ -74,7 +74,7 @@ struct NodeStats<'a> {
 }
 
 #[derive(Serialize)]
-struct Ring<'a> {
+struct RingBody<'a> {
     node: &'a NodeName,
     phase: Phase,
     suspended: Option<Suspended>,
@@ -84,20 +84,20 @@ struct Ring<'a> {
     #[serde(flatten)]
     rules: CopyRules,
     places_kept: &'a [PlacesKept],
-    partitions: Vec<Row<'a>>,
+    partitions: Vec<PartitionBody<'a>>,
     nodes: &'a [MemberStatus],
 }
 
 /// One partition. Its `replicas` field is a legacy alias of `in_sync`.
 #[derive(Serialize)]
-pub(super) struct Row<'a> {
+pub(super) struct PartitionBody<'a> {
     #[serde(flatten)]
     status: &'a PartitionStatus,
     in_sync: &'a [NodeName],
 }
 
-fn row(status: &PartitionStatus) -> Row<'_> {
-    Row { status, in_sync: &status.replicas }
+fn row(status: &PartitionStatus) -> PartitionBody<'_> {
+    PartitionBody { status, in_sync: &status.replicas }
 }
 
 /// `{"key","partition","owner","is_local","epoch","in_sync","waits","suspended","node"}`.
@@ -106,13 +106,13 @@ pub fn owner(view: &dyn NodeView, key: &str) -> String {
     let (node, in_sync) = (view.node(), replicas.clone());
     let is_local = owner.as_ref() == Some(&node);
     let this_node = node.clone();
-    text(&Owner { key, partition, owner, is_local, epoch, in_sync, waits, suspended, node, this_node, replicas })
+    to_json(&OwnerBody { key, partition, owner, is_local, epoch, in_sync, waits, suspended, node, this_node, replicas })
 }
 
 /// `{"cache":{…},"ring":{…},"node":{…},"load":[…]}`.
 pub fn stats(view: &dyn NodeView) -> String {
     let status = view.status();
-    text(&Stats {
+    to_json(&StatsBody {
         cache: view.cache_stats(),
         ring: ring_stats(&status),
         node: node_stats(&status),
@@ -131,14 +131,14 @@ fn ring_stats(status: &Status) -> RingStats<'_> {
         plan_version: status.plan_version,
         partitions: status.partitions.len(),
         owned: status.owned(),
-        not_served: missing(status).count(),
+        not_served: unserved(status).count(),
         under_replicated: status.under_replicated(),
         rules: status.rules,
         waiting: status.waiting().count(),
         nodes: &status.members,
         nodes_by_state: states.clone(),
         zones,
-        moves: status.moves.iter().map(moving).collect(),
+        moves: status.moves.iter().map(move_json).collect(),
         members: &status.members,
         members_by_state: states,
     }
@@ -150,8 +150,8 @@ fn node_stats(status: &Status) -> NodeStats<'_> {
         start: status.start,
         zone: status.zone.as_deref(),
         phase: status.phase,
-        uptime_seconds: milliseconds(status.uptime),
-        lease_margin_seconds: milliseconds(status.lease_margin),
+        uptime_seconds: rounded_seconds(status.uptime),
+        lease_margin_seconds: rounded_seconds(status.lease_margin),
         learners: status.learners(),
         copied_bytes: status.copied_bytes,
         difference_bytes: status.difference_bytes,
@@ -163,19 +163,19 @@ fn node_stats(status: &Status) -> NodeStats<'_> {
 }
 
 /// Converts to seconds, rounded to the millisecond.
-fn milliseconds(span: std::time::Duration) -> f64 {
+fn rounded_seconds(span: std::time::Duration) -> f64 {
     (span.as_secs_f64() * 1000.0).round() / 1000.0
 }
 
-fn moving(one: &MoveStatus) -> Value {
-    let elapsed_seconds = milliseconds(one.elapsed);
+fn move_json(one: &MoveStatus) -> Value {
+    let elapsed_seconds = rounded_seconds(one.elapsed);
     json!({ "partition": one.partition, "to": one.to, "step": one.step, "elapsed_seconds": elapsed_seconds })
 }
 
 /// `{"node","phase","suspended","plan_version","replicas","consistency","on_loss","places_kept":[…],"partitions":[{"partition","owner","epoch",
 /// "state","in_sync","learners","short_of_memory","under_replicated","waits"},…],"nodes":[…]}`.
 pub fn ring(status: &Status) -> String {
-    text(&Ring {
+    to_json(&RingBody {
         node: &status.node,
         phase: status.phase,
         suspended: status.suspended,
@@ -189,12 +189,12 @@ pub fn ring(status: &Status) -> String {
 }
 
 /// Plain data with string keys: serialising it cannot fail.
-pub(super) fn text(body: &impl Serialize) -> String {
+pub(super) fn to_json(body: &impl Serialize) -> String {
     serde_json::to_string(body).unwrap_or_default()
 }
 
 /// The partitions without a serving owner. A partition in handoff still has one. A suspended node serves at most those
 /// that have followers.
-pub(super) fn missing(status: &Status) -> impl Iterator<Item = Row<'_>> {
+pub(super) fn unserved(status: &Status) -> impl Iterator<Item = PartitionBody<'_>> {
     status.partitions.iter().filter(|p| !status.is_served(p)).map(row)
 }

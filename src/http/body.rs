@@ -20,7 +20,7 @@ const PERMIT_BYTES: usize = 1024;
 /// Limits on draining an oversized body. Closing the connection while the client is still sending would lose the
 /// response.
 const DISCARDED_BYTES_MAX: usize = 16 << 20;
-const DISCARD_LIMIT: Duration = Duration::from_secs(1);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bounds the memory held by bodies being read or processed.
 #[derive(Debug, Clone)]
@@ -32,7 +32,7 @@ pub(super) struct BodyBudget {
 
 /// A body that holds its share of the budget until dropped.
 #[derive(Debug)]
-pub(super) struct HeldBody {
+pub(super) struct BudgetedBody {
     pub(super) bytes: Bytes,
     _share: OwnedSemaphorePermit,
 }
@@ -46,7 +46,7 @@ impl BodyBudget {
     }
 
     /// Reads the body. An oversized body is rejected, and holds no memory once detected.
-    pub(super) async fn read(&self, headers: &HeaderMap, mut body: Body) -> Result<HeldBody, ApiError> {
+    pub(super) async fn read(&self, headers: &HeaderMap, mut body: Body) -> Result<BudgetedBody, ApiError> {
         let announced = headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok());
         if let Some(size) = announced.filter(|size| *size > self.body_max_bytes) {
             // A client waiting for `100 Continue` has sent nothing, and reading would prompt it to.
@@ -55,7 +55,7 @@ impl BodyBudget {
             }
             return Err(self.too_large(&format!("of {size} bytes")));
         }
-        let share = self.share_of(announced.unwrap_or(self.body_max_bytes)).await?;
+        let share = self.reserve(announced.unwrap_or(self.body_max_bytes)).await?;
         let limit = self.limits.body_timeout;
         within(limit, pin!(self.read_within(share, body))).await.unwrap_or_else(|| {
             let message = format!("not executed: the request body did not arrive within {limit:?}");
@@ -64,7 +64,7 @@ impl BodyBudget {
     }
 
     /// Reserves `size` bytes of the budget, waiting if other requests have exhausted it.
-    async fn share_of(&self, size: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+    async fn reserve(&self, size: usize) -> Result<OwnedSemaphorePermit, ApiError> {
         let permits = u32::try_from(size.div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
         let limit = self.limits.body_timeout;
         match within(limit, pin!(self.permits.clone().acquire_many_owned(permits))).await {
@@ -77,7 +77,7 @@ impl BodyBudget {
         }
     }
 
-    async fn read_within(&self, share: OwnedSemaphorePermit, mut body: Body) -> Result<HeldBody, ApiError> {
+    async fn read_within(&self, share: OwnedSemaphorePermit, mut body: Body) -> Result<BudgetedBody, ApiError> {
         let mut read = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|e| ApiError::bad_request(format!("cannot read the request body: {e}")))?;
@@ -90,7 +90,7 @@ impl BodyBudget {
             }
             read.extend_from_slice(&data);
         }
-        Ok(HeldBody { bytes: read.freeze(), _share: share })
+        Ok(BudgetedBody { bytes: read.freeze(), _share: share })
     }
 
     fn too_large(&self, what: &str) -> ApiError {
@@ -111,7 +111,7 @@ async fn discard(body: &mut Body) {
         }
     };
     // A client that exceeds the limits sees the connection close.
-    let _ = Box::pin(timeout(DISCARD_LIMIT, reading)).await;
+    let _ = Box::pin(timeout(DISCARD_TIMEOUT, reading)).await;
 }
 
 #[cfg(test)]
@@ -123,12 +123,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_gets_no_turn_is_told_of_overload_and_one_that_does_not_come_of_its_time() {
+    async fn an_exhausted_budget_returns_429_and_a_stalled_body_408() {
         let limits = RequestLimits { all_bodies_bytes: 0, ..RequestLimits::default() };
         let budget = BodyBudget::new(limits, 1024);
         let held = budget.read(&HeaderMap::new(), Body::from("x")).await.unwrap();
-        let refused = budget.read(&HeaderMap::new(), Body::from("y")).await.unwrap_err();
-        assert_eq!(refused.into_response().status(), StatusCode::TOO_MANY_REQUESTS);
+        let error = budget.read(&HeaderMap::new(), Body::from("y")).await.unwrap_err();
+        assert_eq!(error.into_response().status(), StatusCode::TOO_MANY_REQUESTS);
         drop(held);
         let silent = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
         let late = budget.read(&HeaderMap::new(), silent).await.unwrap_err();

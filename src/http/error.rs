@@ -20,7 +20,7 @@ pub struct ApiError {
     code: String,
     message: String,
     /// Extra top-level fields beside `error`.
-    more: Vec<(&'static str, Value)>,
+    extra: Vec<(&'static str, Value)>,
 }
 
 impl ApiError {
@@ -42,7 +42,7 @@ impl ApiError {
 
     /// Adds a top-level field beside `error`.
     pub(super) fn with(mut self, field: &'static str, value: Value) -> Self {
-        self.more.push((field, value));
+        self.extra.push((field, value));
         self
     }
 }
@@ -50,7 +50,7 @@ impl ApiError {
 impl From<ServiceError> for ApiError {
     fn from(ServiceError { code, message }: ServiceError) -> Self {
         let status = StatusCode::from_u16(http_status_of(&code)).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { status, code, message, more: Vec::new() }
+        Self { status, code, message, extra: Vec::new() }
     }
 }
 
@@ -67,7 +67,7 @@ impl From<CallError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut body = json!({ "error": { "code": self.code, "message": self.message } });
-        for (field, value) in self.more {
+        for (field, value) in self.extra {
             body[field] = value;
         }
         let mut response = (self.status, Json(body)).into_response();

@@ -9,11 +9,11 @@ use futures::future::BoxFuture;
 use serde_json::{Map, Value};
 use tokio::sync::broadcast::error::RecvError;
 
-use super::view::{database_figures, health_figures, near_figures, repair_figures};
+use super::view::{database_metrics, health_metrics, near_cache_metrics, repair_metrics};
 use super::{NodeView, OwnerView, bodies, cache_figures, gauges};
-use crate::cache::json::without_mark;
+use crate::cache::json::strip_bom;
 use crate::cache::plain::parse_key;
-use crate::cache::selection::{SELECTING, Wanted};
+use crate::cache::selection::{SELECTION_OPERATIONS, SelectionParams};
 use crate::cache::{CacheClient, CacheService, batch};
 use crate::health::Health;
 use crate::journal::{JournalPage, JournalQuery};
@@ -95,13 +95,13 @@ impl NodeView for Front {
 
     fn metrics_text(&self) -> String {
         let mut cache = cache_figures(&self.cache.stats());
-        let most = "Requests per second for the hottest key that this node owns";
-        cache.push(Figure::gauge("hottest_key_requests_per_second", most, self.cache.hottest() as f64));
-        cache.extend(repair_figures(&self.cache.repairs()));
-        cache.extend(database_figures(&self.cache));
-        cache.extend(self.cache.near_stats().iter().flat_map(near_figures));
+        let help = "Requests per second for the hottest key that this node owns";
+        cache.push(Figure::gauge("hottest_key_requests_per_second", help, self.cache.hottest() as f64));
+        cache.extend(repair_metrics(&self.cache.repairs()));
+        cache.extend(database_metrics(&self.cache));
+        cache.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
         let gauges = gauges(&self.ring.status(), (self.ring.dropped_messages(), self.ring.resends()), cache);
-        self.metrics.encode_with(&gauges, &health_figures(&self.ring.health(), self.ring.name()))
+        self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), self.ring.name()))
     }
 }
 
@@ -124,27 +124,27 @@ impl Queries for Answers {
                 bodies::owner(&front, &String::from_utf8_lossy(&key))
             }
             "stats" => bodies::stats(&front),
-            ALERTS => bodies::text(&front.ring.health()),
+            ALERTS => bodies::to_json(&front.ring.health()),
             "ring" => bodies::ring(&front.ring.status()),
             other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("unknown query '{other}'"))),
         };
         Ok(text.into())
     }
 
-    fn answer_later(&self, ring: &Ring, query: &str, asked: &Message) -> Option<LaterAnswer> {
-        let (ring, limits, payload) = (ring.clone(), self.cache.limits(), asked.payload.clone());
+    fn answer_later(&self, ring: &Ring, query: &str, message: &Message) -> Option<LaterAnswer> {
+        let (ring, limits, payload) = (ring.clone(), self.cache.limits(), message.payload.clone());
         if query == JOURNAL {
             return Some(async move { journal(&ring, &payload).await }.boxed());
         }
         let client = CacheClient::new(Arc::new(ring), limits);
         if query == BATCH {
-            let client = batch::for_headers(client, &asked.headers);
+            let client = batch::for_headers(client, &message.headers);
             return Some(async move { batch::run(&client?, &payload, limits.max_value_bytes).await }.boxed());
         }
-        let what = SELECTING.into_iter().find(|what| *what == query)?;
+        let what = SELECTION_OPERATIONS.into_iter().find(|what| *what == query)?;
         let select = async move {
-            let answer = Wanted::read(what, &payload)?.answer(&client, what).await;
-            Ok(answer?.to_string().into())
+            let response = SelectionParams::read(what, &payload)?.execute(&client, what).await;
+            Ok(response?.to_string().into())
         };
         Some(select.boxed())
     }
@@ -160,7 +160,7 @@ impl Queries for Answers {
 
 /// Handles a journal query. The payload is empty, or a JSON object with the same fields as the HTTP parameters.
 async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceError> {
-    let fields: Map<String, Value> = match without_mark(payload).trim_ascii() {
+    let fields: Map<String, Value> = match strip_bom(payload).trim_ascii() {
         [] => Map::new(),
         json => serde_json::from_slice(json)
             .map_err(|error| ServiceError::bad_request(format!("journal: expected a JSON object: {error}")))?,
@@ -171,7 +171,7 @@ async fn journal(ring: &Ring, payload: &[u8]) -> Result<bytes::Bytes, ServiceErr
         other => Some((name, other.to_string())),
     });
     let query = JournalQuery::parse(texts, |key| ring.partition_for(key))?;
-    Ok(bodies::text(&ring.journal(&query).await?).into())
+    Ok(bodies::to_json(&ring.journal(&query).await?).into())
 }
 
 /// The basic queries that any node answers locally. `queries` returns the full list.
@@ -183,7 +183,7 @@ const JOURNAL: &str = "journal";
 
 /// All queries that plain NATS clients can send to any node.
 pub fn queries() -> Vec<&'static str> {
-    QUERIES.into_iter().chain([BATCH]).chain(SELECTING).chain([ALERTS, JOURNAL]).collect()
+    QUERIES.into_iter().chain([BATCH]).chain(SELECTION_OPERATIONS).chain([ALERTS, JOURNAL]).collect()
 }
 
 /// Counts requests.

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use tower::Service;
 
 use super::ApiError;
-use crate::rpc::trace::{Span, TRACE_HEADER, carrying, sound_trace};
+use crate::rpc::trace::{Span, TRACE_HEADER, sound_trace, with_trace_context};
 use crate::types::{ErrorCode, within};
 
 /// Frequently polled paths that are not traced.
@@ -43,30 +43,30 @@ impl Service<Request> for Guarded {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let (guard, answering) = (RequestGuard::new(&request, self.limit), self.route.call(request));
-        Box::pin(async move { Ok(guard.around(pin!(answering)).await) })
+        let (guard, handler) = (RequestGuard::new(&request, self.limit), self.route.call(request));
+        Box::pin(async move { Ok(guard.run(pin!(handler)).await) })
     }
 }
 
 /// The timeout, panic handling and tracing of one request.
 pub(super) struct RequestGuard {
     span: Span,
-    carried: Option<String>,
+    traceparent: Option<String>,
     limit: Duration,
 }
 
 impl RequestGuard {
     pub(super) fn new(request: &Request, limit: Duration) -> Self {
-        let span = door_span(request);
+        let span = request_span(request);
         let carried = span.carried().or_else(|| sound_trace(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
-        Self { span, carried, limit }
+        Self { span, traceparent: carried, limit }
     }
 
-    pub(super) async fn around(self, handler: Pin<&mut impl Future<Output: IntoResponse>>) -> Response {
-        let Self { span, carried, limit } = self;
-        let answering = pin!(AssertUnwindSafe(carrying(carried, handler)).catch_unwind());
-        let mut response = match within(limit, answering).await {
-            Some(Ok(answer)) => answer.into_response(),
+    pub(super) async fn run(self, handler: Pin<&mut impl Future<Output: IntoResponse>>) -> Response {
+        let Self { span, traceparent: carried, limit } = self;
+        let guarded = pin!(AssertUnwindSafe(with_trace_context(carried, handler)).catch_unwind());
+        let mut response = match within(limit, guarded).await {
+            Some(Ok(output)) => output.into_response(),
             Some(Err(_)) => {
                 tracing::error!("an HTTP request handler panicked");
                 let message = "outcome unknown: internal error on this node; the request may have been executed";
@@ -89,7 +89,7 @@ impl RequestGuard {
 }
 
 /// The span is named after the route, because the path contains the key, which may be personal data.
-fn door_span(request: &Request) -> Span {
+fn request_span(request: &Request) -> Span {
     let route = Span::is_on().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
     let Some(route) = route.filter(|route| !PROBES.contains(route)) else { return Span::NONE };
     let span = Span::at_door(

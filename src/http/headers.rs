@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::ApiError;
 use crate::cache::content_type::is_json_text;
-use crate::cache::json::without_mark;
+use crate::cache::json::strip_bom;
 use crate::cache::tags::split_tags;
 use crate::cache::{Condition, ContentType, MAX_TTL_SECONDS, Matching, Version};
 use crate::rpc::stale_seconds;
@@ -20,7 +20,7 @@ use crate::types::{Consistency, ReadFrom, RequestId};
 
 /// An entity tag. It is opaque to clients, and encodes a version.
 #[derive(Debug, PartialEq, Eq)]
-struct Tag<'a> {
+struct EntityTag<'a> {
     weak: bool,
     opaque: &'a [u8],
 }
@@ -54,8 +54,8 @@ pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiErro
         let lines = headers.get_all(CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
         let mut directives =
             lines.flat_map(|line| line.split(',')).map(|directive| directive.trim().to_ascii_lowercase());
-        let is_anew = directives.any(|directive| matches!(&*directive, "no-cache" | "max-age=0"));
-        return Ok(is_anew.then_some(ReadFrom::Owner));
+        let wants_fresh = directives.any(|directive| matches!(&*directive, "no-cache" | "max-age=0"));
+        return Ok(wants_fresh.then_some(ReadFrom::Owner));
     };
     let text = String::from_utf8_lossy(line.as_bytes());
     let from = text.trim().parse().map_err(|error| ApiError::bad_request(format!("header read-from: {error}")))?;
@@ -73,14 +73,14 @@ pub(super) fn mark_stale(response: &mut Response, age: Option<Duration>) {
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
     let mut lines = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(line) = lines.next() else { return Ok(None) };
-    let refused = |what: String| ApiError::bad_request(format!("header idempotency-key: {what}"));
+    let invalid = |what: String| ApiError::bad_request(format!("header idempotency-key: {what}"));
     if lines.next().is_some() {
-        return Err(refused("specified more than once".to_owned()));
+        return Err(invalid("specified more than once".to_owned()));
     }
     let given = line.as_bytes().trim_ascii();
     let name = given.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(given);
     // The validity of an ID does not depend on the operation or payload.
-    RequestId::named(name, "", b"").map_err(|error| refused(error.to_string()))?;
+    RequestId::named(name, "", b"").map_err(|error| invalid(error.to_string()))?;
     Ok(Some(Bytes::copy_from_slice(name)))
 }
 
@@ -95,7 +95,7 @@ pub(super) fn preconditions(headers: &HeaderMap) -> Result<Condition, ApiError> 
 fn matching(
     headers: &HeaderMap,
     name: &HeaderName,
-    counts: impl Fn(&Tag<'_>) -> bool,
+    counts: impl Fn(&EntityTag<'_>) -> bool,
 ) -> Result<Option<Matching>, ApiError> {
     if !headers.contains_key(name) {
         return Ok(None);
@@ -125,7 +125,7 @@ fn matching(
 }
 
 /// Splits the next tag off a list. Returns `Some(None)` at the end, and `None` if the list is malformed.
-fn next_tag(list: &[u8]) -> Option<Option<(Tag<'_>, &[u8])>> {
+fn next_tag(list: &[u8]) -> Option<Option<(EntityTag<'_>, &[u8])>> {
     // Elements may be empty.
     let start = list.iter().position(|b| !matches!(b, b' ' | b'\t' | b','));
     let Some(start) = start else { return Some(None) };
@@ -136,7 +136,7 @@ fn next_tag(list: &[u8]) -> Option<Option<(Tag<'_>, &[u8])>> {
     let (opaque, after) = (&rest[..end], rest[end + 1..].trim_ascii_start());
     let ended = matches!(after.first(), None | Some(b','));
     let legal = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
-    (ended && legal).then_some(Some((Tag { weak, opaque }, after)))
+    (ended && legal).then_some(Some((EntityTag { weak, opaque }, after)))
 }
 
 fn bad_tags(name: &HeaderName, line: &[u8]) -> ApiError {
@@ -159,12 +159,12 @@ pub(super) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, ApiError> {
 pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     // `s-maxage` applies to shared caches such as this one, but `max-age` wins for compatibility with clients of the
     // first release.
-    let [ttl, shared] = spans(headers, ["max-age", "s-maxage"], 1)?;
+    let [ttl, shared] = directive_durations(headers, ["max-age", "s-maxage"], 1)?;
     Ok(ttl.or(shared))
 }
 
 /// Whether `Cache-Control` attempts to set a TTL, validly or not. Ignores `max-age=0`, which browsers send unprompted.
-pub(super) fn means_max_age(headers: &HeaderMap) -> bool {
+pub(super) fn has_max_age(headers: &HeaderMap) -> bool {
     let directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|b| *b == b','));
     directives.map(|directive| directive.trim_ascii().to_ascii_lowercase()).any(|directive| {
         let rest = directive.strip_prefix(b"max-age").or_else(|| directive.strip_prefix(b"s-maxage"));
@@ -174,36 +174,36 @@ pub(super) fn means_max_age(headers: &HeaderMap) -> bool {
 
 /// How long past `max-age` an entry may be served while it is being reloaded or loading fails (RFC 5861).
 pub(super) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    let [revalidating, failing] = spans(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
+    let [revalidating, failing] = directive_durations(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
     Ok(revalidating.max(failing))
 }
 
 /// Parses the durations of two `Cache-Control` directives. Each must be at least `least` seconds.
-fn spans(headers: &HeaderMap, names: [&str; 2], least: u64) -> Result<[Option<Duration>; 2], ApiError> {
-    let refused = |what: String| Err(ApiError::bad_request(format!("header cache-control: {what}")));
+fn directive_durations(headers: &HeaderMap, names: [&str; 2], min: u64) -> Result<[Option<Duration>; 2], ApiError> {
+    let invalid = |what: String| Err(ApiError::bad_request(format!("header cache-control: {what}")));
     let mut spans = [None; 2];
     for line in headers.get_all(CACHE_CONTROL) {
-        let Ok(line) = line.to_str() else { return refused("not valid ASCII".to_owned()) };
+        let Ok(line) = line.to_str() else { return invalid("not valid ASCII".to_owned()) };
         for directive in line.split(',') {
             let (name, argument) = directive.split_once('=').unwrap_or((directive, ""));
             let name = name.trim();
             if name.eq_ignore_ascii_case("no-store") {
-                return refused("no-store is not allowed on a write".to_owned());
+                return invalid("no-store is not allowed on a write".to_owned());
             }
-            let Some(place) = names.iter().position(|known| name.eq_ignore_ascii_case(known)) else { continue };
+            let Some(index) = names.iter().position(|known| name.eq_ignore_ascii_case(known)) else { continue };
             let argument = argument.trim();
             let digits = argument.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(argument);
             let whole = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
             // Treat overflow as a value above the limit.
             let seconds = whole.then(|| digits.parse().unwrap_or(u64::MAX));
-            let Some(seconds) = seconds.filter(|seconds| (least..=MAX_TTL_SECONDS).contains(seconds)) else {
-                let (given, without) = (argument.escape_debug(), if least > 0 { "; omit it for no TTL" } else { "" });
-                return refused(format!(
-                    "{name} is '{given}'; expected whole seconds from {least} to {MAX_TTL_SECONDS} (10 years){without}"
+            let Some(seconds) = seconds.filter(|seconds| (min..=MAX_TTL_SECONDS).contains(seconds)) else {
+                let (given, without) = (argument.escape_debug(), if min > 0 { "; omit it for no TTL" } else { "" });
+                return invalid(format!(
+                    "{name} is '{given}'; expected whole seconds from {min} to {MAX_TTL_SECONDS} (10 years){without}"
                 ));
             };
-            if spans[place].replace(Duration::from_secs(seconds)).is_some() {
-                return refused(format!("{name} is specified more than once"));
+            if spans[index].replace(Duration::from_secs(seconds)).is_some() {
+                return invalid(format!("{name} is specified more than once"));
             }
         }
     }
@@ -234,7 +234,7 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
 /// that is a JSON object, array or string counts as JSON.
 pub(super) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
     let given = content_type(headers)?;
-    let value = body.slice_ref(without_mark(body));
+    let value = body.slice_ref(strip_bom(body));
     if is_json_text(given.stored(), &value) {
         return Ok((value, if given.is_json() { given } else { ContentType::JSON }));
     }
@@ -251,7 +251,12 @@ pub(super) fn etag(version: Version) -> HeaderValue {
 ///
 /// `no-cache` lets browsers and proxies store the response but makes them revalidate it, since entries change.
 /// `max-age` and `Age` both count from the write, so their difference is the remaining TTL, for intermediaries too.
-pub(super) fn describe(headers: &mut HeaderMap, version: Version, age: Duration, remaining_ttl: Option<Duration>) {
+pub(super) fn set_entry_headers(
+    headers: &mut HeaderMap,
+    version: Version,
+    age: Duration,
+    remaining_ttl: Option<Duration>,
+) {
     headers.insert(ETAG, etag(version));
     headers.insert(AGE, HeaderValue::from(age.as_secs()));
     if let Some(left) = remaining_ttl {
@@ -261,7 +266,7 @@ pub(super) fn describe(headers: &mut HeaderMap, version: Version, age: Duration,
 }
 
 /// Lets browsers and proxies serve an entry of this `age` for a further `span` without revalidating.
-pub(super) fn let_others_answer(headers: &mut HeaderMap, age: Duration, span: Duration) {
+pub(super) fn allow_downstream_caching(headers: &mut HeaderMap, age: Duration, span: Duration) {
     headers.insert(CACHE_CONTROL, header_value(format!("max-age={}", age.as_secs() + span.as_secs())));
 }
 
@@ -313,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_of_tags_is_refused() {
+    fn malformed_tag_lists_are_rejected() {
         let cases: [&[&[u8]]; 11] = [
             &[b""],
             &[b" , "],
@@ -335,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn times_to_live_are_the_only_directives_that_count() {
+    fn only_ttl_directives_are_parsed() {
         let of = |line: &str| max_age(&headers(CACHE_CONTROL, &[line.as_bytes()]));
         assert_eq!(max_age(&HeaderMap::new()).unwrap(), None);
         for (line, seconds) in [
@@ -369,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_request_is_taken_with_quotes_or_without_and_what_is_none_is_refused() {
+    fn idempotency_keys_may_be_quoted_and_invalid_ones_are_rejected() {
         let of = |lines: &[&[u8]]| idempotency_key(&headers(IDEMPOTENCY_KEY, lines));
         assert_eq!(of(&[]).unwrap(), None);
         for given in ["\"order-7\"", " order-7 ", "order-7"] {
@@ -382,16 +387,16 @@ mod tests {
     }
 
     #[test]
-    fn max_age_less_age_is_what_is_left() {
+    fn max_age_minus_age_is_the_remaining_ttl() {
         let mut headers = HeaderMap::new();
-        describe(&mut headers, version(9), Duration::from_millis(10_700), Some(Duration::from_millis(49_300)));
+        set_entry_headers(&mut headers, version(9), Duration::from_millis(10_700), Some(Duration::from_millis(49_300)));
         assert_eq!(headers[ETAG], "\"4.9\"");
         assert_eq!(
             (&headers[AGE], &headers[CACHE_CONTROL]),
             (&HeaderValue::from(10), &HeaderValue::from_static("max-age=60, no-cache"))
         );
         let mut headers = HeaderMap::new();
-        describe(&mut headers, version(9), Duration::ZERO, None);
+        set_entry_headers(&mut headers, version(9), Duration::ZERO, None);
         assert!(!headers.contains_key(CACHE_CONTROL));
     }
 }

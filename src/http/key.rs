@@ -10,15 +10,15 @@ use axum::http::{HeaderMap, Uri};
 use percent_encoding::percent_decode;
 
 use super::{ApiError, headers};
-use crate::cache::meant::Meant;
+use crate::cache::meant::IntendedOption;
 use crate::cache::table::Spec;
 use crate::cache::{check_key, ttl_from_seconds};
 
 /// Extractor for the `key` query parameter, validated against the cache's limits.
 #[derive(Debug)]
-pub(super) struct Key(pub(super) String);
+pub(super) struct KeyParam(pub(super) String);
 
-impl<S: Send + Sync> FromRequestParts<S> for Key {
+impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
@@ -54,17 +54,17 @@ pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiEr
     if second.is_some() {
         return Err(ApiError::bad_request(format!("parameter \"{name}\" is specified more than once")));
     }
-    let refused = || ApiError::bad_request(format!("parameter \"{name}\" is not UTF-8 after percent-decoding"));
-    value.map(|value| decode(value).ok_or_else(refused)).transpose()
+    let invalid = || ApiError::bad_request(format!("parameter \"{name}\" is not UTF-8 after percent-decoding"));
+    value.map(|value| decode(value).ok_or_else(invalid)).transpose()
 }
 
 /// Parses a query parameter as a number of seconds.
-pub(super) fn seconds_in(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
+pub(super) fn seconds_parameter(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
     ttl(uri, &HeaderMap::new(), parameter)
 }
 
 /// Parses a boolean query parameter, which defaults to false.
-pub(super) fn truth(query: &str, name: &str) -> Result<bool, ApiError> {
+pub(super) fn bool_parameter(query: &str, name: &str) -> Result<bool, ApiError> {
     match parameter(query, name)?.as_deref() {
         None | Some("false" | "0") => Ok(false),
         Some("true" | "1") => Ok(true),
@@ -80,7 +80,7 @@ pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Rejects unknown parameters, because ignoring a mistyped filter would select too many keys.
-pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
+pub(super) fn reject_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
     if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
         let (name, known) = (name.escape_debug(), known.join(", "));
         return Err(ApiError::bad_request(format!("unknown parameter \"{name}\"; expected one of: {known}")));
@@ -89,23 +89,23 @@ pub(super) fn refuse_unknown(query: &str, known: &[&str]) -> Result<(), ApiError
 }
 
 /// Rejects a parameter or header that looks like a misnamed option of this command, so that it is not silently ignored.
-pub(super) fn refuse_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn reject_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
     let known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
     let parameters = parameter_names(uri.query().unwrap_or(""));
     let parameters = parameters.filter(|name| !known(name)).map(|name| ("parameter", name));
-    let heeded =
+    let supported =
         [HOST, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, headers::CACHE_TAG, headers::CONSISTENCY];
-    let names = headers.keys().filter(|name| !heeded.contains(name)).map(|name| ("header", name.as_str()));
-    let matters = |name: &str| Meant::by(name).filter(|meant| meant.matters_to(spec));
+    let names = headers.keys().filter(|name| !supported.contains(name)).map(|name| ("header", name.as_str()));
+    let matters = |name: &str| IntendedOption::from_name(name).filter(|meant| meant.affects(spec));
     let misnamed = parameters.chain(names).find_map(|(place, name)| Some((place, name, matters(name)?)));
     let Some((place, name, meant)) = misnamed else { return Ok(()) };
-    let right = match meant {
-        Meant::Ttl => "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>",
-        Meant::Condition => "set conditions with the headers If-Match and If-None-Match",
-        Meant::Consistency => "use the header Consistency: eventual, quorum or strong",
-        Meant::Tags => "set tags with the header Cache-Tag, separated by commas",
+    let hint = match meant {
+        IntendedOption::Ttl => "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>",
+        IntendedOption::Condition => "set conditions with the headers If-Match and If-None-Match",
+        IntendedOption::Consistency => "use the header Consistency: eventual, quorum or strong",
+        IntendedOption::Tags => "set tags with the header Cache-Tag, separated by commas",
     };
-    Err(ApiError::bad_request(format!("{place} \"{}\" is not supported here; {right}", name.escape_debug())))
+    Err(ApiError::bad_request(format!("{place} \"{}\" is not supported here; {hint}", name.escape_debug())))
 }
 
 /// The request's TTL, from the parameter `name` in seconds or from `Cache-Control: max-age`.

@@ -37,7 +37,7 @@ mod view;
 mod watch;
 
 pub(crate) use access::Access;
-pub(crate) use apps::{App, Apps};
+pub(crate) use apps::{App, AppSlot};
 pub use error::ApiError;
 pub use routes::{AppState, RequestLimits, app};
 pub(crate) use serve::serve_over;

@@ -11,7 +11,7 @@ use crate::cache::{MAX_KEY_BYTES, MAX_PERMIT, MAX_TTL_SECONDS};
 use crate::types::{ErrorCode, ReadFrom};
 
 /// Errors that any request can return.
-const ANYWHERE: [ErrorCode; 6] = [
+const COMMON_ERRORS: [ErrorCode; 6] = [
     ErrorCode::BadRequest,
     ErrorCode::Unauthorized,
     ErrorCode::Overloaded,
@@ -20,19 +20,19 @@ const ANYWHERE: [ErrorCode; 6] = [
     ErrorCode::Unknown,
 ];
 /// Further errors of requests that carry a key or a body.
-const BROUGHT: [ErrorCode; 2] = [ErrorCode::Timeout, ErrorCode::TooLarge];
+const INPUT_ERRORS: [ErrorCode; 2] = [ErrorCode::Timeout, ErrorCode::TooLarge];
 /// Pattern of an entity tag. Lists, weak tags and `*` are also accepted.
-const TAG: &str = r#"^"[!#-~]+"$"#;
+const ETAG_PATTERN: &str = r#"^"[!#-~]+"$"#;
 
 pub(super) fn document() -> Value {
     let mut paths = Map::new();
-    paths.insert("/v1/keys/{key}".to_owned(), entry());
+    paths.insert("/v1/keys/{key}".to_owned(), entry_methods());
     for spec in actions() {
         paths.insert(format!("/v1/keys/{{key}}/{}", spec.name), json!({ "post": command(spec) }));
     }
-    paths.extend(of_all_keys());
-    paths.extend(in_json());
-    paths.extend(of_the_node());
+    paths.extend(multi_key_paths());
+    paths.extend(json_paths());
+    paths.extend(node_paths());
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -76,7 +76,7 @@ fn schema(name: &str) -> Value {
 }
 
 /// The methods of `/v1/keys/{key}`.
-fn entry() -> Value {
+fn entry_methods() -> Value {
     let of = |name: &str| find(name).ok();
     let mut methods = Map::new();
     for (method, name, statuses) in [
@@ -98,7 +98,7 @@ fn entry() -> Value {
         ("delete", "delete", &[(204, "Deleted")]),
     ] {
         let Some(spec) = of(name) else { continue };
-        let mut operation = described(spec, method, statuses);
+        let mut operation = entry_operation(spec, method, statuses);
         if method == "patch" {
             operation["requestBody"]["content"] = json!({ MERGE_PATCH: {} });
             operation["responses"]["415"] = errors(&[ErrorCode::UnsupportedMediaType])["415"].clone();
@@ -118,10 +118,10 @@ fn command(spec: &Spec) -> Value {
         (_, "touch" | "persist" | "evict") => &[(204, "Success")],
         _ => &[(200, "The value")],
     };
-    described(spec, "post", statuses)
+    entry_operation(spec, "post", statuses)
 }
 
-fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
+fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
     let reads = ["get", "head"].contains(&method);
     let mut parameters = vec![json!({ "name": "key", "in": "path", "required": true, "schema": schema("Key") })];
     let header = |name: &str, schema: Value| json!({ "name": name, "in": "header", "schema": schema });
@@ -131,19 +131,19 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
     }
     if spec.ttl != TakesTtl::No {
         let mut ttl = query("ttl", schema("Seconds"));
-        ttl["required"] = json!(spec.ttl == TakesTtl::Needed);
+        ttl["required"] = json!(spec.ttl == TakesTtl::Required);
         ttl["description"] = json!("TTL in seconds, counted from now; Cache-Control: max-age is an alternative");
         if spec.name == "get-or-load" {
             ttl["description"] = json!("Lifetime of the permit in seconds (default 10)");
             ttl["schema"] = json!({ "type": "number", "minimum": 0, "maximum": MAX_PERMIT.as_secs() });
         }
-        if spec.ttl == TakesTtl::Needed {
+        if spec.ttl == TakesTtl::Required {
             ttl["schema"] = json!({ "type": "number", "exclusiveMinimum": 0, "maximum": MAX_TTL_SECONDS });
         }
         parameters.push(ttl);
     }
     if spec.condition || reads {
-        let tags = json!({ "type": "string", "minLength": 1, "pattern": TAG });
+        let tags = json!({ "type": "string", "minLength": 1, "pattern": ETAG_PATTERN });
         parameters.extend(["If-Match", "If-None-Match"].map(|name| header(name, tags.clone())));
         if spec.name == "give-up" {
             // `If-Match` carries the permit.
@@ -154,7 +154,7 @@ fn described(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
         let name = json!({ "type": "string", "pattern": "^[!#-~]{1,64}$" });
         parameters.push(header("Idempotency-Key", name));
     }
-    let mut codes = [&ANYWHERE[..], &BROUGHT].concat();
+    let mut codes = [&COMMON_ERRORS[..], &INPUT_ERRORS].concat();
     // Possible only with a backing database.
     codes.push(ErrorCode::LoadFailed);
     if !spec.reads {
@@ -226,18 +226,18 @@ fn errors(codes: &[ErrorCode]) -> Value {
 }
 
 /// An operation that responds with JSON or, for metrics, text.
-fn asked(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode]) -> Value {
-    let mut responses = errors(&[&ANYWHERE[..], codes].concat());
+fn json_operation(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode]) -> Value {
+    let mut responses = errors(&[&COMMON_ERRORS[..], codes].concat());
     let content = if id == "metrics" { "application/openmetrics-text" } else { "application/json" };
     responses["200"] = json!({ "description": "Success", "content": { content: {} } });
     json!({ "operationId": id, "summary": summary, "parameters": parameters, "responses": responses })
 }
 
-fn of_all_keys() -> Map<String, Value> {
+fn multi_key_paths() -> Map<String, Value> {
     let prefix = query("prefix", json!({ "type": "string", "maxLength": MAX_KEY_BYTES }));
     let page = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
-    let most = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
-    let hot = asked("hot", "List the most requested keys", json!([most]), &BROUGHT);
+    let hot_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
+    let hot = json_operation("hot", "List the most requested keys", json!([hot_limit]), &INPUT_ERRORS);
     let page = json!([prefix, page, query("consistency", schema("Consistency"))]);
     let mut needed = query("prefix", schema("Key"));
     needed["required"] = json!(true);
@@ -248,12 +248,17 @@ fn of_all_keys() -> Map<String, Value> {
     });
     let named = json!({ "type": "object", "required": ["commands"], "properties": { "commands": commands } });
     let batch = json!({ "anyOf": [named, { "type": "array" }] });
-    let mut batched = asked("batch", "Run several commands, each with its own result", json!([]), &BROUGHT);
+    let mut batched =
+        json_operation("batch", "Run several commands, each with its own result", json!([]), &INPUT_ERRORS);
     batched["requestBody"] = body(json!({ "application/json": { "schema": batch } }));
-    let list = asked("list", "List keys page by page, optionally by prefix or tag", page, &BROUGHT);
-    let invalidate =
-        asked("invalidate", "Invalidate entries by prefix or tag, or all entries", json!([needed]), &BROUGHT);
-    let count = asked("count", "Count entries", json!([prefix]), &BROUGHT);
+    let list = json_operation("list", "List keys page by page, optionally by prefix or tag", page, &INPUT_ERRORS);
+    let invalidate = json_operation(
+        "invalidate",
+        "Invalidate entries by prefix or tag, or all entries",
+        json!([needed]),
+        &INPUT_ERRORS,
+    );
+    let count = json_operation("count", "Count entries", json!([prefix]), &INPUT_ERRORS);
     let paths = [
         ("/v1/keys", json!({ "get": list, "delete": invalidate })),
         ("/v1/count", json!({ "get": count })),
@@ -265,26 +270,33 @@ fn of_all_keys() -> Map<String, Value> {
 }
 
 /// The routes that use the same JSON as the NATS API.
-fn in_json() -> Map<String, Value> {
+fn json_paths() -> Map<String, Value> {
     let key = json!({ "name": "key", "in": "query", "required": true, "schema": schema("Key") });
-    let mut set =
-        asked("set", "Store a JSON value", json!([]), &[&BROUGHT[..], &[ErrorCode::PreconditionFailed]].concat());
+    let mut set = json_operation(
+        "set",
+        "Store a JSON value",
+        json!([]),
+        &[&INPUT_ERRORS[..], &[ErrorCode::PreconditionFailed]].concat(),
+    );
     let entry = json!({ "type": "object", "required": ["key", "value"], "properties": {
         "key": schema("Key"), "value": {}, "ttl": schema("Seconds"), "consistency": schema("Consistency"),
     } });
     set["requestBody"] = body(json!({ "application/json": { "schema": entry } }));
-    let mut got = asked("get", "Get a value and its metadata", json!([key]), &BROUGHT);
+    let mut got = json_operation("get", "Get a value and its metadata", json!([key]), &INPUT_ERRORS);
     got["responses"]["404"] = json!({ "description": "Key not found", "content": { "application/json": {} } });
     let paths = [
         ("/set", json!({ "post": set })),
         ("/get", json!({ "get": got })),
-        ("/delete", json!({ "delete": asked("delete", "Delete a key", json!([key]), &BROUGHT) })),
-        ("/owner", json!({ "get": asked("owner", "Get the node that owns a key", json!([key]), &BROUGHT) })),
+        ("/delete", json!({ "delete": json_operation("delete", "Delete a key", json!([key]), &INPUT_ERRORS) })),
+        (
+            "/owner",
+            json!({ "get": json_operation("owner", "Get the node that owns a key", json!([key]), &INPUT_ERRORS) }),
+        ),
     ];
     paths.map(|(path, methods)| (path.to_owned(), methods)).into_iter().collect()
 }
 
-fn of_the_node() -> Map<String, Value> {
+fn node_paths() -> Map<String, Value> {
     let paths = [
         ("stats", "Get node and cache statistics", &[][..]),
         ("health", "Check liveness", &[]),
@@ -294,7 +306,7 @@ fn of_the_node() -> Map<String, Value> {
         ("alerts", "Get the alerts of the last hour and the load of each node", &[]),
     ];
     paths
-        .map(|(id, summary, codes)| (format!("/{id}"), json!({ "get": asked(id, summary, json!([]), codes) })))
+        .map(|(id, summary, codes)| (format!("/{id}"), json!({ "get": json_operation(id, summary, json!([]), codes) })))
         .into_iter()
         .chain([("/journal".to_owned(), json!({ "get": journal() }))])
         .collect()
@@ -319,7 +331,7 @@ fn journal() -> Value {
         number("limit", 1, crate::journal::LIMIT_MAX as u64),
         number("cursor", 0, u64::MAX),
     ]);
-    asked(
+    json_operation(
         "journal",
         "Query the journal of ring events",
         parameters,
@@ -333,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_has_its_path_and_no_reference_leads_nowhere() {
+    fn every_command_has_a_path_and_all_references_resolve() {
         let document = document();
         for spec in actions() {
             let path = format!("/v1/keys/{{key}}/{}", spec.name);

@@ -12,23 +12,23 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::action::refuse_preconditions;
+use super::action::reject_preconditions;
 use super::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY};
-use super::key::{Key, parameter, parameter_names, refuse_unknown, truth};
+use super::key::{KeyParam, bool_parameter, parameter, parameter_names, reject_unknown};
 use super::{ApiError, AppState};
-use crate::cache::command::{Answer, Command};
-use crate::cache::json::{self, Fields, Place, parse_version};
-use crate::cache::meant::refuse_beside;
+use crate::cache::command::{CacheResponse, Command};
+use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version};
+use crate::cache::meant::reject_options_outside_body;
 use crate::cache::plain;
-use crate::cache::selection::Wanted;
+use crate::cache::selection::SelectionParams;
 use crate::cache::table::find;
-use crate::cache::{self, Condition, answer_of};
+use crate::cache::{self, Condition, decode_response};
 use crate::rpc::{Reply, with_stale};
 use crate::service::Copies;
 use crate::types::{Consistency, UnknownConsistency};
 
 /// Maximum size of a batch response.
-const BATCH_ANSWER_MAX_BYTES: usize = 32 * 1024 * 1024;
+const BATCH_RESPONSE_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 pub(super) async fn set(
     State(state): State<Arc<AppState>>,
@@ -37,40 +37,41 @@ pub(super) async fn set(
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.bodies.read(&headers, body).await?;
-    let fields = Fields::read("set", &body.bytes)?;
-    let (key, asked) = (fields.key("set")?, fields.asked(find("set")?, &state.cache.limits())?);
-    refuse_misplaced("set", (&uri, &headers), &body.bytes)?;
-    let cache = state.writer(&headers, asked.consistency.or(consistency(&uri)?).or(headers::consistency(&headers)?))?;
+    let fields = RequestFields::read("set", &body.bytes)?;
+    let (key, request) = (fields.key("set")?, fields.parse_command(find("set")?, &state.cache.limits())?);
+    reject_misplaced("set", (&uri, &headers), &body.bytes)?;
+    let cache =
+        state.writer(&headers, request.consistency.or(consistency(&uri)?).or(headers::consistency(&headers)?))?;
     // As over NATS, the header takes precedence over the field.
-    let cache = match asked.name.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
+    let cache = match request.request_id.filter(|_| !headers.contains_key(IDEMPOTENCY_KEY)) {
         Some(name) => cache.with_request_id(name),
         None => cache,
     };
-    answered(&asked.command, &cache.run(key, &asked.command).await?)
+    json_response(&request.command, &cache.run(key, &request.command).await?)
 }
 
 /// Rejects headers and parameters for options that these endpoints take in the body.
-fn refuse_misplaced(what: &str, (uri, headers): (&Uri, &HeaderMap), json: &[u8]) -> Result<(), ApiError> {
+fn reject_misplaced(what: &str, (uri, headers): (&Uri, &HeaderMap), json: &[u8]) -> Result<(), ApiError> {
     if headers.contains_key(CACHE_TAG) {
         return Err(ApiError::bad_request(format!(
             "{what}: header cache-tag is not supported here; use the field \"tags\""
         )));
     }
-    refuse_preconditions(what, headers)?;
+    reject_preconditions(what, headers)?;
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
-    let max_age = headers::means_max_age(headers).then_some(("cache-control", "max-age"));
+    let max_age = headers::has_max_age(headers).then_some(("cache-control", "max-age"));
     let given = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
-    Ok(refuse_beside(find("set")?, json, given.filter(|(_, name)| *name != "consistency"))?)
+    Ok(reject_options_outside_body(find("set")?, json, given.filter(|(_, name)| *name != "consistency"))?)
 }
 
 pub(super) async fn get(
     State(state): State<Arc<AppState>>,
-    Key(key): Key,
+    KeyParam(key): KeyParam,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let asked = consistency(&uri)?.or(headers::consistency(&headers)?);
-    let (reply, stale) = state.reader(&headers, asked)?.read(Bytes::from(key)).await?;
+    let level = consistency(&uri)?.or(headers::consistency(&headers)?);
+    let (reply, stale) = state.reader(&headers, level)?.read(Bytes::from(key)).await?;
     let (status, body) = match &reply.found {
         Some(entry) => (StatusCode::OK, plain::found(entry, &reply.node)),
         None => (StatusCode::NOT_FOUND, plain::not_found(&reply.node)),
@@ -83,19 +84,19 @@ pub(super) async fn get(
 
 pub(super) async fn delete(
     State(state): State<Arc<AppState>>,
-    Key(key): Key,
+    KeyParam(key): KeyParam,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    refuse_preconditions("delete", &headers)?;
+    reject_preconditions("delete", &headers)?;
     let version = parameter(uri.query().unwrap_or(""), "if_version")?;
     let condition = match version {
         Some(text) => Condition::if_version(parse_version(&text)?),
         None => Condition::NONE,
     };
     let command = Command::Delete { condition };
-    let asked = consistency(&uri)?.or(headers::consistency(&headers)?);
-    answered(&command, &state.writer(&headers, asked)?.run(Bytes::from(key), &command).await?)
+    let level = consistency(&uri)?.or(headers::consistency(&headers)?);
+    json_response(&command, &state.writer(&headers, level)?.run(Bytes::from(key), &command).await?)
 }
 
 /// Runs a JSON batch of commands.
@@ -106,10 +107,10 @@ pub(super) async fn batch(
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.bodies.read(&headers, body).await?;
-    refuse_misplaced("batch", (&uri, &headers), b"")?;
+    reject_misplaced("batch", (&uri, &headers), b"")?;
     let cache = state.writer(&headers, consistency(&uri)?.or(headers::consistency(&headers)?))?;
-    let answers = cache::batch::run(&cache, &body.bytes, BATCH_ANSWER_MAX_BYTES).await?;
-    Ok((StatusCode::OK, [(CONTENT_TYPE, "application/json")], answers).into_response())
+    let responses = cache::batch::run(&cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
+    Ok((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response())
 }
 
 pub(super) async fn keys(
@@ -152,35 +153,35 @@ async fn select(state: &AppState, what: &str, (uri, headers): (&Uri, &HeaderMap)
         "keys" => &["prefix", "tag", "all", "limit", "cursor", "consistency"],
         _ => &["prefix", "tag", "all", "consistency"],
     };
-    refuse_unknown(query, known)?;
+    reject_unknown(query, known)?;
     let limit = parameter(query, "limit")?.map(|text| {
         text.parse().map_err(|_| {
             ApiError::bad_request(format!("parameter \"limit\": expected a number, got '{}'", text.escape_debug()))
         })
     });
-    let all = truth(query, "all")?;
+    let all = bool_parameter(query, "all")?;
     let (prefix, tag, cursor) = (parameter(query, "prefix")?, parameter(query, "tag")?, parameter(query, "cursor")?);
-    let asked = consistency(uri)?.or(headers::consistency(headers)?);
-    refuse_preconditions(what, headers)?;
-    let wanted = Wanted { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: asked };
-    Ok(Json(wanted.answer(&state.cache_at(None), what).await?))
+    let level = consistency(uri)?.or(headers::consistency(headers)?);
+    reject_preconditions(what, headers)?;
+    let wanted = SelectionParams { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: level };
+    Ok(Json(wanted.execute(&state.cache_at(None), what).await?))
 }
 
 fn consistency(uri: &Uri) -> Result<Option<Consistency>, ApiError> {
-    let asked = parameter(uri.query().unwrap_or(""), "consistency")?;
-    let level = asked.map(|text| text.parse()).transpose();
+    let requested = parameter(uri.query().unwrap_or(""), "consistency")?;
+    let level = requested.map(|text| text.parse()).transpose();
     level.map_err(|error: UnknownConsistency| ApiError::bad_request(format!("parameter \"consistency\": {error}")))
 }
 
 /// Responds with the same JSON that the owner sends over NATS.
-fn answered(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> {
-    let (status, body) = shown(command, reply)?;
+fn json_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> {
+    let (status, body) = status_and_body(command, reply)?;
     Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-fn shown(command: &Command<'_>, reply: &Reply) -> Result<(StatusCode, Bytes), ApiError> {
-    let answer = answer_of(reply)?;
-    let status = if answer == Answer::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
-    let place = Place { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
-    Ok((status, json::answer(command, &answer, &place)))
+fn status_and_body(command: &Command<'_>, reply: &Reply) -> Result<(StatusCode, Bytes), ApiError> {
+    let answer = decode_response(reply)?;
+    let status = if answer == CacheResponse::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
+    let place = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
+    Ok((status, json::render_response(command, &answer, &place)))
 }

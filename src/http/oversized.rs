@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::rpc::server::error_body;
 use crate::types::ErrorCode;
 
-const REFUSALS: [(&str, &str); 2] = [
+const REJECTIONS: [(&str, &str); 2] = [
     (
         "414 URI Too Long\r\n",
         "path and query are over the limit of 64 KiB; a key can have at most 1024 bytes, and the value belongs in the \
@@ -31,35 +31,35 @@ const VERSION_BYTES: usize = "HTTP/1.1 ".len();
 
 /// Wraps a connection. Only the first write after a flush is inspected. hyper writes a value together with its head, so
 /// a value is never mistaken for a response head.
-pub(super) struct Explaining<S> {
+pub(super) struct ErrorBodyStream<S> {
     stream: S,
     /// Disabled for an application's own routes, which may stream arbitrary bytes.
-    is_on: bool,
+    enabled: bool,
     is_at_head: bool,
     unwritten: Bytes,
 }
 
-impl<S> Explaining<S> {
-    pub(super) fn new(stream: S, is_on: bool) -> Self {
-        Self { stream, is_on, is_at_head: is_on, unwritten: Bytes::new() }
+impl<S> ErrorBodyStream<S> {
+    pub(super) fn new(stream: S, enabled: bool) -> Self {
+        Self { stream, enabled, is_at_head: enabled, unwritten: Bytes::new() }
     }
 
-    fn replaces(&mut self, written: &[u8]) -> bool {
-        let explained = std::mem::take(&mut self.is_at_head).then(|| explained(written)).flatten();
-        explained.map(|answer| self.unwritten = answer).is_some()
+    fn intercept(&mut self, written: &[u8]) -> bool {
+        let explained = std::mem::take(&mut self.is_at_head).then(|| with_error_body(written)).flatten();
+        explained.map(|response| self.unwritten = response).is_some()
     }
 }
 
-fn explained(head: &[u8]) -> Option<Bytes> {
+fn with_error_body(head: &[u8]) -> Option<Bytes> {
     let status = head.get(VERSION_BYTES..).filter(|_| head.starts_with(b"HTTP/1."))?;
-    let (_, message) = REFUSALS.iter().find(|(line, _)| status.starts_with(line.as_bytes()))?;
+    let (_, message) = REJECTIONS.iter().find(|(line, _)| status.starts_with(line.as_bytes()))?;
     let (before, after) = std::str::from_utf8(head).ok()?.split_once("content-length: 0\r\n")?;
     let body = error_body(ErrorCode::TooLarge.as_str(), message);
     let head = format!("{before}content-type: application/json\r\ncontent-length: {}\r\n{after}", body.len());
     Some([head.as_bytes(), &body].concat().into())
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Explaining<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ErrorBodyStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if into.remaining() <= READ_MAX_BYTES {
             return Pin::new(&mut self.stream).poll_read(cx, into);
@@ -72,9 +72,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Explaining<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Explaining<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ErrorBodyStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.replaces(bytes) {
+        if self.intercept(bytes) {
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.stream).poll_write(cx, bytes)
@@ -104,7 +104,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Explaining<S> {
                 written => this.unwritten.advance(written),
             }
         }
-        this.is_at_head = this.is_on;
+        this.is_at_head = this.enabled;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
 

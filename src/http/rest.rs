@@ -12,16 +12,17 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
-use super::action::{act, actions};
+use super::action::{actions, run_action};
 use super::headers::{
-    consistency, content_type_value, describe, etag, let_others_answer, mark_stale, preconditions, stale_for, value,
+    allow_downstream_caching, consistency, content_type_value, etag, mark_stale, preconditions, set_entry_headers,
+    stale_for, value,
 };
-use super::key::{key_in_path, refuse_misnamed, seconds_in, ttl};
+use super::key::{key_in_path, reject_misnamed, seconds_parameter, ttl};
 use super::{ApiError, AppState};
 
 use crate::cache::command::Command;
 use crate::cache::table::find;
-use crate::cache::{Condition, ContentType, NewEntry, Version, inspected};
+use crate::cache::{Condition, ContentType, NewEntry, Version, decode_inspect_reply};
 use crate::types::ErrorCode;
 
 /// Path prefix of an entry.
@@ -30,7 +31,7 @@ pub(super) const KEYS: &str = "/v1/keys/";
 /// Content type of a JSON merge patch.
 pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 /// Content types accepted for a patch. The last is the default of `curl -d`.
-const PATCHES: [&str; 3] = [MERGE_PATCH, "application/json", "application/x-www-form-urlencoded"];
+const PATCH_CONTENT_TYPES: [&str; 3] = [MERGE_PATCH, "application/json", "application/x-www-form-urlencoded"];
 
 /// Returns the value, or 304 if the client already has this version.
 pub(super) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
@@ -41,8 +42,8 @@ pub(super) async fn get(State(state): State<Arc<AppState>>, request: Request) ->
     let Some(entry) = reply.found else { return Ok(not_found(stale)) };
     let modified = is_modified(condition, entry.version)?;
     let mut response = if modified { with_type(Body::from(entry.value), entry.content_type) } else { not_modified() };
-    describe(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    as_asked(response, &uri, (entry.age, entry.remaining_ttl), stale)
+    set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
+    finish_read(response, &uri, (entry.age, entry.remaining_ttl), stale)
 }
 
 /// Like [`get`], but the value is neither fetched from the owner nor returned.
@@ -53,7 +54,7 @@ pub(super) async fn head(
 ) -> Result<Response, ApiError> {
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.run_anywhere(key, &Command::Inspect).await?;
-    let Some(entry) = inspected(reply)?.found else { return Ok(not_found(stale)) };
+    let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(stale)) };
     let mut response = if is_modified(condition, entry.version)? {
         let mut response = with_type(Body::empty(), entry.content_type);
         response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(entry.bytes));
@@ -61,20 +62,20 @@ pub(super) async fn head(
     } else {
         not_modified()
     };
-    describe(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    as_asked(response, &uri, (entry.age, entry.remaining_ttl), stale)
+    set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
+    finish_read(response, &uri, (entry.age, entry.remaining_ttl), stale)
 }
 
 /// Adds the `Stale` header and, if `?cacheable=` is given, permits downstream caching.
-fn as_asked(
+fn finish_read(
     mut response: Response,
     uri: &Uri,
     (age, left): (Duration, Option<Duration>),
     stale: Option<Duration>,
 ) -> Result<Response, ApiError> {
     mark_stale(&mut response, stale);
-    if let Some(span) = uri.query().map_or(Ok(None), |_| seconds_in(uri, "cacheable"))? {
-        let_others_answer(response.headers_mut(), age, left.map_or(span, |left| left.min(span)));
+    if let Some(span) = uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))? {
+        allow_downstream_caching(response.headers_mut(), age, left.map_or(span, |left| left.min(span)));
     }
     Ok(response)
 }
@@ -84,7 +85,7 @@ pub(super) async fn put(State(state): State<Arc<AppState>>, request: Request) ->
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.bodies.read(&headers, body).await?;
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
-    refuse_misnamed(find("set")?, &uri, &headers)?;
+    reject_misnamed(find("set")?, &uri, &headers)?;
     let ((value, content_type), ttl) = (value(&headers, &body.bytes)?, ttl(&uri, &headers, "ttl")?);
     // Extend the TTL only for a permit holder, since only `get-or-load` distinguishes stale entries from fresh ones.
     let stale_for = if condition.names_a_permit() { stale_for(&headers)?.unwrap_or_default() } else { Duration::ZERO };
@@ -94,7 +95,7 @@ pub(super) async fn put(State(state): State<Arc<AppState>>, request: Request) ->
         .put(key, NewEntry { value, content_type, ttl }, condition)
         .await?;
     let status = if reply.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
-    Ok(done(status, reply.version))
+    Ok(empty_response(status, reply.version))
 }
 
 pub(super) async fn delete(
@@ -102,10 +103,10 @@ pub(super) async fn delete(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
-    refuse_misnamed(find("delete")?, &uri, &headers)?;
+    reject_misnamed(find("delete")?, &uri, &headers)?;
     let cache = state.writer(&headers, consistency(&headers)?)?;
     let reply = cache.delete_if(key_of(&uri)?, preconditions(&headers)?).await?;
-    if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(missing()) }
+    if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(key_not_found()) }
 }
 
 /// Runs a command such as `…/touch`. The command is the last path segment, since keys may contain slashes.
@@ -116,12 +117,12 @@ pub(super) async fn post(
     body: Body,
 ) -> Result<Response, ApiError> {
     let path = uri.path();
-    let Some((resource, action)) = path.rsplit_once('/') else { return Ok(not_for_post(path)) };
+    let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
     let Some(spec) = actions().find(|spec| spec.name == action && resource.len() >= KEYS.len()) else {
-        return Ok(not_for_post(path));
+        return Ok(post_not_allowed(path));
     };
     let key = Bytes::from(key_in_path(&resource[KEYS.len()..])?);
-    act(&state, (spec, key), (&uri, &headers), body).await
+    run_action(&state, (spec, key), (&uri, &headers), body).await
 }
 
 /// Applies a JSON merge patch.
@@ -134,11 +135,11 @@ pub(super) async fn patch(
     let key = key_of(&uri)?;
     if let Some(given) = headers.get(CONTENT_TYPE).and_then(|given| given.to_str().ok()) {
         let essence = given.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-        if !PATCHES.contains(&&*essence) {
-            return Ok(not_a_patch(&essence));
+        if !PATCH_CONTENT_TYPES.contains(&&*essence) {
+            return Ok(unsupported_patch_type(&essence));
         }
     }
-    act(&state, (find("merge")?, key), (&uri, &headers), body).await
+    run_action(&state, (find("merge")?, key), (&uri, &headers), body).await
 }
 
 fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
@@ -162,25 +163,25 @@ fn not_modified() -> Response {
 }
 
 /// A response with an ETag and no body.
-pub(super) fn done(status: StatusCode, version: Version) -> Response {
+pub(super) fn empty_response(status: StatusCode, version: Version) -> Response {
     let mut response = status.into_response();
     response.headers_mut().insert(ETAG, etag(version));
     response
 }
 
-pub(super) fn missing() -> ApiError {
+pub(super) fn key_not_found() -> ApiError {
     ApiError::new(ErrorCode::NotFound, "key not found")
 }
 
 /// A 404 response, marked stale if it came from a replica.
 fn not_found(stale: Option<Duration>) -> Response {
-    let mut response = missing().into_response();
+    let mut response = key_not_found().into_response();
     mark_stale(&mut response, stale);
     response
 }
 
 /// Rejects other patch formats, since applying one as a merge patch would corrupt the value.
-fn not_a_patch(given: &str) -> Response {
+fn unsupported_patch_type(given: &str) -> Response {
     let message =
         format!("not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'", given.escape_debug());
     let mut response = ApiError::new(ErrorCode::UnsupportedMediaType, message).into_response();
@@ -188,7 +189,7 @@ fn not_a_patch(given: &str) -> Response {
     response
 }
 
-fn not_for_post(path: &str) -> Response {
+fn post_not_allowed(path: &str) -> Response {
     let actions: Vec<&str> = actions().map(|spec| spec.name).collect();
     let message = format!(
         "POST is not allowed on {path}; use GET, HEAD, PUT, PATCH or DELETE, or POST to …/{}",

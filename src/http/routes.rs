@@ -52,7 +52,7 @@ fn endpoints() -> Vec<String> {
 
 /// Allowance for the rest of a body: the key, each byte of which may be escaped as `\uXXXX`, other fields and white
 /// space.
-const AROUND_VALUE_BYTES: usize = 6 * MAX_KEY_BYTES + 4096;
+const BODY_OVERHEAD_BYTES: usize = 6 * MAX_KEY_BYTES + 4096;
 
 /// Bounds on requests.
 #[derive(Debug, Clone, Copy)]
@@ -90,7 +90,7 @@ pub struct AppState {
 impl AppState {
     /// Serves cache operations through `cache`, and everything else from `view`.
     pub fn new(cache: CacheClient, view: Arc<dyn NodeView>, limits: RequestLimits) -> Self {
-        let body_max_bytes = cache.limits().max_value_bytes + AROUND_VALUE_BYTES;
+        let body_max_bytes = cache.limits().max_value_bytes + BODY_OVERHEAD_BYTES;
         Self {
             cache,
             view,
@@ -104,7 +104,7 @@ impl AppState {
     /// Serves `/v1/watch` from this hub.
     #[must_use]
     pub fn watched_by(self, hub: Arc<WatchHub>) -> Self {
-        hub.tell_first(self.cache.near_listener());
+        hub.set_near_listener(self.cache.near_listener());
         Self { hub: Some(hub), ..self }
     }
 
@@ -115,24 +115,32 @@ impl AppState {
     }
 
     /// A cache client with the requested consistency level, if any.
-    pub(super) fn cache_at(&self, asked: Option<Consistency>) -> CacheClient {
+    pub(super) fn cache_at(&self, consistency: Option<Consistency>) -> CacheClient {
         let cache = self.cache.clone();
-        match asked {
+        match consistency {
             Some(level) => cache.with_consistency(level),
             None => cache,
         }
     }
 
     /// A cache client for a read, with the request's read preference or else the ring's default.
-    pub(super) fn reader(&self, headers: &HeaderMap, asked: Option<Consistency>) -> Result<CacheClient, ApiError> {
-        Ok(self.cache_at(asked).with_reads_from(read_from(headers)?.unwrap_or_else(|| self.view.reads_from())))
+    pub(super) fn reader(
+        &self,
+        headers: &HeaderMap,
+        consistency: Option<Consistency>,
+    ) -> Result<CacheClient, ApiError> {
+        Ok(self.cache_at(consistency).with_reads_from(read_from(headers)?.unwrap_or_else(|| self.view.reads_from())))
     }
 
     /// A cache client for a write, with the request ID and tags from the headers.
-    pub(super) fn writer(&self, headers: &HeaderMap, asked: Option<Consistency>) -> Result<CacheClient, ApiError> {
+    pub(super) fn writer(
+        &self,
+        headers: &HeaderMap,
+        consistency: Option<Consistency>,
+    ) -> Result<CacheClient, ApiError> {
         let cache = match tags(headers)? {
-            Some(tags) => self.cache_at(asked).with_tags(tags)?,
-            None => self.cache_at(asked),
+            Some(tags) => self.cache_at(consistency).with_tags(tags)?,
+            None => self.cache_at(consistency),
         };
         Ok(match idempotency_key(headers)? {
             Some(name) => cache.with_request_id(name),
@@ -184,11 +192,11 @@ fn entry() -> MethodRouter<Arc<AppState>> {
 /// The router adds the `Allow` header.
 async fn wrong_method(method: Method, uri: Uri) -> ApiError {
     let path = if uri.path().starts_with(rest::KEYS) { "/v1/keys/{key}" } else { uri.path() };
-    let asked: Vec<_> = endpoints()
+    let allowed: Vec<_> = endpoints()
         .into_iter()
         .filter(|endpoint| endpoint.split_once(' ').is_some_and(|(_, rest)| rest.split('?').next() == Some(path)))
         .collect();
-    let message = format!("{method} is not allowed on {path}; use {}", asked.join(", "));
+    let message = format!("{method} is not allowed on {path}; use {}", allowed.join(", "));
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
 

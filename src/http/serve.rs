@@ -27,8 +27,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::apps::{App, Apps};
-use super::oversized::Explaining;
+use super::apps::{App, AppSlot};
+use super::oversized::ErrorBodyStream;
 use super::timer::HeadTimer;
 use super::tls::TlsFiles;
 
@@ -36,11 +36,11 @@ use super::tls::TlsFiles;
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// Timeout for the TLS handshake.
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long connections stay open after the listener closes, because a request may be in transit on one that looks
 /// idle.
-const LAST_REQUESTS: Duration = Duration::from_millis(500);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why the HTTP listener could not be bound.
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +108,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) -> ServeEnd {
     let closing = CancellationToken::new();
-    let apps = Apps::there(app);
+    let apps = AppSlot::ready(app);
     serve_over(listener, (apps, None), limits, (closing, shutdown)).await
 }
 
@@ -117,21 +117,21 @@ pub async fn serve(
 /// the connections close.
 pub(crate) async fn serve_over(
     listener: TcpListener,
-    (apps, tls): (Apps, Option<Arc<TlsFiles>>),
+    (apps, tls): (AppSlot, Option<Arc<TlsFiles>>),
     limits: ConnectionLimits,
     (closing, shutdown): (CancellationToken, impl Future<Output = ()>),
 ) -> ServeEnd {
-    let begin = |(stream, place), watcher| {
+    let begin = |(stream, permit), watcher| {
         // One child token per connection, because checking a token takes its lock.
-        let (app, tls) = ((apps.now(), closing.child_token()), tls.clone());
+        let (app, tls) = ((apps.current(), closing.child_token()), tls.clone());
         tokio::spawn(async move {
-            answer(stream, (app, tls), limits, watcher).await;
-            drop::<Option<OwnedSemaphorePermit>>(place);
+            handle_connection(stream, (app, tls), limits, watcher).await;
+            drop::<Option<OwnedSemaphorePermit>>(permit);
         });
     };
     let graceful = GracefulShutdown::new();
-    let places = limits.connections_max.clamp(1, Semaphore::MAX_PERMITS);
-    let free = Arc::new(Semaphore::new(places));
+    let connections_max = limits.connections_max.clamp(1, Semaphore::MAX_PERMITS);
+    let free = Arc::new(Semaphore::new(connections_max));
     let mut shutdown = pin!(shutdown);
     loop {
         let next = tokio::select! {
@@ -147,11 +147,11 @@ pub(crate) async fn serve_over(
     }
     drop(listener);
     let last_requests = async {
-        while free.available_permits() < places {
-            sleep(LOOK_EVERY).await;
+        while free.available_permits() < connections_max {
+            sleep(POLL_INTERVAL).await;
         }
     };
-    let _ = timeout(LAST_REQUESTS.min(limits.drain_timeout), last_requests).await;
+    let _ = timeout(SHUTDOWN_GRACE.min(limits.drain_timeout), last_requests).await;
     match timeout(limits.drain_timeout, graceful.shutdown()).await {
         Ok(()) => ServeEnd::Drained,
         Err(_) => ServeEnd::Cut,
@@ -161,10 +161,10 @@ pub(crate) async fn serve_over(
 /// Accepts a connection once a permit is available.
 async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpStream, Option<OwnedSemaphorePermit>) {
     // The semaphore is never closed.
-    let place = free.clone().acquire_owned().await.ok();
+    let permit = free.clone().acquire_owned().await.ok();
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => return (stream, place),
+            Ok((stream, _)) => return (stream, permit),
             Err(error) => {
                 tracing::warn!(%error, "cannot accept an HTTP connection");
                 sleep(ACCEPT_RETRY).await;
@@ -174,7 +174,7 @@ async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpS
 }
 
 /// Serves one connection, after the TLS handshake if TLS is configured.
-async fn answer(
+async fn handle_connection(
     stream: TcpStream,
     (app, tls): ((App, CancellationToken), Option<Arc<TlsFiles>>),
     limits: ConnectionLimits,
@@ -183,21 +183,25 @@ async fn answer(
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY on an HTTP connection");
     }
-    let Some(tls) = tls else { return answer_on(stream, app, limits, watcher).await };
-    match timeout(HANDSHAKE_LIMIT, tls.acceptor().accept(stream)).await {
-        Ok(Ok(stream)) => answer_on(stream, app, limits, watcher).await,
+    let Some(tls) = tls else { return serve_stream(stream, app, limits, watcher).await };
+    match timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await {
+        Ok(Ok(stream)) => serve_stream(stream, app, limits, watcher).await,
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake timed out"),
     }
 }
 
-async fn answer_on<S>(stream: S, (app, closing): (App, CancellationToken), limits: ConnectionLimits, watcher: Watcher)
-where
+async fn serve_stream<S>(
+    stream: S,
+    (app, closing): (App, CancellationToken),
+    limits: ConnectionLimits,
+    watcher: Watcher,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (app, closing) = (&app, &closing);
     let service = service_fn(move |request: Request<Incoming>| async move {
-        let mut response = app.answer(request.map(Body::new)).await;
+        let mut response = app.handle(request.map(Body::new)).await;
         if closing.is_cancelled() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -206,7 +210,7 @@ where
     let connection = http1::Builder::new()
         .timer(HeadTimer::new())
         .header_read_timeout(limits.head_timeout)
-        .serve_connection(TokioIo::new(Explaining::new(stream, app.is_of_node())), service);
+        .serve_connection(TokioIo::new(ErrorBodyStream::new(stream, app.is_builtin())), service);
     if let Err(error) = watcher.watch(connection).await {
         tracing::debug!(%error, "HTTP connection closed with an error");
     }

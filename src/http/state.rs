@@ -10,14 +10,14 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::key::{Key, parameter, refuse_unknown};
+use super::key::{KeyParam, parameter, reject_unknown};
 use super::{ApiError, AppState, bodies};
 use crate::journal::JournalQuery;
 use crate::metrics;
 use crate::node::Status;
 use crate::types::ErrorCode;
 
-pub(super) async fn owner(State(state): State<Arc<AppState>>, Key(key): Key) -> Response {
+pub(super) async fn owner(State(state): State<Arc<AppState>>, KeyParam(key): KeyParam) -> Response {
     json_text(bodies::owner(state.view.as_ref(), &key))
 }
 
@@ -30,18 +30,18 @@ pub(super) async fn ring(State(state): State<Arc<AppState>>) -> Response {
 }
 
 pub(super) async fn alerts(State(state): State<Arc<AppState>>) -> Response {
-    json_text(bodies::text(&state.view.health()))
+    json_text(bodies::to_json(&state.view.health()))
 }
 
 pub(super) async fn journal(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Response, ApiError> {
     let query = uri.query().unwrap_or("");
-    refuse_unknown(query, &JournalQuery::PARAMETERS)?;
+    reject_unknown(query, &JournalQuery::PARAMETERS)?;
     let mut given = Vec::new();
     for name in JournalQuery::PARAMETERS {
         given.extend(parameter(query, name)?.map(|text| (name.to_owned(), text)));
     }
     let query = JournalQuery::parse(given, |key| state.view.owner(key.as_bytes()).partition)?;
-    Ok(json_text(bodies::text(&state.view.journal(&query).await?)))
+    Ok(json_text(bodies::to_json(&state.view.journal(&query).await?)))
 }
 
 fn json_text(body: String) -> Response {
@@ -53,8 +53,8 @@ pub(super) async fn metrics(State(state): State<Arc<AppState>>) -> Response {
 }
 
 /// Timeout for a suspended node's loopback probe over NATS.
-const ITSELF_WITHIN: Duration = Duration::from_millis(500);
-const CUT_OFF: &str = "this node is suspended and gets no response over NATS, so it cannot reach its replicas";
+const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(500);
+const ISOLATED_MESSAGE: &str = "this node is suspended and gets no response over NATS, so it cannot reach its replicas";
 
 /// Readiness probe. A suspended node also probes itself over NATS, since a half-open connection would otherwise hide
 /// that it cannot reach its replicas.
@@ -64,12 +64,12 @@ pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Val
         status.not_ready.get_or_insert_with(|| "this node is shutting down".to_owned());
     }
     let serves =
-        status.suspended.is_none() || status.not_ready.is_some() || state.view.reaches_itself(ITSELF_WITHIN).await;
-    match status.not_ready.or_else(|| (!serves).then(|| CUT_OFF.to_owned())) {
+        status.suspended.is_none() || status.not_ready.is_some() || state.view.reaches_itself(LOOPBACK_TIMEOUT).await;
+    match status.not_ready.or_else(|| (!serves).then(|| ISOLATED_MESSAGE.to_owned())) {
         None => Ok(Json(json!({ "ready": true, "node": status.node, "suspended": status.suspended }))),
         Some(reason) => {
-            let refused = ApiError::new(ErrorCode::NotReady, reason);
-            Err(refused.with("ready", Value::Bool(false)).with("suspended", json!(status.suspended)))
+            let error = ApiError::new(ErrorCode::NotReady, reason);
+            Err(error.with("ready", Value::Bool(false)).with("suspended", json!(status.suspended)))
         }
     }
 }
@@ -90,7 +90,7 @@ pub(super) async fn health(State(state): State<Arc<AppState>>, uri: Uri) -> Resu
 }
 
 fn ring_health(status: &Status) -> Result<Json<Value>, ApiError> {
-    let missing: Vec<_> = bodies::missing(status).collect();
+    let missing: Vec<_> = bodies::unserved(status).collect();
     let (partitions, suspended) = (status.partitions.len(), json!(status.suspended));
     if partitions == 0 {
         return Err(
@@ -105,6 +105,6 @@ fn ring_health(status: &Status) -> Result<Json<Value>, ApiError> {
         })));
     }
     let message = format!("{} of {partitions} partitions have no serving owner", missing.len());
-    let refused = ApiError::unavailable(message).with("not_served", json!(missing.len()));
-    Err(refused.with("missing", json!(missing)).with("suspended", suspended))
+    let error = ApiError::unavailable(message).with("not_served", json!(missing.len()));
+    Err(error.with("missing", json!(missing)).with("suspended", suspended))
 }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn each_head_has_its_whole_time_however_long_the_request_before_took() {
+    async fn each_head_gets_the_full_timeout_however_long_the_previous_request_took() {
         let (timer, limit) = (HeadTimer::new(), Duration::from_secs(10));
         for took in [limit / 2, limit * 2] {
             assert_eq!(timer.sleep(limit).now_or_never(), None);

@@ -13,20 +13,20 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use crate::pem;
 
 /// Minimum interval between checks for changed files. A check runs only when a connection arrives.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A certificate and key, kept in sync with their files.
 pub(crate) struct TlsFiles {
     certificate: PathBuf,
     key: PathBuf,
-    current: Mutex<Current>,
+    current: Mutex<LoadedTls>,
 }
 
-struct Current {
+struct LoadedTls {
     acceptor: TlsAcceptor,
     /// Modification times of the files from which `acceptor` was loaded.
-    written: [Option<SystemTime>; 2],
-    looked_at: Instant,
+    modified: [Option<SystemTime>; 2],
+    checked_at: Instant,
 }
 
 impl TlsFiles {
@@ -35,21 +35,21 @@ impl TlsFiles {
     /// # Errors
     /// A message that names the unusable file and the reason.
     pub(crate) fn open(certificate: PathBuf, key: PathBuf) -> Result<Self, String> {
-        let written = written([&certificate, &key]);
+        let modified = modified_times([&certificate, &key]);
         let acceptor = load(&certificate, &key)?;
-        let current = Mutex::new(Current { acceptor, written, looked_at: Instant::now() });
+        let current = Mutex::new(LoadedTls { acceptor, modified, checked_at: Instant::now() });
         Ok(Self { certificate, key, current })
     }
 
     /// Returns the acceptor for a new connection, reloading the files if they have changed.
     pub(super) fn acceptor(&self) -> TlsAcceptor {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.looked_at.elapsed() >= LOOK_EVERY {
-            current.looked_at = Instant::now();
-            let written = written([&self.certificate, &self.key]);
-            if written != current.written {
+        if current.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL {
+            current.checked_at = Instant::now();
+            let modified = modified_times([&self.certificate, &self.key]);
+            if modified != current.modified {
                 match load(&self.certificate, &self.key) {
-                    Ok(acceptor) => (current.acceptor, current.written) = (acceptor, written),
+                    Ok(acceptor) => (current.acceptor, current.modified) = (acceptor, modified),
                     // Only one of the two files may have been replaced so far.
                     Err(error) => {
                         tracing::warn!(error, "cannot reload the TLS certificate; still using the previous one")
@@ -61,7 +61,7 @@ impl TlsFiles {
     }
 }
 
-fn written(files: [&PathBuf; 2]) -> [Option<SystemTime>; 2] {
+fn modified_times(files: [&PathBuf; 2]) -> [Option<SystemTime>; 2] {
     files.map(|file| std::fs::metadata(file).and_then(|data| data.modified()).ok())
 }
 

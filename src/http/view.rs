@@ -111,7 +111,7 @@ pub fn cache_figures(stats: &CacheStats) -> Vec<Figure> {
 }
 
 /// Metrics for this node's load and active alerts.
-pub(super) fn health_figures(health: &Health, node: &NodeName) -> Vec<Figure> {
+pub(super) fn health_metrics(health: &Health, node: &NodeName) -> Vec<Figure> {
     let raised =
         health.alerts.iter().filter(|alert| alert.is_active() && alert.node.as_ref().is_none_or(|of| of == node));
     let is_active = |kind: &AlertKind| (kind.name(), f64::from(raised.clone().any(|alert| alert.name == kind.name())));
@@ -131,7 +131,7 @@ pub(super) fn health_figures(health: &Health, node: &NodeName) -> Vec<Figure> {
 }
 
 /// Anti-entropy repair metrics for the replicas on this node.
-pub(super) fn repair_figures(repairs: &RepairStats) -> [Figure; 3] {
+pub(super) fn repair_metrics(repairs: &RepairStats) -> [Figure; 3] {
     let compared = "Replica entries on this node that were compared with the owner's";
     let repaired = "Replica entries on this node that differed from the owner's and were repaired";
     [
@@ -142,7 +142,7 @@ pub(super) fn repair_figures(repairs: &RepairStats) -> [Figure; 3] {
 }
 
 /// Metrics for the backing databases, if there are any.
-pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
+pub(super) fn database_metrics(cache: &CacheService) -> Vec<Figure> {
     let all = cache.loads();
     if all.is_empty() {
         return Vec::new();
@@ -160,7 +160,7 @@ pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
         Figure::counter("loaded_missing", "Keys not found in a backing database", sum(|s| s.missing)),
         Figure::counter("load_failures", "Keys that failed to load from a backing database", sum(|s| s.failed)),
         Figure::counter("load_queries", "Load queries sent to a backing database", sum(|s| s.calls)),
-        Figure::counter("refused_writes", "Writes rejected by a backing database", cache.refused_writes()),
+        Figure::counter("refused_writes", "Writes rejected by a backing database", cache.rejected_writes()),
         Figure::gauge(
             "unwritten_bytes",
             "Bytes of writes on this node that have not reached a backing database",
@@ -170,7 +170,7 @@ pub(super) fn database_figures(cache: &CacheService) -> Vec<Figure> {
 }
 
 /// Metrics for the near cache.
-pub(super) fn near_figures(near: &NearStats) -> [Figure; 4] {
+pub(super) fn near_cache_metrics(near: &NearStats) -> [Figure; 4] {
     [
         Figure::counter("near_hits", "Reads served from the near cache", near.hits),
         Figure::counter("near_misses", "Reads that missed the near cache and went to another node", near.misses),

@@ -89,8 +89,8 @@ impl JournalQuery {
             "a duration before now, such as 30m or 2d, or a UTC timestamp, such as 2026-12-24T18:00:00Z";
         let query = parameters.into_iter().try_fold(Self::default(), |query, (name, text)| {
             let (query, expected) = match name.as_str() {
-                "since" => (moment(&text).map(|since| query.since(since)), MOMENT),
-                "until" => (moment(&text).map(|until| query.until(until)), MOMENT),
+                "since" => (parse_time(&text).map(|since| query.since(since)), MOMENT),
+                "until" => (parse_time(&text).map(|until| query.until(until)), MOMENT),
                 "type" => return Ok(query.of_type(text)),
                 "key" => return Ok(query.about_key(&text, partition_of(&text))),
                 "node" => (NodeName::new(&text).ok().map(|node| query.about_node(node)), "a node name"),
@@ -115,12 +115,12 @@ impl JournalQuery {
                 "until is earlier than since (default: 1h ago): give an earlier since",
             ));
         }
-        query.types().map(|_| query)
+        query.subject_filter().map(|_| query)
     }
 
     /// The subject suffix that selects the requested types. It is a single filter, because with several the server
     /// scans all subjects for each message.
-    pub(super) fn types(&self) -> Result<String, ServiceError> {
+    pub(super) fn subject_filter(&self) -> Result<String, ServiceError> {
         let Some(kind) = &self.kind else { return Ok(">".to_owned()) };
         match kind {
             _ if is_word(kind) => Ok(format!("{kind}.*")),
@@ -161,7 +161,7 @@ fn is_word(text: &str) -> bool {
     (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
 }
 
-fn moment(text: &str) -> Option<SystemTime> {
+fn parse_time(text: &str) -> Option<SystemTime> {
     humantime::parse_rfc3339_weak(text).ok().or_else(|| humantime::parse_duration(text).ok().map(ago))
 }
 
@@ -183,12 +183,13 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_found_by_whatever_has_a_part_in_it() {
+    fn entries_match_by_node_partition_or_key() {
         let copy = json!({ "type": "copy.added", "node": "a", "to": "b", "partition": 3 });
         let hook = json!({ "type": "hook.failed", "node": "a", "partitions": [4, 5] });
         let hit = json!({ "type": "cache.hit", "node": "c", "partition": 3, "key": "user:2" });
-        let ban = json!({ "type": "cache.invalidated", "node": "c", "prefix": "user:" });
-        let entries = [copy, hook, hit, ban].map(|entry| serde_json::from_value::<JournalEntry>(entry).unwrap());
+        let invalidation = json!({ "type": "cache.invalidated", "node": "c", "prefix": "user:" });
+        let entries =
+            [copy, hook, hit, invalidation].map(|entry| serde_json::from_value::<JournalEntry>(entry).unwrap());
         let found = |name, text| entries.each_ref().map(|entry| parsed(name, text).unwrap().matches(entry));
         assert_eq!(found("node", "b"), [true, false, false, false]);
         assert_eq!(found("partition", "5"), [false, true, false, false]);
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused_by_name() {
+    fn invalid_parameters_are_rejected_by_name() {
         let wrong =
             [("type", "node.*"), ("type", ""), ("since", "60"), ("limit", "0"), ("until", "2h"), ("from", "1h")];
         for (name, text) in wrong {

@@ -16,13 +16,13 @@ use crate::service::ServiceError;
 use crate::types::{ErrorCode, NodeName, RingName};
 
 /// Maximum number of entries scanned per page. If few match, the page is short and has a cursor.
-const LOOKED_AT_MAX: usize = 50_000;
+const SCANNED_MAX: usize = 50_000;
 /// Bytes that an entry adds to a page beyond its stored size.
-const AROUND_ENTRY_BYTES: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of concurrent reads. Each takes a consumer on the server, and the ring needs consumers too.
 const READERS_MAX: usize = 4;
 /// Timeout for one page, including the wait for a permit.
-const READ_LIMIT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One event in the journal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ impl fmt::Debug for Journal {
 impl Journal {
     /// Creates a reader for this ring's journal, which need not exist.
     pub fn of(connection: &Connection, ring: &RingName) -> Self {
-        let (stream, readers) = (JournalStream::of(connection, ring), Arc::new(Semaphore::new(READERS_MAX)));
+        let (stream, readers) = (JournalStream::new(connection, ring), Arc::new(Semaphore::new(READERS_MAX)));
         Self { stream, readers, page_max_bytes: connection.max_payload() / 2 }
     }
 
@@ -82,13 +82,13 @@ impl Journal {
     /// `not_found` if the ring has no journal, `bad_request` for an invalid type, and `unavailable` if JetStream does
     /// not respond.
     pub async fn read(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
-        let page = tokio::time::timeout(READ_LIMIT, self.read_in_turn(query)).await;
-        page.unwrap_or_else(|_| Err(unreadable(StoreError(format!("no response within {READ_LIMIT:?}")))))
+        let page = tokio::time::timeout(READ_TIMEOUT, self.read_page(query)).await;
+        page.unwrap_or_else(|_| Err(unreadable(StoreError(format!("no response within {READ_TIMEOUT:?}")))))
     }
 
-    async fn read_in_turn(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
-        let types = query.types()?;
-        let _turn = self.readers.acquire().await;
+    async fn read_page(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
+        let types = query.subject_filter()?;
+        let _permit = self.readers.acquire().await;
         let start = query.cursor.map_or(JournalStart::At(query.since), JournalStart::After);
         let Some(mut reader) = self.stream.read(start, &types).await.map_err(unreadable)? else {
             let message = format!(
@@ -104,18 +104,18 @@ impl Journal {
     }
 
     async fn fill(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {
-        let (mut page, mut bytes, mut looked_at) = (JournalPage::default(), 0, 0);
+        let (mut page, mut bytes, mut scanned) = (JournalPage::default(), 0, 0);
         while let Some(Recorded { at, sequence, entry }) = reader.next().await? {
             if query.until.is_some_and(|until| at > until) {
                 break;
             }
-            (page.read_to, looked_at) = (Some(at), looked_at + 1);
+            (page.read_to, scanned) = (Some(at), scanned + 1);
             // Skip invalid entries, since any client that may publish to the ring's subjects can write them.
             if let Some(read) = serde_json::from_slice(&entry).ok().filter(|read| query.matches(read)) {
                 page.entries.push(JournalEntry { at: timestamp(at), ..read });
-                bytes += entry.len() + AROUND_ENTRY_BYTES;
+                bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
             }
-            if page.entries.len() >= query.limit || bytes >= self.page_max_bytes || looked_at >= LOOKED_AT_MAX {
+            if page.entries.len() >= query.limit || bytes >= self.page_max_bytes || scanned >= SCANNED_MAX {
                 page.cursor = reader.has_more().then_some(sequence);
                 break;
             }

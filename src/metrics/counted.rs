@@ -14,7 +14,7 @@ use super::{Figure, Gauges, Hook, MoveEnd, Outcome, PREFIX, process};
 const PAUSE_BUCKETS_SECONDS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 const MOVE_BUCKETS_SECONDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0];
 
-type Labels = Vec<(&'static str, &'static str)>;
+type CounterLabels = Vec<(&'static str, &'static str)>;
 
 /// The counters and histograms of a node. Recording a request takes no lock.
 #[derive(Debug)]
@@ -102,10 +102,10 @@ impl Metrics {
     }
 
     /// Like `encode`, with additional metrics.
-    pub(crate) fn encode_with(&self, gauges: &Gauges, more: &[Figure]) -> String {
+    pub(crate) fn encode_with(&self, gauges: &Gauges, extra: &[Figure]) -> String {
         let mut text = String::with_capacity(16 * 1024);
         let mut state = gauges.registry();
-        more.iter().for_each(|figure| figure.register(&mut state));
+        extra.iter().for_each(|figure| figure.register(&mut state));
         // Writing into a string does not fail.
         let _ = encode_registry(&mut text, &self.registry)
             .and_then(|()| encode_registry(&mut text, &state))
@@ -132,7 +132,7 @@ fn register_family<const N: usize>(
     label: &'static str,
     values: [&'static str; N],
 ) -> [Counter; N] {
-    let family = Family::<Labels, Counter>::default();
+    let family = Family::<CounterLabels, Counter>::default();
     registry.register(name, help, family.clone());
     values.map(|value| family.get_or_create_owned(&vec![(label, value)]))
 }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_of_the_moment_stands_beside_what_was_counted() {
+    fn gauges_are_encoded_with_the_counters() {
         let gauges = Gauges {
             partitions: 64,
             owned_partitions: 21,

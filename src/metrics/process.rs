@@ -33,11 +33,11 @@ fn start_seconds() -> Option<f64> {
     static START: OnceLock<Option<f64>> = OnceLock::new();
     *START.get_or_init(|| {
         let (system, own) = (std::fs::read_to_string("/proc/stat"), std::fs::read_to_string("/proc/self/stat"));
-        started(&system.ok()?, &own.ok()?, rustix::param::clock_ticks_per_second())
+        parse_start_time(&system.ok()?, &own.ok()?, rustix::param::clock_ticks_per_second())
     })
 }
 
-fn started(system: &str, own: &str, ticks_per_second: u64) -> Option<f64> {
+fn parse_start_time(system: &str, own: &str, ticks_per_second: u64) -> Option<f64> {
     let booted: u64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     // The program name is in parentheses and may contain any character. Field 22 is the 20th after it.
     let (_, fields) = own.rsplit_once(") ")?;
@@ -51,15 +51,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_files_of_the_system_are_read_as_they_are_written() {
+    fn start_time_is_parsed_from_proc_files() {
         let own = "7 (a ) b) S 1 7 7 0 -1 4194560 1 0 0 0 1 2 0 0 20 0 9 0 250 1000 5";
-        assert_eq!(started("cpu 1 2\nbtime 1700000000\n", own, 100), Some(1_700_000_002.5));
-        assert_eq!(started("", own, 100), None);
+        assert_eq!(parse_start_time("cpu 1 2\nbtime 1700000000\n", own, 100), Some(1_700_000_002.5));
+        assert_eq!(parse_start_time("", own, 100), None);
     }
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_process_has_memory_began_before_now_and_names_its_release() {
+    fn memory_start_time_and_version_are_exported() {
         #[allow(clippy::disallowed_methods)] // The metric is wall-clock time.
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64();
         let start = start_seconds().unwrap();

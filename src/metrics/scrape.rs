@@ -10,18 +10,18 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::PREFIX;
 
-type Labels = Vec<(&'static str, &'static str)>;
+type GaugeLabels = Vec<(&'static str, &'static str)>;
 
 /// One metric of a service, with its help text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figure {
     name: &'static str,
     help: &'static str,
-    value: Value,
+    value: MetricValue,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Value {
+enum MetricValue {
     Counter(u64),
     Gauge(f64),
     Gauges(&'static str, Vec<(&'static str, f64)>),
@@ -30,12 +30,12 @@ enum Value {
 impl Figure {
     /// A monotonic counter.
     pub const fn counter(name: &'static str, help: &'static str, value: u64) -> Self {
-        Self { name, help, value: Value::Counter(value) }
+        Self { name, help, value: MetricValue::Counter(value) }
     }
 
     /// A gauge.
     pub const fn gauge(name: &'static str, help: &'static str, value: f64) -> Self {
-        Self { name, help, value: Value::Gauge(value) }
+        Self { name, help, value: MetricValue::Gauge(value) }
     }
 
     /// A family of gauges, distinguished by `label`.
@@ -45,16 +45,16 @@ impl Figure {
         label: &'static str,
         values: Vec<(&'static str, f64)>,
     ) -> Self {
-        Self { name, help, value: Value::Gauges(label, values) }
+        Self { name, help, value: MetricValue::Gauges(label, values) }
     }
 
     pub(super) fn register(&self, to: &mut Registry) {
         let Self { name, help, value } = self;
         match value {
-            Value::Counter(value) => to.register(*name, *help, ConstCounter::new(*value)),
-            Value::Gauge(value) => to.register(*name, *help, ConstGauge::new(*value)),
-            Value::Gauges(label, values) => {
-                let family = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+            MetricValue::Counter(value) => to.register(*name, *help, ConstCounter::new(*value)),
+            MetricValue::Gauge(value) => to.register(*name, *help, ConstGauge::new(*value)),
+            MetricValue::Gauges(label, values) => {
+                let family = Family::<GaugeLabels, Gauge<f64, AtomicU64>>::default();
                 for (of, value) in values {
                     family.get_or_create(&vec![(*label, *of)]).set(*value);
                 }
@@ -152,7 +152,7 @@ fn count<N: TryInto<i64>>(to: &mut Registry, name: &str, help: &str, value: N) {
 }
 
 fn counts_by(to: &mut Registry, (name, label): (&str, &'static str), help: &str, counts: &[(&'static str, usize)]) {
-    let family = Family::<Labels, Gauge>::default();
+    let family = Family::<GaugeLabels, Gauge>::default();
     for (of, number) in counts {
         family.get_or_create(&vec![(label, *of)]).set(i64::try_from(*number).unwrap_or(i64::MAX));
     }

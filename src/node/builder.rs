@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::journal::{NodeJournal, NotingObserver};
+use super::journal::{JournalObserver, NodeJournal};
 use super::meta::MetaError;
 use super::parts::{Copying, CreatedWith, NodeParts, Returning};
 use super::ring::{Ring, WeakRing};
@@ -29,11 +29,11 @@ use crate::types::{BootClock, Chance, Clock, KeyHash, NodeName, PartitionCount, 
 /// Default length of the lease.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 /// Minimum heartbeat interval, because timers have millisecond resolution.
-const BEAT_MIN: Duration = Duration::from_millis(1);
+const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Delay between attempts to read the bucket at startup. An attempt may itself take seconds.
-const START_PAUSE: Duration = Duration::from_millis(250);
+const START_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Successive delays before the node repeats its ring announcement.
-const ANNOUNCED_AGAIN_AFTER: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
+const REANNOUNCE_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 const DEFAULT_STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// Why a node could not be started.
@@ -245,12 +245,12 @@ impl NodeBuilder {
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().wait();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
-        streams::refuse(nats.data(), &self.ring, &operations).await?;
+        streams::ensure_none(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
         let journal = self.journal.map(|keep| (keep, Arc::new(Notes::default())));
         let observer = match &journal {
-            Some((_, notes)) => Arc::new(NotingObserver(self.observer, Arc::clone(notes))),
+            Some((_, notes)) => Arc::new(JournalObserver(self.observer, Arc::clone(notes))),
             None => self.observer,
         };
         let parts = NodeParts {
@@ -278,14 +278,14 @@ impl NodeBuilder {
             queries: self.queries,
             observer,
         };
-        let ring = patiently(deadline, || Ring::start_keeping(parts.clone(), self.keep_every)).await?;
-        let stream = JournalStream::of(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
+        let ring = retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.keep_every)).await?;
+        let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
         let written = journal.map(|(keep, notes)| ring.write_journal((stream, keep), notes));
         let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), written });
         let mut meter = Meter::new(parts.clock.now());
         ring.monitor(move |now| meter.read(now), self.degraded_above);
         ring.announce().await;
-        tokio::spawn(announce_again(ring.downgrade()));
+        tokio::spawn(reannounce(ring.downgrade()));
         Ok(ring)
     }
 
@@ -301,15 +301,15 @@ impl NodeBuilder {
 
     fn check(&self) -> Result<(), StartError> {
         let lease = self.timing.lease;
-        let refused = |setting, value, limit| Err(StartError::Setting { setting, value, limit });
+        let invalid = |setting, value, limit| Err(StartError::Setting { setting, value, limit });
         if self.weight == 0 {
-            return refused("weight", self.weight.to_string(), "1 or more");
+            return invalid("weight", self.weight.to_string(), "1 or more");
         }
         if let Some(above) = self.degraded_above.filter(|above| !(f64::EPSILON..=1.0).contains(above)) {
-            return refused("degraded_above", above.to_string(), "a fraction above 0 and at most 1");
+            return invalid("degraded_above", above.to_string(), "a fraction above 0 and at most 1");
         }
-        if self.timing.beat() < BEAT_MIN {
-            return refused("timing.lease", format!("{lease:?}"), "6 ms or more; 1 s or more outside of tests");
+        if self.timing.beat() < HEARTBEAT_INTERVAL_MIN {
+            return invalid("timing.lease", format!("{lease:?}"), "6 ms or more; 1 s or more outside of tests");
         }
         Ok(())
     }
@@ -339,8 +339,8 @@ impl NodeBuilder {
 
 /// Repeats the announcement, because two rings of the same name that start together may each announce before the other
 /// subscribes.
-async fn announce_again(ring: WeakRing) {
-    for pause in ANNOUNCED_AGAIN_AFTER {
+async fn reannounce(ring: WeakRing) {
+    for pause in REANNOUNCE_DELAYS {
         tokio::time::sleep(pause).await;
         let Some(ring) = ring.upgrade() else { return };
         ring.announce().await;
@@ -348,23 +348,23 @@ async fn announce_again(ring: WeakRing) {
 }
 
 /// Retries `start` until `deadline` while the bucket is unreadable, as it is for some seconds during a leader election.
-async fn patiently<T, F>(deadline: Instant, start: impl Fn() -> F) -> Result<T, NodeError>
+async fn retry_until<T, F>(deadline: Instant, start: impl Fn() -> F) -> Result<T, NodeError>
 where
     F: Future<Output = Result<T, NodeError>>,
 {
     loop {
         match start().await {
-            Err(NodeError::Meta(MetaError::Store(reason))) if !is_over(deadline) => {
+            Err(NodeError::Meta(MetaError::Store(reason))) if !has_passed(deadline) => {
                 tracing::info!(reason, "waiting for the ring's bucket");
             }
             started => return started,
         }
-        tokio::time::sleep(START_PAUSE).await;
+        tokio::time::sleep(START_RETRY_DELAY).await;
     }
 }
 
 #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
-fn is_over(deadline: Instant) -> bool {
+fn has_passed(deadline: Instant) -> bool {
     Instant::now() >= deadline
 }
 
@@ -375,32 +375,32 @@ mod tests {
 
     /// Such a node would never become ready.
     #[test]
-    fn a_weight_of_nothing_and_a_lease_too_short_for_a_heartbeat_are_refused_by_name() {
+    fn zero_weight_and_too_short_a_lease_are_rejected_by_name() {
         let node = || {
             let (ring, node) = (RingName::new("r").unwrap(), NodeName::new("n").unwrap());
             NodeBuilder::new(ConnectOptions::new(["nats://localhost:4222"]), ring, node)
         };
         let lease = |ms| node().timing(Timing::for_lease(Duration::from_millis(ms)));
         assert!(node().check().is_ok() && lease(6).check().is_ok());
-        let refused = |node: NodeBuilder| node.check().unwrap_err().to_string();
-        assert_eq!(refused(node().weight(0)), "invalid weight 0: expected 1 or more");
-        assert!(refused(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
+        let error_of = |node: NodeBuilder| node.check().unwrap_err().to_string();
+        assert_eq!(error_of(node().weight(0)), "invalid weight 0: expected 1 or more");
+        assert!(error_of(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
     }
 
     /// Returns whether startup succeeds, and how long it takes, if the bucket fails for `unreadable`.
     #[allow(clippy::disallowed_methods)] // The clock is paused.
-    async fn started_after(unreadable: Duration, patience: Duration, refusal: MetaError) -> (bool, Duration) {
+    async fn started_after(unreadable: Duration, timeout: Duration, error: MetaError) -> (bool, Duration) {
         let began = Instant::now();
-        let outcome = patiently(began + patience, || async {
+        let outcome = retry_until(began + timeout, || async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            if began.elapsed() < unreadable { Err(refusal.clone().into()) } else { Ok(()) }
+            if began.elapsed() < unreadable { Err(error.clone().into()) } else { Ok(()) }
         });
         (outcome.await.is_ok(), began.elapsed())
     }
 
     /// A node must survive starting while its server is isolated from the stream's leader.
     #[tokio::test(start_paused = true)]
-    async fn a_bucket_that_cannot_be_read_yet_is_waited_for_as_long_as_for_nats_and_one_that_refuses_is_not() {
+    async fn startup_retries_an_unreadable_bucket_until_the_deadline_but_not_a_rejection() {
         let (short, long) = (Duration::from_secs(10), Duration::from_secs(30));
         let unreadable = || MetaError::Store("no leader".to_owned());
         let (started, after) = started_after(short, long, unreadable()).await;

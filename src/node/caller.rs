@@ -8,14 +8,14 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::ring::Ring;
-use super::shown::Shown;
-use crate::rpc::{CallError, Caller, Holders, How, OneCall, Reply};
+use super::shown::IncarnationView;
+use crate::rpc::{CallError, Caller, How, InSyncLookup, OneCall, Reply};
 use crate::types::{PartitionCount, PartitionId, ReadFrom};
 
 /// Returns a lookup of each partition's in-sync replicas, according to this node's state machine.
-pub(super) fn holders(shown: watch::Receiver<Shown>) -> Holders {
+pub(super) fn holders(shown: watch::Receiver<IncarnationView>) -> InSyncLookup {
     Arc::new(move |partition| {
-        let driven = shown.borrow().driven.clone();
+        let driven = shown.borrow().machine.clone();
         driven.map(|driven| driven.machine().holders(partition)).unwrap_or_default()
     })
 }
@@ -23,13 +23,13 @@ pub(super) fn holders(shown: watch::Receiver<Shown>) -> Holders {
 impl Ring {
     /// The partitions that other nodes own and of which this node has an in-sync replica, as far as it knows.
     pub fn copies_held(&self) -> Vec<PartitionId> {
-        let driven = self.driven();
+        let driven = self.shared_machine();
         let Some(driven) = driven else { return Vec::new() };
-        let is_copy = |partition: &PartitionId| {
+        let is_follower = |partition: &PartitionId| {
             // The owner comes first.
             driven.machine().copies_report(*partition).in_sync.iter().skip(1).any(|node| node == self.name())
         };
-        self.inner.shape.partitions.ids().filter(is_copy).collect()
+        self.inner.shape.partitions.ids().filter(is_follower).collect()
     }
 
     /// The ring's default read preference at *eventual* consistency.

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use crate::coord::{Claim, ClaimState, PlanRecord, ReadMetaError, Record, Store, Update, WatchScope, read_records};
 use crate::types::{Epoch, Generation};
 
-const AT_ONCE: usize = 256;
+const CONCURRENCY: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads the records to void. Call this before replacing `meta`, so that no restored record is included.
@@ -32,5 +32,5 @@ pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
             tracing::debug!(%error, ?key, "failed to clear a record of the replaced ring");
         }
     };
-    futures::stream::iter(records).for_each_concurrent(AT_ONCE, void_one).await;
+    futures::stream::iter(records).for_each_concurrent(CONCURRENCY, void_one).await;
 }

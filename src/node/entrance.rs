@@ -1,7 +1,7 @@
 //! Ingress for NATS messages on the ring's plain subjects, the partition subjects and this node's own subject.
 //!
-//! Each subject has one reader, which dispatches each message immediately. Start at `Entrance::read_plain` and
-//! `Entrance::own`.
+//! Each subject has one reader, which dispatches each message immediately. Start at `Ingress::read_plain` and
+//! `Ingress::handle_node_message`.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::copies::traces::spans_at_copy;
-use super::copies::{Copies, CopyReads, SwitchHead, open_ask, seal_told};
-use super::leave::Leave;
-use super::offers::{Offers, Pending};
+use super::copies::traces::replica_spans;
+use super::copies::{HandoffHeader, ReplicaManager, ReplicaReads, decode_request, encode_response};
+use super::leave::LeaveSignal;
+use super::offers::{Offers, PendingOffer};
 use super::parts::{LaterAnswer, Queries};
-use super::plain_reads::{IS_ANYBODY_THERE, PlainReads};
-use super::reader::{ArrivalRate, Reader};
+use super::plain_reads::{LIVENESS_PROBE, PlainReads};
+use super::reader::{ArrivalRate, ReaderHandle};
 use super::ring::{Ring, WeakRing};
 use super::supervise::Supervisor;
 use super::transfer::{Staging, seal_verdict};
@@ -28,7 +28,7 @@ use crate::rpc::envelope::{ChunkHead, FarewellHead, OfferHead, open};
 use crate::rpc::micro::MicroService;
 use crate::rpc::server::{Answer, Job, Refusal, Server, plain_message};
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::trace::{Span, carrying};
+use crate::rpc::trace::{Span, with_trace_context};
 use crate::rpc::{
     Bus, Message, REQUEST_ID_HEADER, RouteTable, Subscription, TRACE_HEADER, UNREADABLE_HEADER, sound_trace, way_back,
 };
@@ -42,15 +42,15 @@ pub(super) const NOP_HEADER: &str = "Nats-Ring-Nop";
 pub(super) const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leaving node waits for its leave notification to be acknowledged.
-const FAREWELL_LIMIT: Duration = Duration::from_secs(3);
+const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent asynchronous queries.
-pub(super) const ANSWERING_MAX: usize = 64;
+pub(super) const MAX_ASYNC_QUERIES: usize = 64;
 /// Minimum interval between log lines about malformed messages.
-pub(super) const GARBLED_EVERY: Duration = Duration::from_secs(10);
+pub(super) const MALFORMED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// State shared by the subject readers.
-pub(super) struct Entrance {
+pub(super) struct Ingress {
     /// Executes or forwards requests.
     pub(super) server: Arc<Server>,
     /// Extracts the key from a plain request.
@@ -61,18 +61,18 @@ pub(super) struct Entrance {
     pub(super) partitions: PartitionCount,
     /// Incoming state transfers.
     pub(super) staging: Arc<Staging>,
-    pub(super) copies: Arc<Copies>,
+    pub(super) copies: Arc<ReplicaManager>,
     /// Serves reads from local replicas.
-    pub(super) reads: Arc<CopyReads>,
+    pub(super) reads: Arc<ReplicaReads>,
     pub(super) plain_reads: Arc<PlainReads>,
     /// Inputs to the ring state machine.
     pub(super) inputs: mpsc::Sender<Input>,
     /// Handoff offers awaiting a response.
     pub(super) offers: Offers,
     /// Handles the queries that any node can answer locally.
-    pub(super) queries: QueryBoard,
+    pub(super) queries: SharedQueryContext,
     /// Limits concurrent asynchronous queries.
-    pub(super) answering: Arc<Semaphore>,
+    pub(super) query_permits: Arc<Semaphore>,
     /// The operations handled by `queries`.
     pub(super) query_names: Vec<&'static str>,
     /// The service operations available to plain clients.
@@ -80,43 +80,43 @@ pub(super) struct Entrance {
     pub(super) table: RouteTable,
     pub(super) me: NodeId,
     /// Triggered by an operator's drain request.
-    pub(super) leave: Leave,
+    pub(super) leave: LeaveSignal,
     /// Runs work that must not block a reader.
     pub(super) tasks: Supervisor,
     /// Advertises the plain subjects and their request statistics.
     pub(super) micro: Arc<MicroService>,
     /// Throttles log lines about malformed messages.
-    pub(super) garbled: Throttle,
+    pub(super) malformed_throttle: Throttle,
 }
 
 /// The node handle and its query handler, each set once.
-pub(super) type QueryBoard = Arc<Board>;
+pub(super) type SharedQueryContext = Arc<QueryContext>;
 
 #[derive(Default)]
-pub(super) struct Board {
+pub(super) struct QueryContext {
     pub(super) ring: OnceLock<WeakRing>,
-    pub(super) answers: OnceLock<Arc<dyn Queries>>,
+    pub(super) handler: OnceLock<Arc<dyn Queries>>,
 }
 
-impl Entrance {
+impl Ingress {
     /// Reads a plain subject until it ends.
-    pub(super) async fn read_plain(self: Arc<Self>, mut messages: Subscription, reader: Reader) {
-        let mut pace = ArrivalRate::new(self.clock.now());
-        let mut let_go = pin!(reader.asked());
+    pub(super) async fn read_plain(self: Arc<Self>, mut messages: Subscription, reader: ReaderHandle) {
+        let mut arrival_rate = ArrivalRate::new(self.clock.now());
+        let mut unsubscribe = pin!(reader.unsubscribe_requested());
         loop {
             tokio::select! {
                 biased;
-                () = &mut let_go => {
+                () = &mut unsubscribe => {
                     if !guard::holds(Guard::LetGoWithoutLoss) {
                         return;
                     }
-                    messages.let_go(pace.in_flight_at_most());
-                    let_go.set(reader.asked());
+                    messages.let_go(arrival_rate.in_flight_at_most());
+                    unsubscribe.set(reader.unsubscribe_requested());
                 }
                 message = messages.next() => match message {
                     Some(message) => {
-                        pace.count(self.clock.now());
-                        self.plain(message).await;
+                        arrival_rate.count(self.clock.now());
+                        self.handle_plain(message).await;
                     }
                     None => return,
                 },
@@ -125,47 +125,47 @@ impl Entrance {
     }
 
     /// Handles a message on this node's own subject.
-    pub(super) async fn own(&self, message: Message) {
+    pub(super) async fn handle_node_message(&self, message: Message) {
         match Intent::parse(subject::last_token(&message.subject)) {
             Some(Intent::Call) => self.call(message, false).await,
             Some(Intent::Again) => self.call(message, true).await,
             Some(Intent::Chunk) => self.chunk(message).await,
             Some(Intent::Offer) => self.offer(message).await,
-            Some(Intent::Copy) => self.copy(message).await,
-            Some(Intent::Switch) => self.switch(message).await,
-            Some(Intent::Farewell) => self.farewell(message),
+            Some(Intent::Copy) => self.replication(message).await,
+            Some(Intent::Switch) => self.handoff(message).await,
+            Some(Intent::Farewell) => self.leave_notification(message),
             Some(Intent::Drain) => self.drain(message).await,
             Some(Intent::Status) => self.status(message).await,
-            None => self.give_back(message).await,
+            None => self.relay_reply(message).await,
         }
     }
 
     /// Relays an owner's response to a client whose request arrived at this node.
-    async fn give_back(&self, message: Message) {
-        match way_back::client(subject::last_token(&message.subject)) {
+    async fn relay_reply(&self, message: Message) {
+        match way_back::parse_relay_token(subject::last_token(&message.subject)) {
             Some((partition, client)) => {
                 let lost = || self.table.lost(partition, self.clock.now(), Time::ZERO);
-                self.answer(way_back::to_client(client, message, lost)).await;
+                self.respond(way_back::to_client(client, message, lost)).await;
             }
             None => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),
         }
     }
 
-    async fn plain(&self, message: Message) {
+    async fn handle_plain(&self, message: Message) {
         if header(&message, NOP_HEADER).is_some() {
             return;
         }
         if let Some(what) = header(&message, UNREADABLE_HEADER) {
             let error = ServiceError::bad_request(what);
-            return self.refuse(message.reply, error).await;
+            return self.reject(message.reply, error).await;
         }
         let began = self.clock.now();
-        let asked = subject::asked(&message.subject);
-        let (operation, key) = (asked.operation.to_owned(), asked.key.map(str::to_owned));
-        let refused = self.plain_request(&operation, key.as_deref(), message).await;
+        let parsed = subject::asked(&message.subject);
+        let (operation, key) = (parsed.operation.to_owned(), parsed.key.map(str::to_owned));
+        let rejection = self.plain_request(&operation, key.as_deref(), message).await;
         // For forwarded or still running requests, only the time spent here is recorded.
         let elapsed = self.clock.now().since(began);
-        self.micro.record(&operation, elapsed, refused.as_ref().map(|error| error.message.as_str()));
+        self.micro.record(&operation, elapsed, rejection.as_ref().map(|error| error.message.as_str()));
     }
 
     /// Dispatches a plain request, and returns the error if it was rejected here. `key` is the key in the subject, if
@@ -178,11 +178,11 @@ impl Entrance {
         let parts = guarded(|| {
             let (key, payload) = self.plain_parts(operation, key, &message)?;
             let id = request_id(operation, &key, &message)?;
-            Ok((key, payload, id, patience(&message)?))
+            Ok((key, payload, id, client_timeout(&message)?))
         });
         match parts {
             Ok(parts) => {
-                let span = door_span(operation, &message);
+                let span = ingress_span(operation, &message);
                 let mut job = self.plain_job(operation.to_owned(), parts, message);
                 job.trace = span.carried().or(job.trace);
                 if self.service.only_reads(operation) {
@@ -193,7 +193,7 @@ impl Entrance {
                 None
             }
             Err(error) => {
-                self.refuse(message.reply, error.clone()).await;
+                self.reject(message.reply, error.clone()).await;
                 Some(error)
             }
         }
@@ -232,34 +232,35 @@ impl Entrance {
     /// Handles a query. A key in the subject is passed to the handler as a key in the payload.
     async fn answer_query(&self, query: &str, key: Option<&str>, message: Message) {
         let Some(reply) = message.reply.clone() else { return };
-        let asked = self.ring().and_then(|ring| Some((ring, self.queries.answers.get()?)));
+        let handler = self.ring().and_then(|ring| Some((ring, self.queries.handler.get()?)));
         if subject::is_plain(&message.subject)
-            && let Some(later) = asked.as_ref().and_then(|(ring, queries)| queries.answer_later(ring, query, &message))
+            && let Some(later) =
+                handler.as_ref().and_then(|(ring, queries)| queries.answer_later(ring, query, &message))
         {
-            let span = door_span(query, &message);
-            let later =
-                carrying(span.carried(), later).map(move |result| result.inspect_err(|error| span.fail(&error.code)));
-            return self.answer_once_there(reply, later.boxed()).await;
+            let span = ingress_span(query, &message);
+            let later = with_trace_context(span.carried(), later)
+                .map(move |result| result.inspect_err(|error| span.fail(&error.code)));
+            return self.respond_async(reply, later.boxed()).await;
         }
         let payload = match key {
             Some(key) => serde_json::json!({ "key": key }).to_string().into(),
             None => message.payload,
         };
-        let result = match asked {
+        let result = match handler {
             Some((ring, queries)) => guarded(|| queries.answer(&ring, query, &payload)).map_err(Refusal::Service),
             None => Err(Refusal::NotExecuted("the node is starting or leaving the ring".to_owned())),
         };
-        self.answer(plain_message(reply, result)).await;
+        self.respond(plain_message(reply, result)).await;
     }
 
     /// Responds from a separate task when the query completes. Concurrency is limited because responses may be large.
-    async fn answer_once_there(&self, reply: String, later: LaterAnswer) {
-        let Ok(permit) = Arc::clone(&self.answering).try_acquire_owned() else {
-            let reason = format!("the node is already handling its limit of {ANSWERING_MAX} requests of this kind");
-            return self.answer(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
+    async fn respond_async(&self, reply: String, later: LaterAnswer) {
+        let Ok(permit) = Arc::clone(&self.query_permits).try_acquire_owned() else {
+            let reason = format!("the node is already handling its limit of {MAX_ASYNC_QUERIES} requests of this kind");
+            return self.respond(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
         };
         let bus = Arc::clone(&self.bus);
-        self.tasks.once(async move {
+        self.tasks.spawn(async move {
             let message = "outcome unknown: the request timed out and may have been partly executed; check its effect \
                            before retrying";
             let late = || Err(ServiceError::new(ErrorCode::Unknown, message));
@@ -276,7 +277,7 @@ impl Entrance {
 
     /// Responds with this node's own status, or to a liveness probe.
     async fn status(&self, message: Message) {
-        if message.payload == IS_ANYBODY_THERE {
+        if message.payload == LIVENESS_PROBE {
             if let Some(subject) = message.reply {
                 self.send(Message { subject, ..Message::default() }).await;
             }
@@ -306,14 +307,14 @@ impl Entrance {
         }
     }
 
-    async fn refuse(&self, reply: Option<String>, error: ServiceError) {
+    async fn reject(&self, reply: Option<String>, error: ServiceError) {
         if let Some(reply) = reply {
-            self.answer(plain_message(reply, Err(Refusal::Service(error)))).await;
+            self.respond(plain_message(reply, Err(Refusal::Service(error)))).await;
         }
     }
 
     /// Sends a response to a plain client.
-    async fn answer(&self, message: Message) {
+    async fn respond(&self, message: Message) {
         if let Err(error) = self.bus.answer(message).await {
             tracing::debug!(%error, "failed to send a response");
         }
@@ -328,44 +329,44 @@ impl Entrance {
     async fn chunk(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let verdict = match open::<ChunkHead>(&message.payload) {
-            Ok((head, payload)) => self.staging.take(&head, payload),
+            Ok((head, payload)) => self.staging.insert(&head, payload),
             Err(error) => Err(error.to_string()),
         };
         self.send(Message { subject: reply, payload: seal_verdict(&verdict), ..Message::default() }).await;
     }
 
     /// Handles a replication request, usually from the owner. The request is applied before the response is sent.
-    async fn copy(&self, message: Message) {
-        let _spans = spans_at_copy(&message);
+    async fn replication(&self, message: Message) {
+        let _spans = replica_spans(&message);
         let Some(subject) = message.reply else { return };
         let now = self.clock.now();
-        let (partition, ask) = match open_ask(&message.payload, now) {
+        let (partition, request) = match decode_request(&message.payload, now) {
             Ok(opened) => opened,
             // Send no response. The owner treats this replica as silent, and keeps it out of the in-sync set.
-            Err(error) => return self.report_garbled(&error),
+            Err(error) => return self.log_undecodable(&error),
         };
-        let begins = matches!(ask, Ask::CopyBegin { .. });
-        let heard = self.copies.asked(partition, ask);
-        if begins && heard.told == Told::Accepted {
+        let begins = matches!(request, Ask::CopyBegin { .. });
+        let response = self.copies.handle_request(partition, request);
+        if begins && response.response == Told::Accepted {
             let _ = self.inputs.send(Input::CopyBegun { partition }).await;
         }
-        match seal_told(partition, &heard, now) {
+        match encode_response(partition, &response, now) {
             Ok(payload) => self.send(Message { subject, payload, ..Message::default() }).await,
-            Err(error) => self.report_garbled(&error),
+            Err(error) => self.log_undecodable(&error),
         }
     }
 
     /// Handles a handoff offer to an in-sync replica. Rejects it unless the replica is at the owner's last write.
-    async fn switch(&self, message: Message) {
+    async fn handoff(&self, message: Message) {
         let Some(reply) = message.reply else { return };
-        let checked = open::<SwitchHead>(&message.payload).map_err(|error| error.to_string());
-        let checked = checked.and_then(|(head, _)| match self.copies.stands_at(head.partition, head.tail) {
+        let checked = open::<HandoffHeader>(&message.payload).map_err(|error| error.to_string());
+        let checked = checked.and_then(|(head, _)| match self.copies.is_at(head.partition, head.tail) {
             true => Ok(head),
             false => Err(format!("the target's replica is not at version {}", head.tail)),
         });
         match checked {
-            Ok(SwitchHead { partition, epoch, revision, from, replicas, .. }) => {
-                let op = self.offers.add(Pending { reply, partition, epoch, handed: None });
+            Ok(HandoffHeader { partition, epoch, revision, from, replicas, .. }) => {
+                let op = self.offers.add(PendingOffer { reply, partition, epoch, state: None });
                 let offer = Offer { partition, epoch, revision, from, replicas };
                 let _ = self.inputs.send(Input::Offered { op, offer }).await;
             }
@@ -378,16 +379,16 @@ impl Entrance {
 
     /// Acknowledges a leave notification once the routing table has the listed epochs or later ones. From then on, this
     /// node sends nothing to the leaving node.
-    fn farewell(&self, message: Message) {
+    fn leave_notification(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let head = match open::<FarewellHead>(&message.payload) {
             Ok((head, _)) => head,
             // Send no response. The leaving node then waits for its full timeout, which lets in-flight messages arrive.
-            Err(error) => return self.report_garbled(&error),
+            Err(error) => return self.log_undecodable(&error),
         };
         let (table, bus) = (self.table.clone(), Arc::clone(&self.bus));
-        self.tasks.once(async move {
-            if tokio::time::timeout(FAREWELL_LIMIT, table.reached(&head.epochs)).await.is_ok() {
+        self.tasks.spawn(async move {
+            if tokio::time::timeout(LEAVE_NOTIFICATION_TIMEOUT, table.reached(&head.epochs)).await.is_ok() {
                 let message = Message { subject: reply, payload: seal_verdict(&Ok(())), ..Message::default() };
                 let _ = bus.publish(message).await;
             }
@@ -399,7 +400,7 @@ impl Entrance {
     async fn drain(&self, message: Message) {
         let for_good = DrainRequest::decode(&message.payload).for_good;
         tracing::info!(node = %self.me.node, for_good, "drain requested over NATS");
-        self.leave.ask(for_good);
+        self.leave.request(for_good);
         let Some(reply) = message.reply else { return };
         let payload = DrainAnswer { node: self.me.node.clone(), start: self.me.incarnation.start }.encode();
         self.send(Message { subject: reply, payload, ..Message::default() }).await;
@@ -409,11 +410,11 @@ impl Entrance {
     async fn offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
-        let checked = checked.and_then(|(head, _)| self.staging.take_whole(&head).map(|handed| (head, handed)));
+        let checked = checked.and_then(|(head, _)| self.staging.take_complete(&head).map(|handed| (head, handed)));
         match checked {
             Ok((head, handed)) => {
                 let OfferHead { partition, epoch, revision, from, .. } = head;
-                let op: OpId = self.offers.add(Pending { reply, partition, epoch, handed: Some(handed) });
+                let op: OpId = self.offers.add(PendingOffer { reply, partition, epoch, state: Some(handed) });
                 let offer = Offer { partition, epoch, revision, from, replicas: Vec::new() };
                 let _ = self.inputs.send(Input::Offered { op, offer }).await;
             }
@@ -425,7 +426,7 @@ impl Entrance {
     }
 }
 
-fn door_span(operation: &str, message: &Message) -> Span {
+fn ingress_span(operation: &str, message: &Message) -> Span {
     Span::at_door(
         || format!("NATS {operation}"),
         |name| {
@@ -447,15 +448,15 @@ fn guarded<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Result<T, Servi
 }
 
 /// The plain client's timeout, capped at `MAX_TIMEOUT`.
-fn patience(message: &Message) -> Result<Duration, ServiceError> {
+fn client_timeout(message: &Message) -> Result<Duration, ServiceError> {
     let Some(text) = header(message, TIMEOUT_HEADER) else { return Ok(DEFAULT_TIMEOUT) };
-    let refused = |_| {
+    let invalid = |_| {
         let given = text.escape_debug();
         ServiceError::bad_request(format!(
             "header \"{TIMEOUT_HEADER}\": expected a number of milliseconds, got '{given}'"
         ))
     };
-    text.trim().parse().map(Duration::from_millis).map(|asked| asked.min(MAX_TIMEOUT)).map_err(refused)
+    text.trim().parse().map(Duration::from_millis).map(|asked| asked.min(MAX_TIMEOUT)).map_err(invalid)
 }
 
 /// The request ID, if the client supplied one.

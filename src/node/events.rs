@@ -12,8 +12,8 @@ use crate::types::NodeName;
 const CAPACITY: usize = 1024;
 
 /// Full syncs below both thresholds are logged at debug level, because dozens run when a node joins.
-const LARGE_COPY_BYTES: u64 = 1_000_000;
-const LONG_COPY: Duration = Duration::from_secs(1);
+const LARGE_FULL_SYNC_BYTES: u64 = 1_000_000;
+const LONG_FULL_SYNC: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct EventSender {
@@ -120,7 +120,7 @@ fn log(node: &NodeName, event: &Event) {
             tracing::debug!(%node, %partition, %replica, ?why, "replica no longer in sync");
         }
         Event::CopyStarted { partition, to, of_bytes } => {
-            if of_bytes.is_some_and(|bytes| bytes >= LARGE_COPY_BYTES) {
+            if of_bytes.is_some_and(|bytes| bytes >= LARGE_FULL_SYNC_BYTES) {
                 tracing::info!(%node, %partition, %to, ?of_bytes, "full sync started");
             } else {
                 tracing::debug!(%node, %partition, %to, ?of_bytes, "full sync started");
@@ -133,7 +133,7 @@ fn log(node: &NodeName, event: &Event) {
             );
         }
         Event::CopyDone { partition, to, bytes, took } => {
-            if *bytes >= LARGE_COPY_BYTES || *took >= LONG_COPY {
+            if *bytes >= LARGE_FULL_SYNC_BYTES || *took >= LONG_FULL_SYNC {
                 tracing::info!(%node, %partition, %to, bytes, ?took, "full sync finished");
             } else {
                 tracing::debug!(%node, %partition, %to, bytes, ?took, "full sync finished");

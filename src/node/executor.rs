@@ -1,7 +1,7 @@
 //! Executes the ring state machine's actions.
 //!
 //! No action blocks. Slow work is spawned as a task, and its outcome returns to the machine as an input. Start at
-//! `Executor::carry_out`.
+//! `Executor::execute`.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::copies::{Copies, Heritage, Led, LedLog, SwitchHead, Unwanted};
-use super::entrance::Entrance;
-use super::hooks::{Hooks, caught};
-use super::offers::{Handed, Pending};
+use super::copies::{DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager};
+use super::entrance::Ingress;
+use super::hooks::{Hooks, catch_panic};
+use super::offers::{PendingOffer, TransferredState};
 use super::own_lease;
 use super::parts::{NodeParts, RingShape};
 use super::readers::Readers;
 use super::supervise::Supervisor;
-use super::transfer::{self, Sent, seal_verdict};
+use super::transfer::{self, TransferSummary, seal_verdict};
 use crate::coord::{CasError, Key, Position, Record, Revision};
 use crate::ring::{Action, Input, Offer, OpId, Origin, SNAPSHOT_FAILED};
 use crate::rpc::envelope::OfferHead;
@@ -34,9 +34,9 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 const SERVER_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A state transfer to the target of a move.
-pub(super) struct Outgoing {
+pub(super) struct OutgoingTransfer {
     stop: CancellationToken,
-    sent: Arc<Mutex<Option<Sent>>>,
+    sent: Arc<Mutex<Option<TransferSummary>>>,
 }
 
 /// Executes actions for one incarnation.
@@ -48,16 +48,16 @@ pub(super) struct Executor {
     pub(super) me: NodeId,
     pub(super) hooks: Arc<Hooks>,
     pub(super) readers: Arc<Readers>,
-    pub(super) entrance: Arc<Entrance>,
+    pub(super) ingress: Arc<Ingress>,
     pub(super) gate: Arc<Gate>,
     pub(super) supervisor: Supervisor,
     pub(super) table: RouteTable,
     pub(super) routes: Vec<(PartitionId, Option<(NodeId, Epoch)>)>,
     pub(super) grants: HashMap<PartitionId, (Grant, Arc<Validity>)>,
     /// State received with an accepted offer, and the epoch at which it will be claimed.
-    pub(super) handed: HashMap<PartitionId, (Epoch, Handed)>,
-    pub(super) transfers: HashMap<PartitionId, Outgoing>,
-    pub(super) copies: Arc<Copies>,
+    pub(super) received_state: HashMap<PartitionId, (Epoch, TransferredState)>,
+    pub(super) transfers: HashMap<PartitionId, OutgoingTransfer>,
+    pub(super) replicas: Arc<ReplicaManager>,
     /// Cancels the tasks that are asking an owner for permission to drop a replica.
     pub(super) leaving: HashMap<PartitionId, CancellationToken>,
     /// Whether the partition list in service discovery needs updating.
@@ -65,22 +65,22 @@ pub(super) struct Executor {
 }
 
 impl Executor {
-    pub(super) fn carry_out(&mut self, action: Action) {
+    pub(super) fn execute(&mut self, action: Action) {
         match action {
             Action::Cas { op, key, expected, record, heartbeat, subscribe, timeout } => {
-                self.cas(Write { op, key, expected, record, timeout }, heartbeat, subscribe);
+                self.cas(CasWrite { op, key, expected, record, timeout }, heartbeat, subscribe);
             }
             Action::OpenGate(until) => self.gate.open_until(until),
             Action::CloseGate => self.gate.close(),
             Action::Route { partition, owner } => self.routes.push((partition, owner)),
             Action::Park { partition, epoch } => {
                 self.publish_routes();
-                self.entrance.server.park_partition(partition, epoch);
+                self.ingress.server.park_partition(partition, epoch);
             }
             Action::Serve { partition, epoch } => self.serve(partition, epoch),
             Action::Forward { partition } => {
                 self.publish_routes();
-                self.entrance.server.forward_partition(partition);
+                self.ingress.server.forward_partition(partition);
             }
             Action::Revoke { partition } => {
                 if let Some((_, validity)) = self.grants.get(&partition) {
@@ -92,12 +92,12 @@ impl Executor {
             Action::OnRelease { op, grants, why } => self.release(op, &grants, why),
             Action::Transfer { partition, epoch, to, in_sync: false } => self.transfer(partition, epoch, &to),
             Action::Transfer { partition, epoch, in_sync: true, .. } => self.settle(partition, epoch),
-            Action::Replicate { op, partition, epoch, copies } => self.copies.replicate(op, partition, epoch, copies),
+            Action::Replicate { op, partition, epoch, copies } => self.replicas.replicate(op, partition, epoch, copies),
             Action::Recover { partition, epoch, survivors } => self.recover(partition, epoch, survivors),
-            Action::Copy { partition, epoch, wanted } => self.keep_copy(partition, epoch, wanted),
+            Action::Copy { partition, epoch, wanted } => self.update_replica(partition, epoch, wanted),
             Action::SendOffer { to, offer } => self.send_offer(&to, offer),
-            Action::AnswerOffer { op, result } => self.answer_offer(op, result),
-            Action::LetGo { peers } => self.let_go(peers),
+            Action::AnswerOffer { op, result } => self.respond_to_offer(op, result),
+            Action::LetGo { peers } => self.disconnect(peers),
             Action::Discard { partition } => self.discard(partition, Epoch::ZERO),
             Action::WatchLeases(_) | Action::Emit(_) | Action::Finish(_) => {}
         }
@@ -111,7 +111,7 @@ impl Executor {
         let changes = std::mem::take(&mut self.routes);
         let partitions: Vec<PartitionId> = changes.iter().map(|(partition, _)| *partition).collect();
         self.table.update(changes);
-        self.entrance.server.routes_changed(&partitions);
+        self.ingress.server.routes_changed(&partitions);
     }
 
     /// Publishes the changes batched during one iteration of the session loop.
@@ -119,27 +119,27 @@ impl Executor {
         self.publish_routes();
         // Each update lists all partitions, so publish once at the end of a burst.
         if !more_to_come && std::mem::take(&mut self.partitions_changed) {
-            self.tell_partitions();
+            self.publish_partitions();
         }
     }
 
-    fn later(&self, input: impl Future<Output = Input> + Send + 'static) {
-        let (inputs, input) = (self.entrance.inputs.clone(), Box::pin(input));
-        self.supervisor.once(async move {
+    fn spawn_input(&self, input: impl Future<Output = Input> + Send + 'static) {
+        let (inputs, input) = (self.ingress.inputs.clone(), Box::pin(input));
+        self.supervisor.spawn(async move {
             let _ = inputs.send(input.await).await;
         });
     }
 
-    fn tell(&self, input: Input) {
-        self.later(std::future::ready(input));
+    fn send_input(&self, input: Input) {
+        self.spawn_input(std::future::ready(input));
     }
 
-    fn cas(&self, write: Write, heartbeat: bool, subscribe: Option<PartitionId>) {
+    fn cas(&self, write: CasWrite, heartbeat: bool, subscribe: Option<PartitionId>) {
         let parts = Arc::clone(&self.parts);
         let (readers, position) = (Arc::clone(&self.readers), self.position.clone());
         let own_lease = matches!(&write.key, Key::Lease(node) if *node == self.me.node);
-        let inputs = self.entrance.inputs.clone();
-        self.later(async move {
+        let inputs = self.ingress.inputs.clone();
+        self.spawn_input(async move {
             let store = if heartbeat { &parts.heartbeat_store } else { &parts.store };
             if let Some(partition) = subscribe.filter(|_| guard::holds(Guard::SubscribeFirst))
                 && let Err(error) = readers.open_partition(&parts.ring, partition).await
@@ -181,10 +181,10 @@ impl Executor {
 
     fn serve(&mut self, partition: PartitionId, epoch: Epoch) {
         self.publish_routes();
-        self.handed.remove(&partition);
+        self.received_state.remove(&partition);
         match self.grants.get(&partition) {
             Some((grant, _)) if grant.epoch() == epoch => {
-                self.entrance.server.serve_partition(grant.clone());
+                self.ingress.server.serve_partition(grant.clone());
                 self.partitions_changed = true;
             }
             _ => tracing::error!(
@@ -195,11 +195,11 @@ impl Executor {
     }
 
     /// Publishes the owned partitions, which `nats micro stats` shows with each endpoint's statistics.
-    fn tell_partitions(&self) {
+    fn publish_partitions(&self) {
         let mut partitions: Vec<PartitionId> = self.grants.keys().copied().collect();
         partitions.sort_unstable();
         for operation in self.hooks.service().operations() {
-            self.entrance.micro.set_data(operation, serde_json::json!({ "partitions": partitions }));
+            self.ingress.micro.set_data(operation, serde_json::json!({ "partitions": partitions }));
         }
     }
 
@@ -212,12 +212,12 @@ impl Executor {
         let grants: Result<Vec<Grant>, String> =
             owned.iter().map(|(partition, epoch)| self.begin_grant(*partition, *epoch, origin)).collect();
         let partitions: Vec<PartitionId> = owned.iter().map(|(partition, _)| *partition).collect();
-        let handed = if origin == Origin::Switch { self.handed_for(owned) } else { Ok(Vec::new()) };
+        let handed = if origin == Origin::Switch { self.received_state_for(owned) } else { Ok(Vec::new()) };
         let hooks = Arc::clone(&self.hooks);
         let clock = Arc::clone(&self.parts.clock);
         let work = async move { hooks.own(grants?, handed?, &*clock).await };
         let call = self.hooks.enqueue(&partitions, work);
-        self.later(async move { Input::Hook { op, result: call.await } });
+        self.spawn_input(async move { Input::Hook { op, result: call.await } });
     }
 
     /// Creates the service's grant, with a change log if the service replicates.
@@ -226,34 +226,34 @@ impl Executor {
             return Ok(self.new_grant(partition, epoch));
         }
         // After a takeover, recovery has already created the leader for this epoch.
-        let led = match self.copies.led(partition, epoch) {
+        let led = match self.replicas.leader(partition, epoch) {
             Some(led) => led,
             None => self.lead(partition, epoch, origin)?,
         };
         let Some((grant, _)) = self.grants.get_mut(&partition) else {
             return Err("this node no longer owns the partition".to_owned());
         };
-        *grant = grant.clone().with_log(Arc::new(LedLog(led)));
+        *grant = grant.clone().with_log(Arc::new(LeaderChangeLog(led)));
         Ok(grant.clone())
     }
 
-    fn lead(&mut self, partition: PartitionId, epoch: Epoch, origin: Origin) -> Result<Arc<Led>, String> {
-        let handed = self.handed.get(&partition).is_some_and(|(at, _)| *at == epoch);
-        let heritage = match origin {
-            Origin::Switch if handed => Heritage::Handed,
-            Origin::Switch | Origin::Abandoned => Heritage::Copy,
-            Origin::Initial | Origin::Takeover => Heritage::None,
+    fn lead(&mut self, partition: PartitionId, epoch: Epoch, origin: Origin) -> Result<Arc<LeaderHandle>, String> {
+        let handed = self.received_state.get(&partition).is_some_and(|(at, _)| *at == epoch);
+        let initial_state = match origin {
+            Origin::Switch if handed => InitialState::Transferred,
+            Origin::Switch | Origin::Abandoned => InitialState::Replica,
+            Origin::Initial | Origin::Takeover => InitialState::None,
         };
         let grant = self.new_grant(partition, epoch);
-        self.copies.lead(&grant, heritage)
+        self.replicas.lead(&grant, initial_state)
     }
 
     /// Recovers a partition from its surviving replicas.
     fn recover(&mut self, partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId>) {
         let grant = self.new_grant(partition, epoch);
-        let copies = Arc::clone(&self.copies);
-        self.later(async move {
-            let result = caught(copies.recover(&grant, survivors)).await.and_then(|result| result);
+        let copies = Arc::clone(&self.replicas);
+        self.spawn_input(async move {
+            let result = catch_panic(copies.recover(&grant, survivors)).await.and_then(|result| result);
             Input::Recovered { partition, epoch, result }
         });
     }
@@ -261,9 +261,9 @@ impl Executor {
     /// Waits until every in-sync replica, including the handoff target, has all writes.
     fn settle(&mut self, partition: PartitionId, epoch: Epoch) {
         let stop = CancellationToken::new();
-        self.transfers.insert(partition, Outgoing { stop: stop.clone(), sent: Arc::default() });
-        let led = self.copies.led(partition, epoch);
-        self.later(async move {
+        self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), sent: Arc::default() });
+        let led = self.replicas.leader(partition, epoch);
+        self.spawn_input(async move {
             let result = match led {
                 Some(led) => stop.run_until_cancelled(led.settled()).await.unwrap_or(Err(NotCommitted)),
                 None => Err(NotCommitted),
@@ -274,7 +274,7 @@ impl Executor {
     }
 
     /// Keeps the local data as a replica, or drops it, now that another node owns the partition.
-    fn keep_copy(&mut self, partition: PartitionId, epoch: Epoch, wanted: bool) {
+    fn update_replica(&mut self, partition: PartitionId, epoch: Epoch, wanted: bool) {
         // This action supersedes any earlier drop.
         if let Some(leaving) = self.leaving.remove(&partition) {
             leaving.cancel();
@@ -282,22 +282,22 @@ impl Executor {
         if self.grants.get(&partition).is_some_and(|(grant, _)| grant.epoch() < epoch) {
             self.end_grant(partition);
         }
-        if wanted || self.copies.holds_on() {
-            return self.copies.follow(partition, epoch);
+        if wanted || self.replicas.retains_replicas() {
+            return self.replicas.follow(partition, epoch);
         }
-        match self.copies.drop_unwanted(partition, epoch) {
-            Unwanted::Keep => {}
-            Unwanted::Drop => self.end_grant(partition),
-            Unwanted::Ask { .. } => self.ask_to_leave(partition, epoch),
+        match self.replicas.drop_unwanted(partition, epoch) {
+            DropDecision::Keep => {}
+            DropDecision::Drop => self.end_grant(partition),
+            DropDecision::AskOwner { .. } => self.request_leave(partition, epoch),
         }
     }
 
-    fn ask_to_leave(&mut self, partition: PartitionId, epoch: Epoch) {
+    fn request_leave(&mut self, partition: PartitionId, epoch: Epoch) {
         // The route to the owner may still be buffered from this iteration.
         self.publish_routes();
-        let (table, copies, stop) = (self.table.clone(), Arc::clone(&self.copies), CancellationToken::new());
+        let (table, copies, stop) = (self.table.clone(), Arc::clone(&self.replicas), CancellationToken::new());
         self.leaving.insert(partition, stop.clone());
-        self.supervisor.once(async move {
+        self.supervisor.spawn(async move {
             let owner = || table.route(partition).filter(|route| route.epoch == epoch).map(|route| route.owner);
             stop.run_until_cancelled(copies.leave(partition, epoch, owner)).await;
         });
@@ -305,7 +305,7 @@ impl Executor {
 
     /// Revokes the partition's grant and cancels its transfers.
     fn end_grant(&mut self, partition: PartitionId) {
-        self.handed.remove(&partition);
+        self.received_state.remove(&partition);
         if let Some(outgoing) = self.transfers.remove(&partition) {
             outgoing.stop.cancel();
         }
@@ -316,12 +316,15 @@ impl Executor {
     }
 
     /// The state received with the offers for these partitions. A handoff never starts a partition without its state.
-    fn handed_for(&self, owned: &[(PartitionId, Epoch)]) -> Result<Vec<(PartitionId, Handed)>, String> {
-        let find = |(partition, epoch): &(PartitionId, Epoch)| match self.handed.get(partition) {
+    fn received_state_for(
+        &self,
+        owned: &[(PartitionId, Epoch)],
+    ) -> Result<Vec<(PartitionId, TransferredState)>, String> {
+        let find = |(partition, epoch): &(PartitionId, Epoch)| match self.received_state.get(partition) {
             Some((handed_at, handed)) if handed_at == epoch => Ok((*partition, handed.clone())),
             // No chunks were sent, because the local replica is the state.
             _ if self.parts.service.replicates() => {
-                Ok((*partition, Handed { chunks: Vec::new(), made: self.parts.clock.now() }))
+                Ok((*partition, TransferredState { chunks: Vec::new(), made: self.parts.clock.now() }))
             }
             _ => Err(format!("this node does not have the state of partition {partition} for epoch {epoch}")),
         };
@@ -336,24 +339,24 @@ impl Executor {
         let hooks = Arc::clone(&self.hooks);
         let work = async move { hooks.release(grants, why).await };
         let call = self.hooks.enqueue(&partitions, work);
-        self.later(async move { Input::Hook { op, result: call.await } });
+        self.spawn_input(async move { Input::Hook { op, result: call.await } });
     }
 
     fn transfer(&mut self, partition: PartitionId, epoch: Epoch, to: &NodeId) {
         let Some((grant, _)) = self.grants.get(&partition).cloned() else { return };
         let stop = CancellationToken::new();
         let sent = Arc::new(Mutex::new(None));
-        self.transfers.insert(partition, Outgoing { stop: stop.clone(), sent: Arc::clone(&sent) });
+        self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), sent: Arc::clone(&sent) });
         let (bus, service) = (Arc::clone(&self.parts.bus), Arc::clone(self.hooks.service()));
         let subject = subject::node(&self.parts.ring, to);
         let stream = self.parts.chance.number();
         let clock = Arc::clone(&self.parts.clock);
         let work = async move {
             let sending = transfer::send(&*bus, &*service, &grant, &*clock, (&subject, stream));
-            caught(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|sent| sent)
+            catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|sent| sent)
         };
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
-        self.later(async move {
+        self.spawn_input(async move {
             let result = call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned())).map(|outcome| {
                 *sent.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(outcome);
                 outcome.bytes
@@ -364,52 +367,55 @@ impl Executor {
 
     fn send_offer(&self, to: &NodeId, offer: Offer) {
         if !offer.replicas.is_empty() {
-            return self.send_switch(to, offer);
+            return self.send_handoff(to, offer);
         }
         let sent = self.transfers.get(&offer.partition).map(|outgoing| Arc::clone(&outgoing.sent));
         let sent = sent.and_then(|sent| *sent.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
         let Offer { partition, epoch, revision, from, .. } = offer;
-        let Some(Sent { stream, chunks, made, .. }) = sent else {
+        let Some(TransferSummary { stream, chunks, made, .. }) = sent else {
             let reason = "this node no longer has a record of the transfer".to_owned();
-            return self.tell(Input::OfferRefused { partition, epoch, reason });
+            return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
         let age = self.parts.clock.now().since(made);
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
         let head = OfferHead { partition, epoch, revision, from, stream, chunks, age_ms };
-        let (bus, inputs) = (Arc::clone(&self.parts.bus), self.entrance.inputs.clone());
+        let (bus, inputs) = (Arc::clone(&self.parts.bus), self.ingress.inputs.clone());
         let subject = subject::node(&self.parts.ring, to);
-        self.supervisor.once(async move {
+        self.supervisor.spawn(async move {
             if let Err(reason) = transfer::offer(&*bus, &subject, Intent::Offer, &head, OFFER_TIMEOUT).await {
                 let _ = inputs.send(Input::OfferRefused { partition, epoch, reason }).await;
             }
         });
     }
 
-    fn send_switch(&self, to: &NodeId, offer: Offer) {
+    fn send_handoff(&self, to: &NodeId, offer: Offer) {
         let Offer { partition, epoch, revision, from, replicas } = offer;
-        let Some(tail) = self.copies.led(partition, epoch).and_then(|led| led.tail()) else {
+        let Some(tail) = self.replicas.leader(partition, epoch).and_then(|led| led.tail()) else {
             let reason = "this node no longer leads the partition's replication".to_owned();
-            return self.tell(Input::OfferRefused { partition, epoch, reason });
+            return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
-        let head = SwitchHead { partition, epoch, revision, from, tail, replicas };
-        let (bus, inputs) = (Arc::clone(&self.parts.bus), self.entrance.inputs.clone());
+        let head = HandoffHeader { partition, epoch, revision, from, tail, replicas };
+        let (bus, inputs) = (Arc::clone(&self.parts.bus), self.ingress.inputs.clone());
         let subject = subject::node(&self.parts.ring, to);
-        self.supervisor.once(async move {
+        self.supervisor.spawn(async move {
             if let Err(reason) = transfer::offer(&*bus, &subject, Intent::Switch, &head, OFFER_TIMEOUT).await {
                 let _ = inputs.send(Input::OfferRefused { partition, epoch, reason }).await;
             }
         });
     }
 
-    fn answer_offer(&mut self, op: OpId, result: Result<(), String>) {
-        let Some(Pending { reply: subject, partition, epoch, handed }) = self.entrance.offers.take(op) else { return };
+    fn respond_to_offer(&mut self, op: OpId, result: Result<(), String>) {
+        let Some(PendingOffer { reply: subject, partition, epoch, state: handed }) = self.ingress.offers.take(op)
+        else {
+            return;
+        };
         if result.is_ok()
             && let Some(handed) = handed
         {
-            self.handed.insert(partition, (epoch.next(), handed));
+            self.received_state.insert(partition, (epoch.next(), handed));
         }
         let bus = Arc::clone(&self.parts.bus);
-        self.supervisor.once(async move {
+        self.supervisor.spawn(async move {
             let message = Message { subject, payload: seal_verdict(&result), ..Message::default() };
             // If the response is lost, the claim or the offer's deadline settles the offer.
             let _ = bus.publish(message).await;
@@ -423,20 +429,20 @@ impl Executor {
             return;
         }
         if self.parts.service.replicates() {
-            return self.copies.drop_copy(partition, known);
+            return self.replicas.drop_replica(partition, known);
         }
         self.hooks.discard(&self.parts.process, partition);
     }
 
-    fn let_go(&self, peers: Vec<NodeId>) {
+    fn disconnect(&self, peers: Vec<NodeId>) {
         let (readers, parts) = (Arc::clone(&self.readers), Arc::clone(&self.parts));
         let epochs = self.table.epochs();
-        self.later(async move {
-            readers.let_go().await;
+        self.spawn_input(async move {
+            readers.unsubscribe_all().await;
             let peers = peers.iter().filter(|_| guard::holds(Guard::Farewell));
-            let farewells =
-                peers.map(|peer| transfer::farewell(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
-            futures::future::join_all(farewells).await;
+            let notifications =
+                peers.map(|peer| transfer::notify_leave(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
+            futures::future::join_all(notifications).await;
             Input::LetGone
         });
     }
@@ -446,14 +452,14 @@ impl Executor {
         self.publish_routes();
         self.gate.close();
         self.readers.stop().await;
-        self.entrance.server.close(SERVER_CLOSE_TIMEOUT).await;
+        self.ingress.server.close(SERVER_CLOSE_TIMEOUT).await;
         // Make sure that the last responses reach the server before the connection closes.
         let _ = self.parts.bus.flush().await;
     }
 }
 
 /// A compare-and-set to be sent.
-struct Write {
+struct CasWrite {
     op: OpId,
     key: Key,
     expected: Revision,

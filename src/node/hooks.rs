@@ -13,7 +13,7 @@ use futures::future::{Shared, join_all};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::offers::Handed;
+use super::offers::TransferredState;
 use crate::ring::RESTORE_FAILED;
 use crate::service::{BoxError, Grant, Release, Service};
 use crate::types::guard::{self, Guard};
@@ -26,19 +26,19 @@ pub(super) struct Hooks {
     service: Arc<dyn Service>,
     tails: Mutex<Vec<Option<Tail>>>,
     /// Cancelled when the node ends, which aborts pending discards.
-    over: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl Drop for Hooks {
     fn drop(&mut self) {
-        self.over.cancel();
+        self.shutdown.cancel();
     }
 }
 
 impl Hooks {
     pub(super) fn new(service: Arc<dyn Service>, partitions: PartitionCount) -> Arc<Self> {
         let tails = Mutex::new(vec![None; usize::from(partitions.get())]);
-        Arc::new(Self { service, tails, over: CancellationToken::new() })
+        Arc::new(Self { service, tails, shutdown: CancellationToken::new() })
     }
 
     pub(super) fn service(&self) -> &Arc<dyn Service> {
@@ -74,17 +74,17 @@ impl Hooks {
     pub(super) fn discard(&self, process: &Process, partition: PartitionId) {
         let service = Arc::clone(&self.service);
         let call = self.enqueue(&[partition], async move { service.discard(partition).await });
-        process.spawn(self.over.clone().run_until_cancelled_owned(call));
+        process.spawn(self.shutdown.clone().run_until_cancelled_owned(call));
     }
 
     /// Restores any transferred state, then calls `on_own`.
     pub(super) async fn own(
         &self,
         grants: Vec<Grant>,
-        handed: Vec<(PartitionId, Handed)>,
+        handed: Vec<(PartitionId, TransferredState)>,
         clock: &dyn Clock,
     ) -> Result<(), String> {
-        for (partition, Handed { chunks, made }) in handed {
+        for (partition, TransferredState { chunks, made }) in handed {
             if let Some(grant) = grants.iter().find(|grant| grant.partition == partition) {
                 let made = if guard::holds(Guard::TransferAge) { made } else { clock.now() };
                 let restored = guarded(self.service.restore(grant, chunks, clock.now().since(made))).await;
@@ -102,16 +102,16 @@ impl Hooks {
 
 /// Runs a hook, treating a panic as a failure.
 async fn guarded(hook: impl Future<Output = Result<(), BoxError>> + Send) -> Result<(), String> {
-    caught(hook).await?.map_err(|error| error.to_string())
+    catch_panic(hook).await?.map_err(|error| error.to_string())
 }
 
 /// Runs `work`, converting a panic into an error message.
-pub(super) async fn caught<T>(work: impl Future<Output = T> + Send) -> Result<T, String> {
+pub(super) async fn catch_panic<T>(work: impl Future<Output = T> + Send) -> Result<T, String> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| panicked(&*panic))
 }
 
-/// Synchronous version of [`caught`].
-pub(super) fn caught_now<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+/// Synchronous version of [`catch_panic`].
+pub(super) fn catch_panic_sync<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panicked(&*panic))
 }
 
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_for_one_partition_run_in_the_order_they_were_asked_for() {
+    async fn calls_for_one_partition_run_in_enqueue_order() {
         let hooks = Hooks::new(Arc::new(Nothing), PartitionCount::DEFAULT);
         let order = Mutex::new(Vec::new());
         let (one, two) = (PartitionId::new(1), PartitionId::new(2));
@@ -158,14 +158,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_is_given_up_does_not_hold_up_the_next() {
+    async fn dropped_call_does_not_block_the_next() {
         let hooks = Hooks::new(Arc::new(Nothing), PartitionCount::DEFAULT);
         drop(hooks.enqueue(&[PartitionId::new(1)], std::future::pending::<()>()));
         hooks.enqueue(&[PartitionId::new(1)], async {}).await;
     }
 
     #[tokio::test]
-    async fn a_panicking_hook_is_a_failed_one() {
+    async fn hook_panic_is_reported_as_an_error() {
         let hooks = Hooks::new(Arc::new(Nothing), PartitionCount::DEFAULT);
         let error = hooks.release(Vec::new(), Release::Lost).await.unwrap_err();
         assert!(error.contains("on purpose"), "{error}");

@@ -20,11 +20,11 @@ use crate::types::{BootClock, Clock, RingName, Throttle};
 /// Header with the sender's JetStream domain.
 const DOMAIN: &str = "Nats-Ring-Domain";
 const WARN_EVERY: Duration = Duration::from_secs(600);
-const ANOTHER: &str = "another ring with the same name is reachable, for example over a leaf node or gateway \
+const DUPLICATE_RING_WARNING: &str = "another ring with the same name is reachable, for example over a leaf node or gateway \
          connection, so clients may get responses from the wrong ring; rename one ring (--platform), or \
          stop its subjects from crossing that connection";
 /// Timeout per request, and the minimum number of attempts.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 const TRIES: u128 = 2;
 /// Subscription buffer size.
 const CAPACITY: usize = 64;
@@ -66,25 +66,25 @@ impl RingIdentity {
     }
 
     /// Serves identity requests until the future is dropped.
-    pub(super) async fn answer(self, bus: Arc<dyn Bus>, ring: RingName) {
-        let (warned, told) = (Throttle::new(WARN_EVERY), Throttle::new(WARN_EVERY));
+    pub(super) async fn serve(self, bus: Arc<dyn Bus>, ring: RingName) {
+        let (warned, announced) = (Throttle::new(WARN_EVERY), Throttle::new(WARN_EVERY));
         loop {
-            if let Ok(mut questions) = bus.subscribe(&subject::identity(&ring), None, CAPACITY).await {
-                while let Some(question) = questions.next().await {
-                    let elsewhere = is_elsewhere(&*bus, &question);
-                    if elsewhere || self.is_other(&question) {
+            if let Ok(mut requests) = bus.subscribe(&subject::identity(&ring), None, CAPACITY).await {
+                while let Some(request) = requests.next().await {
+                    let other_domain = is_from_other_domain(&*bus, &request);
+                    if other_domain || self.is_other(&request) {
                         if warned.pass(BootClock.now()).is_some() {
-                            tracing::warn!(%ring, "{ANOTHER}");
+                            tracing::warn!(%ring, "{DUPLICATE_RING_WARNING}");
                         }
                         // An empty payload is a request, whose sender is not subscribed yet.
-                        if !question.payload.is_empty() && told.pass(BootClock.now()).is_some() {
+                        if !request.payload.is_empty() && announced.pass(BootClock.now()).is_some() {
                             self.announce(&*bus, &ring).await;
                         }
                     }
-                    let Some(subject) = question.reply else { continue };
+                    let Some(subject) = request.reply else { continue };
                     // A node in another domain has its own bucket. Send an empty reply, because it would wait on
                     // silence.
-                    let payload = if elsewhere { Bytes::new() } else { self.text() };
+                    let payload = if other_domain { Bytes::new() } else { self.text() };
                     // The requester retries if the reply is lost.
                     let _ = bus.publish(Message { subject, payload, ..Message::default() }).await;
                 }
@@ -100,17 +100,17 @@ fn from_domain(bus: &dyn Bus) -> Headers {
 
 /// Whether the message is from another JetStream domain. Earlier releases send no domain, nor do nodes connected to a
 /// server of the same cluster that lacks JetStream.
-fn is_elsewhere(bus: &dyn Bus, message: &Message) -> bool {
+fn is_from_other_domain(bus: &dyn Bus, message: &Message) -> bool {
     let from = message.headers.iter().find(|(name, _)| name == DOMAIN).map(|(_, domain)| domain);
     from.zip(bus.domain().as_ref()).is_some_and(|(from, own)| from != own)
 }
 
 /// Returns the identity from the first node that responds, or `None` if there is none. Waits up to `patience` for nodes
 /// that are subscribed but silent, because they may be paused and resume serving later.
-pub(super) async fn ask(bus: &dyn Bus, ring: &RingName, patience: Duration) -> Option<RingShape> {
+pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<RingShape> {
     let subject = subject::identity(ring);
-    for tried in 1..=TRIES.max(patience.as_millis().div_ceil(ANSWER_TIMEOUT.as_millis())) {
-        let answer = bus.request(&subject, from_domain(bus), Bytes::new(), ANSWER_TIMEOUT).await;
+    for tried in 1..=TRIES.max(max_wait.as_millis().div_ceil(RESPONSE_TIMEOUT.as_millis())) {
+        let answer = bus.request(&subject, from_domain(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
         match &answer {
             Ok(answer) => match Record::decode(&Key::Meta, &answer.payload) {
                 Ok(Record::Meta(Meta { nonce, generation, partitions, key_hash })) => {
@@ -123,11 +123,11 @@ pub(super) async fn ask(bus: &dyn Bus, ring: &RingName, patience: Duration) -> O
             Err(error) => tracing::debug!(%error, "no node of this ring responded"),
         }
         if tried == TRIES {
-            if answer.is_ok() || !do_only_nodes_listen(bus, &subject).await {
+            if answer.is_ok() || !has_no_wildcard_subscribers(bus, &subject).await {
                 return None;
             }
             tracing::warn!(
-                at_most = ?patience,
+                at_most = ?max_wait,
                 "NATS has no metadata for this ring, and its nodes are subscribed but not responding; waiting for them"
             );
         }
@@ -136,7 +136,7 @@ pub(super) async fn ask(bus: &dyn Bus, ring: &RingName, patience: Duration) -> O
 }
 
 /// Detects wildcard subscribers such as `nats sub '>'` by probing a sibling subject that no node subscribes to.
-async fn do_only_nodes_listen(bus: &dyn Bus, subject: &str) -> bool {
-    let beside = bus.request(&format!("{subject}-probe"), Headers::new(), Bytes::new(), ANSWER_TIMEOUT).await;
+async fn has_no_wildcard_subscribers(bus: &dyn Bus, subject: &str) -> bool {
+    let beside = bus.request(&format!("{subject}-probe"), Headers::new(), Bytes::new(), RESPONSE_TIMEOUT).await;
     matches!(beside, Err(RequestError::NoResponders(_)))
 }

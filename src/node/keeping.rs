@@ -7,49 +7,50 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::copies::folder::{self, Opening};
-use super::copies::{DiskLog, KeepTrouble, Kept, LastLife, RingFile};
-use super::meta::Agreed;
+use super::copies::folder::{self, DataDirOptions};
+use super::copies::{PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal};
+use super::meta::AgreedMeta;
 use super::parts::{NodeParts, RingShape};
-use super::shown::Shown;
+use super::shown::IncarnationView;
 use crate::coord::{Meta, WatchScope, read_leases};
 use crate::ring::{Former, Machine, Remembered};
 
 /// Polling interval, which bounds how stale the saved claims are if the node is killed.
-const NOTED_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A node's persistence. Does nothing without a data directory.
-pub(super) struct Keeping {
+pub(super) struct NodePersistence {
     parts: Arc<NodeParts>,
     /// Checkpoint interval; also enables the write-ahead log. With `None`, replicas are saved only on drain.
-    every: Option<Duration>,
-    disk_log: Option<Arc<DiskLog>>,
-    trouble: KeepTrouble,
+    checkpoint_interval: Option<Duration>,
+    wal: Option<Arc<Wal>>,
+    alert: PersistenceAlert,
 }
 
-impl Keeping {
-    pub(super) fn new(parts: Arc<NodeParts>, every: Option<Duration>, trouble: KeepTrouble) -> Self {
-        Self { parts, every, disk_log: None, trouble }
+impl NodePersistence {
+    pub(super) fn new(parts: Arc<NodeParts>, every: Option<Duration>, trouble: PersistenceAlert) -> Self {
+        Self { parts, checkpoint_interval: every, wal: None, alert: trouble }
     }
 
-    pub(super) fn disk_log(&self) -> Option<(Arc<DiskLog>, Duration)> {
-        self.disk_log.clone().zip(self.every)
+    pub(super) fn wal(&self) -> Option<(Arc<Wal>, Duration)> {
+        self.wal.clone().zip(self.checkpoint_interval)
     }
 
     /// Loads the replicas saved by the previous process. `former` is that process's identity in the ring.
-    pub(super) async fn load(&mut self, shape: &RingShape, former: Option<&Former>) -> Kept {
+    pub(super) async fn load(&mut self, shape: &RingShape, former: Option<&Former>) -> RetainedReplicas {
         let parts = &self.parts;
-        let Some(path) = RingFile::path(parts) else { return Kept::default() };
+        let Some(path) = RingFile::path(parts) else { return RetainedReplicas::default() };
         let own = read_leases(&*parts.store, WatchScope::Leases(vec![parts.node.clone()])).await;
         let own = own.inspect_err(
             |error| tracing::warn!(%error, "cannot check the replicas on disk against this node's last lease"),
         );
-        let last = LastLife { lease: own.unwrap_or_default().pop(), start: former.map(|former| former.was.start) };
-        let opening = Opening { logs: self.every.is_some(), last, trouble: self.trouble.clone() };
+        let last =
+            PreviousIncarnation { lease: own.unwrap_or_default().pop(), start: former.map(|former| former.was.start) };
+        let opening = DataDirOptions { logs: self.checkpoint_interval.is_some(), last, trouble: self.alert.clone() };
         let (kept, disk_log) = folder::load(parts, shape, opening).await;
-        self.disk_log = disk_log.map(Arc::new);
+        self.wal = disk_log.map(Arc::new);
         // Any logs that remain belong to a running process.
-        if self.every.is_none() && !self.has_logs() {
+        if self.checkpoint_interval.is_none() && !self.has_logs() {
             // Like the snapshots, the ring file becomes stale once the node runs.
             let _ = parts.process.run_blocking(move || std::fs::remove_file(path)).await;
         }
@@ -57,58 +58,58 @@ impl Keeping {
     }
 
     /// Runs an incarnation while recording the state that the next process needs if this one is killed.
-    pub(super) async fn beside<T>(
+    pub(super) async fn run_with<T>(
         &self,
-        life: impl Future<Output = T>,
-        agreed: &Agreed,
-        shown: watch::Receiver<Shown>,
+        incarnation: impl Future<Output = T>,
+        agreed: &AgreedMeta,
+        shown: watch::Receiver<IncarnationView>,
     ) -> T {
-        let Some(disk_log) = &self.disk_log else { return life.await };
-        let looks = Looks { shown, over: CancellationToken::new() };
-        let life = async {
-            let _over = looks.over.drop_guard_ref();
-            life.await
+        let Some(disk_log) = &self.wal else { return incarnation.await };
+        let poller = MachinePoller { shown, over: CancellationToken::new() };
+        let incarnation = async {
+            let _over = poller.over.drop_guard_ref();
+            incarnation.await
         };
         // Separate futures, so that renewals are recorded while the ring file waits for the disk.
-        tokio::join!(life, self.note_renewals(disk_log, &looks), self.note_ring(agreed, &looks)).0
+        tokio::join!(incarnation, self.record_renewals(disk_log, &poller), self.record_ring(agreed, &poller)).0
     }
 
-    async fn note_renewals(&self, disk_log: &Arc<DiskLog>, looks: &Looks) {
-        while let Some((life, beat)) = looks.next(Machine::renewals).await {
+    async fn record_renewals(&self, disk_log: &Arc<Wal>, poller: &MachinePoller) {
+        while let Some((life, beat)) = poller.next(Machine::renewals).await {
             let disk_log = Arc::clone(disk_log);
-            let _ = self.parts.process.run_blocking(move || disk_log.renewed(life, beat)).await;
+            let _ = self.parts.process.run_blocking(move || disk_log.record_renewal(life, beat)).await;
         }
     }
 
-    async fn note_ring(&self, agreed: &Agreed, looks: &Looks) {
+    async fn record_ring(&self, agreed: &AgreedMeta, poller: &MachinePoller) {
         let mut noted = None;
         loop {
             let news = |machine: &Machine| {
                 // Rewrite periodically even without changes, in case the directory was emptied.
-                let round = self.parts.clock.now().as_nanos() / self.every?.as_nanos().max(1) as u64;
+                let round = self.parts.clock.now().as_nanos() / self.checkpoint_interval?.as_nanos().max(1) as u64;
                 let version = Some((machine.id()?, machine.remembered_version(), round));
                 (version != noted).then(|| (version, machine.former(), machine.remembered()))
             };
-            let Some((version, former, remembered)) = looks.next(news).await else { return };
+            let Some((version, former, remembered)) = poller.next(news).await else { return };
             noted = if self.write_ring(agreed, (former, remembered)).await { version } else { None };
         }
     }
 
     fn has_logs(&self) -> bool {
-        self.parts.returning.keep.as_ref().is_some_and(|folder| DiskLog::is_there(&self.parts, folder))
+        self.parts.returning.keep.as_ref().is_some_and(|folder| Wal::exists(&self.parts, folder))
     }
 
     /// Removes the persisted state after a permanent leave, so that no later process resumes from it.
     pub(super) fn forget(&self) {
-        if let Some((disk_log, path)) = self.disk_log.as_ref().zip(RingFile::path(&self.parts)) {
+        if let Some((disk_log, path)) = self.wal.as_ref().zip(RingFile::path(&self.parts)) {
             disk_log.remove();
             let _ = std::fs::remove_file(path);
         }
     }
 
     /// Writes the ring file, and returns whether that succeeded.
-    async fn write_ring(&self, agreed: &Agreed, (former, remembered): (Option<Former>, Remembered)) -> bool {
-        let (Some(path), trouble) = (RingFile::path(&self.parts), self.trouble.clone()) else { return false };
+    async fn write_ring(&self, agreed: &AgreedMeta, (former, remembered): (Option<Former>, Remembered)) -> bool {
+        let (Some(path), trouble) = (RingFile::path(&self.parts), self.alert.clone()) else { return false };
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let (meta, reached) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
         let file = RingFile { meta, reached, former, remembered };
@@ -119,37 +120,37 @@ impl Keeping {
     /// Saves the last incarnation's replicas and ring state for the next process.
     pub(super) async fn save(
         &self,
-        agreed: &Agreed,
-        (life, kept): (Option<uuid::Uuid>, Kept),
-        knew: (Option<Former>, Remembered),
+        agreed: &AgreedMeta,
+        (incarnation, kept): (Option<uuid::Uuid>, RetainedReplicas),
+        ring_state: (Option<Former>, Remembered),
     ) {
-        match &self.disk_log {
+        match &self.wal {
             Some(disk_log) if self.has_logs() => {
                 let (disk_log, parts, shape) = (Arc::clone(disk_log), Arc::clone(&self.parts), agreed.shape.clone());
                 let _ = self.parts.process.run_blocking(move || disk_log.finish(&parts, &shape, &kept)).await;
             }
             // The logs belong to another process or could not be opened. Snapshots would contradict them.
-            None if self.every.is_some() => return,
-            _ => folder::save(&self.parts, &agreed.shape, kept, life.unwrap_or_default()).await,
+            None if self.checkpoint_interval.is_some() => return,
+            _ => folder::save(&self.parts, &agreed.shape, kept, incarnation.unwrap_or_default()).await,
         }
-        if life.is_some() || self.disk_log.is_some() {
-            self.write_ring(agreed, knew).await;
+        if incarnation.is_some() || self.wal.is_some() {
+            self.write_ring(agreed, ring_state).await;
         }
     }
 }
 
 /// Polls the state machine until its incarnation ends.
-struct Looks {
-    shown: watch::Receiver<Shown>,
+struct MachinePoller {
+    shown: watch::Receiver<IncarnationView>,
     over: CancellationToken,
 }
 
-impl Looks {
+impl MachinePoller {
     /// Polls until `look` returns a value. Returns `None` once the incarnation ends.
     async fn next<T>(&self, look: impl Fn(&Machine) -> Option<T>) -> Option<T> {
         loop {
-            self.over.run_until_cancelled(tokio::time::sleep(NOTED_EVERY)).await?;
-            let driven = self.shown.borrow().driven.clone();
+            self.over.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await?;
+            let driven = self.shown.borrow().machine.clone();
             if let Some(found) = driven.and_then(|driven| look(&driven.machine())) {
                 return Some(found);
             }

@@ -4,21 +4,21 @@ use tokio_util::sync::CancellationToken;
 
 /// A one-shot signal. Only the first request counts.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Leave {
-    pub(super) asked: CancellationToken,
-    for_good: CancellationToken,
+pub(super) struct LeaveSignal {
+    pub(super) requested: CancellationToken,
+    permanent: CancellationToken,
 }
 
-impl Leave {
+impl LeaveSignal {
     /// Requests that the node leave, permanently or not.
-    pub(super) fn ask(&self, for_good: bool) {
-        if for_good && !self.asked.is_cancelled() {
-            self.for_good.cancel();
+    pub(super) fn request(&self, permanent: bool) {
+        if permanent && !self.requested.is_cancelled() {
+            self.permanent.cancel();
         }
-        self.asked.cancel();
+        self.requested.cancel();
     }
 
-    pub(super) fn is_for_good(&self) -> bool {
-        self.for_good.is_cancelled()
+    pub(super) fn is_permanent(&self) -> bool {
+        self.permanent.is_cancelled()
     }
 }

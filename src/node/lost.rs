@@ -5,44 +5,49 @@
 
 use std::time::Duration;
 
-use super::copies::Copies;
-use super::shown::Driven;
+use super::copies::ReplicaManager;
+use super::shown::SharedMachine;
 use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::types::{NodeName, Time};
 
 /// The first release that supports tags and invalidation.
 const THIS_RELEASE: (u32, u32) = (0, 2);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polling state. The routing table may list losses from the previous incarnation, so the first poll always updates it.
 #[derive(Debug)]
-pub(super) struct Losses {
+pub(super) struct LossPublisher {
     next: Time,
-    told: bool,
+    table_has_losses: bool,
 }
 
-impl Losses {
+impl LossPublisher {
     pub(super) fn from(now: Time) -> Self {
-        Self { next: now, told: true }
+        Self { next: now, table_has_losses: true }
     }
 
-    pub(super) fn look(&mut self, now: Time, machine: &Driven, (table, copies): (&RouteTable, Option<&Copies>)) {
+    pub(super) fn poll(
+        &mut self,
+        now: Time,
+        machine: &SharedMachine,
+        (table, copies): (&RouteTable, Option<&ReplicaManager>),
+    ) {
         if now < self.next {
             return;
         }
-        self.next = now + LOOK_EVERY;
-        let (waiting, outdated, default_ttl, usual) = {
+        self.next = now + POLL_INTERVAL;
+        let (waiting, outdated, default_ttl, consistency) = {
             let machine = machine.machine();
             copies.inspect(|copies| copies.outdate_files(&machine));
             table.set_reads_from(machine.read_from());
             (machine.all_waits(), machine.outdated(THIS_RELEASE), machine.default_ttl(), machine.consistency())
         };
         if let Some(copies) = copies {
-            copies.facts().set(outdated, default_ttl, usual);
+            copies.facts().set(outdated, default_ttl, consistency);
         }
-        if !waiting.is_empty() || self.told {
-            self.told = !waiting.is_empty();
+        if !waiting.is_empty() || self.table_has_losses {
+            self.table_has_losses = !waiting.is_empty();
             table.set_lost(waiting.into_iter().map(|(partition, report)| (partition, loss(&report, now))).collect());
         }
     }

@@ -12,10 +12,10 @@ use crate::types::guard::{self, Guard};
 use crate::types::{Generation, Time};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The ring and store that a node has agreed to join.
-pub(super) struct Agreed {
+pub(super) struct AgreedMeta {
     pub(super) shape: RingShape,
     /// Identifies this instance of the store.
     pub(super) identity: StoreIdentity,
@@ -67,25 +67,25 @@ pub(super) struct KnownRing {
     /// Number of members.
     pub(super) members: usize,
     /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
-    pub(super) heard_at: Option<Time>,
+    pub(super) last_renewal: Option<Time>,
 }
 
 /// Agrees on `meta` at process start, taking the saved ring file into account.
-pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFile>) -> Result<Agreed, MetaError> {
+pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFile>) -> Result<AgreedMeta, MetaError> {
     let Some(file) = file else { return agree(parts, None).await };
     let config = file.remembered.config.clone();
-    let known = KnownRing { shape: check(parts, &file.meta)?, config, members: 0, heard_at: None };
+    let known = KnownRing { shape: check(parts, &file.meta)?, config, members: 0, last_renewal: None };
     let agreed = agree(parts, Some(&known)).await?;
     if agreed.shape != known.shape {
         return Ok(agreed);
     }
     // The store may have been rolled back while no node was running. Watches detect that from revisions, but not if
     // joining nodes have since written as many.
-    if file.remembered.is_beyond(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
+    if file.remembered.is_ahead_of(read_records(&*parts.store, WatchScope::Ring).await?, known.shape.generation) {
         tracing::warn!(
             "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
         );
-        return agree(parts, Some(&KnownRing { heard_at: Some(parts.clock.now()), ..known })).await;
+        return agree(parts, Some(&KnownRing { last_renewal: Some(parts.clock.now()), ..known })).await;
     }
     agreed.position.saw(file.reached);
     Ok(agreed)
@@ -93,19 +93,19 @@ pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFil
 
 /// Reads or creates `meta`, and checks it against this node's settings. `known` is the ring as it was before metadata
 /// loss; if that ring is restored, it gets a later generation.
-pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<Agreed, MetaError> {
+pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<AgreedMeta, MetaError> {
     loop {
         let store = &*parts.store;
         let found = read_meta(store).await?;
         let wanted = match &found {
             Some((_, meta)) => match known {
-                Some(known) if goes_on_over(parts, known, meta).await? => next_of(&known.shape),
+                Some(known) if should_restore(parts, known, meta).await? => next_generation(&known.shape),
                 _ => {
                     let shape = check(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
                     found.iter().for_each(|(revision, _)| position.saw(*revision));
-                    return Ok(Agreed { shape, identity, position });
+                    return Ok(AgreedMeta { shape, identity, position });
                 }
             },
             None => {
@@ -115,13 +115,13 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
                     Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
                     Err(error) => {
                         tracing::warn!(%error, "failed to write the ring's 'config' record; will retry");
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                         continue;
                     }
                 }
                 match known {
-                    Some(known) if known.heard_at.is_some() => next_of(&known.shape),
-                    from_files => first(parts, from_files.map(|known| known.shape.clone())).await?,
+                    Some(known) if known.last_renewal.is_some() => next_generation(&known.shape),
+                    from_files => initial_meta(parts, from_files.map(|known| known.shape.clone())).await?,
                 }
             }
         };
@@ -136,7 +136,7 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
             Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
             Err(error) => {
                 tracing::warn!(%error, "failed to write the ring's 'meta' record; will retry");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -146,11 +146,11 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
 ///
 /// That is so if the store was rolled back, or holds a new ring started by a node that found it empty and reached no
 /// peer. After a long absence, the known ring replaces another only if it had more members.
-async fn goes_on_over(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
+async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Result<bool, MetaError> {
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
         return Ok(false);
     }
-    let Some(heard_at) = known.heard_at else { return files_go_on_over(parts, &known.shape, meta).await };
+    let Some(heard_at) = known.last_renewal else { return should_restore_from_files(parts, &known.shape, meta).await };
     let away = parts.clock.now().since(heard_at);
     if meta.nonce == known.shape.nonce || away < parts.timing.set_ends_after() {
         return Ok(true);
@@ -161,7 +161,7 @@ async fn goes_on_over(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Resu
 
 /// The same decision for a ring known only from files. Files can be of any age, so they replace only a ring that has
 /// just started.
-async fn files_go_on_over(parts: &NodeParts, known: &RingShape, meta: &Meta) -> Result<bool, MetaError> {
+async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &Meta) -> Result<bool, MetaError> {
     if meta.nonce == known.nonce {
         return Ok(meta.generation < known.generation);
     }
@@ -173,26 +173,26 @@ async fn files_go_on_over(parts: &NodeParts, known: &RingShape, meta: &Meta) -> 
 }
 
 /// The same ring in its next generation.
-fn next_of(shape: &RingShape) -> Meta {
+fn next_generation(shape: &RingShape) -> Meta {
     let RingShape { nonce, generation, partitions, key_hash } = shape.clone();
     Meta { nonce, generation: generation.next(), partitions, key_hash }
 }
 
 /// Chooses `meta` for an empty store: the next generation of the ring known to running nodes or to this node's files,
 /// or else a new ring.
-async fn first(parts: &NodeParts, in_files: Option<RingShape>) -> Result<Meta, MetaError> {
-    if let Some(shape) = identity::ask(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
+async fn initial_meta(parts: &NodeParts, in_files: Option<RingShape>) -> Result<Meta, MetaError> {
+    if let Some(shape) = identity::query(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
         tracing::warn!(
             "NATS has no metadata for this ring, but its nodes are running; resuming under the next generation"
         );
-        return Ok(next_of(&shape));
+        return Ok(next_generation(&shape));
     }
     if let Some(shape) = in_files.or_else(|| copies::last_ring(parts)) {
         tracing::warn!(
             "NATS has no metadata for this ring, but this node's data directory does; resuming under the next \
              generation"
         );
-        return Ok(next_of(&shape));
+        return Ok(next_generation(&shape));
     }
     if let Some(reason) = parts.store.unfit_for_new_ring() {
         return Err(MetaError::Refused(reason));

@@ -15,14 +15,14 @@ use super::report::phase;
 use super::ring::{Ring, WeakRing};
 use super::status::Phase;
 use crate::health::{
-    AlertBook, AlertChange, AlertRules, Degradation, Health, HealthReport, NodeLoad, RingSigns, Usage, Vitals,
+    AlertChange, AlertRules, AlertTracker, Degradation, Health, HealthReport, NodeLoad, RingSignals, Usage, Vitals,
 };
 use crate::ring::Event;
 use crate::rpc::{Bus, Message, subject};
 use crate::types::Time;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const FIGURES_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STATS_INTERVAL: Duration = Duration::from_secs(60);
 /// Every report reaches every node, so the interval grows by this much per member. A node then receives about two
 /// reports per second in a ring of any size.
 const REPORT_PAUSE_PER_NODE: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ impl Ring {
     /// Makes an in-memory node treat `nodes` as degraded, regardless of their reports.
     #[cfg(feature = "testing")]
     pub fn take_for_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
-        if let Some(driven) = self.driven() {
+        if let Some(driven) = self.shared_machine() {
             driven.machine().spare(nodes);
         }
     }
@@ -56,13 +56,13 @@ impl Ring {
     pub(super) fn monitor(&self, mut meter: impl FnMut(Time) -> Usage + Send + 'static, degraded_above: Option<f64>) {
         let (weak, parts) = (self.downgrade(), &self.inner.parts);
         let mut monitor = Monitor::new(self, degraded_above);
-        self.spawn_beside("health reports", listen(weak.clone(), self.bus(), subject::health(&parts.ring)));
-        self.spawn_beside("health monitor", async move {
+        self.spawn_background("health reports", listen(weak.clone(), self.bus(), subject::health(&parts.ring)));
+        self.spawn_background("health monitor", async move {
             loop {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 let Some(ring) = weak.upgrade() else { return };
                 let now = ring.inner.parts.clock.now();
-                let (message, bus) = (monitor.look(&ring, now, meter(now)), ring.bus());
+                let (message, bus) = (monitor.check(&ring, now, meter(now)), ring.bus());
                 drop(ring);
                 if let Some(message) = message {
                     // A lost report is soon replaced by the next.
@@ -88,7 +88,7 @@ async fn listen(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
                 }
             }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -96,9 +96,9 @@ struct Monitor {
     events: Receiver<Arc<Event>>,
     degradation: Degradation,
     rules: AlertRules,
-    alerts: AlertBook,
+    alerts: AlertTracker,
     report_at: Time,
-    figures_at: Time,
+    stats_at: Time,
 }
 
 impl Monitor {
@@ -107,16 +107,16 @@ impl Monitor {
             events: ring.events(),
             degradation: Degradation::new(degraded_above),
             rules: AlertRules::default(),
-            alerts: AlertBook::default(),
+            alerts: AlertTracker::default(),
             report_at: Time::ZERO,
-            figures_at: Time::ZERO,
+            stats_at: Time::ZERO,
         }
     }
 
     /// Runs one health check, and returns the report to publish if one is due.
-    fn look(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
+    fn check(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
         let (signs, vitals, error) = (signs(ring), ring.inner.parts.service.vitals(), self.last_error());
-        let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.judge(now, usage, error.as_deref()));
+        let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
         for change in self.alerts.update(now, &self.rules.conditions(&signs, &vitals, &load)) {
             self.report_at = now;
             ring.inner.events.emit(match change {
@@ -124,17 +124,17 @@ impl Monitor {
                 AlertChange::Resolved(alert, after) => Event::AlertResolved { alert, after },
             });
         }
-        if now >= self.figures_at {
-            self.figures_at = now + FIGURES_EVERY;
-            note_figures(ring, &vitals, &load);
+        if now >= self.stats_at {
+            self.stats_at = now + STATS_INTERVAL;
+            record_stats(ring, &vitals, &load);
         }
         let pause = REPORT_PAUSE_PER_NODE * u32::try_from(signs.active).unwrap_or(1);
         let good_for_ms =
-            u32::try_from(((pause + LOOK_EVERY) * (REPORTS_LOST_MAX + 1)).as_millis()).unwrap_or(u32::MAX);
+            u32::try_from(((pause + CHECK_INTERVAL) * (REPORTS_LOST_MAX + 1)).as_millis()).unwrap_or(u32::MAX);
         let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), good_for_ms };
         let board = ring.inner.router.health();
         board.put(now, report.clone());
-        if let Some(driven) = ring.driven() {
+        if let Some(driven) = ring.shared_machine() {
             driven.machine().spare(board.degraded(now));
         }
         if now < self.report_at {
@@ -166,33 +166,33 @@ impl Monitor {
 
 /// Collects the inputs for the alert rules. Avoids `Ring::status`, which takes milliseconds with thousands of
 /// partitions.
-fn signs(ring: &Ring) -> RingSigns {
+fn signs(ring: &Ring) -> RingSignals {
     let (shown, margin) = (ring.inner.shown.borrow().clone(), ring.inner.gates.borrow().margin());
-    let machine = shown.driven.as_ref().map(|driven| driven.machine());
+    let machine = shown.machine.as_ref().map(|driven| driven.machine());
     let (report, under_replicated, moves_due) = machine
         .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.moves_due()))
         .unwrap_or_default();
     let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
-    RingSigns {
+    RingSignals {
         active: active.clone().count(),
         unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
         zones: active.filter_map(|active| active.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,
         moves_due,
-        copied_bytes: shown.copies.as_ref().map_or(0, |copies| copies.copied_bytes()),
+        copied_bytes: shown.replicas.as_ref().map_or(0, |copies| copies.copied_bytes()),
         lease_margin: (!matches!(phase(&report, margin), Phase::Joining | Phase::Left)).then_some(margin),
         lease: ring.inner.parts.timing.lease,
-        keep_trouble: ring.inner.keep_trouble.get(),
+        persistence_error: ring.inner.persistence_alert.get(),
     }
 }
 
-fn note_figures(ring: &Ring, vitals: &Vitals, load: &NodeLoad) {
+fn record_stats(ring: &Ring, vitals: &Vitals, load: &NodeLoad) {
     let Some(notes) = ring.inner.router.notes() else { return };
     let status = ring.status();
     let Vitals { entries, bytes, hits, misses, evicted, .. } = vitals;
-    let figures = json!({
+    let stats = json!({
         "cpu": load.cpu, "memory": load.memory, "owned": status.owned(), "under_replicated": status.under_replicated_here(),
         "entries": entries, "bytes": bytes, "hits": hits, "misses": misses, "evicted": evicted,
     });
-    notes.add("figures.snapshot", figures);
+    notes.add("figures.snapshot", stats);
 }

@@ -16,19 +16,19 @@ const MAX: usize = 8192;
 
 /// An offer, with the state that was transferred before it.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingOffer {
     /// Reply subject.
     pub(super) reply: String,
     pub(super) partition: PartitionId,
     /// The current owner's epoch.
     pub(super) epoch: Epoch,
     /// The complete state, or `None` if the local replica already has it.
-    pub(super) handed: Option<Handed>,
+    pub(super) state: Option<TransferredState>,
 }
 
 /// State received from the previous owner.
 #[derive(Debug, Clone)]
-pub(super) struct Handed {
+pub(super) struct TransferredState {
     /// In order.
     pub(super) chunks: Vec<Bytes>,
     /// When the last chunk was created, on this node's clock.
@@ -36,20 +36,20 @@ pub(super) struct Handed {
 }
 
 #[derive(Debug, Default)]
-struct All {
+struct OfferTable {
     count: u64,
-    pending: BTreeMap<OpId, Pending>,
+    pending: BTreeMap<OpId, PendingOffer>,
 }
 
 /// Pending offers by operation ID.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Offers {
-    all: Arc<Mutex<All>>,
+    all: Arc<Mutex<OfferTable>>,
 }
 
 impl Offers {
     /// Registers an offer and returns its operation ID.
-    pub(super) fn add(&self, offer: Pending) -> OpId {
+    pub(super) fn add(&self, offer: PendingOffer) -> OpId {
         let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         all.count += 1;
         let op = OpId(FIRST + all.count);
@@ -61,7 +61,7 @@ impl Offers {
     }
 
     /// Removes an offer in order to respond to it.
-    pub(super) fn take(&self, op: OpId) -> Option<Pending> {
+    pub(super) fn take(&self, op: OpId) -> Option<PendingOffer> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner).pending.remove(&op)
     }
 }

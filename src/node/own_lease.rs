@@ -19,11 +19,11 @@ use crate::coord::{
 use crate::ring::Input;
 
 /// Time allowed to distinguish a deleted record from a store that was rolled back or replaced.
-const DOUBT_MAX: Duration = Duration::from_secs(5);
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of reads that must confirm an older record, and the interval between them.
-const LOOKS: u32 = 3;
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const ROLLBACK_CHECKS: u32 = 3;
+const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Reads the lease and sends it to the session loop. A stale result is harmless: the later revision wins, and the next
 /// renewal is a compare-and-set.
@@ -38,7 +38,7 @@ pub(super) async fn look_up(
     let input = match found {
         Some(entry @ Entry { value: Some(_), .. }) => {
             position.saw(entry.revision);
-            if entry.revision < expected && stays_before(store, &key.text(), (expected, timeout)).await {
+            if entry.revision < expected && is_rolled_back(store, &key.text(), (expected, timeout)).await {
                 let reason =
                     format!("this node's lease went back to revision {} from {}", entry.revision.0, expected.0);
                 Some(Input::StoreReset(reason))
@@ -48,8 +48,9 @@ pub(super) async fn look_up(
         }
         gone => {
             position.saw(gone.map_or(Revision::NONE, |marker| marker.revision));
-            let doubt = tokio::time::timeout(DOUBT_MAX, removed(store, (key, renewed), position));
-            doubt.await.ok().flatten()
+            let check =
+                tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, check_missing_lease(store, (key, renewed), position));
+            check.await.ok().flatten()
         }
     };
     if let Some(input) = input {
@@ -62,9 +63,9 @@ pub(super) async fn look_up(
 ///
 /// Reads repeatedly because a newly elected server may briefly return stale data. A watch opened after a rollback
 /// misses it if enough has been written since.
-async fn stays_before(store: &dyn Store, key: &str, (expected, timeout): (Revision, Duration)) -> bool {
-    for _ in 0..LOOKS {
-        tokio::time::sleep(LOOK_AGAIN).await;
+async fn is_rolled_back(store: &dyn Store, key: &str, (expected, timeout): (Revision, Duration)) -> bool {
+    for _ in 0..ROLLBACK_CHECKS {
+        tokio::time::sleep(ROLLBACK_CHECK_INTERVAL).await;
         match tokio::time::timeout(timeout, store.get_latest(key)).await {
             Ok(Ok(Some(entry))) if entry.revision < expected => {}
             _ => return false,
@@ -75,7 +76,7 @@ async fn stays_before(store: &dyn Store, key: &str, (expected, timeout): (Revisi
 
 /// Interprets a missing lease as an eviction or a store reset. Returns `None` if the record exists after all, or if the
 /// check fails.
-async fn removed(store: &dyn Store, (key, renewed): (&Key, &Record), position: &Position) -> Option<Input> {
+async fn check_missing_lease(store: &dyn Store, (key, renewed): (&Key, &Record), position: &Position) -> Option<Input> {
     let (Key::Lease(node), Record::Lease(lease)) = (key, renewed) else { return None };
     let scope = WatchScope::Leases(vec![node.clone()]);
     match store.watch_from(scope, position.clone()).await.ok()?.next().await? {
@@ -101,7 +102,7 @@ mod tests {
     use crate::types::{Incarnation, NodeName};
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_that_is_older_than_it_was_tells_that_the_store_went_back_and_a_later_one_is_taken_in() {
+    async fn older_lease_signals_a_rollback_and_newer_lease_is_forwarded() {
         let (store, key) = (MemStore::new(1), Key::Lease(NodeName::new("n").unwrap()));
         let lease = |beat| {
             let incarnation = Incarnation { start: 1, id: Uuid::nil() };
@@ -111,16 +112,16 @@ mod tests {
         for beat in 0..5 {
             revision = store.cas(&key.text(), revision, lease(beat).encode(), Duration::from_secs(1)).await.unwrap();
         }
-        let (inputs, mut heard) = mpsc::channel(4);
+        let (inputs, mut received) = mpsc::channel(4);
         let timeout = Duration::from_secs(1);
-        let mut told = async |expected| {
+        let mut input_for = async |expected| {
             look_up(&store, (&key, &lease(9), expected), timeout, &Position::default(), &inputs).await;
-            heard.recv().await.unwrap()
+            received.recv().await.unwrap()
         };
         assert!(
-            matches!(told(Revision(revision.0 - 1)).await, Input::LeaseChange(update) if update.revision == revision)
+            matches!(input_for(Revision(revision.0 - 1)).await, Input::LeaseChange(update) if update.revision == revision)
         );
         store.rollback(2);
-        assert!(matches!(told(revision).await, Input::StoreReset(reason) if reason.contains("went back")));
+        assert!(matches!(input_for(revision).await, Input::StoreReset(reason) if reason.contains("went back")));
     }
 }

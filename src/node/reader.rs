@@ -9,8 +9,8 @@ use crate::types::Time;
 
 /// Handle that tells a subscription's reader to unsubscribe.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Reader {
-    let_go: Arc<Notify>,
+pub(super) struct ReaderHandle {
+    unsubscribe: Arc<Notify>,
 }
 
 /// Measures the message rate, to estimate how many messages can be in flight.
@@ -43,14 +43,14 @@ impl ArrivalRate {
     }
 }
 
-impl Reader {
+impl ReaderHandle {
     /// Ends the subscription once more messages have arrived than could be in flight, so that none is lost.
-    pub(super) fn let_go(&self) {
-        self.let_go.notify_one();
+    pub(super) fn unsubscribe(&self) {
+        self.unsubscribe.notify_one();
     }
 
     /// Waits for an unsubscribe request.
-    pub(super) async fn asked(&self) {
-        self.let_go.notified().await;
+    pub(super) async fn unsubscribe_requested(&self) {
+        self.unsubscribe.notified().await;
     }
 }

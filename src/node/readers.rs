@@ -10,16 +10,16 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::entrance::{Entrance, send_nops};
-use super::reader::Reader;
+use super::entrance::{Ingress, send_nops};
+use super::reader::ReaderHandle;
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::rpc::{BusError, subject};
 use crate::types::{PartitionId, Process, RingName};
 
 /// Time limit for ending all subscriptions.
-const LET_GO_TIMEOUT: Duration = Duration::from_secs(5);
+const UNSUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// No-op messages per subject and round. The pause between rounds grows, so that a slow link is not flooded.
-const NOPS_A_ROUND: u64 = 128;
+const NOPS_PER_ROUND: u64 = 128;
 const NOP_PAUSE: Duration = Duration::from_millis(1);
 const NOP_PAUSE_MAX: Duration = Duration::from_millis(32);
 /// Maximum rounds for a partition's subject, whose queue group may have many members.
@@ -31,9 +31,9 @@ const SUBSCRIBE_RETRY: Duration = Duration::from_millis(200);
 
 /// The node's queue group subscriptions.
 pub(super) struct Readers {
-    entrance: Arc<Entrance>,
-    plain: Mutex<Vec<Reader>>,
-    partitions: Mutex<BTreeMap<PartitionId, Reader>>,
+    ingress: Arc<Ingress>,
+    plain: Mutex<Vec<ReaderHandle>>,
+    partitions: Mutex<BTreeMap<PartitionId, ReaderHandle>>,
     /// Number of active subscriptions per subject, including those that are ending.
     open: Mutex<BTreeMap<String, usize>>,
     tracker: TaskTracker,
@@ -42,19 +42,19 @@ pub(super) struct Readers {
 }
 
 /// Counts a subscription until its reader ends.
-struct Counted {
+struct SubscriptionGuard {
     readers: Arc<Readers>,
     subject: String,
 }
 
-impl Counted {
+impl SubscriptionGuard {
     fn new(readers: &Arc<Readers>, subject: &str) -> Self {
         *locked(&readers.open).entry(subject.to_owned()).or_default() += 1;
         Self { readers: Arc::clone(readers), subject: subject.to_owned() }
     }
 }
 
-impl Drop for Counted {
+impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
         let mut open = locked(&self.readers.open);
         if let Some(count) = open.get_mut(&self.subject) {
@@ -71,9 +71,9 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Readers {
-    pub(super) fn new(entrance: Arc<Entrance>, process: Process) -> Arc<Self> {
+    pub(super) fn new(entrance: Arc<Ingress>, process: Process) -> Arc<Self> {
         Arc::new(Self {
-            entrance,
+            ingress: entrance,
             plain: Mutex::default(),
             partitions: Mutex::default(),
             open: Mutex::default(),
@@ -86,13 +86,13 @@ impl Readers {
     /// Subscribes to the ring's plain subjects: one per service operation, one per query, and one for all requests with
     /// the key in the subject.
     pub(super) fn open_plain(self: &Arc<Self>, ring: &RingName) {
-        let entrance = &self.entrance;
+        let entrance = &self.ingress;
         let operations = entrance.operations.iter().chain(&entrance.query_names);
         let entries = operations.map(|operation| subject::entry(ring, operation));
         for subject in entries.chain([subject::keyed(ring)]) {
-            let reader = Reader::default();
+            let reader = ReaderHandle::default();
             locked(&self.plain).push(reader.clone());
-            let (readers, counted) = (Arc::clone(self), Counted::new(self, &subject));
+            let (readers, counted) = (Arc::clone(self), SubscriptionGuard::new(self, &subject));
             self.spawn(async move {
                 while let Err(error) = readers.read(&subject, reader.clone()).await {
                     tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
@@ -111,9 +111,9 @@ impl Readers {
         });
     }
 
-    async fn read(&self, subject: &str, reader: Reader) -> Result<(), BusError> {
-        let messages = self.entrance.bus.listen(subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await?;
-        Arc::clone(&self.entrance).read_plain(messages, reader).await;
+    async fn read(&self, subject: &str, reader: ReaderHandle) -> Result<(), BusError> {
+        let messages = self.ingress.bus.listen(subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await?;
+        Arc::clone(&self.ingress).read_plain(messages, reader).await;
         Ok(())
     }
 
@@ -124,7 +124,7 @@ impl Readers {
         ring: &RingName,
         partition: PartitionId,
     ) -> Result<(), BusError> {
-        let reader = Reader::default();
+        let reader = ReaderHandle::default();
         {
             let mut partitions = locked(&self.partitions);
             if partitions.contains_key(&partition) {
@@ -133,10 +133,10 @@ impl Readers {
             partitions.insert(partition, reader.clone());
         }
         let subject = subject::partition(ring, partition);
-        match self.entrance.bus.listen(&subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await {
+        match self.ingress.bus.listen(&subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await {
             Ok(messages) => {
-                let entrance = Arc::clone(&self.entrance);
-                let counted = Counted::new(self, &subject);
+                let entrance = Arc::clone(&self.ingress);
+                let counted = SubscriptionGuard::new(self, &subject);
                 self.spawn(async move {
                     entrance.read_plain(messages, reader).await;
                     drop(counted);
@@ -154,7 +154,7 @@ impl Readers {
     /// After a grace period for the new owner's subscription to propagate, no-ops ensure that it does end.
     pub(super) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
         let Some(reader) = locked(&self.partitions).remove(&partition) else { return };
-        reader.let_go();
+        reader.unsubscribe();
         let (readers, subject) = (Arc::clone(self), subject::partition(ring, partition));
         self.spawn(async move {
             tokio::time::sleep(PARTITION_GRACE).await;
@@ -165,15 +165,15 @@ impl Readers {
                 if locked(&readers.open).get(&subject).is_none_or(|count| *count <= mine) {
                     return;
                 }
-                readers.count_along(std::slice::from_ref(&subject), &mut pause).await;
+                readers.send_nop_round(std::slice::from_ref(&subject), &mut pause).await;
             }
         });
     }
 
-    async fn count_along(&self, subjects: &[String], pause: &mut Duration) {
+    async fn send_nop_round(&self, subjects: &[String], pause: &mut Duration) {
         for subject in subjects {
             // The exact subject does not matter, because no-ops are recognised by their header.
-            send_nops(&*self.entrance.bus, &subject::any_of(subject), NOPS_A_ROUND).await;
+            send_nops(&*self.ingress.bus, &subject::any_of(subject), NOPS_PER_ROUND).await;
         }
         // Sleep even if nothing could be sent, so that other tasks can run.
         tokio::time::sleep(*pause).await;
@@ -181,22 +181,22 @@ impl Readers {
     }
 
     /// Ends all subscriptions, sending no-ops to speed that up.
-    pub(super) async fn let_go(&self) {
-        locked(&self.plain).drain(..).for_each(|reader| reader.let_go());
-        std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|reader| reader.let_go());
+    pub(super) async fn unsubscribe_all(&self) {
+        locked(&self.plain).drain(..).for_each(|reader| reader.unsubscribe());
+        std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|reader| reader.unsubscribe());
         let counting = async {
             let mut pause = NOP_PAUSE;
             // Busy subscriptions may end without no-ops.
             tokio::time::sleep(pause).await;
             loop {
                 let subjects: Vec<String> = locked(&self.open).keys().cloned().collect();
-                if subjects.is_empty() || !self.entrance.bus.is_connected() {
+                if subjects.is_empty() || !self.ingress.bus.is_connected() {
                     return;
                 }
-                self.count_along(&subjects, &mut pause).await;
+                self.send_nop_round(&subjects, &mut pause).await;
             }
         };
-        if tokio::time::timeout(LET_GO_TIMEOUT, counting).await.is_err() {
+        if tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, counting).await.is_err() {
             tracing::warn!("timed out while unsubscribing; requests in flight may be lost");
         }
     }
@@ -205,6 +205,6 @@ impl Readers {
     pub(super) async fn stop(&self) {
         self.stop.cancel();
         self.tracker.close();
-        let _ = tokio::time::timeout(LET_GO_TIMEOUT, self.tracker.wait()).await;
+        let _ = tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, self.tracker.wait()).await;
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::copies::{Copied, Copies, Shortage};
+use super::copies::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use super::ring::Ring;
 use super::status::{
     LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, PlacesKept, ShortOfMemory, Status,
@@ -16,7 +16,7 @@ impl Ring {
     /// Whether the node's lease was ended by another node or by its supervisor. Only the coordinator knows this for all
     /// nodes.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
-        self.driven().is_some_and(|driven| driven.machine().was_evicted(node))
+        self.shared_machine().is_some_and(|driven| driven.machine().was_evicted(node))
     }
 
     /// What the partition is waiting for, if all its replicas are lost.
@@ -24,7 +24,7 @@ impl Ring {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
         }
-        let driven = self.driven();
+        let driven = self.shared_machine();
         driven.and_then(|driven| driven.machine().waits(partition)).map(|report| waits_status(&report))
     }
 
@@ -59,12 +59,12 @@ impl Ring {
             uptime: inner.parts.clock.now().since(inner.started),
             plan_version: report.plan_version,
             members: report.members.iter().map(member_status).collect(),
-            partitions: partitions(&report, shown.copies.as_deref(), inner.shape.partitions.ids()),
+            partitions: partitions(&report, shown.replicas.as_deref(), inner.shape.partitions.ids()),
             moves: moves(&report),
             rules: report.rules,
-            places_kept: report.places_kept.iter().map(places_kept).collect(),
-            copied_bytes: shown.copies.as_ref().map_or(0, |copies| copies.copied_bytes()),
-            difference_bytes: shown.copies.as_ref().map_or(0, |copies| copies.difference_bytes()),
+            places_kept: report.places_kept.iter().map(reserved_assignments).collect(),
+            copied_bytes: shown.replicas.as_ref().map_or(0, |copies| copies.copied_bytes()),
+            difference_bytes: shown.replicas.as_ref().map_or(0, |copies| copies.difference_bytes()),
             lease_margin: margin,
             suspended,
             not_ready: not_ready(&report, phase, suspended, connected),
@@ -74,8 +74,8 @@ impl Ring {
 
 /// A suspended node can serve only if some partition has a follower, however much time remains.
 fn suspended(report: &Report, left: Duration) -> Suspended {
-    let copied = report.copies.iter().any(|copies| copies.in_sync.len() > 1);
-    let left = if copied && report.joined && !report.draining { left } else { Duration::ZERO };
+    let has_followers = report.copies.iter().any(|copies| copies.in_sync.len() > 1);
+    let left = if has_followers && report.joined && !report.draining { left } else { Duration::ZERO };
     Suspended { serves_with_copies: !left.is_zero(), remaining_seconds: tenths(left) }
 }
 
@@ -131,7 +131,7 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
     }
 }
 
-fn places_kept(report: &PlacesReport) -> PlacesKept {
+fn reserved_assignments(report: &PlacesReport) -> PlacesKept {
     // Rounded to milliseconds.
     let remaining_seconds = (report.remaining.as_secs_f64() * 1000.0).round() / 1000.0;
     PlacesKept { node: report.node.clone(), places: report.places, remaining_seconds }
@@ -139,7 +139,7 @@ fn places_kept(report: &PlacesReport) -> PlacesKept {
 
 fn partitions(
     report: &Report,
-    copies: Option<&Copies>,
+    copies: Option<&ReplicaManager>,
     ids: impl Iterator<Item = PartitionId>,
 ) -> Vec<PartitionStatus> {
     let unknown = (None, Epoch::ZERO, Standing::Unowned);
@@ -180,23 +180,23 @@ fn waits_status(WaitReport { wait, lost }: &WaitReport) -> Waits {
 fn learner_status(
     partition: PartitionId,
     (node, caught_up): &(NodeName, bool),
-    copies: Option<&Copies>,
+    copies: Option<&ReplicaManager>,
 ) -> LearnerStatus {
-    let copied = copies.and_then(|copies| copies.copied_to(partition, node));
+    let copied = copies.and_then(|copies| copies.full_sync_progress(partition, node));
     LearnerStatus {
         node: node.clone(),
         caught_up: *caught_up,
         copied_bytes: copied.map_or(0, |copied| copied.bytes),
-        total_bytes: copied.and_then(Copied::total_bytes),
-        bytes_per_second: copied.and_then(Copied::bytes_per_second),
-        remaining_seconds: copied.and_then(Copied::remaining).map(|left| left.as_secs_f64()),
+        total_bytes: copied.and_then(FullSyncProgress::total_bytes),
+        bytes_per_second: copied.and_then(FullSyncProgress::bytes_per_second),
+        remaining_seconds: copied.and_then(FullSyncProgress::remaining).map(|left| left.as_secs_f64()),
     }
 }
 
-fn short_of_memory(partition: PartitionId, copies: Option<&Copies>) -> Vec<ShortOfMemory> {
-    let short = copies.map(|copies| copies.short(partition)).unwrap_or_default();
-    let status = |(node, copied): (NodeName, Copied)| {
-        let Shortage { evicted, bound_bytes } = copied.short?;
+fn short_of_memory(partition: PartitionId, copies: Option<&ReplicaManager>) -> Vec<ShortOfMemory> {
+    let short = copies.map(|copies| copies.memory_shortages(partition)).unwrap_or_default();
+    let status = |(node, copied): (NodeName, FullSyncProgress)| {
+        let MemoryShortage { evicted, bound_bytes } = copied.shortage?;
         Some(ShortOfMemory { node, evicted, wanted_bytes: copied.estimate().unwrap_or(copied.bytes), bound_bytes })
     };
     short.into_iter().filter_map(status).collect()

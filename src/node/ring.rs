@@ -9,37 +9,37 @@ use futures::FutureExt;
 use tokio::sync::{broadcast, watch};
 
 use super::caller;
-use super::copies::{KeepTrouble, KeptCell, RingFile};
+use super::copies::{PersistenceAlert, RetainedCell, RingFile};
 use super::created;
-use super::entrance::QueryBoard;
+use super::entrance::SharedQueryContext;
 use super::events::EventSender;
 use super::identity::RingIdentity;
 use super::journal::NodeJournal;
-use super::keeping::Keeping;
-use super::leave::Leave;
+use super::keeping::NodePersistence;
+use super::leave::LeaveSignal;
 use super::meta;
 use super::parts::{CreatedWith, NodeParts, Queries, RingShape};
-use super::run::{Life, NodeError};
-use super::session::Command;
-use super::shown::{Driven, Shown};
+use super::run::{NodeError, NodeRunner};
+use super::session::NodeCommand;
+use super::shown::{IncarnationView, SharedMachine};
 use crate::ring::Event;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Route, RouteTable, RoutedCall, Router, RouterParts};
 use crate::service::Gate;
 use crate::types::{NodeId, NodeName, PartitionId, Time};
 
-type Ended = Option<Result<(), NodeError>>;
+type NodeExit = Option<Result<(), NodeError>>;
 
 /// A node of a ring, running in the background. Cheap to clone; when the last clone is dropped, the node drains.
 #[derive(Clone)]
 pub struct Ring {
-    pub(super) inner: Arc<Inner>,
+    pub(super) inner: Arc<RingInner>,
 }
 
 /// A [`Ring`] that does not keep its node alive. Cheap to clone.
 #[derive(Clone)]
 pub struct WeakRing {
-    inner: Weak<Inner>,
+    inner: Weak<RingInner>,
 }
 
 impl WeakRing {
@@ -49,19 +49,19 @@ impl WeakRing {
     }
 }
 
-pub(super) struct Inner {
+pub(super) struct RingInner {
     pub(super) parts: Arc<NodeParts>,
     pub(super) shape: RingShape,
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
-    pub(super) shown: watch::Receiver<Shown>,
+    pub(super) shown: watch::Receiver<IncarnationView>,
     pub(super) gates: watch::Receiver<Arc<Gate>>,
-    commands: watch::Sender<Command>,
-    ended: watch::Receiver<Ended>,
+    commands: watch::Sender<NodeCommand>,
+    ended: watch::Receiver<NodeExit>,
     pub(super) started: Time,
     pub(super) journal: OnceLock<NodeJournal>,
-    pub(super) keep_trouble: KeepTrouble,
-    queries: QueryBoard,
+    pub(super) persistence_alert: PersistenceAlert,
+    queries: SharedQueryContext,
 }
 
 impl Ring {
@@ -71,13 +71,16 @@ impl Ring {
     ///
     /// [`NodeError::Meta`] if the ring was created with different settings, or its bucket cannot be used.
     pub async fn start(parts: NodeParts) -> Result<Self, NodeError> {
-        Self::start_keeping(parts, None).await
+        Self::start_with_checkpoints(parts, None).await
     }
 
     /// Like `start`, with a write-ahead log and checkpoints every `keep_every`, if set.
-    pub(crate) async fn start_keeping(parts: NodeParts, keep_every: Option<Duration>) -> Result<Self, NodeError> {
+    pub(crate) async fn start_with_checkpoints(
+        parts: NodeParts,
+        keep_every: Option<Duration>,
+    ) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
-        let (file, keep_trouble) = (RingFile::read(&parts), KeepTrouble::default());
+        let (file, keep_trouble) = (RingFile::read(&parts), PersistenceAlert::default());
         let agreed = meta::agree_first(&parts, file.as_ref()).await?;
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
@@ -91,15 +94,15 @@ impl Ring {
             partitions: shape.partitions,
         }));
         let events = EventSender::new(parts.node.clone());
-        let (shown_sender, shown) = watch::channel(Shown::default());
-        router.set_holders(caller::holders(shown.clone()));
+        let (shown_sender, shown) = watch::channel(IncarnationView::default());
+        router.set_in_sync_lookup(caller::holders(shown.clone()));
         let (gate_sender, gates) = watch::channel(Gate::closed(Arc::clone(&clock)));
-        let (commands, command_receiver) = watch::channel(Command::Run);
+        let (commands, command_receiver) = watch::channel(NodeCommand::Run);
         let (ended_sender, ended) = watch::channel(None);
-        let queries = QueryBoard::default();
+        let queries = SharedQueryContext::default();
         let identity = RingIdentity::new(shape.clone());
-        let answers = parts.process.spawn(identity.clone().answer(Arc::clone(&parts.bus), parts.ring.clone()));
-        let life = Life {
+        let identity_task = parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone()));
+        let runner = NodeRunner {
             identity,
             parts: Arc::clone(&parts),
             router: Arc::clone(&router),
@@ -108,15 +111,15 @@ impl Ring {
             gates: gate_sender,
             commands: command_receiver,
             queries: queries.clone(),
-            leave: Leave::default(),
-            kept: KeptCell::default(),
-            keeping: Keeping::new(Arc::clone(&parts), keep_every, keep_trouble.clone()),
+            leave: LeaveSignal::default(),
+            retained: RetainedCell::default(),
+            persistence: NodePersistence::new(Arc::clone(&parts), keep_every, keep_trouble.clone()),
         };
         let started = clock.now();
-        let loop_ended = parts.process.spawn_main(life.run(agreed, file));
+        let loop_ended = parts.process.spawn_main(runner.run(agreed, file));
         parts.process.spawn(async move {
             let loop_ended = loop_ended.await;
-            answers.abort();
+            identity_task.abort();
             let result = match loop_ended {
                 Ok(Some(result)) => result,
                 Ok(None) => return,
@@ -127,7 +130,7 @@ impl Ring {
         if parts.created_with != CreatedWith::default() {
             parts.process.spawn(created::compare(Arc::clone(&parts), shown.clone()));
         }
-        let inner = Inner {
+        let inner = RingInner {
             parts,
             shape,
             router,
@@ -138,7 +141,7 @@ impl Ring {
             ended,
             started,
             journal: OnceLock::new(),
-            keep_trouble,
+            persistence_alert: keep_trouble,
             queries,
         };
         let ring = Self { inner: Arc::new(inner) };
@@ -157,7 +160,7 @@ impl Ring {
         loop {
             turns.mark_unchanged();
             // Check `has_joined` first, because building a status is expensive.
-            let driven = self.driven();
+            let driven = self.shared_machine();
             let joined = driven.is_some_and(|driven| driven.machine().has_joined());
             if joined && self.status().not_ready.is_none() {
                 return Ok(());
@@ -175,7 +178,7 @@ impl Ring {
 
     /// Asks the node to hand off its partitions and leave. Returns immediately; see [`Ring::wait`].
     pub fn drain(&self) {
-        self.inner.commands.send_replace(Command::Drain);
+        self.inner.commands.send_replace(NodeCommand::Drain);
     }
 
     /// Waits until the node has ended.
@@ -204,7 +207,7 @@ impl Ring {
 
     /// Installs the handler for plain queries. Only the first call has an effect.
     pub fn answer_queries(&self, queries: Arc<dyn Queries>) {
-        let _ = self.inner.queries.answers.set(queries);
+        let _ = self.inner.queries.handler.set(queries);
     }
 
     /// Returns a handle that does not keep the node alive. Use it in services and anything else that the node owns.
@@ -225,14 +228,14 @@ impl Ring {
 
     /// Announces the ring's identity to every reachable node that uses its name.
     pub(super) async fn announce(&self) {
-        let Inner { parts, shape, .. } = &*self.inner;
+        let RingInner { parts, shape, .. } = &*self.inner;
         RingIdentity::new(shape.clone()).announce(&*parts.bus, &parts.ring).await;
     }
 
     /// The node's current or last incarnation, or `None` before its first lease. A supervisor can use it to end the
     /// lease after the process dies: see [`end_lease`](crate::coord::end_lease).
     pub fn life(&self) -> Option<NodeId> {
-        self.inner.shown.borrow().driven.as_ref()?.machine().id()
+        self.inner.shown.borrow().machine.as_ref()?.machine().id()
     }
 
     /// The node's core NATS connection.
@@ -288,7 +291,7 @@ impl Ring {
         if !self.inner.shape.partitions.contains(partition) {
             return Vec::new();
         }
-        let driven = self.driven();
+        let driven = self.shared_machine();
         driven.map(|driven| driven.machine().copies_report(partition).in_sync).unwrap_or_default()
     }
 
@@ -310,7 +313,7 @@ impl Ring {
     /// Whether a request from this node to itself over NATS completes in time. This is the only quick way to detect a
     /// half-open connection, which gives neither responses nor errors.
     pub async fn reaches_itself(&self, within: Duration) -> bool {
-        let driven = self.driven();
+        let driven = self.shared_machine();
         let Some(me) = driven.and_then(|driven| driven.machine().id()) else { return false };
         let parts = &self.inner.parts;
         let subject = Intent::Status.at(&subject::node(&parts.ring, &me));
@@ -319,14 +322,14 @@ impl Ring {
 
     /// The records that this node would now remove from the ring's bucket if retention were `kept`.
     #[cfg(feature = "testing")]
-    pub(crate) fn take_stale(&self, kept: Duration) -> Vec<crate::ring::Stale> {
-        let driven = self.driven();
+    pub(crate) fn take_stale(&self, kept: Duration) -> Vec<crate::ring::StaleRecords> {
+        let driven = self.shared_machine();
         driven.map(|driven| driven.machine().take_stale(kept)).unwrap_or_default()
     }
 
     /// The state machine of the current or last incarnation.
-    pub(super) fn driven(&self) -> Option<Driven> {
-        self.inner.shown.borrow().driven.clone()
+    pub(super) fn shared_machine(&self) -> Option<SharedMachine> {
+        self.inner.shown.borrow().machine.clone()
     }
 
     /// Resolves when the node has ended. Does not keep the node alive.
@@ -336,20 +339,20 @@ impl Ring {
     }
 
     /// Spawns a task that spans incarnations and runs until the node ends.
-    pub(super) fn spawn_beside(&self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn_background(&self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let ended = self.ended();
         self.inner.parts.process.spawn(async move {
             tokio::select! {
                 biased;
                 () = ended => {}
-                () = reporting_panic(task, work) => {}
+                () = log_panic(task, work) => {}
             }
         });
     }
 }
 
 /// Runs a non-essential task, logging a panic instead of stopping the node.
-pub(super) async fn reporting_panic(task: &'static str, work: impl Future<Output = ()>) {
+pub(super) async fn log_panic(task: &'static str, work: impl Future<Output = ()>) {
     if AssertUnwindSafe(work).catch_unwind().await.is_err() {
         tracing::error!(
             task,

@@ -1,4 +1,5 @@
-//! A node's main task: runs successive incarnations, and rejoins after eviction or metadata loss. Start at `Life::run`.
+//! A node's main task: runs successive incarnations, and rejoins after eviction or metadata loss. Start at
+//! `NodeRunner::run`.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -6,25 +7,25 @@ use std::time::Duration;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::copies::{Kept, KeptCell, RingFile};
-use super::entrance::QueryBoard;
+use super::copies::{RetainedCell, RetainedReplicas, RingFile};
+use super::entrance::SharedQueryContext;
 use super::events::EventSender;
 use super::hooks::Hooks;
 use super::identity::RingIdentity;
-use super::keeping::Keeping;
-use super::leave::Leave;
-use super::meta::{self, Agreed, KnownRing, MetaError};
+use super::keeping::NodePersistence;
+use super::leave::LeaveSignal;
+use super::meta::{self, AgreedMeta, KnownRing, MetaError};
 use super::parts::{NodeParts, RingShape};
-use super::session::{Command, Session};
-use super::shown::Shown;
+use super::session::{NodeCommand, Session};
+use super::shown::IncarnationView;
 use crate::ring::{Former, Identity, Outcome, Remembered, Timing};
 use crate::rpc::Router;
 use crate::service::Gate;
 use crate::types::{Incarnation, NodeId, Time};
 
 /// Backoff range for retrying an unusable store.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LAST_PAUSE: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Why a node ended without leaving cleanly.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,63 +58,63 @@ pub enum NodeError {
 }
 
 /// The state of a node's main task.
-pub(super) struct Life {
+pub(super) struct NodeRunner {
     pub(super) parts: Arc<NodeParts>,
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
-    pub(super) shown: watch::Sender<Shown>,
+    pub(super) shown: watch::Sender<IncarnationView>,
     pub(super) gates: watch::Sender<Arc<Gate>>,
-    pub(super) commands: watch::Receiver<Command>,
-    pub(super) queries: QueryBoard,
-    pub(super) leave: Leave,
+    pub(super) commands: watch::Receiver<NodeCommand>,
+    pub(super) queries: SharedQueryContext,
+    pub(super) leave: LeaveSignal,
     /// The ring identity served to other nodes.
     pub(super) identity: RingIdentity,
     /// Replicas retained between incarnations.
-    pub(super) kept: KeptCell,
-    pub(super) keeping: Keeping,
+    pub(super) retained: RetainedCell,
+    pub(super) persistence: NodePersistence,
 }
 
 /// State passed from one incarnation to the next.
 #[derive(Default)]
-struct Before {
+struct CarriedState {
     /// ID of the incarnation whose replicas are retained.
     id: Option<Uuid>,
     former: Option<Former>,
     remembered: Remembered,
     /// When the lease was last acknowledged.
-    heard_at: Time,
+    last_renewal: Time,
 }
 
-impl Life {
+impl NodeRunner {
     /// Runs incarnations until the node leaves or fails.
-    pub(super) async fn run(mut self, mut agreed: Agreed, file: Option<RingFile>) -> Result<(), NodeError> {
+    pub(super) async fn run(mut self, mut agreed: AgreedMeta, file: Option<RingFile>) -> Result<(), NodeError> {
         let file = file.filter(|file| file.meta.nonce == agreed.shape.nonce);
         let (former, remembered) = file.map(|file| (file.former, file.remembered)).unwrap_or_default();
-        let loaded = self.keeping.load(&agreed.shape, former.as_ref()).await;
-        let mut before = Before { id: loaded.life(), former, remembered, heard_at: Time::ZERO };
-        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
+        let loaded = self.persistence.load(&agreed.shape, former.as_ref()).await;
+        let mut before = CarriedState { id: loaded.incarnation(), former, remembered, last_renewal: Time::ZERO };
+        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         let ended = loop {
-            let life = Box::pin(self.incarnation(&agreed, &before, &hooks).run());
-            let outcome = self.keeping.beside(life, &agreed, self.shown.subscribe()).await;
-            before = self.before_the_next(&agreed.shape, &before);
+            let session = Box::pin(self.incarnation(&agreed, &before, &hooks).run());
+            let outcome = self.persistence.run_with(session, &agreed, self.shown.subscribe()).await;
+            before = self.carry_over(&agreed.shape, &before);
             match outcome {
                 Outcome::Left => break Ok(()),
                 Outcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
                 Outcome::NameLive { holder } => return Err(NodeError::NameLive { holder }),
                 Outcome::HookHung => return Err(NodeError::HookHung),
                 Outcome::GaveUp(reason) => return Err(NodeError::GaveUp(reason)),
-                Outcome::Evicted if self.is_to_leave() => break Ok(()),
+                Outcome::Evicted if self.is_leaving() => break Ok(()),
                 Outcome::Evicted => {}
                 // Even a leaving node joins the next generation to announce that, or the ring would wait for it.
                 Outcome::StoreReset(reason) => {
                     tracing::warn!(reason, "ring metadata was lost or rolled back; resuming under a new generation");
                     // Other nodes act on the lost metadata until they see the new generation, so do not wait for the
                     // service to free its data first.
-                    let freed = Kept::free_rest(&self.kept, &*self.parts.service);
-                    let (said, ()) = tokio::join!(self.agree_again(&agreed.shape, &before), freed);
-                    if said?.is_none() {
+                    let freed = RetainedReplicas::free_unusable(&self.retained, &*self.parts.service);
+                    let (first_agreement, ()) = tokio::join!(self.agree_again(&agreed.shape, &before), freed);
+                    if first_agreement?.is_none() {
                         break Ok(());
                     }
                     // Agree again: the store may have been replaced again while no watch was open.
@@ -122,38 +123,42 @@ impl Life {
                         tracing::warn!(
                             "a different ring with the same name has replaced this one; dropping this node's data"
                         );
-                        Kept::drop_all(&self.kept, &*self.parts.service).await;
-                        before = Before::default();
+                        RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
+                        before = CarriedState::default();
                     }
                     self.identity.set(again.shape.clone());
                     agreed = again;
                 }
             }
         };
-        if self.leave.is_for_good() {
-            self.keeping.forget();
+        if self.leave.is_permanent() {
+            self.persistence.forget();
         } else {
-            self.keeping
-                .save(&agreed, (before.id, Kept::take_all(&self.kept)), (before.former, before.remembered))
+            self.persistence
+                .save(
+                    &agreed,
+                    (before.id, RetainedReplicas::take_all(&self.retained)),
+                    (before.former, before.remembered),
+                )
                 .await;
         }
         ended
     }
 
-    fn is_to_leave(&self) -> bool {
-        *self.commands.borrow() == Command::Drain || self.leave.asked.is_cancelled()
+    fn is_leaving(&self) -> bool {
+        *self.commands.borrow() == NodeCommand::Drain || self.leave.requested.is_cancelled()
     }
 
     /// Agrees on the next generation, retrying for as long as the store is unavailable. Returns `None` if the node is
     /// asked to leave meanwhile, which is safe because it owns nothing.
-    async fn agree_again(&self, shape: &RingShape, before: &Before) -> Result<Option<Agreed>, MetaError> {
+    async fn agree_again(&self, shape: &RingShape, before: &CarriedState) -> Result<Option<AgreedMeta>, MetaError> {
         let known = KnownRing {
             shape: shape.clone(),
             config: before.remembered.config.clone(),
             members: before.former.as_ref().map_or(0, |former| former.members.len()),
-            heard_at: Some(before.heard_at),
+            last_renewal: Some(before.last_renewal),
         };
-        let mut pause = FIRST_PAUSE;
+        let mut pause = MIN_BACKOFF;
         loop {
             let agreed = match self.parts.store.ensure().await {
                 Ok(()) => meta::agree(&self.parts, Some(&known)).await,
@@ -165,11 +170,11 @@ impl Life {
                 }
                 agreed => return agreed.map(Some),
             }
-            if self.is_to_leave() {
+            if self.is_leaving() {
                 return Ok(None);
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LAST_PAUSE);
+            pause = (pause * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -186,32 +191,32 @@ impl Life {
     }
 
     /// Collects the state that the ended incarnation passes to the next.
-    fn before_the_next(&self, shape: &RingShape, before: &Before) -> Before {
-        let driven = self.shown.borrow().driven.clone();
-        let Some(driven) = driven else { return Before::default() };
+    fn carry_over(&self, shape: &RingShape, before: &CarriedState) -> CarriedState {
+        let driven = self.shown.borrow().machine.clone();
+        let Some(driven) = driven else { return CarriedState::default() };
         let machine = driven.machine();
-        let keeps = self.parts.service.replicates() && Kept::is_of(&self.kept, shape);
-        Before {
+        let keeps = self.parts.service.replicates() && RetainedReplicas::belongs_to(&self.retained, shape);
+        CarriedState {
             id: machine.id().map(|id| id.incarnation.id).or(before.id).filter(|_| keeps),
             former: machine.former(),
             remembered: machine.remembered(),
-            heard_at: machine.heard_at().unwrap_or(before.heard_at),
+            last_renewal: machine.lease_acked_at().unwrap_or(before.last_renewal),
         }
     }
 
-    fn incarnation(&self, agreed: &Agreed, before: &Before, hooks: &Arc<Hooks>) -> Session {
-        let Agreed { shape, identity, position } = agreed;
+    fn incarnation(&self, agreed: &AgreedMeta, before: &CarriedState, hooks: &Arc<Hooks>) -> Session {
+        let AgreedMeta { shape, identity, position } = agreed;
         let parts = &self.parts;
-        let drawn = parts.chance.uuid();
+        let random_id = parts.chance.uuid();
         Session {
             parts: Arc::clone(parts),
             shape: shape.clone(),
             identity: identity.clone(),
             // Shared across incarnations, to detect a rollback while no watch is open.
             position: position.clone(),
-            who: Identity {
+            node_identity: Identity {
                 node: parts.node.clone(),
-                incarnation_id: before.id.map_or(drawn, |former| Incarnation::id_after(former, drawn)),
+                incarnation_id: before.id.map_or(random_id, |former| Incarnation::id_after(former, random_id)),
                 generation: shape.generation,
                 partitions: shape.partitions,
                 zone: parts.zone.clone(),
@@ -231,8 +236,8 @@ impl Life {
             queries: self.queries.clone(),
             leave: self.leave.clone(),
             hooks: Arc::clone(hooks),
-            kept: Arc::clone(&self.kept),
-            disk_log: self.keeping.disk_log(),
+            retained: Arc::clone(&self.retained),
+            wal: self.persistence.wal(),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Watches, compare-and-set tasks, hooks and peers send inputs through one bounded channel. Commands, server notices
 //! and timers also wake the loop. The loop must never wait for anything else, because a stalled loop does not renew the
-//! lease. Start at `Drive::turn_until_over`.
+//! lease. Start at `SessionLoop::run`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError};
@@ -12,23 +12,23 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::caller;
-use super::copies::{self, Copies, CopyReads, DiskLog, Kept, KeptCell};
-use super::entrance::{ANSWERING_MAX, Entrance, GARBLED_EVERY, QueryBoard, own_subject};
+use super::copies::{self, ReplicaManager, ReplicaReads, RetainedCell, RetainedReplicas, Wal};
+use super::entrance::{Ingress, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, SharedQueryContext, own_subject};
 use super::events::EventSender;
 use super::executor::Executor;
 use super::hooks::Hooks;
-use super::leave::Leave;
-use super::lost::Losses;
+use super::leave::LeaveSignal;
+use super::lost::LossPublisher;
 use super::offers::Offers;
 use super::parts::{NodeParts, RingShape};
 use super::plain_reads::PlainReads;
 use super::readers::Readers;
-use super::shown::{Driven, Shown};
+use super::shown::{IncarnationView, SharedMachine};
 use super::streams;
 use super::supervise::Supervisor;
-use super::tidy::{self, Tidying};
+use super::tidy::{self, GcSchedule};
 use super::transfer::Staging;
-use super::watches::{Place, Watching};
+use super::watches::{WatchSlot, WatchTask};
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::coord::{Position, StoreIdentity, WatchScope};
 use crate::ring::{Action, Identity, Input, Machine, Outcome, Remembered, Timing};
@@ -39,7 +39,7 @@ use crate::service::Gate;
 use crate::types::{NodeId, Throttle, Time};
 
 /// Capacity of the input channel. Senders wait when it is full.
-const INPUTS: usize = 4096;
+const INPUT_CAPACITY: usize = 4096;
 /// Maximum inputs handled per loop iteration.
 const BATCH: usize = 64;
 /// Interval between deadline checks while requests are parked.
@@ -54,28 +54,28 @@ pub(super) struct Session {
     pub(super) identity: StoreIdentity,
     /// The highest store revision seen.
     pub(super) position: Position,
-    pub(super) who: Identity,
+    pub(super) node_identity: Identity,
     /// What earlier incarnations knew about the ring.
     pub(super) remembered: Remembered,
     pub(super) timing: Timing,
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
-    pub(super) shown: watch::Sender<Shown>,
+    pub(super) shown: watch::Sender<IncarnationView>,
     pub(super) gates: watch::Sender<Arc<Gate>>,
-    pub(super) commands: watch::Receiver<Command>,
-    pub(super) queries: QueryBoard,
+    pub(super) commands: watch::Receiver<NodeCommand>,
+    pub(super) queries: SharedQueryContext,
     /// Triggered by an operator's drain request over NATS.
-    pub(super) leave: Leave,
+    pub(super) leave: LeaveSignal,
     pub(super) hooks: Arc<Hooks>,
     /// Supplies the initial replicas, and receives those retained at the end.
-    pub(super) kept: KeptCell,
+    pub(super) retained: RetainedCell,
     /// The write-ahead log and its checkpoint interval.
-    pub(super) disk_log: Option<(Arc<DiskLog>, Duration)>,
+    pub(super) wal: Option<(Arc<Wal>, Duration)>,
 }
 
 /// A command from the node's handle.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) enum Command {
+pub(super) enum NodeCommand {
     #[default]
     Run,
     /// Hand off all partitions and leave.
@@ -86,11 +86,11 @@ impl Session {
     /// Runs the incarnation to its end.
     pub(super) async fn run(self) -> Outcome {
         let now = self.parts.clock.now();
-        let machine = Driven::new(
-            Machine::new(self.who.clone(), self.timing.clone(), now).with_remembered(self.remembered.clone()),
+        let machine = SharedMachine::new(
+            Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_remembered(self.remembered.clone()),
         );
-        self.shown.send_replace(Shown { driven: Some(machine.clone()), copies: None });
-        let (inputs, receiver) = mpsc::channel(INPUTS);
+        self.shown.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
+        let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
         let stop = CancellationToken::new();
         let supervisor = Supervisor::new(
             self.parts.process.clone(),
@@ -99,11 +99,11 @@ impl Session {
             inputs.clone(),
             self.events.clone(),
         );
-        self.follow(&supervisor, WatchScope::Ring, Place::default(), &inputs);
+        self.follow(&supervisor, WatchScope::Ring, WatchSlot::default(), &inputs);
         self.watch_connection(&supervisor, &inputs);
-        let mut drive = Drive {
+        let mut drive = SessionLoop {
             executor: None,
-            lease_watch: Place::default(),
+            lease_watch: WatchSlot::default(),
             commands: self.commands.clone(),
             session: self,
             machine,
@@ -112,26 +112,26 @@ impl Session {
             supervisor,
             notices: Arc::new(Notices::default()),
             drained: false,
-            tidying: Tidying::from(now),
-            losses: Losses::from(now),
+            gc: GcSchedule::from(now),
+            losses: LossPublisher::from(now),
         };
-        let outcome = drive.turn_until_over().await;
+        let outcome = drive.run().await;
         drive.close(&outcome).await;
         outcome
     }
 
-    fn follow(&self, supervisor: &Supervisor, scope: WatchScope, place: Place, inputs: &mpsc::Sender<Input>) {
+    fn follow(&self, supervisor: &Supervisor, scope: WatchScope, place: WatchSlot, inputs: &mpsc::Sender<Input>) {
         let ended = place.stop.clone();
-        let watching = Arc::new(Watching {
+        let watching = Arc::new(WatchTask {
             store: Arc::clone(&self.parts.store),
             scope,
-            place,
+            slot: place,
             identity: self.identity.clone(),
             position: self.position.clone(),
-            chance: self.parts.chance.clone(),
+            rng: self.parts.chance.clone(),
             inputs: inputs.clone(),
         });
-        supervisor.keep_until(ended, "watch", move || {
+        supervisor.supervise_until(ended, "watch", move || {
             let watching = Arc::clone(&watching);
             async move {
                 watching.run().await;
@@ -143,7 +143,7 @@ impl Session {
 
     fn watch_connection(&self, supervisor: &Supervisor, inputs: &mpsc::Sender<Input>) {
         let (mut connected, inputs) = (self.parts.connected.clone(), inputs.clone());
-        supervisor.once(async move {
+        supervisor.spawn(async move {
             loop {
                 let up = *connected.borrow_and_update();
                 if inputs.send(Input::Connection(up)).await.is_err() || connected.changed().await.is_err() {
@@ -156,50 +156,50 @@ impl Session {
 
 impl Session {
     /// Retains the replicas for the next incarnation or process, depending on the outcome.
-    async fn keep(&self, copies: &Copies, outcome: &Outcome) {
+    async fn retain_replicas(&self, copies: &ReplicaManager, outcome: &Outcome) {
         let returning = &self.parts.returning;
         let wanted = match outcome {
             Outcome::Evicted => !returning.delay.is_zero(),
-            Outcome::Left | Outcome::DrainIncomplete => returning.keep.is_some() && !self.leave.is_for_good(),
+            Outcome::Left | Outcome::DrainIncomplete => returning.keep.is_some() && !self.leave.is_permanent(),
             // After metadata loss, the ring recovers from the data that the nodes hold.
             Outcome::StoreReset(_) => true,
             _ => false,
         };
         let (followers, mut rest) = copies.close();
-        let mut kept = Kept::default();
+        let mut kept = RetainedReplicas::default();
         if wanted {
-            kept = Kept::new(&self.shape, followers);
+            kept = RetainedReplicas::new(&self.shape, followers);
         } else {
             rest.extend(followers.into_keys());
         }
         match outcome {
             Outcome::Evicted => copies::discard(&*self.parts.service, rest).await,
             // Freed later, concurrently with agreeing on the next generation.
-            Outcome::StoreReset(_) => kept = kept.with_rest(rest),
+            Outcome::StoreReset(_) => kept = kept.with_unusable(rest),
             _ => {}
         }
-        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = kept;
+        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = kept;
     }
 }
 
-struct Drive {
+struct SessionLoop {
     session: Session,
-    machine: Driven,
+    machine: SharedMachine,
     /// `None` until the lease is acquired.
     executor: Option<Executor>,
-    lease_watch: Place,
+    lease_watch: WatchSlot,
     receiver: mpsc::Receiver<Input>,
     inputs: mpsc::Sender<Input>,
     supervisor: Supervisor,
     notices: Arc<Notices>,
-    commands: watch::Receiver<Command>,
+    commands: watch::Receiver<NodeCommand>,
     drained: bool,
-    tidying: Tidying,
-    losses: Losses,
+    gc: GcSchedule,
+    losses: LossPublisher,
 }
 
-impl Drive {
-    async fn turn_until_over(&mut self) -> Outcome {
+impl SessionLoop {
+    async fn run(&mut self) -> Outcome {
         let first_scope = self.machine.machine().first_scope();
         self.watch_leases(first_scope);
         let mut batch = Vec::with_capacity(BATCH);
@@ -211,18 +211,18 @@ impl Drive {
                 biased;
                 changed = self.commands.changed(), if !self.drained => {
                     // A dropped handle also drains the node.
-                    self.drained = changed.is_err() || *self.commands.borrow() == Command::Drain;
+                    self.drained = changed.is_err() || *self.commands.borrow() == NodeCommand::Drain;
                     if self.drained {
-                        self.hold_on();
+                        self.retain_replicas();
                         batch.push(Input::Drain);
                     }
                 }
-                () = self.session.leave.asked.cancelled(), if !self.drained => {
+                () = self.session.leave.requested.cancelled(), if !self.drained => {
                     self.drained = true;
-                    if self.session.leave.is_for_good() {
+                    if self.session.leave.is_permanent() {
                         batch.push(Input::DrainForGood);
                     } else {
-                        self.hold_on();
+                        self.retain_replicas();
                         batch.push(Input::Drain);
                     }
                 }
@@ -237,7 +237,7 @@ impl Drive {
             self.machine.machine().store_reached(self.session.position.get());
             for input in batch.drain(..) {
                 let actions = self.machine.machine().step(self.session.parts.clock.now(), input);
-                if let Some(outcome) = self.carry_out(actions) {
+                if let Some(outcome) = self.execute(actions) {
                     return outcome;
                 }
             }
@@ -245,9 +245,9 @@ impl Drive {
             if let Some(executor) = &mut self.executor {
                 executor.end_turn(more_to_come);
             }
-            self.tidy();
-            let copies = self.executor.as_ref().map(|executor| &*executor.copies);
-            self.losses.look(self.session.parts.clock.now(), &self.machine, (self.session.router.table(), copies));
+            self.run_maintenance();
+            let copies = self.executor.as_ref().map(|executor| &*executor.replicas);
+            self.losses.poll(self.session.parts.clock.now(), &self.machine, (self.session.router.table(), copies));
             // Wake the tasks waiting for readiness.
             self.session.shown.send_modify(|_| {});
         }
@@ -255,21 +255,21 @@ impl Drive {
 
     /// Periodic maintenance: reports streams that capture the ring's subjects and, on the coordinator, removes the
     /// records of long-stopped nodes.
-    fn tidy(&mut self) {
-        let Some(kept) = self.tidying.due(self.session.parts.clock.now()) else { return };
+    fn run_maintenance(&mut self) {
+        let Some(kept) = self.gc.due(self.session.parts.clock.now()) else { return };
         let parts = &self.session.parts;
         let operations = parts.service.operations().into_iter().chain(parts.queries.iter().copied()).collect();
-        self.supervisor.once(streams::tell(Arc::clone(&parts.store), parts.ring.clone(), operations));
+        self.supervisor.spawn(streams::log_if_present(Arc::clone(&parts.store), parts.ring.clone(), operations));
         let stale = self.machine.machine().take_stale(kept);
         if !stale.is_empty() {
-            self.supervisor.once(tidy::remove(Arc::clone(&self.session.parts.store), stale));
+            self.supervisor.spawn(tidy::remove(Arc::clone(&self.session.parts.store), stale));
         }
     }
 
     /// Stops dropping replicas if they will be saved for the next process.
-    fn hold_on(&self) {
+    fn retain_replicas(&self) {
         if let Some(executor) = self.executor.as_ref().filter(|_| self.session.parts.returning.keep.is_some()) {
-            executor.copies.hold_on();
+            executor.replicas.retain_replicas();
         }
     }
 
@@ -279,7 +279,7 @@ impl Drive {
         self.machine.machine().next_wake().map_or(longest, |at| at.since(now)).min(longest)
     }
 
-    fn carry_out(&mut self, actions: Vec<Action>) -> Option<Outcome> {
+    fn execute(&mut self, actions: Vec<Action>) -> Option<Outcome> {
         for action in actions {
             match action {
                 Action::Finish(outcome) => return Some(outcome),
@@ -288,11 +288,11 @@ impl Drive {
                 action => {
                     if self.executor.is_none() {
                         let me = self.machine.machine().id();
-                        self.executor = me.map(|me| self.enter(me));
+                        self.executor = me.map(|me| self.start_serving(me));
                     }
                     match &mut self.executor {
-                        Some(executor) => executor.carry_out(action),
-                        None => self.before_the_lease(action),
+                        Some(executor) => executor.execute(action),
+                        None => self.execute_without_lease(action),
                     }
                 }
             }
@@ -302,13 +302,13 @@ impl Drive {
 
     /// Executes an action before the lease is held. Only the lease itself is written. Routes must be applied now,
     /// because the machine emits each only once.
-    fn before_the_lease(&self, action: Action) {
+    fn execute_without_lease(&self, action: Action) {
         match action {
             Action::Route { partition, owner } => self.session.router.table().update([(partition, owner)]),
             Action::Cas { op, key, expected, record, timeout, .. } => {
                 let (store, inputs) = (Arc::clone(&self.session.parts.heartbeat_store), self.inputs.clone());
                 let position = self.session.position.clone();
-                self.supervisor.once(async move {
+                self.supervisor.spawn(async move {
                     let result = store.cas(&key.text(), expected, record.encode(), timeout).await;
                     _ = result.as_ref().map(|revision| position.saw(*revision));
                     let _ = inputs.send(Input::Cas { op, result }).await;
@@ -324,7 +324,7 @@ impl Drive {
     }
 
     /// Starts the server, replication and subscriptions once the lease is held.
-    fn enter(&mut self, me: NodeId) -> Executor {
+    fn start_serving(&mut self, me: NodeId) -> Executor {
         let session = &self.session;
         let parts = &session.parts;
         let suspended_for = session.timing.suspend_limit().saturating_sub(session.timing.act());
@@ -344,33 +344,34 @@ impl Drive {
             observer: Arc::clone(&parts.observer),
         });
         let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes));
-        let told = (self.inputs.clone(), session.events.clone());
-        let kept = Kept::take(&session.kept, &session.shape);
-        let disk_log = session.disk_log.as_ref().map(|(disk_log, _)| Arc::clone(disk_log));
+        let senders = (self.inputs.clone(), session.events.clone());
+        let kept = RetainedReplicas::take(&session.retained, &session.shape);
+        let disk_log = session.wal.as_ref().map(|(disk_log, _)| Arc::clone(disk_log));
         if let Some(disk_log) = &disk_log {
             disk_log.begin(&session.shape, me.incarnation.id, &kept.partitions());
         }
         let with = (kept, disk_log);
-        let copies = Copies::new(parts, me.clone(), session.shape.partitions, self.supervisor.clone(), told, with);
+        let copies =
+            ReplicaManager::new(parts, me.clone(), session.shape.partitions, self.supervisor.clone(), senders, with);
         copies.outdate_files(&self.machine.machine());
-        if let Some((disk_log, every)) = session.disk_log.clone() {
+        if let Some((disk_log, every)) = session.wal.clone() {
             let (copies, parts, shape) = (Arc::clone(&copies), Arc::clone(parts), session.shape.clone());
             let synced = (Arc::clone(&disk_log), Arc::clone(&parts));
-            self.supervisor.keep("disk", move || copies::sync(Arc::clone(&synced.0), Arc::clone(&synced.1)));
-            self.supervisor.keep("snapshot writer", move || {
+            self.supervisor.supervise("disk", move || copies::sync(Arc::clone(&synced.0), Arc::clone(&synced.1)));
+            self.supervisor.supervise("snapshot writer", move || {
                 let of = (Arc::clone(&parts), shape.clone());
-                copies::write_bases(Arc::clone(&disk_log), Arc::clone(&copies), of, every)
+                copies::write_checkpoints(Arc::clone(&disk_log), Arc::clone(&copies), of, every)
             });
         }
-        session.shown.send_modify(|shown| shown.copies = Some(Arc::clone(&copies)));
-        let reads = CopyReads::new(
+        session.shown.send_modify(|shown| shown.replicas = Some(Arc::clone(&copies)));
+        let reads = ReplicaReads::new(
             Arc::clone(&copies),
             Arc::clone(&gate),
             &parts.timing,
             caller::holders(session.shown.subscribe()),
         );
-        session.router.set_copies_here(Some(Arc::clone(&reads) as _));
-        let entrance = Arc::new(Entrance {
+        session.router.set_local_replicas(Some(Arc::clone(&reads) as _));
+        let ingress = Arc::new(Ingress {
             server: Arc::clone(&server),
             service: Arc::clone(&parts.service),
             bus: Arc::clone(&parts.bus),
@@ -384,7 +385,7 @@ impl Drive {
             inputs: self.inputs.clone(),
             offers: Offers::default(),
             queries: session.queries.clone(),
-            answering: Arc::new(Semaphore::new(ANSWERING_MAX)),
+            query_permits: Arc::new(Semaphore::new(MAX_ASYNC_QUERIES)),
             query_names: parts.queries.clone(),
             operations: parts.service.operations(),
             table: session.router.table().clone(),
@@ -392,9 +393,9 @@ impl Drive {
             leave: session.leave.clone(),
             tasks: self.supervisor.clone(),
             micro: self.micro(&me),
-            garbled: Throttle::new(GARBLED_EVERY),
+            malformed_throttle: Throttle::new(MALFORMED_LOG_INTERVAL),
         });
-        self.listen(&me, &entrance);
+        self.listen(&me, &ingress);
         session.router.set_server(Some(Arc::clone(&server)));
         let executor = Executor {
             parts: Arc::clone(parts),
@@ -402,17 +403,17 @@ impl Drive {
             position: session.position.clone(),
             me,
             hooks: Arc::clone(&session.hooks),
-            readers: Readers::new(Arc::clone(&entrance), parts.process.clone()),
-            entrance,
+            readers: Readers::new(Arc::clone(&ingress), parts.process.clone()),
+            ingress,
             gate,
             supervisor: self.supervisor.clone(),
             table: session.router.table().clone(),
             routes: Vec::new(),
             grants: HashMap::new(),
-            handed: HashMap::new(),
+            received_state: HashMap::new(),
             transfers: HashMap::new(),
             leaving: HashMap::new(),
-            copies,
+            replicas: copies,
             partitions_changed: false,
         };
         executor.readers.open_plain(&parts.ring);
@@ -443,10 +444,10 @@ impl Drive {
         })
     }
 
-    fn listen(&self, me: &NodeId, entrance: &Arc<Entrance>) {
+    fn listen(&self, me: &NodeId, entrance: &Arc<Ingress>) {
         let own = own_subject(&self.session.parts.ring, me);
         let (bus, readers) = (Arc::clone(&self.session.parts.bus), Arc::clone(entrance));
-        self.supervisor.keep("node subject", move || {
+        self.supervisor.supervise("node subject", move || {
             let (bus, entrance, own) = (Arc::clone(&bus), Arc::clone(&readers), own.clone());
             async move {
                 let messages = bus.subscribe(&own, None, SUBSCRIPTION_CAPACITY).await.map_err(|e| e.to_string())?;
@@ -455,13 +456,13 @@ impl Drive {
             }
         });
         let (bus, micro) = (Arc::clone(&self.session.parts.bus), Arc::clone(&entrance.micro));
-        self.supervisor.keep("discovery", move || {
+        self.supervisor.supervise("discovery", move || {
             let (bus, micro) = (Arc::clone(&bus), Arc::clone(&micro));
             // The supervisor cancels this task, so its own token is unused.
             async move { micro.run(bus, CancellationToken::new()).await.map_err(|error| error.to_string()) }
         });
         let server = Arc::clone(&entrance.server);
-        self.supervisor.keep("deadlines", move || {
+        self.supervisor.supervise("deadlines", move || {
             let server = Arc::clone(&server);
             async move {
                 loop {
@@ -476,15 +477,15 @@ impl Drive {
     /// Stops everything that the incarnation started.
     async fn close(self, outcome: &Outcome) {
         self.session.router.set_server(None);
-        self.session.router.set_copies_here(None);
-        let copies = self.executor.as_ref().map(|executor| Arc::clone(&executor.copies));
+        self.session.router.set_local_replicas(None);
+        let copies = self.executor.as_ref().map(|executor| Arc::clone(&executor.replicas));
         if let Some(executor) = self.executor {
             executor.close().await;
         }
         self.session.shown.send_modify(|_| {});
         self.supervisor.close(CLOSE_TIMEOUT).await;
         if let Some(copies) = copies {
-            self.session.keep(&copies, outcome).await;
+            self.session.retain_replicas(&copies, outcome).await;
         }
     }
 }

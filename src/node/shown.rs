@@ -3,14 +3,14 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::copies::Copies;
+use super::copies::ReplicaManager;
 use crate::ring::{Machine, Report};
 
 /// The state machine of one incarnation. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct Driven(Arc<Mutex<Machine>>);
+pub(super) struct SharedMachine(Arc<Mutex<Machine>>);
 
-impl Driven {
+impl SharedMachine {
     pub(super) fn new(machine: Machine) -> Self {
         Self(Arc::new(Mutex::new(machine)))
     }
@@ -23,14 +23,14 @@ impl Driven {
 
 /// The state of the current or last incarnation. Empty before the first.
 #[derive(Clone, Default)]
-pub(super) struct Shown {
-    pub(super) driven: Option<Driven>,
+pub(super) struct IncarnationView {
+    pub(super) machine: Option<SharedMachine>,
     /// Set once the lease is acquired.
-    pub(super) copies: Option<Arc<Copies>>,
+    pub(super) replicas: Option<Arc<ReplicaManager>>,
 }
 
-impl Shown {
+impl IncarnationView {
     pub(super) fn report(&self) -> Report {
-        self.driven.as_ref().map(|driven| driven.machine().report()).unwrap_or_default()
+        self.machine.as_ref().map(|driven| driven.machine().report()).unwrap_or_default()
     }
 }

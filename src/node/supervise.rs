@@ -45,28 +45,28 @@ impl Supervisor {
     }
 
     /// Spawns the task created by `start`, and restarts it whenever it returns or panics.
-    pub(super) fn keep<F, Fut>(&self, name: &'static str, start: F)
+    pub(super) fn supervise<F, Fut>(&self, name: &'static str, start: F)
     where
         F: Fn() -> Fut + Send + 'static,
         Fut: Future<Output = Result<(), String>> + Send + 'static,
     {
-        self.once(self.clone().run(name, start));
+        self.spawn(self.clone().run(name, start));
     }
 
-    /// Like [`Supervisor::keep`], but drops the task when `ended` is cancelled.
-    pub(super) fn keep_until<F, Fut>(&self, ended: CancellationToken, name: &'static str, start: F)
+    /// Like [`Supervisor::supervise`], but drops the task when `ended` is cancelled.
+    pub(super) fn supervise_until<F, Fut>(&self, ended: CancellationToken, name: &'static str, start: F)
     where
         F: Fn() -> Fut + Send + 'static,
         Fut: Future<Output = Result<(), String>> + Send + 'static,
     {
         let task = Box::pin(self.clone().run(name, start));
-        self.once(async move {
+        self.spawn(async move {
             ended.run_until_cancelled(task).await;
         });
     }
 
     /// Spawns a task that is not restarted. It is cancelled if still running when the supervisor closes.
-    pub(super) fn once(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed, or each enclosing future would reserve space for the task, and all of it would be moved on spawn.
         let (stop, task) = (self.stop.clone(), Box::pin(task));
         self.process.spawn_on(&self.tracker, async move {
@@ -123,10 +123,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_is_started_again_three_times_and_its_fourth_failure_makes_the_node_leave() {
+    async fn fourth_failure_within_the_window_makes_the_node_leave() {
         let (supervisor, mut inputs, _) = supervisor();
         let mut events = supervisor.events.subscribe();
-        supervisor.keep("broken", || async { panic!("on purpose") });
+        supervisor.supervise("broken", || async { panic!("on purpose") });
         let input = tokio::time::timeout(Duration::from_secs(10), inputs.recv()).await.unwrap().unwrap();
         assert!(matches!(&input, Input::GiveUp(reason) if reason.contains("'broken'")), "{input:?}");
         let mut restarts = Vec::new();
@@ -139,11 +139,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_a_task_whose_work_is_over_nothing_is_left_while_the_others_go_on() {
+    async fn cancelled_task_is_dropped_while_others_keep_running() {
         let (supervisor, mut inputs, _) = supervisor();
         let ended = CancellationToken::new();
-        supervisor.keep_until(ended.clone(), "superseded", std::future::pending);
-        supervisor.keep("other", std::future::pending);
+        supervisor.supervise_until(ended.clone(), "superseded", std::future::pending);
+        supervisor.supervise("other", std::future::pending);
         assert_eq!(supervisor.tracker.len(), 2);
         ended.cancel();
         let one_left = async {
@@ -157,10 +157,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failures_that_are_a_minute_apart_never_make_the_node_leave() {
+    async fn failures_a_minute_apart_never_make_the_node_leave() {
         let (supervisor, mut inputs, clock) = supervisor();
         let (ran, mut runs) = mpsc::channel(1);
-        supervisor.keep("rare", move || {
+        supervisor.supervise("rare", move || {
             let (ran, clock) = (ran.clone(), clock.clone());
             async move {
                 clock.advance(WINDOW);

@@ -8,34 +8,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::coord::{Key, Store, StoreError};
-use crate::ring::Stale;
+use crate::ring::StaleRecords;
 use crate::types::Time;
 
 /// How long records stay after their node has ended. Longer than any earlier message can be in flight.
-const KEPT: Duration = Duration::from_secs(3600);
-const LOOK_EVERY: Duration = Duration::from_secs(300);
+const RETENTION: Duration = Duration::from_secs(3600);
+const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
-pub(super) struct Tidying {
+pub(super) struct GcSchedule {
     next: Time,
 }
 
-impl Tidying {
+impl GcSchedule {
     pub(super) fn from(now: Time) -> Self {
-        Self { next: now + LOOK_EVERY }
+        Self { next: now + GC_INTERVAL }
     }
 
     /// If a round is due, returns how long a record must have been unchanged to be removed.
     pub(super) fn due(&mut self, now: Time) -> Option<Duration> {
         (now >= self.next).then(|| {
-            self.next = now + LOOK_EVERY;
-            KEPT
+            self.next = now + GC_INTERVAL;
+            RETENTION
         })
     }
 }
 
 /// Removes the records. Logs a warning and stops at the first failure.
-pub(super) async fn remove(store: Arc<dyn Store>, stale: Vec<Stale>) {
+pub(super) async fn remove(store: Arc<dyn Store>, stale: Vec<StaleRecords>) {
     for record in stale {
         match remove_one(&*store, &record).await {
             Ok(()) => tracing::debug!(node = %record.node, "removed the records of a node that stopped long ago"),
@@ -48,7 +48,7 @@ pub(super) async fn remove(store: Arc<dyn Store>, stale: Vec<Stale>) {
     }
 }
 
-async fn remove_one(store: &dyn Store, Stale { node, lease, member }: &Stale) -> Result<(), StoreError> {
+async fn remove_one(store: &dyn Store, StaleRecords { node, lease, member }: &StaleRecords) -> Result<(), StoreError> {
     if let Some(member) = member {
         store.remove(&Key::Member(node.clone()).text(), *member).await?;
     }

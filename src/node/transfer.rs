@@ -13,7 +13,7 @@ use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::offers::Handed;
+use super::offers::TransferredState;
 use crate::ring::SNAPSHOT_FAILED;
 use crate::rpc::envelope::{ChunkHead, FarewellHead, OfferHead, Verdict, open, seal};
 use crate::rpc::subject::Intent;
@@ -27,7 +27,7 @@ const WINDOW: usize = 8;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 const CHUNK_TRIES: u32 = 3;
 /// Time allowed for a peer to learn the new owners.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(3);
+const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Upper bound on the size of a chunk's header.
 const HEAD_BYTES: usize = 1024;
 /// Maximum chunk size, even if the server accepts more. It fits the largest cache entry, and larger chunks are no
@@ -38,7 +38,7 @@ const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// Summary of a completed transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sent {
+pub(super) struct TransferSummary {
     /// Stream ID.
     pub(super) stream: u64,
     /// Number of chunks.
@@ -56,7 +56,7 @@ pub(super) async fn send(
     grant: &Grant,
     clock: &dyn Clock,
     (subject, stream): (&str, u64),
-) -> Result<Sent, String> {
+) -> Result<TransferSummary, String> {
     let max_bytes = bus.max_payload().saturating_sub(HEAD_BYTES).min(MAX_CHUNK_BYTES);
     let chunks = service.snapshot(grant, max_bytes).await.map_err(|error| format!("{SNAPSHOT_FAILED}{error}"))?;
     let head = ChunkHead { partition: grant.partition, epoch: grant.epoch(), stream, sequence: 0, checksum: 0 };
@@ -69,7 +69,12 @@ pub(super) async fn send(
         numbered.map(|(chunk, sequence)| acknowledge(bus, &subject, ChunkHead { sequence, ..head }, chunk));
     let sizes: Vec<u64> = acknowledged.buffered(WINDOW).try_collect().await?;
     let count = u32::try_from(sizes.len()).map_err(|_| "too many chunks".to_owned())?;
-    Ok(Sent { stream, chunks: count, bytes: sizes.iter().sum(), made: Time::from_nanos(made.load(Ordering::Relaxed)) })
+    Ok(TransferSummary {
+        stream,
+        chunks: count,
+        bytes: sizes.iter().sum(),
+        made: Time::from_nanos(made.load(Ordering::Relaxed)),
+    })
 }
 
 /// Sends one chunk, and returns its size once it is acknowledged.
@@ -118,11 +123,11 @@ pub(super) async fn offer<T: Serialize>(
 
 /// Sends a leave notification, and waits until the peer knows the owners at `epochs`. A peer that does not respond is
 /// either gone or will get "no responders".
-pub(super) async fn farewell(bus: &dyn Bus, subject: String, epochs: &[(PartitionId, Epoch)]) {
+pub(super) async fn notify_leave(bus: &dyn Bus, subject: String, epochs: &[(PartitionId, Epoch)]) {
     // The message always fits: 4096 partitions with small epochs take 16 KiB.
     let Ok(message) = seal(&FarewellHead { epochs: epochs.to_vec() }, &[]) else { return };
     let subject = Intent::Farewell.at(&subject);
-    let _ = bus.request(&subject, Vec::new(), message, FAREWELL_TIMEOUT).await;
+    let _ = bus.request(&subject, Vec::new(), message, LEAVE_NOTIFICATION_TIMEOUT).await;
 }
 
 fn verdict(payload: &Bytes) -> Verdict {
@@ -136,15 +141,15 @@ pub(super) fn seal_verdict(verdict: &Verdict) -> Bytes {
 }
 
 #[derive(Debug)]
-struct Stream {
+struct StagedStream {
     stream: u64,
-    chunks: BTreeMap<u32, Chunk>,
+    chunks: BTreeMap<u32, StagedChunk>,
     bytes: usize,
     touched: Time,
 }
 
 #[derive(Debug)]
-struct Chunk {
+struct StagedChunk {
     payload: Bytes,
     /// When the chunk first arrived.
     arrived: Time,
@@ -154,7 +159,7 @@ struct Chunk {
 pub(super) struct Staging {
     clock: Arc<dyn Clock>,
     max_bytes: usize,
-    streams: Mutex<HashMap<PartitionId, Stream>>,
+    streams: Mutex<HashMap<PartitionId, StagedStream>>,
 }
 
 impl Staging {
@@ -162,12 +167,12 @@ impl Staging {
         Self { clock, max_bytes, streams: Mutex::new(HashMap::new()) }
     }
 
-    fn streams(&self) -> std::sync::MutexGuard<'_, HashMap<PartitionId, Stream>> {
+    fn streams(&self) -> std::sync::MutexGuard<'_, HashMap<PartitionId, StagedStream>> {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Buffers a chunk. A new stream replaces the partition's previous one.
-    pub(super) fn take(&self, head: &ChunkHead, payload: Bytes) -> Verdict {
+    pub(super) fn insert(&self, head: &ChunkHead, payload: Bytes) -> Verdict {
         if xxh3_64(&payload) != head.checksum {
             return Err(format!("chunk {} of partition {} is corrupt", head.sequence, head.partition));
         }
@@ -192,11 +197,11 @@ impl Staging {
                 self.max_bytes
             ));
         }
-        let fresh = || Stream { stream: head.stream, chunks: BTreeMap::new(), bytes: 0, touched: now };
+        let fresh = || StagedStream { stream: head.stream, chunks: BTreeMap::new(), bytes: 0, touched: now };
         let stream = streams.entry(head.partition).or_insert_with(fresh);
         stream.touched = now;
         stream.bytes += payload.len();
-        stream.chunks.insert(head.sequence, Chunk { payload, arrived: now });
+        stream.chunks.insert(head.sequence, StagedChunk { payload, arrived: now });
         Ok(())
     }
 
@@ -204,7 +209,7 @@ impl Staging {
     ///
     /// Both the offer's age and the last chunk's arrival time bound when that chunk was created. The earlier bound is
     /// the more accurate.
-    pub(super) fn take_whole(&self, head: &OfferHead) -> Result<Handed, String> {
+    pub(super) fn take_complete(&self, head: &OfferHead) -> Result<TransferredState, String> {
         let by_offer = self.clock.now() - Duration::from_millis(u64::from(head.age_ms));
         let mut streams = self.streams();
         let found = streams.get(&head.partition).filter(|stream| stream.stream == head.stream);
@@ -214,7 +219,7 @@ impl Staging {
         }
         let chunks = streams.remove(&head.partition).map(|stream| stream.chunks).unwrap_or_default();
         let made = chunks.values().next_back().map_or(by_offer, |last| last.arrived.min(by_offer));
-        Ok(Handed { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), made })
+        Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), made })
     }
 }
 
@@ -242,50 +247,50 @@ mod tests {
     }
 
     #[test]
-    fn chunks_come_out_in_order_once_whatever_order_and_number_they_came_in() {
+    fn reordered_and_duplicate_chunks_are_returned_in_order_once() {
         let (staging, _) = staging(100);
         for sequence in [2, 0, 1, 0] {
             let payload = [u8::try_from(sequence).unwrap()];
-            staging.take(&chunk(9, sequence, &payload), Bytes::copy_from_slice(&payload)).unwrap();
+            staging.insert(&chunk(9, sequence, &payload), Bytes::copy_from_slice(&payload)).unwrap();
         }
-        assert!(staging.take_whole(&offer(9, 4)).is_err(), "a chunk is missing");
-        assert!(staging.take_whole(&offer(8, 3)).is_err(), "another stream");
-        let out: Vec<u8> = staging.take_whole(&offer(9, 3)).unwrap().chunks.iter().map(|c| c[0]).collect();
+        assert!(staging.take_complete(&offer(9, 4)).is_err(), "a chunk is missing");
+        assert!(staging.take_complete(&offer(8, 3)).is_err(), "another stream");
+        let out: Vec<u8> = staging.take_complete(&offer(9, 3)).unwrap().chunks.iter().map(|c| c[0]).collect();
         assert_eq!(out, [0, 1, 2]);
-        assert!(staging.take_whole(&offer(9, 3)).is_err(), "taken already");
+        assert!(staging.take_complete(&offer(9, 3)).is_err(), "taken already");
     }
 
     #[test]
-    fn a_corrupt_chunk_and_one_over_the_bound_are_refused() {
+    fn corrupt_and_over_limit_chunks_are_rejected() {
         let (staging, _) = staging(4);
-        assert!(staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abd")).unwrap_err().contains("corrupt"));
-        staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-        assert!(staging.take(&chunk(9, 1, b"de"), Bytes::from_static(b"de")).unwrap_err().contains("limit"));
-        let again = staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc"));
+        assert!(staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abd")).unwrap_err().contains("corrupt"));
+        staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
+        assert!(staging.insert(&chunk(9, 1, b"de"), Bytes::from_static(b"de")).unwrap_err().contains("limit"));
+        let again = staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc"));
         assert_eq!(again, Ok(()), "what is here already takes no room");
     }
 
     #[test]
-    fn a_new_stream_replaces_the_old_and_a_silent_one_makes_room() {
+    fn replaced_or_stale_stream_frees_its_space() {
         let (staging, clock) = staging(4);
-        staging.take(&chunk(1, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
+        staging.insert(&chunk(1, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
         clock.advance(STALE_AFTER);
-        staging.take(&chunk(2, 0, b"wxyz"), Bytes::from_static(b"wxyz")).unwrap();
-        assert_eq!(staging.take_whole(&offer(2, 1)).unwrap().chunks, [Bytes::from_static(b"wxyz")]);
+        staging.insert(&chunk(2, 0, b"wxyz"), Bytes::from_static(b"wxyz")).unwrap();
+        assert_eq!(staging.take_complete(&offer(2, 1)).unwrap().chunks, [Bytes::from_static(b"wxyz")]);
     }
 
     /// Any age that is not accounted for extends the TTL of cache entries.
     #[test]
-    fn the_last_chunk_is_as_old_as_the_quicker_of_the_two_messages_says() {
+    fn last_chunk_age_is_the_greater_of_the_two_estimates() {
         let millis = Duration::from_millis;
         for (offer_took_ms, age_ms, expected_ms) in [(300, 0, 300), (300, 250, 300), (300, 400, 400)] {
             let (staging, clock) = staging(100);
             clock.advance(millis(1000));
-            staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
+            staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
             clock.advance(millis(offer_took_ms));
             // A retry after a lost acknowledgement.
-            staging.take(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-            let handed = staging.take_whole(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();
+            staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
+            let handed = staging.take_complete(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();
             assert_eq!(clock.now().since(handed.made), millis(expected_ms));
         }
     }

@@ -10,71 +10,71 @@ use crate::ring::Input;
 use crate::types::Chance;
 
 /// Maximum pending changes collected into one batch, and the minimum at which they are batched.
-const TOGETHER_MAX: usize = 256;
-const TOGETHER_MIN: usize = 16;
+const BATCH_MAX: usize = 256;
+const BATCH_MIN: usize = 16;
 
 /// Coordinates the replacement of one watch by the next.
 ///
 /// The old watch runs until the new one has delivered its snapshot. Opening a watch takes seconds while JetStream is
 /// unresponsive, and a node that cannot see its own lease meanwhile would keep renewing at a stale revision.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Place {
+pub(super) struct WatchSlot {
     /// Ends this watch.
     pub(super) stop: CancellationToken,
-    former: CancellationToken,
-    told: CancellationToken,
+    stop_previous: CancellationToken,
+    snapshot_delivered: CancellationToken,
 }
 
-impl Place {
+impl WatchSlot {
     /// The slot for the watch that replaces this one.
     pub(super) fn next(&self) -> Self {
-        let former = if self.told.is_cancelled() {
+        let former = if self.snapshot_delivered.is_cancelled() {
             self.stop.clone()
         } else {
             // This watch has delivered nothing, so stop it and keep its predecessor running.
             self.stop.cancel();
-            self.former.clone()
+            self.stop_previous.clone()
         };
-        Self { former, ..Self::default() }
+        Self { stop_previous: former, ..Self::default() }
     }
 
-    fn take(&self) {
-        self.former.cancel();
-        self.told.cancel();
+    fn take_over(&self) {
+        self.stop_previous.cancel();
+        self.snapshot_delivered.cancel();
     }
 }
 
 /// One watch on the store.
-pub(super) struct Watching {
+pub(super) struct WatchTask {
     pub(super) store: Arc<dyn Store>,
     pub(super) scope: WatchScope,
-    pub(super) place: Place,
+    pub(super) slot: WatchSlot,
     /// The store instance that this incarnation belongs to.
     pub(super) identity: StoreIdentity,
     /// The highest store revision seen.
     pub(super) position: Position,
     /// For jitter.
-    pub(super) chance: Chance,
+    pub(super) rng: Chance,
     pub(super) inputs: mpsc::Sender<Input>,
 }
 
-impl Watching {
+impl WatchTask {
     /// Runs until the store is reset or the input channel closes.
     pub(super) async fn run(&self) {
         let mut follower = Follower::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
             .with_position(self.position.clone())
-            .with_chance(self.chance.clone());
+            .with_chance(self.rng.clone());
         while let Some(followed) = follower.next().await {
-            let whole = matches!(followed, Followed::Snapshot(_));
+            let is_snapshot = matches!(followed, Followed::Snapshot(_));
             let change = self.scope == WatchScope::Ring && matches!(followed, Followed::Change(_));
-            let waiting = if change { follower.waiting_claims(TOGETHER_MAX) } else { Vec::new() };
-            for input in together(self.input(followed), waiting) {
+            let waiting = if change { follower.waiting_claims(BATCH_MAX) } else { Vec::new() };
+            for input in batch(self.input(followed), waiting) {
                 if self.inputs.send(input).await.is_err() {
                     return;
                 }
             }
-            if whole {
-                self.place.take();
+            if is_snapshot {
+                self.slot.take_over();
             }
         }
     }
@@ -94,9 +94,9 @@ impl Watching {
 
 /// Batches many changes into one input. The machine scans all members after each input, so in a large ring single
 /// changes would make a node lag, and starve others on its host, while partitions are being claimed.
-fn together(first: Input, waiting: Vec<Update>) -> Vec<Input> {
+fn batch(first: Input, waiting: Vec<Update>) -> Vec<Input> {
     match first {
-        Input::RingChange(first) if waiting.len() >= TOGETHER_MIN => {
+        Input::RingChange(first) if waiting.len() >= BATCH_MIN => {
             vec![Input::RingSnapshot(std::iter::once(first).chain(waiting).collect())]
         }
         first => std::iter::once(first).chain(waiting.into_iter().map(Input::RingChange)).collect(),
@@ -116,7 +116,7 @@ mod tests {
     use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName};
 
     #[tokio::test]
-    async fn changes_of_claims_that_wait_come_as_one_and_few_come_one_by_one() {
+    async fn many_pending_claim_changes_are_batched_and_few_are_not() {
         let store = MemStore::new(1);
         let identity = store.identity().await.unwrap();
         let mut follower = Follower::new(Arc::new(store.clone()), WatchScope::Ring, identity);
@@ -131,7 +131,7 @@ mod tests {
                 store.cas(&format!("own.{n}"), Revision::NONE, value, Duration::from_secs(1)).await.unwrap();
             }
             let Some(Followed::Change(first)) = follower.next().await else { panic!("no change") };
-            together(Input::RingChange(*first), follower.waiting_claims(TOGETHER_MAX))
+            batch(Input::RingChange(*first), follower.waiting_claims(BATCH_MAX))
         };
         let few = inputs(0..5).await;
         assert!(few.len() == 5 && few.iter().all(|input| matches!(input, Input::RingChange(_))), "{few:?}");
@@ -140,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_goes_on_until_the_one_after_it_has_told_its_first_state() {
-        let first = Place::default();
-        first.take();
+    fn watch_runs_until_its_successor_has_delivered_a_snapshot() {
+        let first = WatchSlot::default();
+        first.take_over();
         let second = first.next();
         let third = second.next();
         assert!(second.stop.is_cancelled() && !first.stop.is_cancelled());
-        third.take();
+        third.take_over();
         assert!(first.stop.is_cancelled() && !third.stop.is_cancelled());
-        assert!(!third.next().former.is_cancelled());
+        assert!(!third.next().stop_previous.is_cancelled());
     }
 }

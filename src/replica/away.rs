@@ -7,7 +7,7 @@ use super::Log;
 use crate::types::{NodeName, Time, Version};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Left {
+struct OfflineReplica {
     /// `None` stands for any replica from the previous owner's epoch, including that owner.
     node: Option<NodeName>,
     at: Version,
@@ -16,40 +16,40 @@ struct Left {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Away {
-    left: Vec<Left>,
+pub(super) struct OfflineReplicas {
+    replicas: Vec<OfflineReplica>,
 }
 
-impl Away {
+impl OfflineReplicas {
     /// Records that a node left at version `at`, replacing any earlier record for it.
-    pub(super) fn left(&mut self, node: Option<NodeName>, at: Version) {
-        self.left.retain(|left| left.node != node);
-        self.left.push(Left { node, at, until: None });
+    pub(super) fn record_departure(&mut self, node: Option<NodeName>, at: Version) {
+        self.replicas.retain(|left| left.node != node);
+        self.replicas.push(OfflineReplica { node, at, until: None });
     }
 
     pub(super) fn returned(&mut self, node: &NodeName) {
-        self.left.retain(|left| left.node.as_ref() != Some(node));
+        self.replicas.retain(|left| left.node.as_ref() != Some(node));
     }
 
-    pub(super) fn forget(&mut self) {
-        self.left.clear();
+    pub(super) fn clear(&mut self) {
+        self.replicas.clear();
     }
 
     /// Removes the nodes that have not returned within `delay`, and returns whether there were any.
     pub(super) fn expire(&mut self, now: Time, delay: Duration) -> bool {
-        let before = self.left.len();
-        self.left.iter_mut().for_each(|left| _ = left.until.get_or_insert(now + delay));
-        self.left.retain(|left| left.until.is_none_or(|until| now < until));
-        self.left.len() != before
+        let before = self.replicas.len();
+        self.replicas.iter_mut().for_each(|left| _ = left.until.get_or_insert(now + delay));
+        self.replicas.retain(|left| left.until.is_none_or(|until| now < until));
+        self.replicas.len() != before
     }
 
     /// The earliest return deadline.
-    pub(super) fn next_end(&self) -> Option<Time> {
-        self.left.iter().filter_map(|left| left.until).min()
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.replicas.iter().filter_map(|left| left.until).min()
     }
 
     /// The version after which the log must be retained for these nodes.
-    pub(super) fn need_after(&self, log: &Log) -> Option<Version> {
-        self.left.iter().map(|left| left.at).filter(|at| log.contains(*at)).min()
+    pub(super) fn retain_after(&self, log: &Log) -> Option<Version> {
+        self.replicas.iter().map(|left| left.at).filter(|at| log.contains(*at)).min()
     }
 }

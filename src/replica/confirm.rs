@@ -42,9 +42,9 @@ impl Confirmed {
 
 /// The owner's confirmation state.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Confirming {
+pub(super) struct ConfirmationState {
     /// Message number of the newest ticket.
-    pub(super) asked: Option<u64>,
+    pub(super) requested: Option<u64>,
     /// Whether a set change is pending.
     pub(super) is_changing: bool,
 }
@@ -58,13 +58,13 @@ impl Leader {
         if self.replaced || self.is_alone() {
             return None;
         }
-        self.confirming.asked = Some(self.last_number);
+        self.confirming.requested = Some(self.last_number);
         Some(Ticket { number: self.last_number, tail: self.log.tail() })
     }
 
     /// The current confirmation state.
     pub fn confirmed(&self) -> Confirmed {
-        let counted = self.peers.values().filter(|peer| peer.counts()).map(|peer| peer.answered);
+        let counted = self.peers.values().filter(|peer| peer.required_for_commit()).map(|peer| peer.last_acked_number);
         let (number, committed) = match holds(Guard::ConfirmByAll) {
             true => (counted.min(), self.committed()),
             false => (counted.max(), self.log.tail()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::incoming::{Chunk, Incoming};
+use super::incoming::{IncomingSync, SyncChunk};
 use super::log::follows;
 use super::{Ask, Bounds, Change, Leader, Log, Told};
 use crate::types::guard::{Guard, holds};
@@ -33,29 +33,29 @@ pub enum Apply {
 
 /// The state of the local replica.
 #[derive(Debug, Clone)]
-enum Holding {
+enum ReplicaState {
     /// No usable data.
-    Nothing,
+    Empty,
     /// A full sync is in progress.
-    Arriving(Incoming),
+    Syncing(IncomingSync),
     /// All writes up to the log's tail.
-    Whole(Whole),
+    Complete(CompleteReplica),
 }
 
 #[derive(Debug, Clone)]
-struct Whole {
+struct CompleteReplica {
     log: Log,
     /// The full sync overlapped with writes. Until the replica reaches this version, it may contain parts of later
     /// writes.
-    blurred_until: Option<Version>,
+    fuzzy_until: Option<Version>,
     /// ID of the current owner's full sync that produced this replica.
     stream: Option<u64>,
 }
 
-impl Whole {
+impl CompleteReplica {
     /// Whether the replica holds exactly the writes up to its position.
-    fn is_sharp(&self) -> bool {
-        self.blurred_until.is_none_or(|until| self.log.tail() >= until)
+    fn is_consistent(&self) -> bool {
+        self.fuzzy_until.is_none_or(|until| self.log.tail() >= until)
     }
 }
 
@@ -70,15 +70,15 @@ pub struct Follower {
     promised: Epoch,
     /// Highest message number received from the current owner. Lower numbers are late.
     newest: u64,
-    holding: Holding,
+    state: ReplicaState,
     /// When writes were last received, and the age of the newest at that time.
-    sent: Option<(Time, Duration)>,
+    last_received: Option<(Time, Duration)>,
 }
 
 impl Follower {
     /// Creates an empty follower that rejects epochs below `promised`.
     pub fn new(promised: Epoch, bounds: Bounds) -> Self {
-        Self { bounds, promised, newest: 0, holding: Holding::Nothing, sent: None }
+        Self { bounds, promised, newest: 0, state: ReplicaState::Empty, last_received: None }
     }
 
     /// Returns the empty follower that remains when the replica is dropped.
@@ -94,24 +94,24 @@ impl Follower {
     pub fn from_leader(promised: Epoch, leader: Leader) -> Self {
         let committed = leader.committed();
         let (mut log, bounds) = leader.into_log();
-        keep_after(&mut log, committed, &bounds);
-        let whole = Whole { log, blurred_until: None, stream: None };
-        Self { bounds, promised, newest: 0, holding: Holding::Whole(whole), sent: None }
+        pin_uncommitted(&mut log, committed, &bounds);
+        let whole = CompleteReplica { log, fuzzy_until: None, stream: None };
+        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(whole), last_received: None }
     }
 
     /// Creates a follower for retained data that contains all writes up to `at`.
     pub fn kept(promised: Epoch, at: Version, bounds: Bounds) -> Self {
-        let whole = Whole { log: Log::starting_at(at, bounds.log_bytes), blurred_until: None, stream: None };
-        Self { bounds, promised, newest: 0, holding: Holding::Whole(whole), sent: None }
+        let whole = CompleteReplica { log: Log::starting_at(at, bounds.log_bytes), fuzzy_until: None, stream: None };
+        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(whole), last_received: None }
     }
 
     /// Carries the replica into the node's next incarnation, which cannot receive messages sent to this one. Returns
     /// `None` unless the replica is consistent, because no other owner could resume from it.
     pub fn into_next(self) -> Option<Self> {
-        match self.holding {
-            Holding::Whole(whole) if whole.is_sharp() => {
-                let whole = Whole { blurred_until: None, stream: None, ..whole };
-                Some(Self { newest: 0, holding: Holding::Whole(whole), ..self })
+        match self.state {
+            ReplicaState::Complete(whole) if whole.is_consistent() => {
+                let whole = CompleteReplica { fuzzy_until: None, stream: None, ..whole };
+                Some(Self { newest: 0, state: ReplicaState::Complete(whole), ..self })
             }
             _ => None,
         }
@@ -121,33 +121,33 @@ impl Follower {
     /// promised a later epoch.
     pub fn into_leader(mut self, epoch: Epoch) -> Option<Leader> {
         self.follow(epoch);
-        match self.holding {
-            Holding::Whole(whole) if self.promised <= epoch => Some(Leader::new(epoch, whole.log, self.bounds)),
+        match self.state {
+            ReplicaState::Complete(whole) if self.promised <= epoch => Some(Leader::new(epoch, whole.log, self.bounds)),
             _ => None,
         }
     }
 
     /// The replica's position, or `None` if it is incomplete.
     pub fn at(&self) -> Option<Version> {
-        match &self.holding {
-            Holding::Whole(whole) => Some(whole.log.tail()),
+        match &self.state {
+            ReplicaState::Complete(whole) => Some(whole.log.tail()),
             _ => None,
         }
     }
 
     /// Memory used in addition to the service's: the log, or buffered out-of-order chunks.
     pub fn memory_bytes(&self) -> usize {
-        match &self.holding {
-            Holding::Nothing => 0,
-            Holding::Arriving(incoming) => incoming.held_bytes(),
-            Holding::Whole(whole) => whole.log.memory_bytes(),
+        match &self.state {
+            ReplicaState::Empty => 0,
+            ReplicaState::Syncing(incoming) => incoming.buffered_bytes(),
+            ReplicaState::Complete(whole) => whole.log.memory_bytes(),
         }
     }
 
     /// Whether the replica holds exactly the writes up to [`Follower::at`]. After a full sync, this requires all writes
     /// made during the sync.
     pub fn is_sharp(&self) -> bool {
-        matches!(&self.holding, Holding::Whole(whole) if whole.is_sharp())
+        matches!(&self.state, ReplicaState::Complete(whole) if whole.is_consistent())
     }
 
     /// The highest message number received from the current owner.
@@ -158,7 +158,7 @@ impl Follower {
     /// How far a responsive but slow replica may lag. One that has received no writes for `silent_after` is up to date,
     /// or it would have been removed from the in-sync set.
     pub(crate) fn behind(&self, now: Time, silent_after: Duration) -> Duration {
-        match self.sent {
+        match self.last_received {
             Some((at, age)) if now.since(at) < silent_after => age + now.since(at),
             _ => Duration::ZERO,
         }
@@ -179,7 +179,7 @@ impl Follower {
 
     /// Marks the replica as empty after the service failed to apply an operation, and returns the response to send.
     pub fn failed(&mut self) -> Told {
-        self.holding = Holding::Nothing;
+        self.state = ReplicaState::Empty;
         Told::Elsewhere { at: None }
     }
 
@@ -193,42 +193,42 @@ impl Follower {
     pub fn ask(&mut self, now: Time, ask: Ask) -> (Vec<Apply>, Told) {
         let epoch = ask.epoch();
         if epoch < self.promised && holds(Guard::ReplicaEpoch) {
-            return nothing(Told::Stale { promised: self.promised });
+            return respond_only(Told::Stale { promised: self.promised });
         }
         if let Ask::Leave { .. } = ask {
-            return nothing(refused("this node does not own the partition"));
+            return respond_only(rejected("this node does not own the partition"));
         }
         if let Ask::Promise { epoch } = ask {
-            return nothing(Told::Promised { at: self.promise(epoch) });
+            return respond_only(Told::Promised { at: self.promise(epoch) });
         }
         self.follow(epoch);
         match ask {
-            Ask::Append { number, prev, changes, committed, .. } => match self.number(number) {
+            Ask::Append { number, prev, changes, committed, .. } => match self.check_order(number) {
                 Ok(()) => {
                     if let Some(newest) = changes.last() {
-                        self.sent = Some((now, now.since(newest.made)));
+                        self.last_received = Some((now, now.since(newest.made)));
                     }
-                    if let Holding::Whole(whole) = &mut self.holding {
-                        keep_after(&mut whole.log, committed, &self.bounds);
+                    if let ReplicaState::Complete(whole) = &mut self.state {
+                        pin_uncommitted(&mut whole.log, committed, &self.bounds);
                     }
                     self.append(epoch, prev, changes)
                 }
-                Err(late) => nothing(late),
+                Err(late) => respond_only(late),
             },
-            Ask::CopyBegin { stream, since, .. } => match self.number(stream) {
+            Ask::CopyBegin { stream, since, .. } => match self.check_order(stream) {
                 Ok(()) => self.begin(stream, since),
-                Err(late) => nothing(late),
+                Err(late) => respond_only(late),
             },
             Ask::CopyChunk { stream, number, checksum, age_ms, body, .. } => {
                 if xxh3_64(&body) != checksum {
-                    return nothing(refused(&format!("chunk {number} is corrupt: restart the full sync")));
+                    return respond_only(rejected(&format!("chunk {number} is corrupt: restart the full sync")));
                 }
-                let chunk = Chunk { body, age: Duration::from_millis(age_ms.into()) };
+                let chunk = SyncChunk { body, age: Duration::from_millis(age_ms.into()) };
                 self.chunk(now, stream, number, chunk)
             }
-            Ask::CopyEnd { stream, chunks, until, .. } => nothing(self.end(stream, chunks, until)),
-            Ask::Fetch { after, .. } => nothing(Told::Fetched(self.fetch(after))),
-            Ask::Promise { .. } | Ask::Leave { .. } => nothing(Told::Promised { at: self.at() }),
+            Ask::CopyEnd { stream, chunks, until, .. } => respond_only(self.end(stream, chunks, until)),
+            Ask::Fetch { after, .. } => respond_only(Told::Fetched(self.fetch(after))),
+            Ask::Promise { .. } | Ask::Leave { .. } => respond_only(Told::Promised { at: self.at() }),
         }
     }
 
@@ -239,19 +239,19 @@ impl Follower {
             return;
         }
         (self.promised, self.newest) = (epoch, 0);
-        match &mut self.holding {
-            Holding::Whole(whole) if whole.is_sharp() || !holds(Guard::ReplicaWhole) => {
-                (whole.blurred_until, whole.stream) = (None, None)
+        match &mut self.state {
+            ReplicaState::Complete(whole) if whole.is_consistent() || !holds(Guard::ReplicaWhole) => {
+                (whole.fuzzy_until, whole.stream) = (None, None)
             }
-            _ => self.holding = Holding::Nothing,
+            _ => self.state = ReplicaState::Empty,
         }
     }
 
     /// Rejects a message older than the newest one received. Its sender no longer awaits the response and its content
     /// may be outdated. Above all, it must not clear a replica that has since been completed.
-    fn number(&mut self, number: u64) -> Result<(), Told> {
+    fn check_order(&mut self, number: u64) -> Result<(), Told> {
         if number < self.newest && holds(Guard::ReplicaLate) {
-            return Err(refused("superseded by a later message from the same owner; no action needed"));
+            return Err(rejected("superseded by a later message from the same owner; no action needed"));
         }
         self.newest = number;
         Ok(())
@@ -261,11 +261,11 @@ impl Follower {
         let versions = || std::iter::once(prev).chain(changes.iter().map(|change| change.version));
         if let Some((before, next)) = versions().zip(versions().skip(1)).find(|(before, next)| !follows(*before, *next))
         {
-            return nothing(refused(&format!(
+            return respond_only(rejected(&format!(
                 "write {next} cannot directly follow {before}: this is a bug in the sender"
             )));
         }
-        let Holding::Whole(whole) = &mut self.holding else { return nothing(Told::Elsewhere { at: None }) };
+        let ReplicaState::Complete(whole) = &mut self.state else { return respond_only(Told::Elsewhere { at: None }) };
         let at = whole.log.tail();
         let last = changes.last().map_or(prev, |change| change.version);
         let already = match versions().position(|version| version == at) {
@@ -273,8 +273,8 @@ impl Follower {
             None if !holds(Guard::ReplicaPrev) => changes.iter().filter(|change| change.version <= at).count(),
             // One owner's writes form a single sequence, so at this epoch the replica has them all already. Otherwise
             // its history has diverged.
-            None if at.epoch == epoch && prev < at => return nothing(Told::At(at)),
-            None => return nothing(Told::Elsewhere { at: Some(at) }),
+            None if at.epoch == epoch && prev < at => return respond_only(Told::At(at)),
+            None => return respond_only(Told::Elsewhere { at: Some(at) }),
         };
         changes.drain(..already);
         for change in &changes {
@@ -285,76 +285,79 @@ impl Follower {
     }
 
     fn begin(&mut self, stream: u64, since: Version) -> (Vec<Apply>, Told) {
-        let again = match &self.holding {
-            Holding::Arriving(incoming) => incoming.stream == stream,
-            Holding::Whole(whole) => whole.stream == Some(stream),
-            Holding::Nothing => false,
+        let is_duplicate = match &self.state {
+            ReplicaState::Syncing(incoming) => incoming.stream == stream,
+            ReplicaState::Complete(whole) => whole.stream == Some(stream),
+            ReplicaState::Empty => false,
         };
-        if again {
-            return nothing(Told::Accepted);
+        if is_duplicate {
+            return respond_only(Told::Accepted);
         }
-        self.holding = Holding::Arriving(Incoming::new(stream, since, self.bounds.held_max_bytes));
+        self.state = ReplicaState::Syncing(IncomingSync::new(stream, since, self.bounds.held_max_bytes));
         let apply = if holds(Guard::ClearBeforeCopy) { vec![Apply::Clear] } else { Vec::new() };
         (apply, Told::Accepted)
     }
 
-    fn chunk(&mut self, now: Time, stream: u64, number: u32, chunk: Chunk) -> (Vec<Apply>, Told) {
-        match &mut self.holding {
-            Holding::Arriving(incoming) if incoming.stream == stream => match incoming.take(now, number, chunk) {
-                Ok(due) => {
-                    let apply = due.into_iter().map(|Chunk { body, age }| Apply::Chunk { body, age });
-                    (apply.collect(), Told::Accepted)
+    fn chunk(&mut self, now: Time, stream: u64, number: u32, chunk: SyncChunk) -> (Vec<Apply>, Told) {
+        match &mut self.state {
+            ReplicaState::Syncing(incoming) if incoming.stream == stream => {
+                match incoming.receive(now, number, chunk) {
+                    Ok(due) => {
+                        let apply = due.into_iter().map(|SyncChunk { body, age }| Apply::Chunk { body, age });
+                        (apply.collect(), Told::Accepted)
+                    }
+                    Err(why) => respond_only(rejected(&why)),
                 }
-                Err(why) => nothing(refused(&why)),
-            },
-            Holding::Whole(whole) if whole.stream == Some(stream) => nothing(Told::Accepted),
-            _ => nothing(unknown_copy()),
+            }
+            ReplicaState::Complete(whole) if whole.stream == Some(stream) => respond_only(Told::Accepted),
+            _ => respond_only(unknown_full_sync()),
         }
     }
 
     fn end(&mut self, stream: u64, chunks: u32, until: Version) -> Told {
-        match &self.holding {
-            Holding::Arriving(incoming) if incoming.stream == stream => {
-                if let Err(why) = incoming.is_whole(chunks) {
-                    return refused(&why);
+        match &self.state {
+            ReplicaState::Syncing(incoming) if incoming.stream == stream => {
+                if let Err(why) = incoming.check_complete(chunks) {
+                    return rejected(&why);
                 }
                 let log = Log::starting_at(incoming.since, self.bounds.log_bytes);
                 let at = log.tail();
-                self.holding = Holding::Whole(Whole { log, blurred_until: Some(until), stream: Some(stream) });
+                self.state =
+                    ReplicaState::Complete(CompleteReplica { log, fuzzy_until: Some(until), stream: Some(stream) });
                 Told::At(at)
             }
-            Holding::Whole(whole) if whole.stream == Some(stream) => Told::At(whole.log.tail()),
-            _ => unknown_copy(),
+            ReplicaState::Complete(whole) if whole.stream == Some(stream) => Told::At(whole.log.tail()),
+            _ => unknown_full_sync(),
         }
     }
 
     fn fetch(&self, after: Version) -> Vec<Change> {
-        let Holding::Whole(whole) = &self.holding else { return Vec::new() };
+        let ReplicaState::Complete(whole) = &self.state else { return Vec::new() };
         whole.log.after(after, self.bounds.batch_max_bytes).unwrap_or_default()
     }
 
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
-        match &self.holding {
-            Holding::Arriving(incoming) => incoming.waiting(),
+        match &self.state {
+            ReplicaState::Syncing(incoming) => incoming.waiting(),
             _ => (0, 0),
         }
     }
 }
 
 /// Retains uncommitted writes beyond the log's normal limit, because no other survivor may have them.
-fn keep_after(log: &mut Log, committed: Version, bounds: &Bounds) {
+fn pin_uncommitted(log: &mut Log, committed: Version, bounds: &Bounds) {
     log.pin((committed > Version::default()).then_some(committed), bounds.pinned_max_bytes);
 }
 
-fn nothing(told: Told) -> (Vec<Apply>, Told) {
-    (Vec::new(), told)
+fn respond_only(response: Told) -> (Vec<Apply>, Told) {
+    (Vec::new(), response)
 }
 
-fn refused(why: &str) -> Told {
+fn rejected(why: &str) -> Told {
     Told::Refused(why.to_owned())
 }
 
-fn unknown_copy() -> Told {
-    refused("no such full sync is in progress on this node: restart it")
+fn unknown_full_sync() -> Told {
+    rejected("no such full sync is in progress on this node: restart it")
 }

@@ -10,7 +10,7 @@ use crate::types::{Time, Version};
 
 /// A chunk to pass to the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Chunk {
+pub(super) struct SyncChunk {
     pub(super) body: Bytes,
     /// Time since the chunk was created.
     pub(super) age: Duration,
@@ -18,69 +18,76 @@ pub(super) struct Chunk {
 
 /// A chunk that arrived before its predecessors.
 #[derive(Debug, Clone)]
-struct Held {
-    chunk: Chunk,
+struct BufferedChunk {
+    chunk: SyncChunk,
     arrived: Time,
 }
 
 /// A full sync in progress.
 #[derive(Debug, Clone)]
-pub(super) struct Incoming {
+pub(super) struct IncomingSync {
     pub(super) stream: u64,
     pub(super) since: Version,
     /// Number of the next chunk to pass to the service.
     next: u32,
-    held: BTreeMap<u32, Held>,
-    held_bytes: usize,
-    held_max_bytes: usize,
+    buffered: BTreeMap<u32, BufferedChunk>,
+    buffered_bytes: usize,
+    max_buffered_bytes: usize,
 }
 
-impl Incoming {
+impl IncomingSync {
     pub(super) fn new(stream: u64, since: Version, held_max_bytes: usize) -> Self {
-        Self { stream, since, next: 0, held: BTreeMap::new(), held_bytes: 0, held_max_bytes }
+        Self {
+            stream,
+            since,
+            next: 0,
+            buffered: BTreeMap::new(),
+            buffered_bytes: 0,
+            max_buffered_bytes: held_max_bytes,
+        }
     }
 
     /// Accepts a chunk, and returns those now ready to apply, in order. Duplicates are ignored.
-    pub(super) fn take(&mut self, now: Time, number: u32, chunk: Chunk) -> Result<Vec<Chunk>, String> {
-        if number < self.next || self.held.contains_key(&number) {
+    pub(super) fn receive(&mut self, now: Time, number: u32, chunk: SyncChunk) -> Result<Vec<SyncChunk>, String> {
+        if number < self.next || self.buffered.contains_key(&number) {
             return Ok(Vec::new());
         }
         if number != self.next {
-            self.hold(now, number, chunk)?;
+            self.buffer(now, number, chunk)?;
             return Ok(Vec::new());
         }
         let mut due = vec![chunk];
         self.next += 1;
-        while let Some(held) = self.held.remove(&self.next) {
-            self.held_bytes -= held.chunk.body.len();
-            due.push(Chunk { age: held.chunk.age + now.since(held.arrived), ..held.chunk });
+        while let Some(held) = self.buffered.remove(&self.next) {
+            self.buffered_bytes -= held.chunk.body.len();
+            due.push(SyncChunk { age: held.chunk.age + now.since(held.arrived), ..held.chunk });
             self.next += 1;
         }
         Ok(due)
     }
 
-    fn hold(&mut self, now: Time, number: u32, chunk: Chunk) -> Result<(), String> {
-        let bytes = self.held_bytes + chunk.body.len();
-        if number - self.next >= CHUNK_WINDOW || bytes > self.held_max_bytes {
+    fn buffer(&mut self, now: Time, number: u32, chunk: SyncChunk) -> Result<(), String> {
+        let bytes = self.buffered_bytes + chunk.body.len();
+        if number - self.next >= CHUNK_WINDOW || bytes > self.max_buffered_bytes {
             return Err(format!("chunk {number} arrived too early: resend it after chunk {} is accepted", self.next));
         }
-        self.held_bytes = bytes;
-        self.held.insert(number, Held { chunk, arrived: now });
+        self.buffered_bytes = bytes;
+        self.buffered.insert(number, BufferedChunk { chunk, arrived: now });
         Ok(())
     }
 
-    pub(super) fn held_bytes(&self) -> usize {
-        self.held_bytes
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
     }
 
     /// Number and total size of the buffered chunks.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
-        (self.held.len(), self.held_bytes)
+        (self.buffered.len(), self.buffered_bytes)
     }
 
     /// Checks that all `chunks` chunks have been passed to the service.
-    pub(super) fn is_whole(&self, chunks: u32) -> Result<(), String> {
+    pub(super) fn check_complete(&self, chunks: u32) -> Result<(), String> {
         if self.next == chunks {
             return Ok(());
         }

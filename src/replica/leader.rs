@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::away::Away;
-use super::confirm::Confirming;
-use super::peer::{Flight, Peer, Place};
+use super::away::OfflineReplicas;
+use super::confirm::ConfirmationState;
+use super::peer::{InFlightRequest, Peer, PeerPosition};
 use super::{Ask, Bounds, Change, Log, Progress, Told};
 use crate::types::{Epoch, NodeId, Time, Version};
 
@@ -87,32 +87,32 @@ pub struct Leader {
     pub(super) log: Log,
     bounds: Bounds,
     pub(super) peers: BTreeMap<NodeId, Peer>,
-    away: Away,
+    offline: OfflineReplicas,
     committed: Version,
     pub(super) last_number: u64,
     pub(super) replaced: bool,
-    pub(super) confirming: Confirming,
+    pub(super) confirming: ConfirmationState,
     reports: Vec<Report>,
 }
 
 impl Leader {
     /// Creates the leader for `epoch`, whose data is at the log's tail. Nothing is committed until the set is known.
     pub fn new(epoch: Epoch, log: Log, bounds: Bounds) -> Self {
-        let mut away = Away::default();
+        let mut away = OfflineReplicas::default();
         if !bounds.return_delay.is_zero() {
             // This is the previous owner's position, unless it had unreplicated writes.
-            away.left(None, log.tail());
+            away.record_departure(None, log.tail());
         }
         Self {
             epoch,
             log,
             bounds,
             peers: BTreeMap::new(),
-            away,
+            offline: away,
             committed: Version::default(),
             last_number: 0,
             replaced: false,
-            confirming: Confirming::default(),
+            confirming: ConfirmationState::default(),
             reports: Vec::new(),
         }
     }
@@ -147,7 +147,7 @@ impl Leader {
         let gone = self.peers.iter().filter(|(node, peer)| !listed(node) && (peer.is_member() || peer.joining));
         let gone: Vec<_> = gone.filter_map(|(node, peer)| Some((node.node.clone(), peer.acknowledged()?))).collect();
         for (node, at) in gone.into_iter().filter(|_| !self.bounds.return_delay.is_zero()) {
-            self.away.left(Some(node), at);
+            self.offline.record_departure(Some(node), at);
         }
         self.peers.retain(|node, _| listed(node));
         self.confirming.is_changing = members.pending.is_some();
@@ -155,12 +155,12 @@ impl Leader {
             let peer = self.peers.entry(node.clone()).or_insert_with(Peer::new);
             let was_member = peer.is_member();
             (peer.in_sync, peer.pending) = (members.in_sync.contains(node), in_pending(node));
-            peer.named_after = (peer.pending && !peer.in_sync).then(|| peer.named_after.unwrap_or(self.last_number));
+            peer.added_after = (peer.pending && !peer.in_sync).then(|| peer.added_after.unwrap_or(self.last_number));
             if peer.is_member() {
                 peer.joining = false;
                 // A member must never be cleared, so cancel its full sync.
-                if matches!(peer.flight, Some(Flight::Copy { .. })) {
-                    (peer.flight, peer.place) = (None, Place::Unknown);
+                if matches!(peer.in_flight, Some(InFlightRequest::FullSync { .. })) {
+                    (peer.in_flight, peer.position) = (None, PeerPosition::Unknown);
                 }
             } else if was_member {
                 // A member is now a learner because its addition was not recorded or must be redone. If it has every
@@ -169,7 +169,7 @@ impl Leader {
                 if peer.joining {
                     self.reports.push(Report::CaughtUp(node.clone()));
                 }
-                (peer.goal, peer.unanswered_since, peer.silent) = (tail, None, false);
+                (peer.goal, peer.unacked_since, peer.silent) = (tail, None, false);
             }
         }
         self.settle();
@@ -194,40 +194,40 @@ impl Leader {
         if self.replaced {
             return Vec::new();
         }
-        if self.away.expire(now, self.bounds.return_delay) {
+        if self.offline.expire(now, self.bounds.return_delay) {
             self.pin();
         }
-        self.judge_silence(now);
-        let (tail, asked) = (self.log.tail(), self.confirming.asked);
-        let due = self.peers.iter().filter(|(_, peer)| peer.sends_at(tail, asked).is_some_and(|at| now >= at));
+        self.check_silence(now);
+        let (tail, requested) = (self.log.tail(), self.confirming.requested);
+        let due = self.peers.iter().filter(|(_, peer)| peer.sends_at(tail, requested).is_some_and(|at| now >= at));
         let nodes: Vec<NodeId> = due.map(|(node, _)| node.clone()).collect();
         nodes.into_iter().filter_map(|node| self.due_for(now, node)).collect()
     }
 
     fn due_for(&mut self, now: Time, to: NodeId) -> Option<Due> {
-        let (tail, asked) = (self.log.tail(), self.confirming.asked);
+        let (tail, requested) = (self.log.tail(), self.confirming.requested);
         let peer = self.peers.get_mut(&to)?;
-        if peer.sends_at(tail, asked).is_none_or(|at| now < at) {
+        if peer.sends_at(tail, requested).is_none_or(|at| now < at) {
             return None;
         }
         let number = self.last_number + 1;
-        let (prev, changes) = match peer.place {
-            Place::Unknown => (tail, Vec::new()),
-            Place::NoCopy => {
-                peer.flight = Some(Flight::Copy { stream: number, since: None });
+        let (prev, changes) = match peer.position {
+            PeerPosition::Unknown => (tail, Vec::new()),
+            PeerPosition::NeedsFullSync => {
+                peer.in_flight = Some(InFlightRequest::FullSync { stream: number, since: None });
                 self.last_number = number;
                 return Some(Due { to, number, send: Send::Copy });
             }
-            Place::At(version) => match self.log.after(version, self.bounds.batch_max_bytes) {
+            PeerPosition::At(version) => match self.log.after(version, self.bounds.batch_max_bytes) {
                 Some(changes) => (version, changes),
                 None => {
-                    self.lost(&to);
+                    self.mark_needs_full_sync(&to);
                     return self.due_for(now, to);
                 }
             },
         };
-        peer.flight = Some(Flight::Append { number });
-        peer.unanswered_since.get_or_insert(now);
+        peer.in_flight = Some(InFlightRequest::Append { number });
+        peer.unacked_since.get_or_insert(now);
         self.last_number = number;
         // Until the set is known, report the log's base: followers need not retain writes that this node no longer has.
         let committed = if self.committed == Version::default() { self.log.base() } else { self.committed };
@@ -237,24 +237,26 @@ impl Leader {
 
     /// Handles the outcome of a [`Send::Append`]. Ignores a response that is no longer awaited.
     pub fn told(&mut self, now: Time, from: &NodeId, number: u64, answer: Result<Told, Failure>) {
-        let Some(peer) = self.peers.get_mut(from).filter(|peer| peer.flight == Some(Flight::Append { number })) else {
+        let Some(peer) =
+            self.peers.get_mut(from).filter(|peer| peer.in_flight == Some(InFlightRequest::Append { number }))
+        else {
             return;
         };
-        peer.flight = None;
+        peer.in_flight = None;
         match answer {
             Ok(Told::At(at)) => {
-                self.placed(from, at);
+                self.record_position(from, at);
                 let peer = self.peers.get_mut(from).filter(|peer| peer.acknowledged() == Some(at));
-                peer.into_iter().for_each(|peer| peer.answered = number);
+                peer.into_iter().for_each(|peer| peer.last_acked_number = number);
             }
             Ok(Told::Elsewhere { at: Some(at) }) => {
-                if peer.place == Place::At(at) {
+                if peer.position == PeerPosition::At(at) {
                     peer.not_before = now + self.bounds.resend_after;
                 }
-                self.placed(from, at);
+                self.record_position(from, at);
             }
-            Ok(Told::Elsewhere { at: None }) => self.lost(from),
-            Ok(Told::Stale { promised }) if promised > self.epoch => self.replaced_by(promised),
+            Ok(Told::Elsewhere { at: None }) => self.mark_needs_full_sync(from),
+            Ok(Told::Stale { promised }) if promised > self.epoch => self.mark_replaced(promised),
             Ok(_) | Err(_) => peer.not_before = now + self.bounds.resend_after,
         }
         self.settle();
@@ -266,7 +268,7 @@ impl Leader {
     /// version.
     pub fn copy_begins(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
         let tail = self.copy_tail(to, stream)?;
-        self.peers.get_mut(to)?.flight = Some(Flight::Copy { stream, since: Some(tail) });
+        self.peers.get_mut(to)?.in_flight = Some(InFlightRequest::FullSync { stream, since: Some(tail) });
         self.settle();
         Some(tail)
     }
@@ -274,8 +276,8 @@ impl Leader {
     /// The owner's tail, for a running full sync. Returns `None` if it was cancelled, or if the log no longer reaches
     /// back to its start.
     pub fn copy_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
-        match self.peers.get(to)?.flight {
-            Some(Flight::Copy { stream: current, since })
+        match self.peers.get(to)?.in_flight {
+            Some(InFlightRequest::FullSync { stream: current, since })
                 if current == stream && !self.replaced && since.is_none_or(|since| self.log.contains(since)) =>
             {
                 Some(self.log.tail())
@@ -287,8 +289,8 @@ impl Leader {
     /// If the log no longer reaches back to the start of this full sync, returns the retention limit in bytes that was
     /// exceeded.
     pub fn outpaced(&self, to: &NodeId, stream: u64) -> Option<usize> {
-        match self.peers.get(to)?.flight {
-            Some(Flight::Copy { stream: current, since: Some(since) }) if current == stream => {
+        match self.peers.get(to)?.in_flight {
+            Some(InFlightRequest::FullSync { stream: current, since: Some(since) }) if current == stream => {
                 (!self.log.contains(since)).then_some(self.bounds.pinned_max_bytes)
             }
             _ => None,
@@ -300,17 +302,17 @@ impl Leader {
     pub fn copied(&mut self, now: Time, to: &NodeId, stream: u64, result: Result<(), Failure>) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(to) else { return };
-        let Some(Flight::Copy { stream: current, since }) = peer.flight else { return };
+        let Some(InFlightRequest::FullSync { stream: current, since }) = peer.in_flight else { return };
         if current != stream {
             return;
         }
-        peer.flight = None;
-        peer.put_off_copy(now, &self.bounds);
+        peer.in_flight = None;
+        peer.back_off_full_sync(now, &self.bounds);
         match (result, since.filter(|since| self.log.contains(*since))) {
             (Ok(()), Some(since)) => {
-                (peer.place, peer.goal, peer.unanswered_since) = (Place::At(since), tail, None);
+                (peer.position, peer.goal, peer.unacked_since) = (PeerPosition::At(since), tail, None);
             }
-            (Err(Failure::Told(Told::Stale { promised })), _) if promised > self.epoch => self.replaced_by(promised),
+            (Err(Failure::Told(Told::Stale { promised })), _) if promised > self.epoch => self.mark_replaced(promised),
             _ => {}
         }
         self.settle();
@@ -328,10 +330,11 @@ impl Leader {
 
     /// The next time at which [`Leader::due`] has work even if no response arrives.
     pub fn next_wake(&self) -> Option<Time> {
-        let (tail, asked) = (self.log.tail(), self.confirming.asked);
-        let of =
-            |peer: &Peer| peer.sends_at(tail, asked).into_iter().chain(peer.silent_at(self.bounds.silent_after)).min();
-        let wakes = self.peers.values().filter_map(of).chain(self.away.next_end());
+        let (tail, requested) = (self.log.tail(), self.confirming.requested);
+        let of = |peer: &Peer| {
+            peer.sends_at(tail, requested).into_iter().chain(peer.silent_at(self.bounds.silent_after)).min()
+        };
+        let wakes = self.peers.values().filter_map(of).chain(self.offline.next_deadline());
         if self.replaced { None } else { wakes.min() }
     }
 
@@ -372,19 +375,19 @@ impl Leader {
     /// An earlier response does not count, because the replica may have been dropped since.
     pub fn joined(&self) -> impl Iterator<Item = &NodeId> {
         let has_all = |peer: &Peer| peer.acknowledged().is_some_and(|at| at >= self.committed);
-        let since = |peer: &Peer| peer.named_after.is_some_and(|named_after| peer.answered > named_after);
+        let since = |peer: &Peer| peer.added_after.is_some_and(|named_after| peer.last_acked_number > named_after);
         self.peers.iter().filter(move |(_, peer)| since(peer) && has_all(peer)).map(|(node, _)| node)
     }
 
     /// The earliest return deadline of an offline node, and the bytes of writes retained only for offline nodes.
     pub fn kept_for_absent(&self) -> Option<(Time, usize)> {
-        let until = self.away.next_end()?;
+        let until = self.offline.next_deadline()?;
         Some((until, self.log.bytes().saturating_sub(self.lacking_bytes().max(self.bounds.log_bytes))))
     }
 
     /// Stops retaining writes for offline nodes.
     pub fn forget_absent(&mut self) {
-        self.away.forget();
+        self.offline.clear();
         self.pin();
     }
 
@@ -405,13 +408,13 @@ impl Leader {
 
     /// Records a follower's position. It must be in this owner's log and must not move backwards. Otherwise the
     /// follower has diverged or lost data.
-    fn placed(&mut self, node: &NodeId, at: Version) {
+    fn record_position(&mut self, node: &NodeId, at: Version) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(node) else { return };
         let before = peer.acknowledged();
         let known = before == Some(at) || (before.is_none_or(|before| at > before) && self.log.contains(at));
         if !known {
-            return self.lost(node);
+            return self.mark_needs_full_sync(node);
         }
         if before.is_none() {
             peer.goal = tail;
@@ -419,28 +422,28 @@ impl Leader {
         if peer.silent && peer.is_member() {
             self.reports.push(Report::Heard(node.clone()));
         }
-        (peer.place, peer.unanswered_since, peer.silent) = (Place::At(at), None, false);
+        (peer.position, peer.unacked_since, peer.silent) = (PeerPosition::At(at), None, false);
     }
 
     /// Marks a follower as needing a full sync, because it cannot resume from this owner's log.
-    fn lost(&mut self, node: &NodeId) {
+    fn mark_needs_full_sync(&mut self, node: &NodeId) {
         let Some(peer) = self.peers.get_mut(node) else { return };
         // No response is outstanding any more, and a full sync has no silence timeout.
-        (peer.place, peer.unanswered_since) = (Place::NoCopy, None);
+        (peer.position, peer.unacked_since) = (PeerPosition::NeedsFullSync, None);
         if !peer.may_be_cleared() && !peer.silent {
             peer.silent = true;
             self.reports.push(Report::Silent(node.clone()));
         }
     }
 
-    fn replaced_by(&mut self, promised: Epoch) {
+    fn mark_replaced(&mut self, promised: Epoch) {
         if !self.replaced {
             self.replaced = true;
             self.reports.push(Report::Stale(promised));
         }
     }
 
-    fn judge_silence(&mut self, now: Time) {
+    fn check_silence(&mut self, now: Time) {
         for (node, peer) in &mut self.peers {
             if peer.silent_at(self.bounds.silent_after).is_some_and(|at| now >= at) {
                 peer.silent = true;
@@ -451,18 +454,18 @@ impl Leader {
 
     /// Recomputes the committed version, the caught-up learners and the log's retention. Called after every change.
     fn settle(&mut self) {
-        let counted = self.peers.values().filter(|peer| peer.counts());
+        let counted = self.peers.values().filter(|peer| peer.required_for_commit());
         let all_have =
             counted.map(Peer::acknowledged).try_fold(self.log.tail(), |least, at| at.map(|at| least.min(at)));
         self.committed = self.committed.max(all_have.unwrap_or_default());
         for (node, peer) in &mut self.peers {
-            let Some(at) = peer.acknowledged().filter(|_| peer.may_be_cleared() && peer.flight.is_none()) else {
+            let Some(at) = peer.acknowledged().filter(|_| peer.may_be_cleared() && peer.in_flight.is_none()) else {
                 continue;
             };
             let near = self.log.bytes_after(at).is_some_and(|bytes| bytes <= self.bounds.batch_max_bytes);
             if near && at >= peer.goal && at >= self.committed {
-                (peer.joining, peer.copies) = (true, 0);
-                self.away.returned(&node.node);
+                (peer.joining, peer.full_syncs) = (true, 0);
+                self.offline.returned(&node.node);
                 self.reports.push(Report::CaughtUp(node.clone()));
             }
         }
@@ -470,7 +473,7 @@ impl Leader {
     }
 
     fn pin(&mut self) {
-        let needed = self.needed_after().into_iter().chain(self.away.need_after(&self.log)).min();
+        let needed = self.needed_after().into_iter().chain(self.offline.retain_after(&self.log)).min();
         self.log.pin(needed, self.bounds.pinned_max_bytes);
     }
 

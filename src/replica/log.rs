@@ -14,7 +14,7 @@ pub(super) const CHANGE_BYTES: usize = 64;
 /// Estimated heap overhead per change: spare queue capacity, and the body's reference count and allocator rounding.
 const HEAP_BYTES: usize = 64;
 /// The queue is not shrunk at or below this capacity.
-const SLOTS_IGNORED: usize = 64;
+const SHRINK_THRESHOLD: usize = 64;
 
 /// One write, as the owner executed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,15 +47,15 @@ pub(super) fn follows(before: Version, next: Version) -> bool {
 pub struct Log {
     /// The version just before the oldest retained write.
     base: Version,
-    kept: VecDeque<Kept>,
-    /// The running byte total at `base`; see [`Kept::up_to`].
+    entries: VecDeque<LogEntry>,
+    /// The running byte total at `base`; see [`LogEntry::up_to`].
     up_to_base: u64,
     max_bytes: usize,
     pin: Option<Pin>,
 }
 
 #[derive(Debug, Clone)]
-struct Kept {
+struct LogEntry {
     change: Change,
     /// Running total of bytes appended, including this write. Subtracting two totals gives the size of a range.
     up_to: u64,
@@ -71,12 +71,12 @@ struct Pin {
 impl Log {
     /// Creates an empty log for a replica that has every write up to `base`.
     pub fn starting_at(base: Version, max_bytes: usize) -> Self {
-        Self { base, kept: VecDeque::new(), up_to_base: 0, max_bytes, pin: None }
+        Self { base, entries: VecDeque::new(), up_to_base: 0, max_bytes, pin: None }
     }
 
     /// The newest version, or the base if the log is empty.
     pub fn tail(&self) -> Version {
-        self.kept.back().map_or(self.base, |newest| newest.change.version)
+        self.entries.back().map_or(self.base, |newest| newest.change.version)
     }
 
     /// The version just before the oldest retained write.
@@ -91,7 +91,7 @@ impl Log {
 
     /// Estimated memory use, including heap overhead.
     pub fn memory_bytes(&self) -> usize {
-        self.bytes() + self.kept.len() * HEAP_BYTES
+        self.bytes() + self.entries.len() * HEAP_BYTES
     }
 
     /// Whether `version` is the base or a retained write.
@@ -107,7 +107,7 @@ impl Log {
     /// Appends a write and trims the oldest ones. The caller must have checked [`Log::accepts`].
     pub fn push(&mut self, change: Change) {
         let up_to = self.up_to_tail() + change.weight() as u64;
-        self.kept.push_back(Kept { change, up_to });
+        self.entries.push_back(LogEntry { change, up_to });
         self.trim();
     }
 
@@ -116,8 +116,8 @@ impl Log {
     pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<Change>> {
         let start = self.index_after(version)?;
         let limit = self.up_to(start).saturating_add(max_bytes as u64);
-        let fits = |(nth, kept): &(usize, &Kept)| *nth == 0 || kept.up_to <= limit;
-        let batch = self.kept.range(start..).enumerate().take_while(fits);
+        let fits = |(nth, kept): &(usize, &LogEntry)| *nth == 0 || kept.up_to <= limit;
+        let batch = self.entries.range(start..).enumerate().take_while(fits);
         Some(batch.map(|(_, kept)| kept.change.clone()).collect())
     }
 
@@ -133,28 +133,28 @@ impl Log {
     }
 
     fn trim(&mut self) {
-        while self.bytes() > self.max_bytes && self.kept.len() > 1 {
-            let Some(oldest) = self.kept.front() else { return };
+        while self.bytes() > self.max_bytes && self.entries.len() > 1 {
+            let Some(oldest) = self.entries.front() else { return };
             let (version, up_to) = (oldest.change.version, oldest.up_to);
             if self.pin.is_some_and(|pin| pin.after < version && self.bytes() <= pin.max_bytes) {
                 return;
             }
             (self.base, self.up_to_base) = (version, up_to);
-            self.kept.pop_front();
+            self.entries.pop_front();
             // Release capacity left over from a burst or a pin.
-            if self.kept.capacity() > SLOTS_IGNORED.max(4 * self.kept.len()) {
-                self.kept.shrink_to(2 * self.kept.len());
+            if self.entries.capacity() > SHRINK_THRESHOLD.max(4 * self.entries.len()) {
+                self.entries.shrink_to(2 * self.entries.len());
             }
         }
     }
 
     /// The running byte total just before index `start`.
     fn up_to(&self, start: usize) -> u64 {
-        start.checked_sub(1).and_then(|at| self.kept.get(at)).map_or(self.up_to_base, |kept| kept.up_to)
+        start.checked_sub(1).and_then(|at| self.entries.get(at)).map_or(self.up_to_base, |kept| kept.up_to)
     }
 
     fn up_to_tail(&self) -> u64 {
-        self.kept.back().map_or(self.up_to_base, |newest| newest.up_to)
+        self.entries.back().map_or(self.up_to_base, |newest| newest.up_to)
     }
 
     /// Index of the first write after `version`.
@@ -166,11 +166,11 @@ impl Log {
         let tail = self.tail();
         if version.epoch == tail.epoch {
             let at = self
-                .kept
+                .entries
                 .len()
                 .checked_sub(usize::try_from(tail.sequence.checked_sub(version.sequence)?).ok()?.checked_add(1)?)?;
-            return (self.kept[at].change.version == version).then_some(at + 1);
+            return (self.entries[at].change.version == version).then_some(at + 1);
         }
-        self.kept.binary_search_by(|kept| kept.change.version.cmp(&version)).ok().map(|at| at + 1)
+        self.entries.binary_search_by(|kept| kept.change.version.cmp(&version)).ok().map(|at| at + 1)
     }
 }

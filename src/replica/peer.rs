@@ -8,22 +8,22 @@ use crate::types::{NodeId, Time, Version};
 
 /// A follower's log position, as far as the owner knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PeerPosition {
     /// The follower has to be probed.
     Unknown,
     /// The follower has acknowledged every write up to this version.
     At(Version),
     /// The follower cannot catch up from the owner's log.
-    NoCopy,
+    NeedsFullSync,
 }
 
 /// The request in flight to a follower. There is at most one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Flight {
+pub(super) enum InFlightRequest {
     /// An append or a probe.
     Append { number: u64 },
     /// A full sync. `since` is its starting version, set once it has begun.
-    Copy { stream: u64, since: Option<Version> },
+    FullSync { stream: u64, since: Option<Version> },
 }
 
 #[derive(Debug, Clone)]
@@ -33,23 +33,23 @@ pub(super) struct Peer {
     /// Reported as caught up. Commits wait for it from then on, because it may be added to the in-sync set at any
     /// moment.
     pub(super) joining: bool,
-    pub(super) place: Place,
+    pub(super) position: PeerPosition,
     /// For a learner, the owner's tail when its position first became known. Its replica may be inexact until it gets
     /// there.
     pub(super) goal: Version,
-    pub(super) flight: Option<Flight>,
+    pub(super) in_flight: Option<InFlightRequest>,
     pub(super) not_before: Time,
     /// Earliest start of the next full sync.
-    pub(super) copy_not_before: Time,
+    pub(super) full_sync_not_before: Time,
     /// Number of full syncs since the follower last caught up.
-    pub(super) copies: u32,
+    pub(super) full_syncs: u32,
     /// When the oldest unacknowledged message was sent.
-    pub(super) unanswered_since: Option<Time>,
+    pub(super) unacked_since: Option<Time>,
     /// Number of the last message to which the follower replied with its position.
-    pub(super) answered: u64,
+    pub(super) last_acked_number: u64,
     /// Number of the last message sent before a pending set change added this follower. Replies up to that number do
     /// not prove that its replica still exists.
-    pub(super) named_after: Option<u64>,
+    pub(super) added_after: Option<u64>,
     /// Reported as silent, with no acknowledgement since.
     pub(super) silent: bool,
 }
@@ -60,15 +60,15 @@ impl Peer {
             in_sync: false,
             pending: false,
             joining: false,
-            place: Place::Unknown,
+            position: PeerPosition::Unknown,
             goal: Version::default(),
-            flight: None,
+            in_flight: None,
             not_before: Time::ZERO,
-            copy_not_before: Time::ZERO,
-            copies: 0,
-            unanswered_since: None,
-            answered: 0,
-            named_after: None,
+            full_sync_not_before: Time::ZERO,
+            full_syncs: 0,
+            unacked_since: None,
+            last_acked_number: 0,
+            added_after: None,
             silent: false,
         }
     }
@@ -78,7 +78,7 @@ impl Peer {
     }
 
     /// Whether a write is committed only once this follower has it.
-    pub(super) fn counts(&self) -> bool {
+    pub(super) fn required_for_commit(&self) -> bool {
         self.in_sync || (self.pending && holds(Guard::BothSets)) || (self.joining && holds(Guard::CaughtUpCounts))
     }
 
@@ -88,59 +88,62 @@ impl Peer {
     }
 
     pub(super) fn acknowledged(&self) -> Option<Version> {
-        match self.place {
-            Place::At(version) => Some(version),
-            Place::Unknown | Place::NoCopy => None,
+        match self.position {
+            PeerPosition::At(version) => Some(version),
+            PeerPosition::Unknown | PeerPosition::NeedsFullSync => None,
         }
     }
 
     /// The version after which the log must be retained for this follower.
     pub(super) fn needs_after(&self, log: &Log) -> Option<Version> {
-        let after = match (self.flight, self.place) {
-            (Some(Flight::Copy { since, .. }), _) => since,
-            (_, Place::At(version)) => Some(version),
-            (_, Place::Unknown) if self.is_member() => Some(log.base()),
-            (_, Place::Unknown | Place::NoCopy) => None,
+        let after = match (self.in_flight, self.position) {
+            (Some(InFlightRequest::FullSync { since, .. }), _) => since,
+            (_, PeerPosition::At(version)) => Some(version),
+            (_, PeerPosition::Unknown) if self.is_member() => Some(log.base()),
+            (_, PeerPosition::Unknown | PeerPosition::NeedsFullSync) => None,
         };
         after.filter(|version| log.contains(*version))
     }
 
     /// The earliest time to send, or `None` if nothing is due. Only a reply to a message numbered above `asked`
     /// satisfies the current confirmation round.
-    pub(super) fn sends_at(&self, tail: Version, asked: Option<u64>) -> Option<Time> {
-        if self.flight.is_some() {
+    pub(super) fn sends_at(&self, tail: Version, confirm_after: Option<u64>) -> Option<Time> {
+        if self.in_flight.is_some() {
             return None;
         }
-        match self.place {
-            Place::Unknown => Some(self.not_before),
-            Place::At(version) => {
-                let owes = self.counts() && asked.is_some_and(|asked| self.answered <= asked);
-                let owes_place = self.named_after.is_some_and(|named_after| self.answered <= named_after);
+        match self.position {
+            PeerPosition::Unknown => Some(self.not_before),
+            PeerPosition::At(version) => {
+                let owes = self.required_for_commit()
+                    && confirm_after.is_some_and(|confirm_after| self.last_acked_number <= confirm_after);
+                let owes_place = self.added_after.is_some_and(|named_after| self.last_acked_number <= named_after);
                 (version != tail || owes || owes_place).then_some(self.not_before)
             }
-            Place::NoCopy => self.may_be_cleared().then_some(self.not_before.max(self.copy_not_before)),
+            PeerPosition::NeedsFullSync => {
+                self.may_be_cleared().then_some(self.not_before.max(self.full_sync_not_before))
+            }
         }
     }
 
     /// Called when a full sync ends. Backs off the next one, in case the follower needs another before it catches up.
-    pub(super) fn put_off_copy(&mut self, now: Time, bounds: &Bounds) {
-        let pause = bounds.copy_pause.saturating_mul(1 << self.copies.min(16));
-        self.copies = self.copies.saturating_add(1);
-        self.copy_not_before = now + pause.min(bounds.copy_pause_max);
+    pub(super) fn back_off_full_sync(&mut self, now: Time, bounds: &Bounds) {
+        let pause = bounds.copy_pause.saturating_mul(1 << self.full_syncs.min(16));
+        self.full_syncs = self.full_syncs.saturating_add(1);
+        self.full_sync_not_before = now + pause.min(bounds.copy_pause_max);
     }
 
     /// When the follower will count as silent unless it replies.
     pub(super) fn silent_at(&self, silent_after: Duration) -> Option<Time> {
-        let judged = !self.silent && (self.is_member() || self.joining);
-        self.unanswered_since.filter(|_| judged).map(|since| since + silent_after)
+        let monitored = !self.silent && (self.is_member() || self.joining);
+        self.unacked_since.filter(|_| monitored).map(|since| since + silent_after)
     }
 
     pub(super) fn standing(&self) -> Standing {
-        match (self.flight, self.place) {
-            (Some(Flight::Copy { .. }), _) => Standing::Copying,
-            (_, Place::At(_)) => Standing::Following,
-            (_, Place::Unknown) => Standing::Asked,
-            (_, Place::NoCopy) => Standing::Apart,
+        match (self.in_flight, self.position) {
+            (Some(InFlightRequest::FullSync { .. }), _) => Standing::Copying,
+            (_, PeerPosition::At(_)) => Standing::Following,
+            (_, PeerPosition::Unknown) => Standing::Asked,
+            (_, PeerPosition::NeedsFullSync) => Standing::Apart,
         }
     }
 }

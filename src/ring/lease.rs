@@ -1,4 +1,4 @@
-//! Lease timing: `OwnLease` renews this node's lease, and `Observer` detects the expiry of other nodes' leases.
+//! Lease timing: `OwnLease` renews this node's lease, and `LeaseObserver` detects the expiry of other nodes' leases.
 //!
 //! Both work from the local times at which acknowledgements and lease updates arrived. Only this node's monotonic clock
 //! is used; the clocks of two nodes are never compared.
@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use super::io::OpId;
 use super::settings::Timing;
-use super::view::Seen;
+use super::view::Revisioned;
 use crate::coord::{Lease, Revision};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeName, Time};
 
 #[derive(Debug, Clone, Copy, Hash)]
-struct InFlight {
+struct PendingHeartbeat {
     op: OpId,
     sent: Time,
 }
@@ -32,7 +32,7 @@ pub(crate) struct OwnLease {
     acked_sent: Time,
     acked_at: Time,
     next: Time,
-    in_flight: Option<InFlight>,
+    in_flight: Option<PendingHeartbeat>,
 }
 
 impl OwnLease {
@@ -82,7 +82,7 @@ impl OwnLease {
     /// Records that a renewal was sent.
     pub(crate) fn sent(&mut self, op: OpId, now: Time, timing: &Timing) {
         self.beat += 1;
-        self.in_flight = Some(InFlight { op, sent: now });
+        self.in_flight = Some(PendingHeartbeat { op, sent: now });
         self.next = now + timing.beat();
     }
 
@@ -105,12 +105,12 @@ impl OwnLease {
 
 /// Tracks when this node last saw each other node's lease renewed.
 #[derive(Debug, Clone, Default, Hash)]
-pub(crate) struct Observer {
+pub(crate) struct LeaseObserver {
     received: BTreeMap<NodeName, (Revision, Time)>,
-    judging_since: Time,
+    observing_since: Time,
 }
 
-impl Observer {
+impl LeaseObserver {
     /// Records that a lease was seen at `revision`.
     pub(crate) fn saw(&mut self, node: &NodeName, revision: Revision, now: Time) {
         match self.received.get(node) {
@@ -122,21 +122,21 @@ impl Observer {
     }
 
     /// Starts waiting for a lease, unless it is already tracked.
-    pub(crate) fn looks_for(&mut self, node: &NodeName, now: Time) {
+    pub(crate) fn expect_lease(&mut self, node: &NodeName, now: Time) {
         if !self.received.contains_key(node) {
             self.received.insert(node.clone(), (Revision::NONE, now));
         }
     }
 
     /// Treats every tracked lease that is not in `known` as removed, and as missing since it was last seen.
-    pub(crate) fn looks_beyond(&mut self, known: &BTreeMap<NodeName, Seen<Lease>>) {
+    pub(crate) fn mark_missing_except(&mut self, known: &BTreeMap<NodeName, Revisioned<Lease>>) {
         let removed = self.received.iter_mut().filter(|(node, _)| !known.contains_key(*node));
         removed.for_each(|(_, (revision, _))| *revision = Revision::NONE);
     }
 
     /// Clamps `moment` to the last restart of the timers.
-    pub(crate) fn judged_from(&self, moment: Time) -> Time {
-        moment.max(self.judging_since)
+    pub(crate) fn clamp_to_restart(&self, moment: Time) -> Time {
+        moment.max(self.observing_since)
     }
 
     /// Stops tracking a lease that was removed and is no longer expected.
@@ -147,26 +147,26 @@ impl Observer {
     /// For each expected lease that has not been seen, the time since which it has been missing.
     pub(crate) fn missing(&self) -> impl Iterator<Item = Time> {
         let unseen = self.received.values().filter(|(revision, _)| *revision == Revision::NONE);
-        unseen.map(|(_, at)| self.judged_from(*at))
+        unseen.map(|(_, at)| self.clamp_to_restart(*at))
     }
 
     /// Since when this lease has been missing, or `None` if it was seen or is not expected.
     pub(crate) fn missing_since(&self, node: &NodeName) -> Option<Time> {
         let (revision, at) = self.received.get(node)?;
-        (*revision == Revision::NONE).then(|| self.judged_from(*at))
+        (*revision == Revision::NONE).then(|| self.clamp_to_restart(*at))
     }
 
     /// Restarts all expiry timers at `at`, after a local heartbeat gap, a reconnect or a conflict. Never shortens a
     /// timer.
     pub(crate) fn restart(&mut self, at: Time) {
-        self.judging_since = self.judging_since.max(at);
+        self.observing_since = self.observing_since.max(at);
     }
 
     /// When the lease expires unless a renewal is seen.
-    pub(crate) fn expires_at(&self, node: &NodeName, lease: &Seen<Lease>) -> Time {
-        let received = self.received.get(node).map_or(self.judging_since, |(_, at)| *at);
+    pub(crate) fn expires_at(&self, node: &NodeName, lease: &Revisioned<Lease>) -> Time {
+        let received = self.received.get(node).map_or(self.observing_since, |(_, at)| *at);
         let lease = Duration::from_millis(lease.record.lease_ms);
-        received.max(self.judging_since) + if guard::holds(Guard::FullLeaseSilence) { lease } else { lease / 2 }
+        received.max(self.observing_since) + if guard::holds(Guard::FullLeaseSilence) { lease } else { lease / 2 }
     }
 
     /// Time since the last renewal was seen.

@@ -15,7 +15,7 @@ mod view;
 pub use event::{Event, MemberChange, Origin, PlacesEnd, RemovalReason};
 pub(crate) use event::{RESTORE_FAILED, SNAPSHOT_FAILED};
 pub use io::{Action, CopySet, Input, Offer, OpId, Outcome};
-pub(crate) use machine::Stale;
+pub(crate) use machine::StaleRecords;
 pub use machine::{CopiesReport, Machine, MemberReport, MoveReport, PlacesReport, Report, Standing, Wait, WaitReport};
 pub(crate) use remembered::Remembered;
 pub use settings::{Former, Identity, Timing};

@@ -33,28 +33,28 @@ pub(super) struct KnownClaim {
 
 /// Sort key by which later claims of a partition compare greater. Within an epoch, the owner's release supersedes what
 /// other nodes saw.
-pub(super) fn age(claim: &Claim) -> (Generation, Epoch, bool) {
+pub(super) fn claim_order(claim: &Claim) -> (Generation, Epoch, bool) {
     (claim.generation, claim.epoch, claim.state == ClaimState::Released)
 }
 
 /// Sort key by which later plans compare greater.
-pub(super) fn made(plan: &PlanRecord) -> (Generation, u64) {
+pub(super) fn plan_order(plan: &PlanRecord) -> (Generation, u64) {
     (plan.generation, plan.version)
 }
 
 impl Remembered {
     /// Merges in the records of `view`, keeping the newer of each.
-    pub(super) fn and_seen(mut self, view: &View) -> Self {
+    pub(super) fn merge_view(mut self, view: &View) -> Self {
         for (partition, seen) in &view.claims {
             let claim = &seen.record;
-            if self.claims.get(partition).is_some_and(|known| age(&known.claim) > age(claim)) {
+            if self.claims.get(partition).is_some_and(|known| claim_order(&known.claim) > claim_order(claim)) {
                 continue;
             }
             let lived = |claim: &Claim| claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
             self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_lived: lived(claim) });
         }
         if let Some(plan) = view.plan.as_ref().map(|seen| &seen.record)
-            && self.plan.as_ref().is_none_or(|known| made(known) <= made(plan))
+            && self.plan.as_ref().is_none_or(|known| plan_order(known) <= plan_order(plan))
         {
             self.plan = Some(plan.clone());
         }
@@ -65,19 +65,20 @@ impl Remembered {
     }
 
     /// Whether a store with these records has lost a claim of this generation.
-    pub(crate) fn is_beyond(&self, records: Vec<Update>, generation: Generation) -> bool {
+    pub(crate) fn is_ahead_of(&self, records: Vec<Update>, generation: Generation) -> bool {
         let mut view = View::default();
         records.into_iter().for_each(|Update { key, revision, record }| _ = view.apply(key, revision, record));
         self.claims.iter().any(|(partition, KnownClaim { claim, .. })| {
-            let follows =
-                |there: &Claim| there.epoch > claim.epoch || (there.epoch, &there.owner) == (claim.epoch, &claim.owner);
+            let follows = |stored: &Claim| {
+                stored.epoch > claim.epoch || (stored.epoch, &stored.owner) == (claim.epoch, &claim.owner)
+            };
             claim.generation == generation && !view.claims.get(partition).is_some_and(|seen| follows(&seen.record))
         })
     }
 
     /// Prepares the records for the next incarnation of `node` to restore: its own claims become released and keep
     /// their in-sync sets.
-    pub(super) fn of_next_life(mut self, node: &NodeName, next: &Incarnation) -> Self {
+    pub(super) fn for_next_incarnation(mut self, node: &NodeName, next: &Incarnation) -> Self {
         for known in self.claims.values_mut() {
             let owner = &known.claim.owner;
             if owner.node == *node && next.continues(&owner.incarnation) {

@@ -11,7 +11,7 @@ use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
 /// A record and the revision it was seen at.
 #[derive(Debug, Clone, PartialEq, Hash)]
-pub(crate) struct Seen<T> {
+pub(crate) struct Revisioned<T> {
     /// The store revision of the write.
     pub(crate) revision: Revision,
     /// The record's contents.
@@ -22,37 +22,37 @@ pub(crate) struct Seen<T> {
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct View {
     /// The plan, if seen.
-    pub(crate) plan: Option<Seen<PlanRecord>>,
+    pub(crate) plan: Option<Revisioned<PlanRecord>>,
     /// The plan's members indexed by name, because they are looked up for every partition.
     planned: BTreeMap<NodeName, NodeId>,
     /// Whether all of the plan's members replicate.
     pub(crate) all_replicate: bool,
     /// The newest well-formed `config`.
-    pub(crate) config: Option<Seen<RingConfig>>,
+    pub(crate) config: Option<Revisioned<RingConfig>>,
     /// The revision of the newest `config`, with its parse error if it is malformed.
-    config_seen: Option<Seen<Option<String>>>,
+    config_seen: Option<Revisioned<Option<String>>>,
     /// By name.
-    pub(crate) members: BTreeMap<NodeName, Seen<Member>>,
+    pub(crate) members: BTreeMap<NodeName, Revisioned<Member>>,
     /// By name; only those in the scope of the lease watch.
-    pub(crate) leases: BTreeMap<NodeName, Seen<Lease>>,
+    pub(crate) leases: BTreeMap<NodeName, Revisioned<Lease>>,
     /// By partition.
-    pub(crate) claims: BTreeMap<PartitionId, Seen<Claim>>,
+    pub(crate) claims: BTreeMap<PartitionId, Revisioned<Claim>>,
     /// Incremented whenever a claim changes.
     pub(crate) claims_version: u64,
     /// The incarnations that claims refer to.
-    named: BTreeMap<NodeId, Named>,
+    claim_refs: BTreeMap<NodeId, ClaimRefCounts>,
 }
 
 /// How many claims refer to an incarnation, by role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-struct Named {
+struct ClaimRefCounts {
     as_holder: usize,
     as_replica: usize,
     /// In the in-sync set of a released claim.
     as_former: usize,
 }
 
-fn newer<K: Ord, T>(map: &mut BTreeMap<K, Seen<T>>, key: K, seen: Seen<T>) -> bool {
+fn insert_if_newer<K: Ord, T>(map: &mut BTreeMap<K, Revisioned<T>>, key: K, seen: Revisioned<T>) -> bool {
     if map.get(&key).is_some_and(|known| known.revision >= seen.revision) {
         return false;
     }
@@ -71,30 +71,34 @@ impl View {
                     let members = record.members.iter().map(|member| (member.id.node.clone(), member.id.clone()));
                     self.planned = members.collect();
                     self.all_replicate = record.members.iter().all(|member| member.replicates);
-                    self.plan = Some(Seen { revision, record });
+                    self.plan = Some(Revisioned { revision, record });
                 }
                 newer
             }
             (Key::Config, Record::Config(read)) => {
                 let newer = self.config_seen.as_ref().is_none_or(|known| known.revision < revision);
                 if newer {
-                    self.config_seen = Some(Seen { revision, record: read.as_ref().err().cloned() });
-                    self.config = read.ok().map(|record| Seen { revision, record }).or(self.config.take());
+                    self.config_seen = Some(Revisioned { revision, record: read.as_ref().err().cloned() });
+                    self.config = read.ok().map(|record| Revisioned { revision, record }).or(self.config.take());
                 }
                 newer
             }
-            (Key::Member(node), Record::Member(record)) => newer(&mut self.members, node, Seen { revision, record }),
-            (Key::Lease(node), Record::Lease(record)) => newer(&mut self.leases, node, Seen { revision, record }),
+            (Key::Member(node), Record::Member(record)) => {
+                insert_if_newer(&mut self.members, node, Revisioned { revision, record })
+            }
+            (Key::Lease(node), Record::Lease(record)) => {
+                insert_if_newer(&mut self.leases, node, Revisioned { revision, record })
+            }
             (Key::Own(partition), Record::Own(record)) => {
                 if self.claims.get(&partition).is_some_and(|known| known.revision >= revision) {
                     return false;
                 }
-                self.count_named(&record, |count| *count += 1);
-                if let Some(before) = self.claims.insert(partition, Seen { revision, record }) {
-                    self.count_named(&before.record, |count| *count -= 1);
+                self.update_claim_refs(&record, |count| *count += 1);
+                if let Some(before) = self.claims.insert(partition, Revisioned { revision, record }) {
+                    self.update_claim_refs(&before.record, |count| *count -= 1);
                     for id in before.record.replicas.iter().chain(before.record.holder()) {
-                        if self.named.get(id) == Some(&Named::default()) {
-                            self.named.remove(id);
+                        if self.claim_refs.get(id) == Some(&ClaimRefCounts::default()) {
+                            self.claim_refs.remove(id);
                         }
                     }
                 }
@@ -105,50 +109,50 @@ impl View {
         }
     }
 
-    fn count_named(&mut self, claim: &Claim, change: impl Fn(&mut usize)) {
-        let given_back = claim.holder().is_none();
+    fn update_claim_refs(&mut self, claim: &Claim, change: impl Fn(&mut usize)) {
+        let released = claim.holder().is_none();
         for id in &claim.replicas {
-            let named = self.named.entry(id.clone()).or_default();
-            change(if given_back { &mut named.as_former } else { &mut named.as_replica });
+            let named = self.claim_refs.entry(id.clone()).or_default();
+            change(if released { &mut named.as_former } else { &mut named.as_replica });
         }
         if let Some(id) = claim.holder() {
-            change(&mut self.named.entry(id.clone()).or_default().as_holder);
+            change(&mut self.claim_refs.entry(id.clone()).or_default().as_holder);
         }
     }
 
     /// The incarnations that any claim names, as owner or in its in-sync set.
     pub(crate) fn named(&self) -> impl Iterator<Item = &NodeId> {
-        self.named.keys()
+        self.claim_refs.keys()
     }
 
     /// How many held claims name each incarnation as the owner.
     pub(crate) fn held_by(&self) -> impl Iterator<Item = (&NodeId, usize)> {
-        self.named.iter().map(|(id, named)| (id, named.as_holder))
+        self.claim_refs.iter().map(|(id, named)| (id, named.as_holder))
     }
 
     /// Whether `id` owns a held claim.
     pub(crate) fn is_holder(&self, id: &NodeId) -> bool {
-        self.named.get(id).is_some_and(|named| named.as_holder > 0)
+        self.claim_refs.get(id).is_some_and(|named| named.as_holder > 0)
     }
 
     /// Whether `id` is in the in-sync set of a held claim.
     pub(crate) fn is_listed(&self, id: &NodeId) -> bool {
-        self.named.get(id).is_some_and(|named| named.as_replica > 0)
+        self.claim_refs.get(id).is_some_and(|named| named.as_replica > 0)
     }
 
     /// Drops watched live leases that are missing from a complete snapshot. They were deleted manually or expired, so
     /// nothing is known of their holders any more. Leases seen to have ended are retained.
-    pub(crate) fn forget_leases_beyond(&mut self, told: &[Update], watched: impl Fn(&NodeName) -> bool) {
-        let there: BTreeSet<&NodeName> = told
+    pub(crate) fn forget_missing_leases(&mut self, snapshot: &[Update], watched: impl Fn(&NodeName) -> bool) {
+        let present: BTreeSet<&NodeName> = snapshot
             .iter()
             .filter_map(|update| if let Key::Lease(node) = &update.key { Some(node) } else { None })
             .collect();
         self.leases
-            .retain(|node, seen| there.contains(node) || !watched(node) || seen.record.state != LeaseState::Live);
+            .retain(|node, seen| present.contains(node) || !watched(node) || seen.record.state != LeaseState::Live);
     }
 
     /// The parse error of the newest `config`, if it is malformed.
-    pub(crate) fn config_refused(&self) -> Option<&str> {
+    pub(crate) fn config_error(&self) -> Option<&str> {
         self.config_seen.as_ref()?.record.as_deref()
     }
 

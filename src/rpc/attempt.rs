@@ -13,15 +13,15 @@ use crate::types::PartitionId;
 use crate::types::guard::{self, Guard};
 
 /// A request that is awaiting its response.
-pub(super) type Asking = BoxFuture<'static, Result<Message, RequestError>>;
+pub(super) type ResponseFuture = BoxFuture<'static, Result<Message, RequestError>>;
 
 /// Earlier attempts that may still get a response. Allocated lazily, because most calls have none.
 #[derive(Default)]
-pub(super) struct EarlierSendings(Option<FuturesUnordered<Asking>>);
+pub(super) struct EarlierAttempts(Option<FuturesUnordered<ResponseFuture>>);
 
-impl EarlierSendings {
-    pub(super) fn push(&mut self, asking: Asking) {
-        self.0.get_or_insert_default().push(asking);
+impl EarlierAttempts {
+    pub(super) fn push(&mut self, response: ResponseFuture) {
+        self.0.get_or_insert_default().push(response);
     }
 
     /// The next outcome of an earlier attempt. Returns `None` immediately if there are none.
@@ -31,48 +31,54 @@ impl EarlierSendings {
 }
 
 /// The outcome of one attempt.
-pub(super) enum Try {
+pub(super) enum AttemptOutcome {
     Done(Result<Reply, CallError>),
     /// Not executed; may be retried.
-    Again(String),
+    Retry(String),
     /// Not executed: too few replicas are in sync.
-    TooFewCopies(ServiceError),
+    TooFewReplicas(ServiceError),
     /// Rejected by the service.
-    Refused(ServiceError),
+    Rejected(ServiceError),
     /// Not executed: a limit was reached.
     Overloaded(String),
     /// The receiver reported that the request may have been executed.
-    Unsure(String),
+    Unknown(String),
     /// No response: the request may have been executed.
-    Silent(String),
+    NoResponse(String),
 }
 
 pub(super) fn unknown(partition: PartitionId, reason: String) -> CallError {
     CallError::Unknown { partition, reason }
 }
 
-pub(super) fn silent(reason: String) -> Try {
-    if guard::holds(Guard::RetryOnlyUnexecuted) { Try::Silent(reason) } else { Try::Again(reason) }
-}
-
-pub(super) fn refused(refusal: Refusal) -> Try {
-    match refusal {
-        Refusal::Unknown(reason) if !guard::holds(Guard::RetryOnlyUnexecuted) => Try::Again(reason),
-        Refusal::NotExecuted(reason) => Try::Again(reason),
-        Refusal::Service(error) if error.code == NOT_ENOUGH_REPLICAS => Try::TooFewCopies(error),
-        Refusal::Service(error) => Try::Refused(error),
-        Refusal::Overloaded(reason) => Try::Overloaded(reason),
-        Refusal::Unknown(reason) => Try::Unsure(reason),
+pub(super) fn no_response(reason: String) -> AttemptOutcome {
+    if guard::holds(Guard::RetryOnlyUnexecuted) {
+        AttemptOutcome::NoResponse(reason)
+    } else {
+        AttemptOutcome::Retry(reason)
     }
 }
 
-pub(super) fn read_reply(partition: PartitionId, message: &Message) -> Try {
+pub(super) fn rejected(rejection: Refusal) -> AttemptOutcome {
+    match rejection {
+        Refusal::Unknown(reason) if !guard::holds(Guard::RetryOnlyUnexecuted) => AttemptOutcome::Retry(reason),
+        Refusal::NotExecuted(reason) => AttemptOutcome::Retry(reason),
+        Refusal::Service(error) if error.code == NOT_ENOUGH_REPLICAS => AttemptOutcome::TooFewReplicas(error),
+        Refusal::Service(error) => AttemptOutcome::Rejected(error),
+        Refusal::Overloaded(reason) => AttemptOutcome::Overloaded(reason),
+        Refusal::Unknown(reason) => AttemptOutcome::Unknown(reason),
+    }
+}
+
+pub(super) fn read_reply(partition: PartitionId, message: &Message) -> AttemptOutcome {
     match open::<ReplyHead>(&message.payload) {
-        Ok((ReplyHead::Ok { node, epoch }, payload)) => Try::Done(Ok(Reply { partition, node, epoch, payload })),
-        Ok((ReplyHead::Service(error), _)) => refused(Refusal::Service(error)),
-        Ok((ReplyHead::NotExecuted(reason), _)) => Try::Again(reason),
-        Ok((ReplyHead::Overloaded(reason), _)) => refused(Refusal::Overloaded(reason)),
-        Ok((ReplyHead::Unknown(reason), _)) => refused(Refusal::Unknown(reason)),
-        Err(error) => Try::Done(Err(unknown(partition, error.to_string()))),
+        Ok((ReplyHead::Ok { node, epoch }, payload)) => {
+            AttemptOutcome::Done(Ok(Reply { partition, node, epoch, payload }))
+        }
+        Ok((ReplyHead::Service(error), _)) => rejected(Refusal::Service(error)),
+        Ok((ReplyHead::NotExecuted(reason), _)) => AttemptOutcome::Retry(reason),
+        Ok((ReplyHead::Overloaded(reason), _)) => rejected(Refusal::Overloaded(reason)),
+        Ok((ReplyHead::Unknown(reason), _)) => rejected(Refusal::Unknown(reason)),
+        Err(error) => AttemptOutcome::Done(Err(unknown(partition, error.to_string()))),
     }
 }

@@ -159,7 +159,7 @@ pub struct OneCall {
 }
 
 /// Concurrency limit for calls that cannot be batched.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_CALLS: usize = 32;
 
 /// Routes calls to the owners of keys.
 #[async_trait]
@@ -211,6 +211,6 @@ pub trait Caller: Send + Sync + 'static {
         let each = calls.into_iter().map(|OneCall { key, operation, payload, resend, .. }| async move {
             self.call_with(key, &operation, payload, How { timeout, resend }).await
         });
-        futures::stream::iter(each).buffered(AT_ONCE).collect().await
+        futures::stream::iter(each).buffered(MAX_CONCURRENT_CALLS).collect().await
     }
 }

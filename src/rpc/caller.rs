@@ -11,8 +11,8 @@ use crate::types::{PartitionCount, PartitionId, ReadFrom};
 
 impl Router {
     /// [`Caller::call_with`] without the boxed future, for callers that are already boxed.
-    pub(crate) async fn call_owner(&self, asked: (Bytes, &str, Bytes), how: How) -> Result<Reply, CallError> {
-        self.finish(&mut self.begin_with(asked, how), None).await
+    pub(crate) async fn call_owner(&self, request: (Bytes, &str, Bytes), how: How) -> Result<Reply, CallError> {
+        self.finish(&mut self.begin_with(request, how), None).await
     }
 }
 
@@ -49,6 +49,6 @@ impl Caller for Router {
     }
 
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
-        self.call_together(&calls, timeout).await
+        self.call_batch(&calls, timeout).await
     }
 }

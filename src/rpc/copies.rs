@@ -8,26 +8,26 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::attempt::{Try, read_reply};
+use super::attempt::{AttemptOutcome, read_reply};
 use super::call::{CallError, How, Reply, Resend};
 use super::envelope::{CallHead, seal};
-use super::nearness::Nearness;
+use super::nearness::LatencyTracker;
 use super::router::{Call, Router};
 use super::subject::{self, Intent};
-use super::trace::carried;
+use super::trace::trace_context;
 use crate::health::LOAD_STEPS;
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{Epoch, NodeId, PartitionId, ReadFrom, Time};
 
 /// Prefix that marks an operation as a replica read.
-pub(crate) const OF_COPY: &str = "of-copy.";
+pub(crate) const REPLICA_READ_PREFIX: &str = "of-copy.";
 /// How long to wait for one replica before trying another.
-const COPY_TIMEOUT: Duration = Duration::from_millis(100);
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of remote replicas queried per attempt.
-const COPIES_ASKED: usize = 2;
+const MAX_REPLICAS_QUERIED: usize = 2;
 /// Load difference within which replicas count as equal. Load reports are seconds old, so always choosing the minimum
 /// would herd all readers from one node to the next.
-const LOAD_STEPS_ALIKE: u8 = 1;
+const LOAD_STEP_TOLERANCE: u8 = 1;
 
 /// Staleness as reported to clients: seconds, rounded up to a tenth.
 pub(crate) fn stale_seconds(age: Duration) -> f64 {
@@ -35,24 +35,24 @@ pub(crate) fn stale_seconds(age: Duration) -> f64 {
 }
 
 /// Appends a `stale` field to a response that is a non-empty JSON object.
-pub(crate) fn with_stale(answer: Bytes, age: Duration) -> Bytes {
-    match answer.strip_suffix(b"}") {
+pub(crate) fn with_stale(response: Bytes, age: Duration) -> Bytes {
+    match response.strip_suffix(b"}") {
         Some(fields) if fields.starts_with(b"{\"") => {
             [fields, format!(r#","stale":{}}}"#, stale_seconds(age)).as_bytes()].concat().into()
         }
-        _ => answer,
+        _ => response,
     }
 }
 
 /// A replica's response to a read.
 #[derive(Debug, Clone)]
-pub(crate) struct CopyAnswer {
+pub(crate) struct ReplicaResponse {
     pub(crate) payload: Bytes,
     /// Staleness bound: the replica has every write older than this.
     pub(crate) age: Duration,
 }
 
-impl CopyAnswer {
+impl ReplicaResponse {
     /// Encodes the response: the age in milliseconds, then the service's payload.
     pub(crate) fn sealed(&self) -> Bytes {
         let mut message = BytesMut::with_capacity(4 + self.payload.len());
@@ -68,23 +68,23 @@ impl CopyAnswer {
 }
 
 /// Read access to this process's replicas.
-pub(crate) trait ReadCopies: Send + Sync {
+pub(crate) trait LocalReplicaReader: Send + Sync {
     /// The node that holds the replicas.
     fn me(&self) -> &NodeId;
 
     /// Executes a read against the local replica of the partition.
-    fn read(&self, partition: PartitionId, request: &Request) -> Result<CopyAnswer, ServiceError>;
+    fn read(&self, partition: PartitionId, request: &Request) -> Result<ReplicaResponse, ServiceError>;
 }
 
 /// Returns a partition's in-sync set, including the owner, as known locally.
-pub(crate) type Holders = Arc<dyn Fn(PartitionId) -> Vec<NodeId> + Send + Sync>;
+pub(crate) type InSyncLookup = Arc<dyn Fn(PartitionId) -> Vec<NodeId> + Send + Sync>;
 
 /// The router's means of finding and choosing replicas.
 #[derive(Default)]
-pub(super) struct CopySources {
-    holders: RwLock<Option<Holders>>,
-    here: RwLock<Option<Arc<dyn ReadCopies>>>,
-    pub(super) nearness: Nearness,
+pub(super) struct ReplicaSources {
+    holders: RwLock<Option<InSyncLookup>>,
+    local: RwLock<Option<Arc<dyn LocalReplicaReader>>>,
+    pub(super) nearness: LatencyTracker,
 }
 
 fn get<T: Clone>(cell: &RwLock<Option<T>>) -> Option<T> {
@@ -92,7 +92,7 @@ fn get<T: Clone>(cell: &RwLock<Option<T>>) -> Option<T> {
 }
 
 /// A read addressed to a replica.
-pub(super) struct CopyQuestion<'a> {
+pub(super) struct ReplicaQuery<'a> {
     partition: PartitionId,
     key: Bytes,
     operation: &'a str,
@@ -101,7 +101,7 @@ pub(super) struct CopyQuestion<'a> {
     deadline: Time,
 }
 
-impl<'a> CopyQuestion<'a> {
+impl<'a> ReplicaQuery<'a> {
     /// Builds the query for a plain client's request.
     fn of(partition: PartitionId, request: &'a Request, deadline: Time) -> Self {
         let Request { operation, key, payload, form, .. } = request;
@@ -110,9 +110,9 @@ impl<'a> CopyQuestion<'a> {
 }
 
 impl<'a> Call<'a> {
-    pub(super) fn asked(&self) -> CopyQuestion<'a> {
+    pub(super) fn replica_query(&self) -> ReplicaQuery<'a> {
         let Self { partition, operation, deadline, .. } = *self;
-        CopyQuestion {
+        ReplicaQuery {
             partition,
             key: self.key.clone(),
             operation,
@@ -124,17 +124,17 @@ impl<'a> Call<'a> {
 }
 
 /// A reply, with its staleness bound if it came from a replica.
-type Answered = (Reply, Option<Duration>);
+type ReplyWithStaleness = (Reply, Option<Duration>);
 
 impl Router {
     /// Sets the lookup used to find replicas.
-    pub(crate) fn set_holders(&self, holders: Holders) {
-        *self.copies.holders.write().unwrap_or_else(PoisonError::into_inner) = Some(holders);
+    pub(crate) fn set_in_sync_lookup(&self, holders: InSyncLookup) {
+        *self.replicas.holders.write().unwrap_or_else(PoisonError::into_inner) = Some(holders);
     }
 
     /// Sets this process's own replicas, if it is a node.
-    pub(crate) fn set_copies_here(&self, copies: Option<Arc<dyn ReadCopies>>) {
-        *self.copies.here.write().unwrap_or_else(PoisonError::into_inner) = copies;
+    pub(crate) fn set_local_replicas(&self, replicas: Option<Arc<dyn LocalReplicaReader>>) {
+        *self.replicas.local.write().unwrap_or_else(PoisonError::into_inner) = replicas;
     }
 
     /// Executes a read on whichever node the read preference `from` allows.
@@ -143,96 +143,96 @@ impl Router {
         (key, operation, payload): (Bytes, &str, Bytes),
         from: ReadFrom,
         timeout: Duration,
-    ) -> Result<Answered, CallError> {
+    ) -> Result<ReplyWithStaleness, CallError> {
         let mut call = self.begin_with((key, operation, payload), How { timeout, resend: Resend::Read });
         let first = match from {
             ReadFrom::Nearest => {
-                let asked = call.asked();
-                Box::pin(self.ask_nearest(&asked)).await
+                let query = call.replica_query();
+                Box::pin(self.query_nearest(&query)).await
             }
             ReadFrom::Any => {
-                let asked = call.asked();
-                Box::pin(self.ask_any(&asked)).await
+                let query = call.replica_query();
+                Box::pin(self.query_any(&query)).await
             }
             ReadFrom::Owner | ReadFrom::Available => None,
         };
         if let Some((reply, age)) = first {
             return Ok((reply, Some(age)));
         }
-        call.copies_may_answer = from != ReadFrom::Owner;
+        call.replica_fallback = from != ReadFrom::Owner;
         let reply = self.finish(&mut call, None).await?;
         Ok((reply, call.age))
     }
 
     /// Serves a plain client's read from a replica, if one responds.
-    pub(crate) async fn read_copies(
+    pub(crate) async fn read_from_replicas(
         &self,
         partition: PartitionId,
         request: &Request,
         deadline: Time,
     ) -> Option<(Reply, Duration)> {
-        self.ask_copies(&CopyQuestion::of(partition, request, deadline)).await
+        self.query_replicas(&ReplicaQuery::of(partition, request, deadline)).await
     }
 
     /// Fallback for an unresponsive owner: tries the local replica, then remote ones.
-    pub(super) async fn ask_copies(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
-        let holders = self.holders(asked);
-        if let Some(answered) = self.copy_here(&holders, asked) {
-            return Some(answered);
+    pub(super) async fn query_replicas(&self, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
+        let holders = self.holders(query);
+        if let Some(reply) = self.query_local_replica(&holders, query) {
+            return Some(reply);
         }
-        let owner = self.table().route(asked.partition).map(|route| route.owner);
-        for holder in holders.iter().filter(|holder| Some(*holder) != owner.as_ref()).take(COPIES_ASKED) {
-            if let Some(answered) = self.ask_copy(holder, asked).await {
-                return Some(answered);
+        let owner = self.table().route(query.partition).map(|route| route.owner);
+        for holder in holders.iter().filter(|holder| Some(*holder) != owner.as_ref()).take(MAX_REPLICAS_QUERIED) {
+            if let Some(reply) = self.query_replica(holder, query).await {
+                return Some(reply);
             }
         }
         None
     }
 
     /// Serves a plain client's read from the local replica, if there is one and this node is not the owner.
-    pub(crate) fn read_here(
+    pub(crate) fn read_local_replica(
         &self,
         partition: PartitionId,
         request: &Request,
         deadline: Time,
     ) -> Option<(Reply, Duration)> {
-        let asked = CopyQuestion::of(partition, request, deadline);
-        if self.serves(partition) { None } else { self.copy_here(&self.holders(&asked), &asked) }
+        let query = ReplicaQuery::of(partition, request, deadline);
+        if self.serves(partition) { None } else { self.query_local_replica(&self.holders(&query), &query) }
     }
 
     /// Reads from the nearest replica. `None` if that is the owner or the read fails.
-    async fn ask_nearest(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
-        if self.serves(asked.partition) {
+    async fn query_nearest(&self, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
+        if self.serves(query.partition) {
             return None;
         }
-        let holders = self.holders(asked);
-        if let Some(answered) = self.copy_here(&holders, asked) {
-            return Some(answered);
+        let holders = self.holders(query);
+        if let Some(reply) = self.query_local_replica(&holders, query) {
+            return Some(reply);
         }
         let holders = self.least_loaded(holders, LOAD_STEPS);
-        let nearest = self.copies.nearness.nearest(&holders, self.now())?;
-        let owner = self.table().route(asked.partition).map(|route| route.owner);
-        if owner.as_ref() == Some(nearest) { None } else { self.ask_copy(nearest, asked).await }
+        let nearest = self.replicas.nearness.nearest(&holders, self.now())?;
+        let owner = self.table().route(query.partition).map(|route| route.owner);
+        if owner.as_ref() == Some(nearest) { None } else { self.query_replica(nearest, query).await }
     }
 
     /// Reads from a random lightly loaded replica. `None` if the owner is chosen or the read fails.
-    async fn ask_any(&self, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
-        let holders = self.least_loaded(self.holders(asked), LOAD_STEPS_ALIKE);
-        let number = usize::try_from(self.chance().number() >> 1).unwrap_or_default();
+    async fn query_any(&self, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
+        let holders = self.least_loaded(self.holders(query), LOAD_STEP_TOLERANCE);
+        let number = usize::try_from(self.rng().number() >> 1).unwrap_or_default();
         let chosen = holders.get(number.checked_rem(holders.len())?)?;
-        let owner = self.table().route(asked.partition).map(|route| route.owner);
+        let owner = self.table().route(query.partition).map(|route| route.owner);
         if owner.as_ref() == Some(chosen) {
             return None;
         }
-        match self.copy_here(std::slice::from_ref(chosen), asked) {
-            Some(answered) => Some(answered),
-            None => self.ask_copy(chosen, asked).await,
+        match self.query_local_replica(std::slice::from_ref(chosen), query) {
+            Some(reply) => Some(reply),
+            None => self.query_replica(chosen, query).await,
         }
     }
 
     /// The partition's in-sync set, least loaded first.
-    fn holders(&self, asked: &CopyQuestion<'_>) -> Vec<NodeId> {
-        let mut holders = get(&self.copies.holders).map(|holders| holders(asked.partition)).unwrap_or_default();
+    fn holders(&self, query: &ReplicaQuery<'_>) -> Vec<NodeId> {
+        let mut holders = get(&self.replicas.holders).map(|holders| holders(query.partition)).unwrap_or_default();
         let now = self.now();
         holders.sort_by_cached_key(|holder| self.health().load_step(&holder.node, now));
         holders
@@ -250,41 +250,41 @@ impl Router {
 
     /// Reads from the local replica only if this node is in `among`: a replica that has left the in-sync set may be
     /// arbitrarily stale.
-    fn copy_here(&self, among: &[NodeId], asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
-        let here = get(&self.copies.here).filter(|here| among.contains(here.me()))?;
+    fn query_local_replica(&self, among: &[NodeId], query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
+        let here = get(&self.replicas.local).filter(|here| among.contains(here.me()))?;
         let request = Request {
-            operation: asked.operation.to_owned(),
-            key: asked.key.clone(),
-            payload: asked.payload.clone(),
-            form: asked.form,
-            remaining: asked.deadline.since(self.now()),
+            operation: query.operation.to_owned(),
+            key: query.key.clone(),
+            payload: query.payload.clone(),
+            form: query.form,
+            remaining: query.deadline.since(self.now()),
             once: None,
         };
-        let CopyAnswer { payload, age } = here.read(asked.partition, &request).ok()?;
+        let ReplicaResponse { payload, age } = here.read(query.partition, &request).ok()?;
         let node = here.me().node.clone();
-        Some((Reply { partition: asked.partition, node, epoch: Epoch::ZERO, payload }, age))
+        Some((Reply { partition: query.partition, node, epoch: Epoch::ZERO, payload }, age))
     }
 
-    async fn ask_copy(&self, holder: &NodeId, asked: &CopyQuestion<'_>) -> Option<(Reply, Duration)> {
-        let left = asked.deadline.since(self.now()).min(COPY_TIMEOUT);
+    async fn query_replica(&self, holder: &NodeId, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
+        let left = query.deadline.since(self.now()).min(REPLICA_TIMEOUT);
         let head = CallHead {
-            partition: asked.partition,
+            partition: query.partition,
             epoch: Epoch::ZERO,
             hops: 0,
-            plain: asked.form == Form::Plain,
+            plain: query.form == Form::Plain,
             remaining_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-            operation: [OF_COPY, asked.operation].concat(),
-            key: asked.key.to_vec(),
-            trace: carried(),
+            operation: [REPLICA_READ_PREFIX, query.operation].concat(),
+            key: query.key.to_vec(),
+            trace: trace_context(),
             once: None,
         };
-        let message = seal(&head, &asked.payload).ok()?;
+        let message = seal(&head, &query.payload).ok()?;
         let subject = Intent::Call.at(&subject::node(self.table().ring(), holder));
         let began = self.now();
-        let answer = self.bus().request(&subject, Vec::new(), message, left).await.ok()?;
-        self.copies.nearness.answered(holder, began, self.now());
-        let Try::Done(Ok(reply)) = read_reply(asked.partition, &answer) else { return None };
-        let CopyAnswer { payload, age } = CopyAnswer::open(&reply.payload)?;
+        let response = self.bus().request(&subject, Vec::new(), message, left).await.ok()?;
+        self.replicas.nearness.record(holder, began, self.now());
+        let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response) else { return None };
+        let ReplicaResponse { payload, age } = ReplicaResponse::open(&reply.payload)?;
         Some((Reply { payload, ..reply }, age))
     }
 }

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_opens_with_the_same_head_and_payload() {
+    fn seal_and_open_round_trip() {
         let message = seal(&head(), b"payload").unwrap();
         let (opened, payload) = open::<CallHead>(&message).unwrap();
         assert_eq!((opened, &payload[..]), (head(), &b"payload"[..]));
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_travels_with_its_age_and_a_head_that_ends_before_it_has_none() {
+    fn a_request_id_round_trips_with_its_age_and_is_optional() {
         let once = Once {
             id: RequestId::named(b"n", "set", b"k").unwrap(),
             first_sent: Time::from_nanos(7_000_000_000),
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn every_prefix_and_another_format_are_refused_without_a_panic() {
+    fn truncated_messages_and_other_formats_are_rejected_without_a_panic() {
         let message = seal(&head(), b"").unwrap();
         for length in 0..message.len() {
             assert!(open::<CallHead>(&message.slice(..length)).is_err(), "{length} bytes were accepted");

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::envelope::EnvelopeError;
 
 /// The reserved operation name for a batch.
-pub(crate) const TOGETHER: &str = "$together";
+pub(crate) const BATCH_OPERATION: &str = "$together";
 /// First byte of a batch payload. No service in this crate accepts it as a request.
 const MARK: u8 = 0;
 const LENGTH_BYTES: usize = 4;
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_read_as_they_were_added_and_a_cut_payload_is_refused() {
+    fn frames_round_trip_and_a_truncated_payload_is_rejected() {
         let all = [&b"one"[..], b"", b"three"];
         let mut frames = Frames::default();
         for frame in all {

@@ -58,11 +58,11 @@ pub struct ServiceInfo {
 pub struct MicroService {
     info: ServiceInfo,
     started: String,
-    figures: Vec<Figures>,
+    counters: Vec<EndpointCounters>,
 }
 
 #[derive(Debug, Default)]
-struct Figures {
+struct EndpointCounters {
     requests: AtomicU64,
     errors: AtomicU64,
     processing_nanos: AtomicU64,
@@ -71,7 +71,7 @@ struct Figures {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Verb {
+enum DiscoveryVerb {
     Ping,
     Info,
     Stats,
@@ -79,7 +79,7 @@ enum Verb {
 
 /// The fields common to all discovery responses.
 #[derive(Serialize)]
-struct Identity<'a> {
+struct DiscoveryIdentity<'a> {
     #[serde(rename = "type")]
     kind: &'static str,
     name: &'a str,
@@ -89,17 +89,17 @@ struct Identity<'a> {
 }
 
 #[derive(Serialize)]
-struct InfoAnswer<'a> {
+struct MicroInfoResponse<'a> {
     #[serde(flatten)]
-    identity: Identity<'a>,
+    identity: DiscoveryIdentity<'a>,
     description: &'a str,
     endpoints: &'a [EndpointInfo],
 }
 
 #[derive(Serialize)]
-struct StatsAnswer<'a> {
+struct MicroStatsResponse<'a> {
     #[serde(flatten)]
-    identity: Identity<'a>,
+    identity: DiscoveryIdentity<'a>,
     started: &'a str,
     endpoints: Vec<EndpointStats<'a>>,
 }
@@ -127,28 +127,28 @@ impl MicroService {
         for text in [&mut info.name, &mut info.id] {
             *text = text.chars().map(|c| if allowed(c) { c } else { '-' }).collect();
         }
-        let figures = info.endpoints.iter().map(|_| Figures::default()).collect();
+        let counters = info.endpoints.iter().map(|_| EndpointCounters::default()).collect();
         // For display only. Formatting fails only for years outside 0 to 9999.
         let started = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
-        Arc::new(Self { info, started, figures })
+        Arc::new(Self { info, started, counters })
     }
 
     /// Counts one request to `endpoint`, and its error if it ended in one.
     pub fn record(&self, endpoint: &str, elapsed: Duration, error: Option<&str>) {
-        let Some(figures) = self.figures_of(endpoint) else { return };
+        let Some(counters) = self.counters_of(endpoint) else { return };
         let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
-        figures.requests.fetch_add(1, Ordering::Relaxed);
-        figures.processing_nanos.fetch_add(nanos, Ordering::Relaxed);
+        counters.requests.fetch_add(1, Ordering::Relaxed);
+        counters.processing_nanos.fetch_add(nanos, Ordering::Relaxed);
         if let Some(error) = error {
-            figures.errors.fetch_add(1, Ordering::Relaxed);
-            error.clone_into(&mut lock(&figures.last_error));
+            counters.errors.fetch_add(1, Ordering::Relaxed);
+            error.clone_into(&mut lock(&counters.last_error));
         }
     }
 
     /// Sets the custom data included in the endpoint's statistics.
     pub fn set_data(&self, endpoint: &str, data: Value) {
-        if let Some(figures) = self.figures_of(endpoint) {
-            *lock(&figures.data) = Some(data);
+        if let Some(counters) = self.counters_of(endpoint) {
+            *lock(&counters.data) = Some(data);
         }
     }
 
@@ -158,7 +158,9 @@ impl MicroService {
     /// [`BusError`] if subscribing to the discovery subjects fails.
     pub async fn run(self: Arc<Self>, bus: Arc<dyn Bus>, shutdown: CancellationToken) -> Result<(), BusError> {
         let mut subscriptions = Vec::new();
-        for (verb, word) in [(Verb::Ping, "PING"), (Verb::Info, "INFO"), (Verb::Stats, "STATS")] {
+        for (verb, word) in
+            [(DiscoveryVerb::Ping, "PING"), (DiscoveryVerb::Info, "INFO"), (DiscoveryVerb::Stats, "STATS")]
+        {
             let (name, id) = (&self.info.name, &self.info.id);
             for subject in [format!("$SRV.{word}"), format!("$SRV.{word}.{name}"), format!("$SRV.{word}.{name}.{id}")] {
                 let requests = bus.listen(&subject, None, DISCOVERY_CAPACITY).await?;
@@ -174,44 +176,50 @@ impl MicroService {
             };
             let Some((verb, request)) = next else { return Ok(()) };
             let Some(reply) = request.reply else { continue };
-            let answer = Message { subject: reply, payload: self.answer(verb), ..Message::default() };
-            if let Err(error) = bus.answer(answer).await {
+            let response = Message { subject: reply, payload: self.response_for(verb), ..Message::default() };
+            if let Err(error) = bus.answer(response).await {
                 tracing::debug!(%error, "failed to respond to a discovery request");
             }
         }
     }
 
-    fn answer(&self, verb: Verb) -> Bytes {
+    fn response_for(&self, verb: DiscoveryVerb) -> Bytes {
         let info = &self.info;
         let kind = match verb {
-            Verb::Ping => "io.nats.micro.v1.ping_response",
-            Verb::Info => "io.nats.micro.v1.info_response",
-            Verb::Stats => "io.nats.micro.v1.stats_response",
+            DiscoveryVerb::Ping => "io.nats.micro.v1.ping_response",
+            DiscoveryVerb::Info => "io.nats.micro.v1.info_response",
+            DiscoveryVerb::Stats => "io.nats.micro.v1.stats_response",
         };
-        let identity =
-            Identity { kind, name: &info.name, id: &info.id, version: &info.version, metadata: &info.metadata };
+        let identity = DiscoveryIdentity {
+            kind,
+            name: &info.name,
+            id: &info.id,
+            version: &info.version,
+            metadata: &info.metadata,
+        };
         let json = match verb {
-            Verb::Ping => serde_json::to_vec(&identity),
-            Verb::Info => {
+            DiscoveryVerb::Ping => serde_json::to_vec(&identity),
+            DiscoveryVerb::Info => {
                 let (description, endpoints) = (&info.description, &info.endpoints);
-                serde_json::to_vec(&InfoAnswer { identity, description, endpoints })
+                serde_json::to_vec(&MicroInfoResponse { identity, description, endpoints })
             }
-            Verb::Stats => {
-                let stats = info.endpoints.iter().zip(&self.figures).map(|(endpoint, figures)| figures.stats(endpoint));
-                serde_json::to_vec(&StatsAnswer { identity, started: &self.started, endpoints: stats.collect() })
+            DiscoveryVerb::Stats => {
+                let stats =
+                    info.endpoints.iter().zip(&self.counters).map(|(endpoint, counters)| counters.stats(endpoint));
+                serde_json::to_vec(&MicroStatsResponse { identity, started: &self.started, endpoints: stats.collect() })
             }
         };
         // Plain data with string keys: serialising it cannot fail.
         json.unwrap_or_default().into()
     }
 
-    fn figures_of(&self, endpoint: &str) -> Option<&Figures> {
+    fn counters_of(&self, endpoint: &str) -> Option<&EndpointCounters> {
         let position = self.info.endpoints.iter().position(|known| known.name == endpoint)?;
-        self.figures.get(position)
+        self.counters.get(position)
     }
 }
 
-impl Figures {
+impl EndpointCounters {
     fn stats<'a>(&self, endpoint: &'a EndpointInfo) -> EndpointStats<'a> {
         let requests = self.requests.load(Ordering::Relaxed);
         let processing = self.processing_nanos.load(Ordering::Relaxed);
@@ -229,8 +237,8 @@ impl Figures {
     }
 }
 
-fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
-    what.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -261,7 +269,7 @@ mod tests {
         }
     }
 
-    async fn ask(bus: &dyn Bus, subject: &str) -> Value {
+    async fn query(bus: &dyn Bus, subject: &str) -> Value {
         let answer = bus.request(subject, Vec::new(), Bytes::new(), TIMEOUT).await.unwrap();
         serde_json::from_slice(&answer.payload).unwrap()
     }
@@ -276,7 +284,7 @@ mod tests {
         let asking = async {
             for verb in ["PING", "INFO", "STATS"] {
                 for suffix in ["", ".ring", ".ring.i1"] {
-                    let answer = ask(&bus, &format!("$SRV.{verb}{suffix}")).await;
+                    let answer = query(&bus, &format!("$SRV.{verb}{suffix}")).await;
                     let kind = format!("io.nats.micro.v1.{}_response", verb.to_lowercase());
                     assert_eq!((&answer["type"], &answer["id"]), (&json!(kind), &json!("i1")));
                 }
@@ -290,18 +298,18 @@ mod tests {
     }
 
     #[test]
-    fn answers_have_the_protocols_shape() {
+    fn responses_match_the_protocol() {
         let service = MicroService::new(info("ring", "i1"));
-        let read = |verb| serde_json::from_slice::<Value>(&service.answer(verb)).unwrap();
+        let read = |verb| serde_json::from_slice::<Value>(&service.response_for(verb)).unwrap();
         let identity = json!({"name": "ring", "id": "i1", "version": "1.2.3", "metadata": {"node": "node-1"},
             "type": "io.nats.micro.v1.ping_response"});
-        assert_eq!(read(Verb::Ping), identity);
+        assert_eq!(read(DiscoveryVerb::Ping), identity);
         let endpoint = json!({"name": "set", "subject": "ring.set", "queue_group": "ring", "metadata": {}});
         assert_eq!(
-            (&read(Verb::Info)["description"], &read(Verb::Info)["endpoints"][1]),
+            (&read(DiscoveryVerb::Info)["description"], &read(DiscoveryVerb::Info)["endpoints"][1]),
             (&json!("a ring"), &endpoint)
         );
-        let started = read(Verb::Stats)["started"].as_str().unwrap().to_owned();
+        let started = read(DiscoveryVerb::Stats)["started"].as_str().unwrap().to_owned();
         assert!(OffsetDateTime::now_utc().format(&Rfc3339).unwrap() >= started && started.ends_with('Z'), "{started}");
     }
 
@@ -312,7 +320,7 @@ mod tests {
         service.record("set", Duration::from_nanos(100), Some("too large"));
         service.record("no such endpoint", Duration::from_nanos(1), None);
         service.set_data("set", json!({"partitions": [1, 2]}));
-        let stats: Value = serde_json::from_slice(&service.answer(Verb::Stats)).unwrap();
+        let stats: Value = serde_json::from_slice(&service.response_for(DiscoveryVerb::Stats)).unwrap();
         let expected = json!({"name": "set", "subject": "ring.set", "queue_group": "ring", "num_requests": 2,
             "num_errors": 1, "last_error": "too large", "processing_time": 400, "average_processing_time": 200,
             "data": {"partitions": [1, 2]}});

@@ -37,8 +37,10 @@ pub(crate) mod way_back;
 pub use bus::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub(crate) use call::REQUEST_ID_HEADER;
 pub use call::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use copies::{CopyAnswer, Holders, OF_COPY, ReadCopies, stale_seconds, with_stale};
-pub(crate) use frames::TOGETHER;
+pub(crate) use copies::{
+    InSyncLookup, LocalReplicaReader, REPLICA_READ_PREFIX, ReplicaResponse, stale_seconds, with_stale,
+};
+pub(crate) use frames::BATCH_OPERATION;
 pub(crate) use resend::cause;
 pub use routed::RoutedCall;
 pub use router::{Router, RouterParts};

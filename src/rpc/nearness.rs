@@ -7,33 +7,33 @@ use std::time::Duration;
 use crate::types::{NodeId, Time};
 
 /// Older measurements are discarded, so that the node is probed again.
-const KNOWN_FOR: Duration = Duration::from_secs(10);
+const SAMPLE_TTL: Duration = Duration::from_secs(10);
 /// A new sample has weight `1 / WEIGHT` in the moving average, which damps a single slow response.
 const WEIGHT: u32 = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct Nearness(Mutex<HashMap<NodeId, Measured, foldhash::fast::RandomState>>);
+pub(super) struct LatencyTracker(Mutex<HashMap<NodeId, LatencyEstimate, foldhash::fast::RandomState>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Measured {
-    took: Duration,
+struct LatencyEstimate {
+    latency: Duration,
     at: Time,
 }
 
-impl Nearness {
+impl LatencyTracker {
     /// Records the latency of a response.
-    pub(super) fn answered(&self, node: &NodeId, asked: Time, now: Time) {
-        let took = now.since(asked);
+    pub(super) fn record(&self, node: &NodeId, sent_at: Time, now: Time) {
+        let took = now.since(sent_at);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match all.get_mut(node) {
-            Some(known) if now.since(known.at) <= KNOWN_FOR => {
-                *known = Measured { took: (known.took * (WEIGHT - 1) + took) / WEIGHT, at: now };
+            Some(known) if now.since(known.at) <= SAMPLE_TTL => {
+                *known = LatencyEstimate { latency: (known.latency * (WEIGHT - 1) + took) / WEIGHT, at: now };
             }
-            Some(known) => *known = Measured { took, at: now },
+            Some(known) => *known = LatencyEstimate { latency: took, at: now },
             None => {
                 // Prune stale entries, such as those of nodes that have left.
-                all.retain(|_, known| now.since(known.at) <= KNOWN_FOR);
-                all.insert(node.clone(), Measured { took, at: now });
+                all.retain(|_, known| now.since(known.at) <= SAMPLE_TTL);
+                all.insert(node.clone(), LatencyEstimate { latency: took, at: now });
             }
         }
     }
@@ -42,7 +42,7 @@ impl Nearness {
     pub(super) fn nearest<'n>(&self, nodes: &'n [NodeId], now: Time) -> Option<&'n NodeId> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let took = |node: &&NodeId| match all.get(*node) {
-            Some(known) if now.since(known.at) <= KNOWN_FOR => known.took,
+            Some(known) if now.since(known.at) <= SAMPLE_TTL => known.latency,
             _ => Duration::ZERO,
         };
         nodes.iter().min_by_key(took)
@@ -58,20 +58,20 @@ mod tests {
     use crate::types::{Incarnation, NodeName};
 
     #[test]
-    fn who_answers_soonest_is_nearest_and_who_was_not_asked_for_long_is_tried() {
+    fn the_fastest_node_is_nearest_and_unmeasured_nodes_are_probed() {
         let node = |name: &str| NodeId {
             node: NodeName::new(name).unwrap(),
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
-        let (nodes, nearness) = ([node("far"), node("near")], Nearness::default());
+        let (nodes, nearness) = ([node("far"), node("near")], LatencyTracker::default());
         let at = |millis| Time::ZERO + Duration::from_millis(millis);
         assert_eq!(nearness.nearest(&nodes, at(0)), Some(&nodes[0]), "nobody is known");
-        nearness.answered(&nodes[0], at(0), at(20));
+        nearness.record(&nodes[0], at(0), at(20));
         assert_eq!(nearness.nearest(&nodes, at(20)), Some(&nodes[1]), "it was not tried yet");
-        nearness.answered(&nodes[1], at(20), at(22));
-        nearness.answered(&nodes[1], at(30), at(60));
+        nearness.record(&nodes[1], at(20), at(22));
+        nearness.record(&nodes[1], at(30), at(60));
         assert_eq!(nearness.nearest(&nodes, at(60)), Some(&nodes[1]), "once it was slow");
-        nearness.answered(&nodes[1], at(9_000), at(9_002));
+        nearness.record(&nodes[1], at(9_000), at(9_002));
         assert_eq!(nearness.nearest(&nodes, at(10_500)), Some(&nodes[0]), "asked last long ago");
     }
 }

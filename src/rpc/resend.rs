@@ -1,6 +1,6 @@
 //! The router's retry policy: how long each attempt waits for a response, and which error a failed call returns.
 //!
-//! A write is never reported as not executed while an earlier attempt may have been executed. Start at `Sendings`.
+//! A write is never reported as not executed while an earlier attempt may have been executed. Start at `RetryState`.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::types::{Epoch, ErrorCode, Once, PartitionId, RequestId, Time};
 /// How long the first attempt waits for a response before a retry. Doubles with each attempt.
 const FIRST_WAIT: Duration = Duration::from_millis(250);
 /// Maximum unanswered attempts to one owner over one connection. More would only add load to a slow owner.
-const SENDINGS_MAX: u32 = 4;
+const MAX_ATTEMPTS: u32 = 4;
 /// How long to retry a rejection for too few replicas; an in-sync set under repair recovers quickly.
-const REFUSED_FOR: Duration = Duration::from_secs(2);
+const REPLICA_WAIT: Duration = Duration::from_secs(2);
 
 /// The owner epoch and connection that an attempt uses. A change of either resets the attempt count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct AttemptPath {
     pub(super) epoch: Epoch,
     /// The bus's connect count.
     pub(super) connects: u64,
@@ -25,37 +25,37 @@ pub(super) struct Way {
 
 /// The retry state of one call.
 #[derive(Debug)]
-pub(super) struct Sendings {
+pub(super) struct RetryState {
     id: Option<RequestId>,
     resends: bool,
     reads: bool,
-    way: Option<Way>,
-    on_way: u32,
+    path: Option<AttemptPath>,
+    attempts_on_path: u32,
     first_sent: Option<Time>,
     /// Number of attempts that may have been executed.
-    open: u32,
+    unresolved: u32,
     /// Why the latest such attempt has no response.
     unanswered: Option<String>,
-    refused_since: Option<Time>,
+    rejected_since: Option<Time>,
 }
 
-impl Sendings {
+impl RetryState {
     /// The state before the first attempt. The closure generates a request ID if one is needed.
-    pub(super) fn new(resend: Resend, draw: impl FnOnce() -> RequestId) -> Self {
+    pub(super) fn new(resend: Resend, generate_id: impl FnOnce() -> RequestId) -> Self {
         let id = match resend {
-            Resend::Once(id) => Some(id.unwrap_or_else(draw)),
+            Resend::Once(id) => Some(id.unwrap_or_else(generate_id)),
             Resend::Never | Resend::Read => None,
         };
         Self {
             id,
             resends: resend != Resend::Never,
             reads: resend == Resend::Read,
-            way: None,
-            on_way: 0,
+            path: None,
+            attempts_on_path: 0,
             first_sent: None,
-            open: 0,
+            unresolved: 0,
             unanswered: None,
-            refused_since: None,
+            rejected_since: None,
         }
     }
 
@@ -70,13 +70,13 @@ impl Sendings {
     }
 
     /// Whether an earlier attempt may have been executed.
-    pub(super) fn is_again(&self) -> bool {
+    pub(super) fn may_have_executed(&self) -> bool {
         self.unanswered.is_some()
     }
 
     /// Records an attempt sent at `now`. Returns its deduplication data, if the call has a request ID.
     pub(super) fn send(&mut self, now: Time) -> Option<Once> {
-        let again = self.is_again();
+        let again = self.may_have_executed();
         let first_sent = match self.first_sent {
             Some(first) if again => first,
             _ => *self.first_sent.insert(now),
@@ -85,51 +85,51 @@ impl Sendings {
     }
 
     /// How long this attempt waits for a response before a retry. `None` means until the deadline.
-    pub(super) fn wait(&mut self, way: Way) -> Option<Duration> {
-        if self.way.replace(way) != Some(way) {
-            self.on_way = 0;
+    pub(super) fn wait(&mut self, path: AttemptPath) -> Option<Duration> {
+        if self.path.replace(path) != Some(path) {
+            self.attempts_on_path = 0;
         }
-        self.on_way += 1;
-        (self.resends && self.on_way < SENDINGS_MAX).then(|| FIRST_WAIT * 2u32.pow(self.on_way - 1))
+        self.attempts_on_path += 1;
+        (self.resends && self.attempts_on_path < MAX_ATTEMPTS).then(|| FIRST_WAIT * 2u32.pow(self.attempts_on_path - 1))
     }
 
     /// The backoff after an "outcome unknown" response.
     pub(super) fn pause(&self) -> Duration {
-        FIRST_WAIT * 2u32.pow(self.on_way.clamp(1, SENDINGS_MAX - 1) - 1)
+        FIRST_WAIT * 2u32.pow(self.attempts_on_path.clamp(1, MAX_ATTEMPTS - 1) - 1)
     }
 
     /// Records that the last attempt may have been executed.
     pub(super) fn unanswered(&mut self, reason: String) {
-        self.open += 1;
+        self.unresolved += 1;
         self.unanswered = Some(reason);
     }
 
     /// Records that one of the unresolved attempts was definitely not executed.
     pub(super) fn not_executed(&mut self) {
-        self.open = self.open.saturating_sub(1);
-        if self.open == 0 {
+        self.unresolved = self.unresolved.saturating_sub(1);
+        if self.unresolved == 0 {
             self.unanswered = None;
         }
     }
 
     /// Whether the call's outcome is still uncertain despite this rejection, because an earlier attempt may have been
     /// executed.
-    pub(super) fn doubts(&self, error: &ServiceError) -> bool {
-        let says_all = error.code == REQUEST_ID_REUSED || error.code == ErrorCode::Loading.as_str();
-        self.is_again() && !self.reads && !says_all
+    pub(super) fn is_inconclusive(&self, error: &ServiceError) -> bool {
+        let conclusive = error.code == REQUEST_ID_REUSED || error.code == ErrorCode::Loading.as_str();
+        self.may_have_executed() && !self.reads && !conclusive
     }
 
-    /// Whether to retry a rejection for too few replicas: for up to `REFUSED_FOR` or half of `timeout`, whichever is
+    /// Whether to retry a rejection for too few replicas: for up to `REPLICA_WAIT` or half of `timeout`, whichever is
     /// shorter.
-    pub(super) fn waits_for_copies(&mut self, now: Time, timeout: Duration) -> bool {
-        let since = *self.refused_since.get_or_insert(now);
-        now.since(since) < REFUSED_FOR.min(timeout / 2)
+    pub(super) fn waits_for_replicas(&mut self, now: Time, timeout: Duration) -> bool {
+        let since = *self.rejected_since.get_or_insert(now);
+        now.since(since) < REPLICA_WAIT.min(timeout / 2)
     }
 
     /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may still be executed.
-    pub(super) fn refused(&self, partition: PartitionId, error: ServiceError) -> CallError {
+    pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
         match &self.unanswered {
-            Some(before) if self.doubts(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
+            Some(before) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
                 let before = cause(before);
                 let reason =
                     format!("{before}, and a retry was rejected with {}: {}", error.code, cause(&error.message));
@@ -140,7 +140,7 @@ impl Sendings {
     }
 
     /// The final error when the call runs out of time.
-    pub(super) fn over(&self, partition: PartitionId, waited: Duration, last: String) -> CallError {
+    pub(super) fn timeout_error(&self, partition: PartitionId, waited: Duration, last: String) -> CallError {
         let last = cause(&last).to_owned();
         match self.unanswered.as_deref().map(cause) {
             // A read has no effect, so it can be reported as not executed.
@@ -175,8 +175,8 @@ mod tests {
 
     const PARTITION: PartitionId = PartitionId::new(0);
 
-    fn sendings(resend: Resend) -> Sendings {
-        Sendings::new(resend, || RequestId::draw(&Chance::seeded(1)))
+    fn retry_state(resend: Resend) -> RetryState {
+        RetryState::new(resend, || RequestId::draw(&Chance::seeded(1)))
     }
 
     fn at(millis: u64) -> Time {
@@ -184,53 +184,53 @@ mod tests {
     }
 
     #[test]
-    fn one_owner_is_sent_a_call_four_times_at_most_each_after_twice_the_wait() {
-        let way = Way { epoch: Epoch::new(1), connects: 1 };
-        let mut writes = sendings(Resend::Once(None));
-        let waits: Vec<_> = (0..5).map(|_| writes.wait(way).map(|wait| wait.as_millis())).collect();
+    fn one_owner_gets_at_most_four_attempts_with_doubling_waits() {
+        let path = AttemptPath { epoch: Epoch::new(1), connects: 1 };
+        let mut writes = retry_state(Resend::Once(None));
+        let waits: Vec<_> = (0..5).map(|_| writes.wait(path).map(|wait| wait.as_millis())).collect();
         assert_eq!(waits, [Some(250), Some(500), Some(1000), None, None]);
-        let next = Way { epoch: Epoch::new(2), ..way };
+        let next = AttemptPath { epoch: Epoch::new(2), ..path };
         assert_eq!(writes.wait(next), Some(FIRST_WAIT), "another owner");
-        assert_eq!(writes.wait(Way { connects: 2, ..next }), Some(FIRST_WAIT), "another connection");
-        assert_eq!(sendings(Resend::Never).wait(way), None);
-        assert_eq!(sendings(Resend::Read).wait(way), Some(FIRST_WAIT));
+        assert_eq!(writes.wait(AttemptPath { connects: 2, ..next }), Some(FIRST_WAIT), "another connection");
+        assert_eq!(retry_state(Resend::Never).wait(path), None);
+        assert_eq!(retry_state(Resend::Read).wait(path), Some(FIRST_WAIT));
     }
 
     #[test]
-    fn the_name_stays_and_its_age_counts_from_the_first_sending_that_may_have_been_executed() {
-        let mut writes = sendings(Resend::Once(None));
+    fn the_request_id_is_stable_and_ages_from_the_first_attempt_that_may_have_executed() {
+        let mut writes = retry_state(Resend::Once(None));
         let refused = writes.send(at(10)).unwrap();
-        assert!(!writes.is_again());
+        assert!(!writes.may_have_executed());
         let first = writes.send(at(20)).unwrap();
         assert_eq!((first.id, first.first_sent), (refused.id, at(20)));
         writes.unanswered("silence".to_owned());
-        assert!(writes.is_again() && !first.again);
+        assert!(writes.may_have_executed() && !first.again);
         assert_eq!(writes.send(at(300)), Some(Once { again: true, ..first }));
-        assert_eq!(sendings(Resend::Read).send(at(1)), None);
+        assert_eq!(retry_state(Resend::Read).send(at(1)), None);
     }
 
     #[test]
-    fn what_may_have_been_executed_ends_as_unknown_whatever_came_last() {
+    fn a_possibly_executed_write_fails_as_unknown_whatever_the_last_error() {
         let refusal = || ServiceError::new("precondition_failed", "another version");
-        let mut writes = sendings(Resend::Once(None));
-        assert_eq!(writes.refused(PARTITION, refusal()).code(), "precondition_failed");
-        assert_eq!(writes.over(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
+        let mut writes = retry_state(Resend::Once(None));
+        assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
+        assert_eq!(writes.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
         writes.unanswered("silence".to_owned());
-        assert_eq!(writes.refused(PARTITION, refusal()).code(), "unknown");
-        assert_eq!(writes.over(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unknown");
+        assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "unknown");
+        assert_eq!(writes.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unknown");
         let reused = ServiceError::new(REQUEST_ID_REUSED, "another request");
-        assert_eq!(writes.refused(PARTITION, reused).code(), REQUEST_ID_REUSED);
+        assert_eq!(writes.rejection_error(PARTITION, reused).code(), REQUEST_ID_REUSED);
         let gone = ServiceError::new(ErrorCode::AnswerGone, "not kept");
-        assert_eq!(writes.refused(PARTITION, gone).code(), "answer_gone");
-        let mut reads = sendings(Resend::Read);
+        assert_eq!(writes.rejection_error(PARTITION, gone).code(), "answer_gone");
+        let mut reads = retry_state(Resend::Read);
         reads.unanswered("silence".to_owned());
-        assert_eq!(reads.over(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
-        assert_eq!(reads.refused(PARTITION, refusal()).code(), "precondition_failed");
+        assert_eq!(reads.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
+        assert_eq!(reads.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
     }
 
     #[test]
     fn the_message_of_a_retried_call_has_one_verdict() {
-        let mut writes = sendings(Resend::Once(None));
+        let mut writes = retry_state(Resend::Once(None));
         writes.unanswered("owner a did not respond".to_owned());
         for message in [
             "the key exists",
@@ -239,42 +239,42 @@ mod tests {
             "the key exists; nothing was executed",
         ] {
             assert_eq!(
-                writes.refused(PARTITION, ServiceError::new("precondition_failed", message)).to_string(),
+                writes.rejection_error(PARTITION, ServiceError::new("precondition_failed", message)).to_string(),
                 "outcome unknown: owner a did not respond, and a retry was rejected with precondition_failed: the key \
                  exists (partition 0); the request may have been executed, so check its effect before retrying"
             );
         }
         writes.unanswered("outcome unknown: the first attempt is too old; read the key".to_owned());
         assert_eq!(
-            writes.over(PARTITION, FIRST_WAIT, "the request deadline had passed".to_owned()).to_string(),
+            writes.timeout_error(PARTITION, FIRST_WAIT, "the request deadline had passed".to_owned()).to_string(),
             "outcome unknown: the first attempt is too old, and the last retry failed: the request deadline had \
              passed (partition 0); the request may have been executed, so check its effect before retrying"
         );
     }
 
     #[test]
-    fn a_refusal_stands_once_all_sendings_before_it_were_surely_not_executed() {
+    fn a_rejection_is_final_once_no_earlier_attempt_can_have_executed() {
         let refusal = || ServiceError::new("precondition_failed", "another version");
-        let mut writes = sendings(Resend::Once(None));
+        let mut writes = retry_state(Resend::Once(None));
         let first = writes.send(at(10)).unwrap();
         for _ in 0..2 {
             writes.unanswered("silence".to_owned());
         }
         writes.not_executed();
-        assert!(writes.is_again() && writes.doubts(&refusal()));
+        assert!(writes.may_have_executed() && writes.is_inconclusive(&refusal()));
         writes.not_executed();
-        assert!(!writes.is_again() && !writes.doubts(&refusal()));
-        assert_eq!(writes.refused(PARTITION, refusal()).code(), "precondition_failed");
-        assert_eq!(writes.over(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
+        assert!(!writes.may_have_executed() && !writes.is_inconclusive(&refusal()));
+        assert_eq!(writes.rejection_error(PARTITION, refusal()).code(), "precondition_failed");
+        assert_eq!(writes.timeout_error(PARTITION, FIRST_WAIT, "no owner".to_owned()).code(), "unavailable");
         assert_eq!(writes.send(at(900)), Some(Once { first_sent: at(900), ..first }));
     }
 
     #[test]
-    fn a_want_of_copies_is_waited_for_within_half_the_time_and_two_seconds() {
-        let mut writes = sendings(Resend::Once(None));
-        assert!(writes.waits_for_copies(at(100), Duration::from_secs(3)));
-        assert!(writes.waits_for_copies(at(1599), Duration::from_secs(3)));
-        assert!(!writes.waits_for_copies(at(1600), Duration::from_secs(3)));
-        assert!(!writes.waits_for_copies(at(2100), Duration::from_secs(30)));
+    fn too_few_replicas_is_retried_for_at_most_half_the_timeout_or_two_seconds() {
+        let mut writes = retry_state(Resend::Once(None));
+        assert!(writes.waits_for_replicas(at(100), Duration::from_secs(3)));
+        assert!(writes.waits_for_replicas(at(1599), Duration::from_secs(3)));
+        assert!(!writes.waits_for_replicas(at(1600), Duration::from_secs(3)));
+        assert!(!writes.waits_for_replicas(at(2100), Duration::from_secs(30)));
     }
 }

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_waits_five_seconds_or_as_long_as_it_is_told() {
+    async fn the_timeout_defaults_to_five_seconds_and_can_be_overridden() {
         let call = || RoutedCall::new(&Echo, b"k", "op", Bytes::from_static(b"p"));
         assert_eq!(call().await.unwrap().payload, "b\"k\" op b\"p\" 5s");
         assert_eq!(call().read().await.unwrap().payload, "b\"k\" op b\"p\" 5s");

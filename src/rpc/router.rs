@@ -11,33 +11,33 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 
-use super::attempt::{Asking, EarlierSendings, Try, read_reply, refused, silent, unknown};
+use super::attempt::{AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, read_reply, rejected, unknown};
 use super::bus::{Bus, BusError, Message, RequestError};
 use super::call::{CallError, How, OneCall, Reply};
-use super::copies::CopySources;
+use super::copies::ReplicaSources;
 use super::envelope::{CallHead, EnvelopeError, OnceHead, seal};
-use super::resend::{Sendings, Way};
+use super::resend::{AttemptPath, RetryState};
 use super::server::{Answer, Job, Server};
 use super::subject::Intent;
 use super::table::{Route, RouteTable};
-use super::trace::carried;
+use super::trace::trace_context;
 use crate::health::HealthBoard;
 use crate::service::{Form, Notes, Request, ServiceError, UNKNOWN};
 use crate::types::{
     Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Striped, Time, within,
 };
 
-/// Initial retry backoff; doubles, with jitter, up to [`LAST_PAUSE`]. A route change ends it early.
-const FIRST_PAUSE: Duration = Duration::from_millis(4);
-const LAST_PAUSE: Duration = Duration::from_millis(200);
+/// Initial retry backoff; doubles, with jitter, up to [`MAX_BACKOFF`]. A route change ends it early.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(4);
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
 /// Unanswered attempts after which replicas may serve a read. They take nearly two seconds, by which time a merely busy
 /// owner has responded.
-const SILENCES: u32 = 3;
+const UNANSWERED_BEFORE_FALLBACK: u32 = 3;
 /// How long a read on a suspended local owner waits for its followers' confirmation before falling back to a replica
 /// read.
-const CONFIRMED_WITHIN: Duration = Duration::from_millis(500);
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a waiting attempt checks for a new owner or a reconnect.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The dependencies of a router.
 pub struct RouterParts {
@@ -61,7 +61,7 @@ pub struct Router {
     /// This process's server, if it is a node. Calls to local partitions bypass the network.
     server: Striped<RwLock<Option<Arc<Server>>>>,
     resends: AtomicU64,
-    pub(super) copies: CopySources,
+    pub(super) replicas: ReplicaSources,
     health: HealthBoard,
     notes: OnceLock<Arc<Notes>>,
 }
@@ -74,22 +74,22 @@ pub(super) struct Call<'a> {
     pub(super) payload: Bytes,
     timeout: Duration,
     pub(super) deadline: Time,
-    sendings: Sendings,
+    retry: RetryState,
     /// Earlier attempts that may still get a response, for example after being parked in a handoff.
-    earlier: EarlierSendings,
+    earlier: EarlierAttempts,
     /// The call is a read that replicas may serve if the owner does not respond.
-    pub(super) copies_may_answer: bool,
+    pub(super) replica_fallback: bool,
     /// The staleness bound of the response, if a replica served it.
     pub(super) age: Option<Duration>,
     /// The epoch at which the owner was unreachable, and how many times in a row. A single failure may be a handoff not
     /// yet seen here.
-    nobody: (Epoch, u32),
+    unreachable: (Epoch, u32),
 }
 
 /// The result of waiting for a response to any attempt of a call.
-enum Heard {
+enum AttemptWait {
     /// The result of the current attempt.
-    This(Result<Message, RequestError>),
+    Current(Result<Message, RequestError>),
     /// An earlier attempt succeeded.
     Earlier(Reply),
     Nothing,
@@ -102,7 +102,7 @@ impl Router {
             parts,
             server: Striped::default(),
             resends: AtomicU64::new(0),
-            copies: CopySources::default(),
+            replicas: ReplicaSources::default(),
             health: HealthBoard::default(),
             notes: OnceLock::new(),
         }
@@ -114,7 +114,7 @@ impl Router {
     }
 
     /// Sets where calls that reach no owner are recorded.
-    pub(crate) fn note_in(&self, notes: Arc<Notes>) {
+    pub(crate) fn set_notes(&self, notes: Arc<Notes>) {
         let _ = self.notes.set(notes);
     }
 
@@ -123,9 +123,9 @@ impl Router {
     }
 
     fn give_up(&self, call: &mut Call<'_>, waited: Duration, reason: String) -> CallError {
-        let error = call.sendings.over(call.partition, waited, reason);
+        let error = call.retry.timeout_error(call.partition, waited, reason);
         if let Some(notes) = self.notes() {
-            notes.refused((call.operation, call.partition), error.code(), &error);
+            notes.record_rejection((call.operation, call.partition), error.code(), &error);
         }
         error
     }
@@ -163,33 +163,33 @@ impl Router {
         self.server.local().read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    async fn attempt(&self, call: &mut Call<'_>) -> Try {
-        while let Some(Some(answer)) = call.earlier.next().now_or_never() {
-            if let Some(reply) = call.heard(answer) {
-                return Try::Done(Ok(reply));
+    async fn attempt(&self, call: &mut Call<'_>) -> AttemptOutcome {
+        while let Some(Some(response)) = call.earlier.next().now_or_never() {
+            if let Some(reply) = call.resolve_earlier(response) {
+                return AttemptOutcome::Done(Ok(reply));
             }
         }
         let server = self.server();
         if let Some(server) = server.filter(|server| server.is_here(call.partition)) {
-            return self.ask_here(&server, call).await;
+            return self.call_local(&server, call).await;
         }
         match self.parts.table.route(call.partition) {
-            Some(route) => Box::pin(self.ask_owner(&route, call)).await,
+            Some(route) => Box::pin(self.call_remote(&route, call)).await,
             None => {
-                call.found_nobody(Epoch::ZERO);
-                Try::Again("the partition has no owner".to_owned())
+                call.record_unreachable(Epoch::ZERO);
+                AttemptOutcome::Retry("the partition has no owner".to_owned())
             }
         }
     }
 
-    fn left(&self, call: &Call<'_>) -> Duration {
+    fn time_left(&self, call: &Call<'_>) -> Duration {
         call.deadline.since(self.parts.clock.now())
     }
 
-    async fn ask_here(&self, server: &Arc<Server>, call: &mut Call<'_>) -> Try {
+    async fn call_local(&self, server: &Arc<Server>, call: &mut Call<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
-        let is_cut_off = call.copies_may_answer && server.is_suspended(call.partition);
-        let patience = if is_cut_off { CONFIRMED_WITHIN } else { Duration::MAX };
+        let is_isolated = call.replica_fallback && server.is_suspended(call.partition);
+        let patience = if is_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
         let (left, once) = (call.deadline.since(now).min(patience), self.send(call, now));
         let job = Job {
             partition: call.partition,
@@ -203,32 +203,32 @@ impl Router {
                 remaining: left,
                 once,
             },
-            trace: carried(),
+            trace: trace_context(),
             deadline: now + left,
             answer: Answer::Nobody,
         };
         let answer = server.submit(job).await;
-        let answer = within(left + LAST_PAUSE, answer).await;
-        if is_cut_off && !matches!(answer, Some(Ok(Ok(_)))) {
-            call.nobody = (Epoch::ZERO, 2);
+        let answer = within(left + MAX_BACKOFF, answer).await;
+        if is_isolated && !matches!(answer, Some(Ok(Ok(_)))) {
+            call.unreachable = (Epoch::ZERO, 2);
         }
         match answer {
-            Some(Ok(Ok(reply))) => Try::Done(Ok(reply)),
-            Some(Ok(Err(refusal))) => refused(refusal),
-            Some(Err(_)) => Try::Unsure("execution was interrupted".to_owned()),
-            None => Try::Unsure("the service did not respond in time".to_owned()),
+            Some(Ok(Ok(reply))) => AttemptOutcome::Done(Ok(reply)),
+            Some(Ok(Err(refusal))) => rejected(refusal),
+            Some(Err(_)) => AttemptOutcome::Unknown("execution was interrupted".to_owned()),
+            None => AttemptOutcome::Unknown("the service did not respond in time".to_owned()),
         }
     }
 
     /// Records an attempt and counts it if it is a retry. Returns its deduplication data.
     pub(super) fn send(&self, call: &mut Call<'_>, now: Time) -> Option<Once> {
-        if call.sendings.is_again() {
+        if call.retry.may_have_executed() {
             self.resends.fetch_add(1, Ordering::Relaxed);
         }
-        call.sendings.send(now)
+        call.retry.send(now)
     }
 
-    async fn ask_owner(&self, route: &Route, call: &mut Call<'_>) -> Try {
+    async fn call_remote(&self, route: &Route, call: &mut Call<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
         let (left, once) = (call.deadline.since(now), self.send(call, now));
         let head = CallHead {
@@ -239,53 +239,59 @@ impl Router {
             remaining_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             operation: call.operation.to_owned(),
             key: call.key.to_vec(),
-            trace: carried(),
+            trace: trace_context(),
             once: once.map(|once| OnceHead::leaving(once, now)),
         };
         let message = match seal(&head, &call.payload) {
             Ok(message) => message,
             Err(EnvelopeError::HeadTooLarge(size)) => {
-                return Try::Done(Err(CallError::TooLarge { size, limit: usize::from(u16::MAX) }));
+                return AttemptOutcome::Done(Err(CallError::TooLarge { size, limit: usize::from(u16::MAX) }));
             }
-            Err(error) => return Try::Done(Err(unknown(call.partition, error.to_string()))),
+            Err(error) => return AttemptOutcome::Done(Err(unknown(call.partition, error.to_string()))),
         };
         let intent = if once.is_some_and(|once| once.again) { Intent::Again } else { Intent::Call };
         let subject = intent.at(&route.subject);
-        let way = Way { epoch: route.epoch, connects: self.parts.bus.connects() };
-        let wait = call.sendings.wait(way).map_or(left, |wait| self.parts.chance.jittered(wait * 4 / 3).min(left));
+        let path = AttemptPath { epoch: route.epoch, connects: self.parts.bus.connects() };
+        let wait = call.retry.wait(path).map_or(left, |wait| self.parts.chance.jittered(wait * 4 / 3).min(left));
         let bus = Arc::clone(&self.parts.bus);
-        let asking = async move { bus.request(&subject, Vec::new(), message, left).await }.boxed();
-        let answer = match self.answer_of(asking, way, wait, call).await {
-            Heard::This(answer) => answer,
-            Heard::Earlier(reply) => return Try::Done(Ok(reply)),
-            Heard::Nothing => return silent(format!("owner {} did not respond", route.owner)),
+        let in_flight = async move { bus.request(&subject, Vec::new(), message, left).await }.boxed();
+        let answer = match self.await_response(in_flight, path, wait, call).await {
+            AttemptWait::Current(answer) => answer,
+            AttemptWait::Earlier(reply) => return AttemptOutcome::Done(Ok(reply)),
+            AttemptWait::Nothing => return no_response(format!("owner {} did not respond", route.owner)),
         };
         match answer {
             Ok(message) => {
-                self.copies.nearness.answered(&route.owner, now, self.now());
+                self.replicas.nearness.record(&route.owner, now, self.now());
                 read_reply(call.partition, &message)
             }
             Err(RequestError::NoResponders(_)) => {
-                call.found_nobody(route.epoch);
-                Try::Again(format!("owner {} is not reachable", route.owner))
+                call.record_unreachable(route.epoch);
+                AttemptOutcome::Retry(format!("owner {} is not reachable", route.owner))
             }
             Err(RequestError::NotSent(BusError::TooLarge { size, limit })) => {
-                Try::Done(Err(CallError::TooLarge { size, limit }))
+                AttemptOutcome::Done(Err(CallError::TooLarge { size, limit }))
             }
             Err(RequestError::NotSent(error)) => {
                 // Without a connection the owner counts as unreachable.
-                call.found_nobody(route.epoch);
-                Try::Again(error.to_string())
+                call.record_unreachable(route.epoch);
+                AttemptOutcome::Retry(error.to_string())
             }
-            Err(RequestError::Timeout(..)) => silent(format!("owner {} did not respond in time", route.owner)),
+            Err(RequestError::Timeout(..)) => no_response(format!("owner {} did not respond in time", route.owner)),
         }
     }
 
-    /// Waits for a response to this or an earlier attempt. Returns `Heard::Nothing` once a retry is better: `wait` has
-    /// passed, the owner has changed, or a reconnect has lost the request.
-    async fn answer_of(&self, mut asking: Asking, way: Way, wait: Duration, call: &mut Call<'_>) -> Heard {
-        if !call.sendings.resends() {
-            return Heard::This(asking.await);
+    /// Waits for a response to this or an earlier attempt. Returns `AttemptWait::Nothing` once a retry is better:
+    /// `wait` has passed, the owner has changed, or a reconnect has lost the request.
+    async fn await_response(
+        &self,
+        mut in_flight: ResponseFuture,
+        path: AttemptPath,
+        wait: Duration,
+        call: &mut Call<'_>,
+    ) -> AttemptWait {
+        if !call.retry.resends() {
+            return AttemptWait::Current(in_flight.await);
         }
         let until = self.parts.clock.now() + wait;
         loop {
@@ -294,107 +300,114 @@ impl Router {
             let answer = async {
                 tokio::select! {
                     biased;
-                    answer = &mut asking => Ok(answer),
+                    answer = &mut in_flight => Ok(answer),
                     Some(answer) = earlier.next() => Err(answer),
                 }
             };
-            match tokio::time::timeout(left.min(LOOK_EVERY), answer).await {
-                Ok(Ok(answer)) => return Heard::This(answer),
-                Ok(Err(earlier)) => match call.heard(earlier) {
-                    Some(reply) => return Heard::Earlier(reply),
+            match tokio::time::timeout(left.min(POLL_INTERVAL), answer).await {
+                Ok(Ok(answer)) => return AttemptWait::Current(answer),
+                Ok(Err(earlier)) => match call.resolve_earlier(earlier) {
+                    Some(reply) => return AttemptWait::Earlier(reply),
                     // The current attempt is still in flight.
                     None => continue,
                 },
                 Err(_) => {}
             }
             let epoch = self.parts.table.route(call.partition).map(|route| route.epoch);
-            let moved = epoch.is_some_and(|epoch| epoch != way.epoch);
-            if left <= LOOK_EVERY || moved || self.parts.bus.connects() != way.connects {
-                call.earlier.push(asking);
-                return Heard::Nothing;
+            let moved = epoch.is_some_and(|epoch| epoch != path.epoch);
+            if left <= POLL_INTERVAL || moved || self.parts.bus.connects() != path.connects {
+                call.earlier.push(in_flight);
+                return AttemptWait::Nothing;
             }
         }
     }
 
     /// Ends the call with a rejection, after waiting for any earlier attempt that may have been executed. A success
     /// from one of those wins.
-    async fn refuse(&self, call: &mut Call<'_>, error: ServiceError) -> Result<Reply, CallError> {
-        while call.sendings.doubts(&error) {
-            match tokio::time::timeout(self.left(call), call.earlier.next()).await {
-                Ok(Some(answer)) => match call.heard(answer) {
+    async fn finish_rejected(&self, call: &mut Call<'_>, error: ServiceError) -> Result<Reply, CallError> {
+        while call.retry.is_inconclusive(&error) {
+            match tokio::time::timeout(self.time_left(call), call.earlier.next()).await {
+                Ok(Some(answer)) => match call.resolve_earlier(answer) {
                     Some(reply) => return Ok(reply),
                     None => continue,
                 },
                 Ok(None) | Err(_) => break,
             }
         }
-        Err(call.sendings.refused(call.partition, error))
+        Err(call.retry.rejection_error(call.partition, error))
     }
 
     /// Decides what follows an attempt.
-    fn after(&self, call: &mut Call<'_>, tried: Try, pause: Duration) -> Next {
-        let (partition, again, resends) = (call.partition, call.sendings.is_again(), call.sendings.resends());
+    fn next_step(&self, call: &mut Call<'_>, tried: AttemptOutcome, pause: Duration) -> RetryDecision {
+        let (partition, again, resends) = (call.partition, call.retry.may_have_executed(), call.retry.resends());
         match tried {
             // The encoded age has grown by a byte. The earlier attempt did fit, and may have been executed.
-            Try::Done(Err(error @ CallError::TooLarge { .. })) if again => {
-                Next::End(Err(call.sendings.over(partition, call.timeout, error.to_string())))
+            AttemptOutcome::Done(Err(error @ CallError::TooLarge { .. })) if again => {
+                RetryDecision::End(Err(call.retry.timeout_error(partition, call.timeout, error.to_string())))
             }
-            Try::Done(result) => Next::End(result),
-            Try::Again(reason) => Next::Try(reason, Some(pause)),
-            Try::Overloaded(reason) if again => Next::Try(reason, Some(call.sendings.pause())),
-            Try::Overloaded(reason) => Next::End(Err(CallError::Overloaded { partition, reason })),
-            Try::TooFewCopies(error) if call.sendings.waits_for_copies(self.parts.clock.now(), call.timeout) => {
-                Next::Try(error.message, Some(pause))
+            AttemptOutcome::Done(result) => RetryDecision::End(result),
+            AttemptOutcome::Retry(reason) => RetryDecision::Retry(reason, Some(pause)),
+            AttemptOutcome::Overloaded(reason) if again => RetryDecision::Retry(reason, Some(call.retry.pause())),
+            AttemptOutcome::Overloaded(reason) => RetryDecision::End(Err(CallError::Overloaded { partition, reason })),
+            AttemptOutcome::TooFewReplicas(error)
+                if call.retry.waits_for_replicas(self.parts.clock.now(), call.timeout) =>
+            {
+                RetryDecision::Retry(error.message, Some(pause))
             }
-            Try::Refused(ServiceError { code, message }) if code == UNKNOWN && resends => {
-                call.sendings.unanswered(message.clone());
-                Next::Try(message, Some(call.sendings.pause()))
+            AttemptOutcome::Rejected(ServiceError { code, message }) if code == UNKNOWN && resends => {
+                call.retry.unanswered(message.clone());
+                RetryDecision::Retry(message, Some(call.retry.pause()))
             }
-            Try::TooFewCopies(error) | Try::Refused(error) => Next::Refused(error),
-            Try::Unsure(reason) | Try::Silent(reason) if !resends => Next::End(Err(unknown(partition, reason))),
-            Try::Unsure(reason) => {
-                call.sendings.unanswered(reason.clone());
-                Next::Try(reason, Some(call.sendings.pause()))
+            AttemptOutcome::TooFewReplicas(error) | AttemptOutcome::Rejected(error) => RetryDecision::Rejected(error),
+            AttemptOutcome::Unknown(reason) | AttemptOutcome::NoResponse(reason) if !resends => {
+                RetryDecision::End(Err(unknown(partition, reason)))
             }
-            Try::Silent(reason) => {
-                call.sendings.unanswered(reason.clone());
-                Next::Try(reason, None)
+            AttemptOutcome::Unknown(reason) => {
+                call.retry.unanswered(reason.clone());
+                RetryDecision::Retry(reason, Some(call.retry.pause()))
+            }
+            AttemptOutcome::NoResponse(reason) => {
+                call.retry.unanswered(reason.clone());
+                RetryDecision::Retry(reason, None)
             }
         }
     }
 }
 
 /// The step that follows an attempt.
-enum Next {
+enum RetryDecision {
     End(Result<Reply, CallError>),
-    Refused(ServiceError),
+    Rejected(ServiceError),
     /// Retry for the given reason, after a backoff or immediately.
-    Try(String, Option<Duration>),
+    Retry(String, Option<Duration>),
 }
 
 impl Call<'_> {
     /// Whether the call is read-only.
     pub(super) fn reads(&self) -> bool {
-        self.sendings.reads()
+        self.retry.reads()
     }
 
-    fn found_nobody(&mut self, epoch: Epoch) {
-        self.nobody = (epoch, if self.nobody.0 == epoch { self.nobody.1 + 1 } else { 1 });
+    fn record_unreachable(&mut self, epoch: Epoch) {
+        self.unreachable = (epoch, if self.unreachable.0 == epoch { self.unreachable.1 + 1 } else { 1 });
     }
 
     /// Handles the result of an earlier attempt. Returns the reply if it succeeded. An attempt that was definitely not
     /// executed stops counting as unresolved.
-    fn heard(&mut self, answer: Result<Message, RequestError>) -> Option<Reply> {
-        let tried = match answer {
+    fn resolve_earlier(&mut self, response: Result<Message, RequestError>) -> Option<Reply> {
+        let tried = match response {
             Ok(message) => read_reply(self.partition, &message),
             Err(RequestError::Timeout(..)) => return None,
-            Err(RequestError::NoResponders(_) | RequestError::NotSent(_)) => Try::Again(String::new()),
+            Err(RequestError::NoResponders(_) | RequestError::NotSent(_)) => AttemptOutcome::Retry(String::new()),
         };
         match tried {
-            Try::Done(Ok(reply)) => return Some(reply),
-            Try::Refused(error) if error.code == UNKNOWN => {}
-            Try::Done(Err(_)) | Try::Unsure(_) | Try::Silent(_) => {}
-            Try::Again(_) | Try::TooFewCopies(_) | Try::Refused(_) | Try::Overloaded(_) => self.sendings.not_executed(),
+            AttemptOutcome::Done(Ok(reply)) => return Some(reply),
+            AttemptOutcome::Rejected(error) if error.code == UNKNOWN => {}
+            AttemptOutcome::Done(Err(_)) | AttemptOutcome::Unknown(_) | AttemptOutcome::NoResponse(_) => {}
+            AttemptOutcome::Retry(_)
+            | AttemptOutcome::TooFewReplicas(_)
+            | AttemptOutcome::Rejected(_)
+            | AttemptOutcome::Overloaded(_) => self.retry.not_executed(),
         }
         None
     }
@@ -405,7 +418,7 @@ impl Router {
         self.parts.clock.now()
     }
 
-    pub(super) fn chance(&self) -> &Chance {
+    pub(super) fn rng(&self) -> &Chance {
         &self.parts.chance
     }
 
@@ -423,8 +436,8 @@ impl Router {
         let How { timeout, resend } = how;
         let now = self.now();
         let (partition, deadline) = (self.partition(&key), now + timeout);
-        let sendings = Sendings::new(resend, || RequestId::draw_at(&self.parts.chance, now));
-        let (earlier, copies_may_answer) = (EarlierSendings::default(), false);
+        let retry = RetryState::new(resend, || RequestId::draw_at(&self.parts.chance, now));
+        let (earlier, replica_fallback) = (EarlierAttempts::default(), false);
         Call {
             partition,
             key,
@@ -432,47 +445,48 @@ impl Router {
             payload,
             timeout,
             deadline,
-            sendings,
+            retry,
             earlier,
-            copies_may_answer,
+            replica_fallback,
             age: None,
-            nobody: (Epoch::ZERO, 0),
+            unreachable: (Epoch::ZERO, 0),
         }
     }
 
     /// Retries until the call has a result. `tried` is the outcome of the first attempt, if it was already made.
-    pub(super) async fn finish(&self, call: &mut Call<'_>, tried: Option<Try>) -> Result<Reply, CallError> {
+    pub(super) async fn finish(&self, call: &mut Call<'_>, tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
         let tried = match tried {
             Some(tried) => tried,
             None => self.attempt(call).await,
         };
         match tried {
-            Try::Done(Ok(reply)) => Ok(reply),
+            AttemptOutcome::Done(Ok(reply)) => Ok(reply),
             // Boxed, so that the rare retry path does not enlarge every call's future.
             tried => Box::pin(self.keep_trying(call, Some(tried))).await,
         }
     }
 
-    async fn keep_trying(&self, call: &mut Call<'_>, mut tried: Option<Try>) -> Result<Reply, CallError> {
+    async fn keep_trying(&self, call: &mut Call<'_>, mut tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
         let (partition, timeout, deadline) = (call.partition, call.timeout, call.deadline);
         let mut changes = None;
-        let (mut pause, mut silences) = (FIRST_PAUSE, 0);
+        let (mut pause, mut silences) = (INITIAL_BACKOFF, 0);
         loop {
             let tried = match tried.take() {
                 Some(tried) => tried,
                 None => self.attempt(call).await,
             };
-            let (reason, wait) = match self.after(call, tried, pause) {
-                Next::End(result) => return result,
-                Next::Refused(error) => return self.refuse(call, error).await,
-                Next::Try(reason, wait) => (reason, wait),
+            let (reason, wait) = match self.next_step(call, tried, pause) {
+                RetryDecision::End(result) => return result,
+                RetryDecision::Rejected(error) => return self.finish_rejected(call, error).await,
+                RetryDecision::Retry(reason, wait) => (reason, wait),
             };
             silences += u32::from(wait.is_none());
-            if call.copies_may_answer && (silences >= SILENCES || call.nobody.1 > 1) {
-                let asked = call.asked();
-                if let Some((reply, age)) = self.ask_copies(&asked).await {
+            if call.replica_fallback && (silences >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.1 > 1) {
+                let query = call.replica_query();
+                if let Some((reply, age)) = self.query_replicas(&query).await {
                     // Prefer the owner's response if it has arrived meanwhile.
-                    let owners = call.earlier.next().now_or_never().flatten().and_then(|answer| call.heard(answer));
+                    let owners =
+                        call.earlier.next().now_or_never().flatten().and_then(|answer| call.resolve_earlier(answer));
                     call.age = owners.is_none().then_some(age);
                     return Ok(owners.unwrap_or(reply));
                 }
@@ -482,17 +496,17 @@ impl Router {
                 let waited = timeout.saturating_sub(deadline.since(now));
                 return Err(self.give_up(call, waited, lost));
             }
-            let left = self.left(call);
-            if left <= FIRST_PAUSE {
+            let left = self.time_left(call);
+            if left <= INITIAL_BACKOFF {
                 return Err(self.give_up(call, timeout, reason));
             }
             let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
             if let Some(wait) = wait {
                 let jittered = self.parts.chance.jittered(wait);
                 // A route change triggers an immediate retry; this sleep bounds their rate.
-                tokio::time::sleep(FIRST_PAUSE / 4).await;
+                tokio::time::sleep(INITIAL_BACKOFF / 4).await;
                 let _ = tokio::time::timeout(jittered.min(left), changes.changed()).await;
-                pause = (pause * 2).min(LAST_PAUSE);
+                pause = (pause * 2).min(MAX_BACKOFF);
             }
             changes.mark_unchanged();
         }

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_count_together_until_they_have_caught_up_and_the_running_ones_are_listed_first() {
+    fn totals_exclude_caught_up_learners_and_running_syncs_are_listed_first() {
         let copies = [copy(1, 0, None, None), copy(2, 7, Some(7), Some(9)), copy(3, 50, Some(250), Some(40))];
         let all = CopiesUnderWay::of(copies, 1);
         assert_eq!((all.learners, all.copied_bytes, all.total_bytes, all.bytes_per_second), (2, 50, 250, 40));
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_reads_back_also_with_what_a_later_release_adds() {
+    fn a_status_round_trips_and_ignores_unknown_fields() {
         let answer = StatusAnswer {
             node: NodeName::new("a").unwrap(),
             start: 2,

@@ -79,7 +79,7 @@ pub fn node_start(ring: &RingName, node: &NodeName, incarnation: &str) -> String
 }
 
 /// Whether the pattern subscribes to the subjects of exactly one node.
-pub(crate) fn is_of_one_node(pattern: &str) -> bool {
+pub(crate) fn is_single_node_pattern(pattern: &str) -> bool {
     let tokens: Vec<&str> = pattern.split('.').collect();
     matches!(tokens[..], [ring, "node", node, incarnation, _] if ![ring, node, incarnation].contains(&"*"))
 }
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_subject_says_the_operation_and_may_say_the_key() {
+    fn a_plain_subject_yields_the_operation_and_an_optional_key() {
         let with = |operation, key| Asked { operation, key: Some(key) };
         let without = |operation| Asked { operation, key: None };
         for (subject, expected) in [

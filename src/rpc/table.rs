@@ -49,8 +49,8 @@ impl Loss {
 }
 
 #[derive(Debug)]
-struct Shared {
-    rows: RwLock<Versioned>,
+struct RouteTableState {
+    rows: RwLock<VersionedRoutes>,
     lost: RwLock<BTreeMap<PartitionId, Loss>>,
     /// Whether `lost` is non-empty. Lets requests that have no local owner skip the lock.
     any_lost: AtomicBool,
@@ -62,13 +62,13 @@ struct Shared {
 }
 
 #[derive(Debug)]
-struct Versioned {
+struct VersionedRoutes {
     version: u64,
     rows: Vec<Option<Route>>,
 }
 
-impl Shared {
-    fn read(&self) -> RwLockReadGuard<'_, Versioned> {
+impl RouteTableState {
+    fn read(&self) -> RwLockReadGuard<'_, VersionedRoutes> {
         self.rows.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -76,7 +76,7 @@ impl Shared {
 /// A subscription to changes of a routing table.
 #[derive(Debug)]
 pub struct RouteChanges {
-    shared: Arc<Shared>,
+    shared: Arc<RouteTableState>,
     seen: u64,
 }
 
@@ -104,15 +104,15 @@ impl RouteChanges {
 #[derive(Debug, Clone)]
 pub struct RouteTable {
     ring: RingName,
-    shared: Arc<Shared>,
+    shared: Arc<RouteTableState>,
 }
 
 impl RouteTable {
     /// Creates a table with no routes.
     pub fn new(ring: RingName, partitions: PartitionCount) -> Self {
         let rows = vec![None; usize::from(partitions.get())];
-        let shared = Shared {
-            rows: RwLock::new(Versioned { version: 0, rows }),
+        let shared = RouteTableState {
+            rows: RwLock::new(VersionedRoutes { version: 0, rows }),
             lost: RwLock::default(),
             any_lost: AtomicBool::new(false),
             reads_from: AtomicUsize::new(usize::MAX),
@@ -127,8 +127,8 @@ impl RouteTable {
     }
 
     pub(crate) fn set_reads_from(&self, from: ReadFrom) {
-        let place = ReadFrom::ALL.iter().position(|known| *known == from);
-        self.shared.reads_from.store(place.unwrap_or(usize::MAX), Ordering::Relaxed);
+        let index = ReadFrom::ALL.iter().position(|known| *known == from);
+        self.shared.reads_from.store(index.unwrap_or(usize::MAX), Ordering::Relaxed);
     }
 
     pub(crate) fn ring(&self) -> &RingName {
@@ -184,12 +184,12 @@ impl RouteTable {
     /// Waits until each of these partitions has a route at the given epoch or later. Cancel safe.
     pub async fn reached(&self, epochs: &[(PartitionId, Epoch)]) {
         let mut changes = self.subscribe();
-        while !self.knows(epochs) {
+        while !self.has_reached(epochs) {
             changes.changed().await;
         }
     }
 
-    fn knows(&self, epochs: &[(PartitionId, Epoch)]) -> bool {
+    fn has_reached(&self, epochs: &[(PartitionId, Epoch)]) -> bool {
         let table = self.shared.read();
         epochs.iter().all(|(partition, epoch)| {
             table.rows.get(partition.index()).is_some_and(|row| row.as_ref().is_some_and(|route| route.epoch >= *epoch))
@@ -210,17 +210,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_partition_is_told_of_to_those_who_cannot_wait_until_it_starts_empty() {
+    fn a_loss_is_reported_only_if_the_deadline_precedes_the_empty_start() {
         let table = RouteTable::new(RingName::new("r").unwrap(), PartitionCount::DEFAULT);
         let (lost, accepted, other) = (PartitionId::new(1), PartitionId::new(2), PartitionId::new(3));
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let loss = |until| Loss { with: "a and b".to_owned(), until };
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));
-        let told = |partition, deadline| table.lost(partition, at(2), at(deadline));
-        assert!(told(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
-        assert_eq!((told(lost, 13), told(other, 7)), (None, None));
-        assert!(told(accepted, 900).unwrap().contains("accept"));
+        let reason = |partition, deadline| table.lost(partition, at(2), at(deadline));
+        assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
+        assert_eq!((reason(lost, 13), reason(other, 7)), (None, None));
+        assert!(reason(accepted, 900).unwrap().contains("accept"));
         table.set_lost(BTreeMap::new());
-        assert_eq!(told(lost, 7), None);
+        assert_eq!(reason(lost, 7), None);
     }
 }

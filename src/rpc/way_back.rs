@@ -13,7 +13,7 @@ use super::server::{Refusal, plain_message};
 use crate::types::{NodeId, PartitionId};
 
 const INTENT: &str = "back-";
-const UNHEARD: &str = "Nats-Ring-Unheard";
+const NO_RESPONDERS_HEADER: &str = "Nats-Ring-Unheard";
 /// Prefixes of reply subjects for other accounts, gateways and the server itself. Clients may not use them in a
 /// message.
 const RESERVED: [&str; 3] = ["_R_.", "_GR_.", "$"];
@@ -24,26 +24,26 @@ pub(super) fn is_needed(bus: &dyn Bus, reply: &str) -> bool {
 }
 
 /// Builds the subject on which the owner replies so that `me` can relay the response to `reply`.
-pub(super) fn by(me: &NodeId, owner_subject: &str, (partition, reply): (PartitionId, &str)) -> String {
+pub(super) fn relay_subject(me: &NodeId, owner_subject: &str, (partition, reply): (PartitionId, &str)) -> String {
     let ring = owner_subject.split('.').next().unwrap_or_default();
     let (start, client) = (me.incarnation.token(), BASE64.encode(reply));
     format!("{ring}.node.{}.{start}.{INTENT}{partition}-{client}", me.node)
 }
 
-/// Whether the subject was built by [`by`].
-pub(super) fn leads_to_node(subject: &str) -> bool {
+/// Whether the subject was built by [`relay_subject`].
+pub(super) fn is_relay_subject(subject: &str) -> bool {
     super::subject::last_token(subject).starts_with(INTENT)
 }
 
 /// The header that marks the NATS server's "no responders" status, which it sends to the reply subject.
-pub(super) fn unheard() -> (String, String) {
-    (UNHEARD.to_owned(), "503".to_owned())
+pub(super) fn no_responders_header() -> (String, String) {
+    (NO_RESPONDERS_HEADER.to_owned(), "503".to_owned())
 }
 
 /// Converts a relayed message to the client's response. "No responders" becomes an error, with the reason from `lost`
 /// if it has one.
 pub(crate) fn to_client(client: String, message: Message, lost: impl FnOnce() -> Option<String>) -> Message {
-    if message.headers.iter().any(|(name, _)| name == UNHEARD) {
+    if message.headers.iter().any(|(name, _)| name == NO_RESPONDERS_HEADER) {
         let reason = lost().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
         return plain_message(client, Err(Refusal::NotExecuted(reason)));
     }
@@ -51,7 +51,7 @@ pub(crate) fn to_client(client: String, message: Message, lost: impl FnOnce() ->
 }
 
 /// Parses the last token of a relay subject into the partition and the client's reply subject.
-pub(crate) fn client(token: &str) -> Option<(PartitionId, String)> {
+pub(crate) fn parse_relay_token(token: &str) -> Option<(PartitionId, String)> {
     let (partition, reply) = token.strip_prefix(INTENT)?.split_once('-')?;
     let reply = String::from_utf8(BASE64.decode(reply).ok()?).ok()?;
     Some((PartitionId::new(partition.parse().ok()?), reply))
@@ -67,24 +67,24 @@ mod tests {
     use crate::types::{Incarnation, NodeName, RingName};
 
     #[test]
-    fn an_answer_by_the_way_back_names_the_client_in_one_token_of_the_nodes_subject() {
+    fn a_relay_subject_encodes_the_client_in_one_token() {
         let me = NodeId { node: NodeName::new("a").unwrap(), incarnation: Incarnation { start: 3, id: Uuid::nil() } };
-        let subject = by(&me, "orders.node.b.1-x", (PartitionId::new(7), "_R_.x7/Zoë.9"));
+        let subject = relay_subject(&me, "orders.node.b.1-x", (PartitionId::new(7), "_R_.x7/Zoë.9"));
         let own = subject::node(&RingName::new("orders").unwrap(), &me);
         let token = subject.strip_prefix(&format!("{own}.")).unwrap();
         assert!(!token.contains('.'), "{subject}");
-        assert_eq!(client(token), Some((PartitionId::new(7), "_R_.x7/Zoë.9".to_owned())));
-        assert_eq!((client("call"), client("back-7-%")), (None, None));
+        assert_eq!(parse_relay_token(token), Some((PartitionId::new(7), "_R_.x7/Zoë.9".to_owned())));
+        assert_eq!((parse_relay_token("call"), parse_relay_token("back-7-%")), (None, None));
     }
 
     #[test]
-    fn that_nobody_hears_the_owner_is_told_and_never_an_empty_answer() {
+    fn no_responders_is_relayed_as_an_error_not_an_empty_response() {
         let answer = Message { payload: "1".into(), ..Message::default() };
         assert_eq!(to_client("c".to_owned(), answer, || None).payload, "1");
         for (lost, expected) in
             [(None, "not reachable"), (Some("all replicas are lost".to_owned()), "all replicas are lost")]
         {
-            let message = Message { headers: vec![unheard()], ..Message::default() };
+            let message = Message { headers: vec![no_responders_header()], ..Message::default() };
             let unheard = String::from_utf8(to_client("c".to_owned(), message, || lost).payload.to_vec()).unwrap();
             assert!(unheard.contains("unavailable") && unheard.contains(expected), "{unheard}");
         }

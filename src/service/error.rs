@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_others_become_a_services_own_and_say_whether_it_is_worth_another_try() {
+    fn foreign_errors_convert_to_service_errors_and_report_retryability() {
         fn handle(payload: &[u8]) -> Result<u32, ServiceError> {
             let text = std::str::from_utf8(payload)?;
             let number: u32 = serde_json::from_str(text)?;

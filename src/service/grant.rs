@@ -172,7 +172,7 @@ mod tests {
     use crate::types::guard::without;
 
     #[test]
-    fn ten_leases_without_a_heartbeat_end_what_copies_may_confirm() {
+    fn suspension_ends_ten_leases_after_the_last_heartbeat() {
         let clock = Arc::new(ManualClock::default());
         let lease = Duration::from_secs(1);
         let gate = Gate::with_suspension(clock.clone(), lease * 10 - lease * 3 / 4);

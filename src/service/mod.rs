@@ -339,7 +339,7 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// Reports that the ring holds `kept_bytes` of replication backlog: writes that replicas or offline nodes still
+    /// Reports that the ring holds `retained_bytes` of replication backlog: writes that replicas or offline nodes still
     /// lack. A service with a memory limit makes room for the backlog and returns its allowed size, so that both
     /// together stay within the limit. Must not block. With the default, `None`, the ring's own limits apply.
     fn share_memory(&self, kept_bytes: u64) -> Option<u64> {

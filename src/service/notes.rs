@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use crate::types::{ErrorCode, PartitionId};
 
 /// Maximum entries per type between two collections. A bound is needed because clients can trigger entries.
-const OF_A_TYPE_MAX: usize = 256;
+const ENTRIES_PER_TYPE_MAX: usize = 256;
 /// Error codes that report a normal state to the client, and are not journalled as rejections.
-const NO_REFUSALS: [ErrorCode; 2] = [ErrorCode::PreconditionFailed, ErrorCode::Loading];
+const EXPECTED_CODES: [ErrorCode; 2] = [ErrorCode::PreconditionFailed, ErrorCode::Loading];
 
 /// A buffer of journal entries, which the node collects every second. Entries beyond 256 of one type are counted as
 /// missed.
@@ -28,23 +28,23 @@ struct NotesOfType {
 }
 
 impl NotesOfType {
-    fn admits_another(&mut self) -> bool {
-        let has_room = self.single.len() + self.counted.len() < OF_A_TYPE_MAX;
+    fn try_admit(&mut self) -> bool {
+        let has_room = self.single.len() + self.counted.len() < ENTRIES_PER_TYPE_MAX;
         self.missed += u64::from(!has_room);
         has_room
     }
 }
 
 impl Notes {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<&'static str, NotesOfType>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, NotesOfType>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds one entry.
     pub fn add(&self, kind: &'static str, fields: Value) {
-        let mut all = self.all();
+        let mut all = self.lock();
         let notes = all.entry(kind).or_default();
-        if notes.admits_another() {
+        if notes.try_admit() {
             notes.single.push(fields);
         }
     }
@@ -52,23 +52,23 @@ impl Notes {
     /// Adds a counted entry. Calls with the same `topic` within a second produce one entry, with the fields of the
     /// first call and a `count`.
     pub fn count(&self, kind: &'static str, topic: &str, fields: impl FnOnce() -> Value) {
-        let mut all = self.all();
+        let mut all = self.lock();
         let notes = all.entry(kind).or_default();
         if let Some((_, count)) = notes.counted.get_mut(topic) {
             *count += 1;
-        } else if notes.admits_another() {
+        } else if notes.try_admit() {
             notes.counted.insert(topic.to_owned(), (fields(), 1));
         }
     }
 
     /// Records that a request failed with this error.
-    pub(crate) fn refused(
+    pub(crate) fn record_rejection(
         &self,
         (operation, partition): (&str, PartitionId),
         code: &str,
         reason: &dyn std::fmt::Display,
     ) {
-        if NO_REFUSALS.iter().all(|usual| usual.as_str() != code) {
+        if EXPECTED_CODES.iter().all(|usual| usual.as_str() != code) {
             self.count("request.refused", code, || {
                 let (operation, reason) = (format!("{operation:.64}"), format!("{:.300}", reason.to_string()));
                 json!({ "code": code, "operation": operation, "partition": partition, "reason": reason })
@@ -78,7 +78,7 @@ impl Notes {
 
     /// Removes and returns all entries, with the number that did not fit.
     pub(crate) fn take(&self) -> (Vec<(&'static str, Value)>, u64) {
-        let all = std::mem::take(&mut *self.all());
+        let all = std::mem::take(&mut *self.lock());
         let missed = all.values().map(|notes| notes.missed).sum();
         let with_count = |(mut fields, count): (Value, u64)| {
             if let Some(fields) = fields.as_object_mut() {
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_repeats_is_counted_and_a_flood_of_one_type_leaves_room_for_others() {
+    fn repeats_are_counted_and_a_flood_of_one_type_leaves_room_for_others() {
         let notes = Notes::default();
         for number in 0..1000 {
             notes.add("b.flood", json!({}));

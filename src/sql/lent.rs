@@ -9,23 +9,23 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Lent {
+pub(super) struct ConnectionGuard {
     client: Option<Object>,
     tls: MakeRustlsConnect,
 }
 
-impl Lent {
+impl ConnectionGuard {
     pub(super) fn new(client: Object, tls: MakeRustlsConnect) -> Self {
         Self { client: Some(client), tls }
     }
 
     /// Returns the connection to the pool. No query may be in flight.
-    pub(super) fn give_back(mut self) {
+    pub(super) fn release(mut self) {
         drop(self.client.take());
     }
 }
 
-impl Deref for Lent {
+impl Deref for ConnectionGuard {
     type Target = Object;
 
     #[allow(clippy::expect_used)]
@@ -34,14 +34,14 @@ impl Deref for Lent {
     }
 }
 
-impl DerefMut for Lent {
+impl DerefMut for ConnectionGuard {
     #[allow(clippy::expect_used)]
     fn deref_mut(&mut self) -> &mut Object {
         self.client.as_mut().expect("the connection is only released when the guard is consumed")
     }
 }
 
-impl Drop for Lent {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let (Some(client), Ok(runtime)) = (self.client.take(), tokio::runtime::Handle::try_current()) else { return };
         let (client, tls) = (Object::take(client), self.tls.clone());

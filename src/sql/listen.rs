@@ -13,32 +13,32 @@ use crate::cache::{CacheClient, Selection};
 use crate::service::BoxError;
 use crate::types::panics;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LAST_PAUSE: Duration = Duration::from_secs(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 impl Database {
     /// Evicts each key announced on `channel`. Keys must include `prefix`. Never returns. Only PostgreSQL supports
     /// this.
     pub async fn keep_evicting(self, channel: String, prefix: String, cache: CacheClient) {
         let mut is_first = true;
-        while panics("database change listener", self.evict_for_ever((&channel, &prefix), &cache, is_first)).await {
+        while panics("database change listener", self.eviction_loop((&channel, &prefix), &cache, is_first)).await {
             is_first = false;
         }
     }
 
-    async fn evict_for_ever(&self, (channel, prefix): (&str, &str), cache: &CacheClient, mut is_first: bool) {
-        let mut pause = FIRST_PAUSE;
+    async fn eviction_loop(&self, (channel, prefix): (&str, &str), cache: &CacheClient, mut is_first: bool) {
+        let mut pause = BACKOFF_MIN;
         loop {
-            let heard = self.listen(channel).await;
+            let subscription = self.listen(channel).await;
             // Also true after a failed first attempt: rows may have been loaded and changed since then.
             let may_have_missed = !std::mem::take(&mut is_first);
-            match heard {
-                Ok(mut heard) => {
-                    pause = FIRST_PAUSE;
+            match subscription {
+                Ok(mut subscription) => {
+                    pause = BACKOFF_MIN;
                     if may_have_missed {
-                        forget_all(cache, prefix).await;
+                        invalidate_prefix(cache, prefix).await;
                     }
-                    while let Some(key) = heard.next().await {
+                    while let Some(key) = subscription.next().await {
                         if key.starts_with(prefix) && cache.owns(key.as_bytes()) {
                             evict(cache, key).await;
                         }
@@ -50,7 +50,7 @@ impl Database {
                 }
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LAST_PAUSE);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 
@@ -70,7 +70,7 @@ async fn evict(cache: &CacheClient, key: String) {
     }
 }
 
-async fn forget_all(cache: &CacheClient, prefix: &str) {
+async fn invalidate_prefix(cache: &CacheClient, prefix: &str) {
     let all =
         if prefix.is_empty() { Selection::All } else { Selection::Prefix(Bytes::copy_from_slice(prefix.as_bytes())) };
     for partition in cache.owned() {

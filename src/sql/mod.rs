@@ -209,8 +209,8 @@ impl Loader for RowLoader {
         // A key that is not UTF-8, or lacks the prefix, matches no row.
         let cut = |key: &Bytes| std::str::from_utf8(key).ok()?.strip_prefix(self.rows.prefix()).map(str::to_owned);
         let cut: Vec<Option<String>> = keys.iter().map(cut).collect();
-        let asked: Vec<String> = cut.iter().flatten().cloned().collect();
-        let mut found = self.find(asked).await?.into_iter();
+        let row_keys: Vec<String> = cut.iter().flatten().cloned().collect();
+        let mut found = self.find(row_keys).await?.into_iter();
         let entry = |cell: ColumnValue| cell.entry(self.rows.content_type());
         Ok(cut.iter().map(|key| key.as_ref().and_then(|_| found.next().flatten()).map(entry)).collect())
     }
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_shown_without_their_secrets_and_what_is_none_is_refused_by_name() {
+    fn urls_are_shown_without_secrets_and_invalid_urls_are_rejected() {
         let shown = without_secret("postgres://app:p@ss:w0rd@db.example:5432/shop?password=x");
         assert_eq!(shown, "postgres://app@db.example:5432/shop");
         for (url, says) in [

@@ -20,23 +20,23 @@ use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{AsyncMessage, Config, Row, SimpleQueryMessage, Transaction};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::lent::Lent;
+use super::lent::ConnectionGuard;
 use super::statements::{self, RowStatements};
 use super::tls::Trust;
-use super::write::{RefusedRow, RowChange, StoreTurn, Value};
+use super::write::{RefusedRow, RowChange, RowValue, StoreTurn};
 use super::{CheckError, ColumnValue};
 use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::types::{Epoch, Version};
 
 /// Maximum number of buffered notifications. The server queues any more.
-const NOTES_MAX: usize = 1024;
+const NOTIFICATIONS_MAX: usize = 1024;
 /// Timeout for connecting, and for waiting for a pooled connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that is unresponsive for this long counts as lost. A firewall may have dropped it silently.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Maximum retries of a transaction after a serialisation failure or deadlock.
-const TRIES: usize = 5;
+const CONFLICT_RETRIES: usize = 5;
 
 pub(super) struct Postgres {
     pool: Pool,
@@ -50,8 +50,8 @@ pub(super) struct Postgres {
 impl Postgres {
     /// Creates the pool, which connects on first use.
     pub(super) fn at(url: &str, connections: usize) -> Result<Self, String> {
-        let (url, trust) = Trust::taken_from(url)?;
-        let mut config = Config::from_str(&url).map_err(|error| told(&error))?;
+        let (url, trust) = Trust::extract_from(url)?;
+        let mut config = Config::from_str(&url).map_err(|error| describe_error(&error))?;
         if config.get_application_name().is_none() {
             config.application_name("nats-ring");
         }
@@ -75,67 +75,70 @@ impl Postgres {
         let connecting = self.config.connect(self.tls.clone());
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
         let (client, mut connection) =
-            connected.map_err(|_| "the connection timed out")?.map_err(|error| told(&error))?;
-        let (tell, heard) = mpsc::channel(NOTES_MAX);
+            connected.map_err(|_| "the connection timed out")?.map_err(|error| describe_error(&error))?;
+        let (sender, receiver) = mpsc::channel(NOTIFICATIONS_MAX);
         tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
                 if let AsyncMessage::Notification(note) = message
-                    && tell.send(note.payload().to_owned()).await.is_err()
+                    && sender.send(note.payload().to_owned()).await.is_err()
                 {
                     return;
                 }
             }
         });
         let quoted = channel.replace('"', "\"\"");
-        client.batch_execute(&format!("LISTEN \"{quoted}\"")).await.map_err(|error| told(&error))?;
+        client.batch_execute(&format!("LISTEN \"{quoted}\"")).await.map_err(|error| describe_error(&error))?;
         // The stream holds the client, because dropping it would close the connection.
-        Ok(futures::stream::unfold((heard, client), |(mut heard, client)| async move {
-            heard.recv().await.map(|note| (note, (heard, client)))
+        Ok(futures::stream::unfold((receiver, client), |(mut receiver, client)| async move {
+            receiver.recv().await.map(|note| (note, (receiver, client)))
         })
         .boxed())
     }
 
     /// Returns the first row for each key. The queries are pipelined.
     pub(super) async fn find(&self, sql: &str, keys: &[String]) -> Result<Vec<Option<ColumnValue>>, BoxError> {
-        let client = self.lend().await?;
+        let client = self.acquire().await?;
         let found = try_join_all(keys.iter().map(|key| find_one(&client, sql, key))).await;
-        client.give_back();
+        client.release();
         found
     }
 
     /// Checks that the statement can be executed.
     pub(super) async fn check(&self, sql: &str, is_query: bool) -> Result<(), CheckError> {
-        let client = self.pool.get().await.map_err(|error| checked(&error))?;
+        let client = self.pool.get().await.map_err(|error| to_check_error(&error))?;
         let answer =
             if is_query { query(&client, sql, &[""]).await.map(|_| ()) } else { client.batch_execute(sql).await };
         match answer {
             Err(error) if error.code().is_some_and(is_no_such_value) => Ok(()),
-            answer => answer.map_err(|error| checked(&error)),
+            answer => answer.map_err(|error| to_check_error(&error)),
         }
     }
 
-    async fn lend(&self) -> Result<Lent, String> {
-        Ok(Lent::new(self.pool.get().await.map_err(|error| told(&error))?, self.tls.clone()))
+    async fn acquire(&self) -> Result<ConnectionGuard, String> {
+        Ok(ConnectionGuard::new(self.pool.get().await.map_err(|error| describe_error(&error))?, self.tls.clone()))
     }
 
-    pub(super) async fn begin(&self, place: &StoreTurn<'_>) -> Result<Version, WriteError> {
+    pub(super) async fn begin(&self, turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
         let client = self.client().await?;
-        self.make_tables(&client).await?;
-        let [store, partition, ring, epoch] = &place.parameters();
-        let found = query(&client, statements::BEGIN, &[store, partition, ring, epoch, place.table]).await;
+        self.ensure_tables(&client).await?;
+        let [store, partition, ring, epoch] = &turn.parameters();
+        let found = query(&client, statements::BEGIN, &[store, partition, ring, epoch, turn.table]).await;
         match found.map_err(|error| failed(&error))?.first() {
             Some(row) => version(row),
-            None => Err(whose(&client, place).await),
+            None => Err(fencing_error(&client, turn).await),
         }
     }
 
     /// Creates the bookkeeping tables if they are missing. Checks first, so that existing tables need no `CREATE`
     /// privilege.
-    async fn make_tables(&self, client: &Object) -> Result<(), WriteError> {
+    async fn ensure_tables(&self, client: &Object) -> Result<(), WriteError> {
         if self.has_tables.load(Ordering::Relaxed) {
             return Ok(());
         }
-        for (name, table) in [("nats_ring_turns", statements::TURNS), ("nats_ring_refused", statements::REFUSED)] {
+        for (name, table) in [
+            ("nats_ring_turns", statements::CREATE_TURNS_TABLE),
+            ("nats_ring_refused", statements::CREATE_REJECTED_TABLE),
+        ] {
             let there = query(client, "SELECT CAST(to_regclass(CAST($1 AS text)) AS text)", &[name]).await;
             let there = there.map_err(|error| failed(&error))?;
             if there.first().is_some_and(|row| row.try_get::<_, Option<&str>>(0).is_ok_and(|name| name.is_some())) {
@@ -145,7 +148,7 @@ impl Postgres {
             if let Err(error) = client.batch_execute(table).await
                 && error.code() != Some(&SqlState::UNIQUE_VIOLATION)
             {
-                let why = told(&error);
+                let why = describe_error(&error);
                 return Err(WriteError::Failed(
                     format!("{why}; allow the database user to create this table, or create it yourself: {table}")
                         .into(),
@@ -158,41 +161,41 @@ impl Postgres {
 
     pub(super) async fn write(
         &self,
-        place: &StoreTurn<'_>,
+        turn: &StoreTurn<'_>,
         statements: (&RowStatements, bool),
         (rows, upto): (Vec<RowChange>, Version),
     ) -> Result<(), WriteError> {
-        let mut client = self.lend().await.map_err(|error| WriteError::Failed(error.into()))?;
-        let mut tries = 1..=TRIES;
+        let mut client = self.acquire().await.map_err(|error| WriteError::Failed(error.into()))?;
+        let mut tries = 1..=CONFLICT_RETRIES;
         loop {
-            let written = write_once(&mut client, place, statements, (&rows, upto)).await;
+            let written = try_write(&mut client, turn, statements, (&rows, upto)).await;
             match written {
                 // Conflict with another transaction.
-                Err(Unwritten::Again(_)) if tries.next().is_some() => {}
+                Err(TransactionError::Conflict(_)) if tries.next().is_some() => {}
                 written => {
-                    client.give_back();
+                    client.release();
                     return written.map_err(|why| match why {
-                        Unwritten::For(error) => error,
-                        Unwritten::Again(reason) => WriteError::Failed(reason.into()),
+                        TransactionError::Failed(error) => error,
+                        TransactionError::Conflict(reason) => WriteError::Failed(reason.into()),
                     });
                 }
             }
         }
     }
 
-    pub(super) async fn keep_refused(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
+    pub(super) async fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
         let client = self.client().await?;
         let parameters = row.iter().map(|text| (text.as_deref().map(AsText), Type::UNKNOWN));
-        let kept = client.query_typed_raw(statements::KEEP_REFUSED, parameters).await;
+        let kept = client.query_typed_raw(statements::RECORD_REJECTED, parameters).await;
         // Errors arrive through the row stream, even though the statement returns no rows.
         let kept = std::pin::pin!(kept.map_err(|error| failed(&error))?).next().await;
         kept.transpose().map(|_| ()).map_err(|error| failed(&error))
     }
 
-    pub(super) async fn refused(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
+    pub(super) async fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
         let client = self.client().await?;
-        self.make_tables(&client).await?;
-        let rows = query(&client, statements::LIST_REFUSED, &[store]).await.map_err(|error| failed(&error))?;
+        self.ensure_tables(&client).await?;
+        let rows = query(&client, statements::LIST_REJECTED, &[store]).await.map_err(|error| failed(&error))?;
         let row = |row: &Row| {
             Ok(RefusedRow {
                 key: row.try_get(0)?,
@@ -204,14 +207,14 @@ impl Postgres {
         rows.iter().map(row).collect::<Result<_, _>>().map_err(|error: tokio_postgres::Error| failed(&error))
     }
 
-    pub(super) async fn forget_refused(&self, store: &str, key: &str) -> Result<(), WriteError> {
+    pub(super) async fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
         let client = self.client().await?;
-        query(&client, statements::FORGET_REFUSED, &[store, key]).await.map(|_| ()).map_err(|error| failed(&error))
+        query(&client, statements::DELETE_REJECTED, &[store, key]).await.map(|_| ()).map_err(|error| failed(&error))
     }
 
     pub(super) async fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
-        let client = self.pool.get().await.map_err(|error| told(&error))?;
-        let rows = client.simple_query(query).await.map_err(|error| told(&error))?;
+        let client = self.pool.get().await.map_err(|error| describe_error(&error))?;
+        let rows = client.simple_query(query).await.map_err(|error| describe_error(&error))?;
         let first = |message: &SimpleQueryMessage| match message {
             SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
             _ => None,
@@ -221,7 +224,7 @@ impl Postgres {
 
     pub(super) async fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         let client = self.client().await?;
-        self.make_tables(&client).await?;
+        self.ensure_tables(&client).await?;
         let parameters: [(&(dyn ToSql + Sync), Type); 2] =
             [(&AsText(table), Type::UNKNOWN), (&AsText(ring), Type::UNKNOWN)];
         client.execute_typed(statements::ADOPT, &parameters).await.map_err(|error| failed(&error))
@@ -238,7 +241,7 @@ async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<Column
         Ok(rows) => rows.first().filter(|row| is_key(row, 2, key)).map(cell).transpose(),
         // For example, 'abc' cannot match a row in a numeric column.
         Err(error) if error.code().is_some_and(is_no_such_value) => Ok(None),
-        Err(error) => Err(told(&error).into()),
+        Err(error) => Err(describe_error(&error).into()),
     }
 }
 
@@ -248,59 +251,60 @@ fn is_key(row: &Row, column: usize, key: &str) -> bool {
 }
 
 /// Why a transaction did not commit.
-enum Unwritten {
-    For(WriteError),
-    Again(String),
+enum TransactionError {
+    Failed(WriteError),
+    Conflict(String),
 }
 
-impl From<tokio_postgres::Error> for Unwritten {
+impl From<tokio_postgres::Error> for TransactionError {
     fn from(error: tokio_postgres::Error) -> Self {
-        let in_the_way = [SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED];
+        let conflicts = [SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED];
         match error.code() {
-            Some(code) if in_the_way.contains(code) => Self::Again(told(&error)),
-            _ => Self::For(failed(&error)),
+            Some(code) if conflicts.contains(code) => Self::Conflict(describe_error(&error)),
+            _ => Self::Failed(failed(&error)),
         }
     }
 }
 
-async fn write_once(
+async fn try_write(
     client: &mut Object,
-    place: &StoreTurn<'_>,
+    store_turn: &StoreTurn<'_>,
     (statements, keeps_json): (&RowStatements, bool),
     (rows, upto): (&[RowChange], Version),
-) -> Result<(), Unwritten> {
+) -> Result<(), TransactionError> {
     let transaction = client.transaction().await?;
     // Check constraints per statement, so that a violation can be attributed to its row.
     transaction.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await?;
-    let [store, partition, ring, epoch] = &place.parameters();
+    let [store, partition, ring, epoch] = &store_turn.parameters();
     let (written_epoch, written_sequence) = (upto.epoch.get().to_string(), upto.sequence.to_string());
     let turn = [store, partition, ring, epoch, &written_epoch, &written_sequence].map(|text| AsText(text));
     let turn: Vec<(&(dyn ToSql + Sync), Type)> = turn.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
     if transaction.execute_typed(statements::ADVANCE, &turn).await? == 0 {
         drop(transaction);
-        return Err(Unwritten::For(whose(client, place).await));
+        return Err(TransactionError::Failed(fencing_error(client, store_turn).await));
     }
-    let look = format!("SELECT CAST(pg_typeof(({})) AS text)", statements.look);
+    let look = format!("SELECT CAST(pg_typeof(({})) AS text)", statements.probe_type);
     let value_type = transaction.query_typed(&look, &[]).await?;
-    let column = Column::of(value_type.first().and_then(|row| row.try_get(0).ok()), keeps_json);
+    let column = ColumnKind::of(value_type.first().and_then(|row| row.try_get(0).ok()), keeps_json);
     let mut texts = Vec::with_capacity(rows.len());
     for (number, RowChange { key, value }) in rows.iter().enumerate() {
         let value = value.clone().map(|value| column.text(value)).transpose();
-        let refused = |reason| Unwritten::For(WriteError::Refused { number, reason });
+        let refused = |reason| TransactionError::Failed(WriteError::Refused { number, reason });
         texts.push((key.as_str(), value.map_err(refused)?));
     }
     // The writes are pipelined.
-    let done =
-        join_all(texts.iter().map(|(key, value)| write_row(&transaction, place, statements, (key, value.as_deref()))));
+    let done = join_all(
+        texts.iter().map(|(key, value)| write_row(&transaction, store_turn, statements, (key, value.as_deref()))),
+    );
     for (number, done) in done.await.into_iter().enumerate() {
         let key = texts[number].0;
         match done {
             Ok(Some(there)) if there != key => {
                 let reason = format!("the table stores the key as '{there}', not '{key}'");
-                return Err(Unwritten::For(WriteError::Refused { number, reason }));
+                return Err(TransactionError::Failed(WriteError::Refused { number, reason }));
             }
             Ok(_) => {}
-            Err(error) => return Err(judged(number, error)),
+            Err(error) => return Err(classify_row_error(number, error)),
         }
     }
     transaction.commit().await?;
@@ -310,14 +314,14 @@ async fn write_once(
 /// Writes or deletes a row. Returns the key as the table stores it, or `None` if there was no row to delete.
 async fn write_row(
     transaction: &Transaction<'_>,
-    place: &StoreTurn<'_>,
+    turn: &StoreTurn<'_>,
     statements: &RowStatements,
     (key, value): (&str, Option<&str>),
 ) -> Result<Option<String>, tokio_postgres::Error> {
     let (key_text, value_text) = (AsText(key), value.map(AsText));
     let key: (&(dyn ToSql + Sync), Type) = (&key_text, Type::UNKNOWN);
-    let full = format!("{}{}", place.prefix, key_text.0);
-    let (store, full) = (AsText(place.store), AsText(&full));
+    let full = format!("{}{}", turn.prefix, key_text.0);
+    let (store, full) = (AsText(turn.store), AsText(&full));
     let forget: [(&(dyn ToSql + Sync), Type); 2] = [(&store, Type::UNKNOWN), (&full, Type::UNKNOWN)];
     let written = async {
         match &value_text {
@@ -326,7 +330,7 @@ async fn write_row(
         }
     };
     // This write supersedes any rejected write recorded for the key.
-    let (written, forgotten) = futures::join!(written, transaction.execute_typed(statements::FORGET_REFUSED, &forget));
+    let (written, forgotten) = futures::join!(written, transaction.execute_typed(statements::DELETE_REJECTED, &forget));
     let there = written?.first().map(|row| row.try_get(0)).transpose()?;
     forgotten?;
     Ok(there)
@@ -334,16 +338,16 @@ async fn write_row(
 
 /// Classifies the error of one row. Errors are permanent for that row, except those caused by the connection, the
 /// server or the statement.
-fn judged(number: usize, error: tokio_postgres::Error) -> Unwritten {
+fn classify_row_error(number: usize, error: tokio_postgres::Error) -> TransactionError {
     let Some(code) = error.code().cloned() else { return error.into() };
-    let may_pass =
+    let is_transient =
         ["08", "25", "40", "42", "53", "55", "57", "58", "XX"].iter().any(|class| code.code().starts_with(class));
-    let reason = told(&error);
+    let reason = describe_error(&error);
     match code {
         // The referenced row may not have been written yet.
-        SqlState::FOREIGN_KEY_VIOLATION => Unwritten::For(WriteError::NotYet { number, reason }),
-        code if !may_pass || code == SqlState::INSUFFICIENT_PRIVILEGE => {
-            Unwritten::For(WriteError::Refused { number, reason })
+        SqlState::FOREIGN_KEY_VIOLATION => TransactionError::Failed(WriteError::NotYet { number, reason }),
+        code if !is_transient || code == SqlState::INSUFFICIENT_PRIVILEGE => {
+            TransactionError::Failed(WriteError::Refused { number, reason })
         }
         _ => error.into(),
     }
@@ -355,35 +359,35 @@ async fn query(client: &Object, sql: &str, texts: &[&str]) -> Result<Vec<Row>, t
     client.query_typed(sql, &parameters).await
 }
 
-async fn whose(client: &Object, place: &StoreTurn<'_>) -> WriteError {
-    let [_, _, ring, _] = place.parameters();
-    match query(client, statements::WHOSE, &[place.table, &ring]).await {
-        Ok(rows) => place.refused(rows.first().and_then(|row| row.try_get(0).ok())),
+async fn fencing_error(client: &Object, turn: &StoreTurn<'_>) -> WriteError {
+    let [_, _, ring, _] = turn.parameters();
+    match query(client, statements::FIND_OTHER_RING, &[turn.table, &ring]).await {
+        Ok(rows) => turn.rejection(rows.first().and_then(|row| row.try_get(0).ok())),
         Err(error) => failed(&error),
     }
 }
 
 /// Classifies configuration errors as permanent, and other errors as transient.
-fn checked(error: &(dyn Error + 'static)) -> CheckError {
+fn to_check_error(error: &(dyn Error + 'static)) -> CheckError {
     let mut cause = Some(error);
     while let Some(error) = cause {
         let code = error.downcast_ref::<tokio_postgres::Error>().and_then(tokio_postgres::Error::code);
         if code.is_some_and(|code| ["42", "28", "3D", "22"].iter().any(|class| code.code().starts_with(class))) {
-            return CheckError::Wrong(told(error));
+            return CheckError::Wrong(describe_error(error));
         }
         cause = error.source();
     }
-    CheckError::Away(told(error))
+    CheckError::Away(describe_error(error))
 }
 
 /// The kind of value that a column accepts.
-enum Column {
+enum ColumnKind {
     Json,
     Bytes,
     Text,
 }
 
-impl Column {
+impl ColumnKind {
     fn of(kind: Option<&str>, keeps_json: bool) -> Self {
         match kind {
             Some("json" | "jsonb") => Self::Json,
@@ -394,7 +398,7 @@ impl Column {
     }
 
     /// Encodes the value in the server's text format.
-    fn text(&self, value: Value) -> Result<String, String> {
+    fn text(&self, value: RowValue) -> Result<String, String> {
         match self {
             Self::Json => value.into_json(),
             Self::Text => value.into_text(),
@@ -413,7 +417,7 @@ fn version(row: &Row) -> Result<Version, WriteError> {
 }
 
 fn failed(error: &(dyn Error + 'static)) -> WriteError {
-    WriteError::Failed(told(error).into())
+    WriteError::Failed(describe_error(error).into())
 }
 
 fn is_no_such_value(code: &SqlState) -> bool {
@@ -457,10 +461,10 @@ fn from_hex(text: &str) -> Result<Vec<u8>, BoxError> {
 
 /// Formats an error with its causes, because the top-level message is generic. A server error is reported verbatim, on
 /// one line.
-fn told(error: &(dyn Error + 'static)) -> String {
-    if let Some(said) = error.downcast_ref::<tokio_postgres::Error>().and_then(tokio_postgres::Error::as_db_error) {
-        let detail = said.detail().map_or(String::new(), |detail| format!(" ({detail})"));
-        return format!("{}{detail}", said.message()).replace('\n', " ");
+fn describe_error(error: &(dyn Error + 'static)) -> String {
+    if let Some(db_error) = error.downcast_ref::<tokio_postgres::Error>().and_then(tokio_postgres::Error::as_db_error) {
+        let detail = db_error.detail().map_or(String::new(), |detail| format!(" ({detail})"));
+        return format!("{}{detail}", db_error.message()).replace('\n', " ");
     }
     let (mut text, mut cause) = (error.to_string(), error.source());
     while let Some(error) = cause {

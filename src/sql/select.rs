@@ -9,7 +9,7 @@ use crate::cache::ContentType;
 /// Maps cache keys to the rows of a table or query, and selects the value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rows {
-    place: RowSource,
+    source: RowSource,
     prefix: String,
     content_type: Option<ContentType>,
 }
@@ -39,15 +39,15 @@ impl Rows {
         Self::new(RowSource::Query(query.into()))
     }
 
-    fn new(place: RowSource) -> Self {
-        Self { place, prefix: String::new(), content_type: None }
+    fn new(source: RowSource) -> Self {
+        Self { source, prefix: String::new(), content_type: None }
     }
 
     /// Uses one column of the table as the value. JSON and numeric columns yield JSON, and others text or bytes.
     /// Ignored for a query.
     #[must_use]
     pub fn value(mut self, column: impl Into<String>) -> Self {
-        if let RowSource::Table { value, .. } = &mut self.place {
+        if let RowSource::Table { value, .. } = &mut self.source {
             *value = Some(column.into());
         }
         self
@@ -71,7 +71,7 @@ impl Rows {
 
     /// The table name as given; empty for a query.
     pub(super) fn table(&self) -> &str {
-        match &self.place {
+        match &self.source {
             RowSource::Table { table, .. } => table,
             RowSource::Query(_) => "",
         }
@@ -79,9 +79,9 @@ impl Rows {
 
     /// Builds the write statements. Fails unless this is a table with a value column.
     pub(super) fn for_writing(&self) -> Result<RowStatements, DatabaseError> {
-        match &self.place {
+        match &self.source {
             RowSource::Table { table, key, value: Some(value) } => {
-                Ok(RowStatements::of(&name(table)?, &name(key)?, &name(value)?))
+                Ok(RowStatements::of(&quote_identifier(table)?, &quote_identifier(key)?, &quote_identifier(value)?))
             }
             _ => Err(DatabaseError::NotWritable),
         }
@@ -93,23 +93,26 @@ impl Rows {
 
     /// Whether the value is the whole row.
     pub(super) fn is_whole(&self) -> bool {
-        !matches!(&self.place, RowSource::Table { value: Some(_), .. })
+        !matches!(&self.source, RowSource::Table { value: Some(_), .. })
     }
 
     /// Builds a query for the value as text, its type, and the key as stored.
     #[cfg(feature = "postgres")]
     pub(super) fn for_postgres(&self) -> Result<String, InvalidRows> {
-        Ok(match &self.place {
+        Ok(match &self.source {
             RowSource::Table { table, key, value } => {
-                let (table, key) = (name(table)?, name(key)?);
+                let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
                 let value = match value {
-                    Some(value) => format!("t.{0}::text, pg_typeof(t.{0})::text", name(value)?),
+                    Some(value) => format!("t.{0}::text, pg_typeof(t.{0})::text", quote_identifier(value)?),
                     None => "to_jsonb(t)::text, 'jsonb'".to_owned(),
                 };
                 format!("SELECT {value}, t.{key}::text FROM {table} t WHERE t.{key} = $1 LIMIT 1")
             }
             RowSource::Query(query) => {
-                format!("SELECT to_jsonb(q)::text, 'jsonb', NULL::text FROM (\n{}\n) q LIMIT 1", bare(query))
+                format!(
+                    "SELECT to_jsonb(q)::text, 'jsonb', NULL::text FROM (\n{}\n) q LIMIT 1",
+                    strip_terminator(query)
+                )
             }
         })
     }
@@ -117,25 +120,25 @@ impl Rows {
     /// Builds a query for the key as stored (null for a custom query), followed by the value columns.
     #[cfg(feature = "sqlite")]
     pub(super) fn for_sqlite(&self) -> Result<String, InvalidRows> {
-        Ok(match &self.place {
+        Ok(match &self.source {
             RowSource::Table { table, key, value } => {
                 // SQLite treats an unknown quoted name as a string literal, unless it is qualified with its table.
-                let value = value.as_deref().map_or(Ok("*".to_owned()), name)?;
-                let (table, key) = (name(table)?, name(key)?);
+                let value = value.as_deref().map_or(Ok("*".to_owned()), quote_identifier)?;
+                let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
                 format!("SELECT CAST(t.{key} AS text), t.{value} FROM {table} t WHERE t.{key} = ?1 LIMIT 1")
             }
-            RowSource::Query(query) => format!("SELECT NULL, * FROM (\n{}\n) LIMIT 1", bare(query)),
+            RowSource::Query(query) => format!("SELECT NULL, * FROM (\n{}\n) LIMIT 1", strip_terminator(query)),
         })
     }
 }
 
 /// Strips the trailing semicolon, which is not allowed in a subquery.
-fn bare(query: &str) -> &str {
+fn strip_terminator(query: &str) -> &str {
     query.trim().trim_end_matches(';').trim_end()
 }
 
 /// Validates and quotes each part of an identifier. Unquoted parts are lowercased, as in PostgreSQL.
-fn name(text: &str) -> Result<String, InvalidRows> {
+fn quote_identifier(text: &str) -> Result<String, InvalidRows> {
     let invalid = || InvalidRows(text.to_owned());
     let (mut parts, mut rest) = (Vec::new(), text.trim());
     loop {
@@ -168,24 +171,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_in_sql_and_never_end_a_statement() {
+    fn identifiers_follow_sql_rules_and_cannot_end_a_statement() {
         for (text, expected) in [
             ("users", r#""users""#),
             ("Shop.Order", r#""shop"."order""#),
             (r#"shop."Order Lines""#, r#""shop"."Order Lines""#),
             ("größe_1", r#""größe_1""#),
         ] {
-            assert_eq!(name(text).unwrap(), expected);
+            assert_eq!(quote_identifier(text).unwrap(), expected);
         }
         for text in
             ["", "a b", "1st", "a;drop", r#"a"b"#, r#""a"#, r#""""#, "a.", ".a", r#""a"b"#, "a--", "a\"; drop table x"]
         {
-            assert!(name(text).is_err(), "{text}");
+            assert!(quote_identifier(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_query_may_end_as_people_end_it() {
+    fn a_query_may_end_with_a_semicolon() {
         let rows = Rows::of_query("select name from users where id = $1; \n");
         assert_eq!(
             rows.for_sqlite().unwrap(),

@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::statements::{self, RowStatements};
-use super::write::{RefusedRow, RowChange, StoreTurn, Value as Written};
+use super::write::{RefusedRow, RowChange, RowValue as Written, StoreTurn};
 use super::{CheckError, ColumnValue};
 use crate::cache::WriteError;
 use crate::service::BoxError;
@@ -55,7 +55,7 @@ impl Sqlite {
             };
             keys.iter().map(&mut find).collect::<Result<Vec<_>, _>>()?
         };
-        self.give_back(connection);
+        self.release(connection);
         Ok(found)
     }
 
@@ -73,8 +73,8 @@ impl Sqlite {
 }
 
 /// Whether the error would recur for the same row. Errors of the database file may be transient.
-fn is_refused(error: &rusqlite::Error) -> bool {
-    let may_pass = [
+fn is_permanent(error: &rusqlite::Error) -> bool {
+    let transient = [
         ErrorCode::DatabaseBusy,
         ErrorCode::DatabaseLocked,
         ErrorCode::OutOfMemory,
@@ -89,7 +89,7 @@ fn is_refused(error: &rusqlite::Error) -> bool {
         ErrorCode::SchemaChanged,
         ErrorCode::NotADatabase,
     ];
-    error.sqlite_error_code().is_some_and(|code| !may_pass.contains(&code))
+    error.sqlite_error_code().is_some_and(|code| !transient.contains(&code))
 }
 
 fn failed(error: impl Into<BoxError>) -> WriteError {
@@ -109,52 +109,52 @@ impl Sqlite {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
         let done = work(&transaction)?;
         transaction.commit().map_err(failed)?;
-        self.give_back(connection);
+        self.release(connection);
         Ok(done)
     }
 
-    pub(super) fn begin(&self, place: &StoreTurn<'_>) -> Result<Version, WriteError> {
+    pub(super) fn begin(&self, store_turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
         self.transact(|transaction| {
-            for table in [statements::TURNS, statements::REFUSED] {
+            for table in [statements::CREATE_TURNS_TABLE, statements::CREATE_REJECTED_TABLE] {
                 transaction.execute(table, []).map_err(failed)?;
             }
             let mut begin = transaction.prepare_cached(&numbered(statements::BEGIN)).map_err(failed)?;
-            let [store, partition, ring, epoch] = place.parameters();
-            let turn = params![store, partition, ring, epoch, place.table];
+            let [store, partition, ring, epoch] = store_turn.parameters();
+            let turn = params![store, partition, ring, epoch, store_turn.table];
             let found = begin.query_row(turn, |row| Ok((row.get(0)?, row.get(1)?))).optional();
             match found.map_err(failed)? {
                 Some((epoch, sequence)) => version(epoch, sequence),
-                None => Err(whose(transaction, place)),
+                None => Err(fencing_error(transaction, store_turn)),
             }
         })
     }
 
     pub(super) fn write(
         &self,
-        place: &StoreTurn<'_>,
+        turn: &StoreTurn<'_>,
         (statements, keeps_json): (&RowStatements, bool),
         (rows, upto): (Vec<RowChange>, Version),
     ) -> Result<(), WriteError> {
         self.transact(|transaction| {
             let mut advance = transaction.prepare_cached(&numbered(statements::ADVANCE)).map_err(failed)?;
-            let [store, partition, ring, epoch] = place.parameters();
+            let [store, partition, ring, epoch] = turn.parameters();
             let upto = [upto.epoch.get().to_string(), upto.sequence.to_string()];
             let [written_epoch, written_sequence] = upto;
             let advanced = advance.execute([store, partition, ring, epoch, written_epoch, written_sequence]);
             if advanced.map_err(failed)? == 0 {
-                return Err(whose(transaction, place));
+                return Err(fencing_error(transaction, turn));
             }
             let is_json = keeps_json || {
-                let look = transaction.prepare_cached(&statements.look).map_err(failed)?;
-                look.columns().next().is_some_and(|column| says_json(column.decl_type()))
+                let look = transaction.prepare_cached(&statements.probe_type).map_err(failed)?;
+                look.columns().next().is_some_and(|column| is_json_type(column.decl_type()))
             };
             for (number, RowChange { key, value }) in rows.into_iter().enumerate() {
                 let refused = |reason: String| WriteError::Refused { number, reason };
                 let value = value.map(|value| sql_value(value, is_json)).transpose().map_err(refused)?;
-                let full = format!("{}{key}", place.prefix);
+                let full = format!("{}{key}", turn.prefix);
                 let there = write_row(transaction, statements, (&key, value.as_ref()));
                 match there
-                    .map_err(|error| if is_refused(&error) { refused(error.to_string()) } else { failed(error) })?
+                    .map_err(|error| if is_permanent(&error) { refused(error.to_string()) } else { failed(error) })?
                 {
                     Some(there) if there != key => {
                         return Err(refused(format!("the table stores the key as '{there}', not '{key}'")));
@@ -162,8 +162,8 @@ impl Sqlite {
                     _ => {}
                 }
                 // This write supersedes any rejected write recorded for the key.
-                let mut forget = transaction.prepare_cached(&numbered(statements::FORGET_REFUSED)).map_err(failed)?;
-                forget.execute([place.store, &full]).map_err(failed)?;
+                let mut forget = transaction.prepare_cached(&numbered(statements::DELETE_REJECTED)).map_err(failed)?;
+                forget.execute([turn.store, &full]).map_err(failed)?;
             }
             Ok(())
         })
@@ -178,22 +178,22 @@ impl Sqlite {
             Ok(count) => Err(CheckError::Wrong(format!(
                 "the query has {count} parameters; it needs exactly one, $1, for the key"
             ))),
-            Err(error) if is_refused(&error) => Err(CheckError::Wrong(error.to_string())),
+            Err(error) if is_permanent(&error) => Err(CheckError::Wrong(error.to_string())),
             Err(error) => Err(CheckError::Away(error.to_string())),
         }
     }
 
-    pub(super) fn keep_refused(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
+    pub(super) fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
         self.transact(|transaction| {
-            transaction.execute(&numbered(statements::KEEP_REFUSED), row.each_ref()).map_err(failed)?;
+            transaction.execute(&numbered(statements::RECORD_REJECTED), row.each_ref()).map_err(failed)?;
             Ok(())
         })
     }
 
-    pub(super) fn refused(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
+    pub(super) fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
         self.transact(|transaction| {
-            transaction.execute(statements::REFUSED, []).map_err(failed)?;
-            let mut list = transaction.prepare(&numbered(statements::LIST_REFUSED)).map_err(failed)?;
+            transaction.execute(statements::CREATE_REJECTED_TABLE, []).map_err(failed)?;
+            let mut list = transaction.prepare(&numbered(statements::LIST_REJECTED)).map_err(failed)?;
             let row = |row: &Row<'_>| {
                 Ok(RefusedRow { key: row.get(0)?, value: row.get(1)?, reason: row.get(2)?, at: row.get(3)? })
             };
@@ -202,9 +202,9 @@ impl Sqlite {
         })
     }
 
-    pub(super) fn forget_refused(&self, store: &str, key: &str) -> Result<(), WriteError> {
+    pub(super) fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
         self.transact(|transaction| {
-            transaction.execute(&numbered(statements::FORGET_REFUSED), [store, key]).map_err(failed)?;
+            transaction.execute(&numbered(statements::DELETE_REJECTED), [store, key]).map_err(failed)?;
             Ok(())
         })
     }
@@ -226,12 +226,12 @@ impl Sqlite {
 
     pub(super) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         self.transact(|transaction| {
-            transaction.execute(statements::TURNS, []).map_err(failed)?;
+            transaction.execute(statements::CREATE_TURNS_TABLE, []).map_err(failed)?;
             Ok(transaction.execute(&numbered(statements::ADOPT), [table, ring]).map_err(failed)? as u64)
         })
     }
 
-    fn give_back(&self, connection: Connection) {
+    fn release(&self, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() < self.idle_max {
             idle.push(connection);
@@ -264,10 +264,13 @@ fn sql_value(value: Written, is_json: bool) -> Result<SqlValue, String> {
     })
 }
 
-fn whose(transaction: &Transaction<'_>, place: &StoreTurn<'_>) -> WriteError {
-    let [_, _, ring, _] = place.parameters();
-    match transaction.query_row(&numbered(statements::WHOSE), [place.table, &ring], |row| row.get(0)).optional() {
-        Ok(ring) => place.refused(ring),
+fn fencing_error(transaction: &Transaction<'_>, turn: &StoreTurn<'_>) -> WriteError {
+    let [_, _, ring, _] = turn.parameters();
+    match transaction
+        .query_row(&numbered(statements::FIND_OTHER_RING), [turn.table, &ring], |row| row.get(0))
+        .optional()
+    {
+        Ok(ring) => turn.rejection(ring),
         Err(error) => failed(error),
     }
 }
@@ -277,14 +280,14 @@ fn version(epoch: String, sequence: String) -> Result<Version, WriteError> {
     Ok(Version { epoch: Epoch::new(number(epoch)?), sequence: number(sequence)? })
 }
 
-fn says_json(declared: Option<&str>) -> bool {
+fn is_json_type(declared: Option<&str>) -> bool {
     declared.is_some_and(|declared| declared.to_ascii_uppercase().contains("JSON"))
 }
 
 /// Whether a column is declared as JSON. Takes a row, because a cached statement sees the current schema only once it
 /// has run.
 fn is_json(row: &Row<'_>, column: usize) -> bool {
-    row.as_ref().columns().nth(column).is_some_and(|column| says_json(column.decl_type()))
+    row.as_ref().columns().nth(column).is_some_and(|column| is_json_type(column.decl_type()))
 }
 
 /// Converts a single column to a value.
@@ -351,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_an_object_with_its_columns_in_order_and_a_column_what_it_is() {
+    fn a_row_loads_as_an_ordered_object_and_a_column_keeps_its_type() {
         let (_folder, sqlite) = database();
         let row = r#"{"id":7,"name":"Grüße \"7\"","price":12.5,"about":{"a":[1,null]},"photo":"AP8=","Order":"x"}"#;
         let whole = Rows::of_table("product", "id");
@@ -372,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_a_table_or_a_column_that_is_not_there_is_named_and_nothing_is_created() {
+    fn a_missing_file_table_or_column_is_reported_and_not_created() {
         let (folder, sqlite) = database();
         let fails = |sqlite: &Sqlite, rows: Rows| {
             sqlite.find(&rows.for_sqlite().unwrap(), &["7".to_owned()], rows.is_whole()).unwrap_err().to_string()

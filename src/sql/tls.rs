@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertS
 use crate::pem;
 
 pub(super) enum Trust {
-    Anybody,
+    Unverified,
     /// The CA certificates in this file, or the system's if `None`.
     Authorities(Option<String>),
 }
@@ -20,8 +20,8 @@ pub(super) enum Trust {
 impl Trust {
     /// Extracts the TLS parameters that the client library does not support. Returns the rewritten URL and the
     /// verification mode.
-    pub(super) fn taken_from(url: &str) -> Result<(String, Self), String> {
-        let Some((place, parameters)) = url.split_once('?') else { return Ok((url.to_owned(), Self::Anybody)) };
+    pub(super) fn extract_from(url: &str) -> Result<(String, Self), String> {
+        let Some((place, parameters)) = url.split_once('?') else { return Ok((url.to_owned(), Self::Unverified)) };
         let (mut kept, mut mode, mut authorities) = (Vec::new(), "", None);
         for parameter in parameters.split('&') {
             match parameter.split_once('=') {
@@ -37,7 +37,7 @@ impl Trust {
             "verify-full" => ("require", Self::Authorities(authorities)),
             "verify-ca" => return Err("sslmode=verify-ca is not supported; use verify-full".to_owned()),
             _ if authorities.is_some() => ("require", Self::Authorities(authorities)),
-            mode => (mode, Self::Anybody),
+            mode => (mode, Self::Unverified),
         };
         if !sent.is_empty() {
             kept.push(format!("sslmode={sent}"));
@@ -50,9 +50,9 @@ impl Trust {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
         Ok(match self {
-            Self::Anybody => builder
+            Self::Unverified => builder
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(Unverified(provider)))
+                .with_custom_certificate_verifier(Arc::new(NoCertVerifier(provider)))
                 .with_no_client_auth(),
             Self::Authorities(file) => {
                 let mut roots = RootCertStore::empty();
@@ -73,9 +73,9 @@ impl Trust {
 
 /// Accepts any certificate: the connection is encrypted, but the server is not authenticated.
 #[derive(Debug)]
-struct Unverified(Arc<CryptoProvider>);
+struct NoCertVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Unverified {
+impl ServerCertVerifier for NoCertVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -36,18 +36,18 @@ pub struct RefusedRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RowChange {
     pub(super) key: String,
-    pub(super) value: Option<Value>,
+    pub(super) value: Option<RowValue>,
 }
 
 /// A value that has not yet been converted to its column's type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Value {
+pub(super) enum RowValue {
     Json(String),
     Text(String),
     Bytes(Vec<u8>),
 }
 
-impl Value {
+impl RowValue {
     /// Converts the value for a text column. A JSON string is unquoted.
     pub(super) fn into_text(self) -> Result<String, String> {
         match self {
@@ -91,7 +91,7 @@ impl StoreTurn<'_> {
     }
 
     /// The error for a turn that is not current: either another `ring` writes to the table, or a later owner does.
-    pub(super) fn refused(&self, ring: Option<String>) -> WriteError {
+    pub(super) fn rejection(&self, ring: Option<String>) -> WriteError {
         match ring {
             Some(ring) => WriteError::Foreign(format!(
                 "table '{}' is written by another ring, {ring}; if that ring no longer exists, take the table over \
@@ -162,10 +162,10 @@ impl RowWriter {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
                 let (sqlite, store) = (Arc::clone(sqlite), Arc::clone(&self.store));
-                blocking(move || sqlite.refused(&store)).await
+                blocking(move || sqlite.list_rejected(&store)).await
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.refused(&self.store).await,
+            Engine::Postgres(postgres) => postgres.list_rejected(&self.store).await,
         }
     }
 
@@ -178,10 +178,10 @@ impl RowWriter {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
                 let (sqlite, store, key) = (Arc::clone(sqlite), Arc::clone(&self.store), key.to_owned());
-                blocking(move || sqlite.forget_refused(&store, &key)).await
+                blocking(move || sqlite.delete_rejected(&store, &key)).await
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.forget_refused(&self.store, key).await,
+            Engine::Postgres(postgres) => postgres.delete_rejected(&self.store, key).await,
         }
     }
 
@@ -193,14 +193,14 @@ impl RowWriter {
             |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "the value is not valid UTF-8".to_owned());
         let is_text = |kind: &ContentType| kind.is_text();
         let value = entry.as_ref().map(|(value, kind)| match kind {
-            kind if kind.is_json() => text(value).map(Value::Json),
-            kind if is_text(kind) => text(value).map(Value::Text),
-            _ => Ok(Value::Bytes(value.to_vec())),
+            kind if kind.is_json() => text(value).map(RowValue::Json),
+            kind if is_text(kind) => text(value).map(RowValue::Text),
+            _ => Ok(RowValue::Bytes(value.to_vec())),
         });
         Ok(RowChange { key, value: value.transpose()? })
     }
 
-    fn place(&self, turn: Turn) -> StoreTurn<'_> {
+    fn store_turn(&self, turn: Turn) -> StoreTurn<'_> {
         StoreTurn { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), turn }
     }
 
@@ -220,7 +220,7 @@ impl Writer for RowWriter {
                 blocking(move || sqlite.begin(&StoreTurn { store: &store, table: &table, prefix: &prefix, turn })).await
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.begin(&self.place(turn)).await,
+            Engine::Postgres(postgres) => postgres.begin(&self.store_turn(turn)).await,
         }
     }
 
@@ -248,7 +248,7 @@ impl Writer for RowWriter {
             }
             #[cfg(feature = "postgres")]
             Engine::Postgres(postgres) => {
-                postgres.write(&self.place(turn), (&self.statements, keeps_json), (rows, upto)).await
+                postgres.write(&self.store_turn(turn), (&self.statements, keeps_json), (rows, upto)).await
             }
         }
     }
@@ -271,10 +271,10 @@ impl Writer for RowWriter {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
                 let sqlite = Arc::clone(sqlite);
-                blocking(move || sqlite.keep_refused(&row)).await
+                blocking(move || sqlite.record_rejected(&row)).await
             }
             #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.keep_refused(&row).await,
+            Engine::Postgres(postgres) => postgres.record_rejected(&row).await,
         }
     }
 }

@@ -8,7 +8,7 @@ use super::observer::{Observed, StoreChange};
 use super::ring::TestRing;
 use crate::coord::{Key, LeaseState, Record, Store};
 use crate::node::Ring;
-use crate::ring::Stale;
+use crate::ring::StaleRecords;
 use crate::rpc::mem::BusFaults;
 use crate::types::NodeName;
 
@@ -116,30 +116,30 @@ impl TestRing {
     /// # Panics
     /// If no node of this name is running. The same applies to the other methods that take a node name.
     pub fn set_link(&self, name: &str, link: Link) {
-        let away = self.away();
+        let away = self.outage();
         self.with(name, |member| member.set_link(link, away));
     }
 
     /// Sets the state of a node's data connection, which carries everything but heartbeats. Combines with
     /// [`TestRing::set_link`].
     pub fn set_data_link(&self, name: &str, link: Link) {
-        let away = self.away();
-        self.with(name, |member| member.set_link_alone(false, link, away));
+        let away = self.outage();
+        self.with(name, |member| member.set_individual_link(false, link, away));
     }
 
     /// Like `set_data_link`, for the heartbeat connection.
     pub fn set_heartbeat_link(&self, name: &str, link: Link) {
-        let away = self.away();
-        self.with(name, |member| member.set_link_alone(true, link, away));
+        let away = self.outage();
+        self.with(name, |member| member.set_individual_link(true, link, away));
     }
 
     /// Simulates a NATS outage for all nodes, including those added later. Combines with each node's own link state.
     pub fn set_away(&self, link: Link) {
-        if link != Link::Up && self.away() == Link::Up {
+        if link != Link::Up && self.outage() == Link::Up {
             self.world.fire(FaultKind::NatsAway);
         }
-        self.put_away(link);
-        self.members().values_mut().for_each(|member| member.set_away(link));
+        self.store_outage(link);
+        self.members().values_mut().for_each(|member| member.set_outage(link));
     }
 
     /// Sets the range of this node's one-way delay to the store. Each delay is a random whole number of simulated
@@ -187,11 +187,15 @@ impl TestRing {
     /// Runs the garbage collection that nodes run every few minutes: the coordinator removes the records of stopped
     /// nodes that have not been written for `kept` (an hour in production). Returns the names of those nodes.
     pub async fn tidy(&self, kept: Duration) -> Vec<NodeName> {
-        let here: Vec<Ring> =
-            self.members().values().filter(|member| member.takes_part()).map(|member| member.ring.clone()).collect();
-        let stale: Vec<Stale> = here.iter().flat_map(|ring| ring.take_stale(kept)).collect();
+        let here: Vec<Ring> = self
+            .members()
+            .values()
+            .filter(|member| member.is_participating())
+            .map(|member| member.ring.clone())
+            .collect();
+        let stale: Vec<StaleRecords> = here.iter().flat_map(|ring| ring.take_stale(kept)).collect();
         let names = stale.iter().map(|stale| stale.node.clone()).collect();
-        for Stale { node, lease, member } in stale {
+        for StaleRecords { node, lease, member } in stale {
             let keys = [(Key::Member(node.clone()), member), (Key::Lease(node), Some(lease))];
             for (key, revision) in keys.into_iter().filter_map(|(key, revision)| Some((key, revision?))) {
                 self.world.fire(FaultKind::CleanUp);
@@ -207,7 +211,7 @@ impl TestRing {
     pub async fn stale_keys(&self) -> Vec<String> {
         let used = self.names_in_use().await;
         let mut stale = Vec::new();
-        for name in self.names_ever().into_iter().filter(|name| !used.contains(name)) {
+        for name in self.all_names().into_iter().filter(|name| !used.contains(name)) {
             let lease = super::settle::record(self.store(), Key::Lease(name.clone())).await;
             if matches!(lease, Some(Record::Lease(lease)) if lease.state != LeaseState::Live) {
                 stale.extend([Key::Member(name.clone()).text(), Key::Lease(name).text()]);

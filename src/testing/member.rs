@@ -11,7 +11,7 @@ use super::clock::SimulatedClock;
 use super::faults::FaultKind;
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, ProcessChange};
-use super::wire::{Line, Wired};
+use super::wire::{SimulatedStore, StoreConnection};
 use super::world::World;
 use crate::coord::mem::MemStore;
 use crate::node::{CreatedWith, NodeParts, Ring};
@@ -25,44 +25,44 @@ use crate::types::{Chance, PartitionId, Process};
 const STAGING_BYTES: usize = 256 * 1024 * 1024;
 
 /// A running node and its controls.
-pub(super) struct Member {
+pub(super) struct TestMember {
     pub(super) ring: Ring,
-    ends: Ends,
+    controls: NodeControls,
     pub(super) frozen: bool,
     wedged: bool,
 }
 
 /// Handles to a node's fakes. Each pair is ordered data connection, heartbeat connection.
-pub(super) struct Ends {
+pub(super) struct NodeControls {
     world: Arc<World>,
     pub(super) of: NodeProcess,
     pub(super) process: Process,
     stores: [MemStore; 2],
-    pub(super) lines: [Arc<Line>; 2],
+    pub(super) lines: [Arc<StoreConnection>; 2],
     pub(super) bus: MemBus,
     connected: watch::Sender<bool>,
-    /// The fault set for both connections. `alone` holds the faults set for each one individually.
-    own: Link,
-    alone: [Link; 2],
+    /// The fault set for both connections. `individual_links` holds the faults set for each one individually.
+    shared_link: Link,
+    individual_links: [Link; 2],
     /// The effective state of each connection, including any NATS outage.
     links: [Link; 2],
 }
 
-impl std::ops::Deref for Member {
-    type Target = Ends;
-    fn deref(&self) -> &Ends {
-        &self.ends
+impl std::ops::Deref for TestMember {
+    type Target = NodeControls;
+    fn deref(&self) -> &NodeControls {
+        &self.controls
     }
 }
 
 /// Reports the messages that a node or client publishes to the observer.
-pub(super) struct Published {
+pub(super) struct PublishTap {
     pub(super) world: Arc<World>,
     pub(super) by: Option<NodeProcess>,
     pub(super) clock: SimulatedClock,
 }
 
-impl Tap for Published {
+impl Tap for PublishTap {
     fn published(&self, message: &Message) {
         let at = self.world.clock.elapsed();
         let local = self.clock.at(at);
@@ -75,12 +75,12 @@ impl Tap for Published {
 }
 
 /// Reports a node's number of parked requests to the observer.
-struct HeldBack {
+struct ParkedReporter {
     world: Arc<World>,
     by: NodeProcess,
 }
 
-impl RequestObserver for HeldBack {
+impl RequestObserver for ParkedReporter {
     fn answered(&self, _: &str, _: &str, _: Duration) {}
 
     fn held_back(&self, partition: PartitionId, held: usize) {
@@ -89,26 +89,26 @@ impl RequestObserver for HeldBack {
 }
 
 /// Builds a node's parts from fakes, and returns them with their controls.
-pub(super) fn twins(
+pub(super) fn build_fakes(
     settings: &TestRingBuilder,
     (world, switch): (&Arc<World>, &MemSwitch),
     (node, number): (TestNode, u32),
     service: Arc<dyn Service>,
-    chance: Chance,
-) -> (NodeParts, Ends) {
+    rng: Chance,
+) -> (NodeParts, NodeControls) {
     let of = NodeProcess { node: node.name.clone(), number };
     let clock = world.clock.at_rate(node.clock_rate);
     let (sender, connected) = watch::channel(true);
     let stores = [world.store.connect(), world.store.connect()];
     let line = |heartbeat| {
         let delay = (Duration::ZERO, settings.store_delay);
-        let line = Arc::new(Line::new(of.clone(), heartbeat, clock.clone(), delay));
+        let line = Arc::new(StoreConnection::new(of.clone(), heartbeat, clock.clone(), delay));
         world.add_line(&line);
         line
     };
     let lines = [line(false), line(true)];
     let bus = tapped(world, switch, Some(of.clone()), clock.clone());
-    let wired = |n: usize, bus: Option<MemBus>| Wired {
+    let wired = |n: usize, bus: Option<MemBus>| SimulatedStore {
         world: Arc::clone(world),
         line: Arc::clone(&lines[n]),
         store: stores[n].clone(),
@@ -132,9 +132,9 @@ pub(super) fn twins(
         connected,
         clock: Arc::new(clock),
         process: process.clone(),
-        chance,
+        chance: rng,
         limits: node.limits,
-        observer: Arc::new(HeldBack { world: Arc::clone(world), by: of.clone() }),
+        observer: Arc::new(ParkedReporter { world: Arc::clone(world), by: of.clone() }),
         staging_bytes: STAGING_BYTES,
         copying: settings.copying,
         returning: settings.returning.clone(),
@@ -142,20 +142,34 @@ pub(super) fn twins(
     };
     let world = Arc::clone(world);
     let (own, alone, links) = (Link::Up, [Link::Up; 2], [Link::Up; 2]);
-    (parts, Ends { world, of, process, stores, lines, bus, connected: sender, own, alone, links })
+    (
+        parts,
+        NodeControls {
+            world,
+            of,
+            process,
+            stores,
+            lines,
+            bus,
+            connected: sender,
+            shared_link: own,
+            individual_links: alone,
+            links,
+        },
+    )
 }
 
 /// Creates a bus that reports its messages to the observer, if there is one.
 pub(super) fn tapped(world: &Arc<World>, switch: &MemSwitch, by: Option<NodeProcess>, clock: SimulatedClock) -> MemBus {
-    match world.watched().0 {
-        Some(_) => switch.tapped_bus(Arc::new(Published { world: Arc::clone(world), by, clock })),
+    match world.observer().0 {
+        Some(_) => switch.tapped_bus(Arc::new(PublishTap { world: Arc::clone(world), by, clock })),
         None => switch.bus(),
     }
 }
 
-impl Ends {
+impl NodeControls {
     /// Reports a change of this process to the observer.
-    pub(super) fn tell(&self, change: ProcessChange) {
+    pub(super) fn report(&self, change: ProcessChange) {
         self.world.saw(&Observed::Process { of: &self.of, change });
     }
 
@@ -177,9 +191,10 @@ impl Ends {
     }
 
     /// A store connection for the supervisor, which sees this process exit and writes on its behalf.
-    pub(super) fn of_its_parent(&self) -> Wired {
-        let line = Arc::new(Line::new(self.of.clone(), true, self.lines[1].clock.clone(), self.lines[1].delay()));
-        Wired { world: Arc::clone(&self.world), line, store: self.world.store.connect(), bus: None }
+    pub(super) fn supervisor_store(&self) -> SimulatedStore {
+        let line =
+            Arc::new(StoreConnection::new(self.of.clone(), true, self.lines[1].clock.clone(), self.lines[1].delay()));
+        SimulatedStore { world: Arc::clone(&self.world), line, store: self.world.store.connect(), bus: None }
     }
 
     /// Simulates SIGKILL, which also closes the connections.
@@ -188,17 +203,17 @@ impl Ends {
         self.apply([Link::Down; 2]);
     }
 
-    pub(super) fn set_away(&mut self, away: Link) {
-        self.apply(self.alone.map(|alone| alone.and(self.own).and(away)));
+    pub(super) fn set_outage(&mut self, outage: Link) {
+        self.apply(self.individual_links.map(|alone| alone.and(self.shared_link).and(outage)));
     }
 }
 
-impl Member {
-    pub(super) fn new(ring: Ring, ends: Ends) -> Self {
-        Self { ring, ends, frozen: false, wedged: false }
+impl TestMember {
+    pub(super) fn new(ring: Ring, ends: NodeControls) -> Self {
+        Self { ring, controls: ends, frozen: false, wedged: false }
     }
 
-    pub(super) fn set_link(&mut self, link: Link, away: Link) {
+    pub(super) fn set_link(&mut self, link: Link, outage: Link) {
         let kind = match link {
             Link::Up => None,
             Link::Mute => Some(FaultKind::LinkMute),
@@ -206,24 +221,24 @@ impl Member {
             Link::Silent => Some(FaultKind::LinkSilent),
             Link::Down => Some(FaultKind::LinkDown),
         };
-        if let Some(kind) = kind.filter(|_| link != self.own) {
+        if let Some(kind) = kind.filter(|_| link != self.shared_link) {
             self.world.fire(kind);
         }
-        self.ends.own = link;
-        self.ends.set_away(away);
+        self.controls.shared_link = link;
+        self.controls.set_outage(outage);
     }
 
     /// Sets the fault of either the heartbeat or the data connection, independently of the fault set for both.
-    pub(super) fn set_link_alone(&mut self, heartbeat: bool, link: Link, away: Link) {
-        let known = &mut self.ends.alone[usize::from(heartbeat)];
+    pub(super) fn set_individual_link(&mut self, heartbeat: bool, link: Link, outage: Link) {
+        let known = &mut self.controls.individual_links[usize::from(heartbeat)];
         if std::mem::replace(known, link) != link && link != Link::Up {
             self.world.fire(if heartbeat { FaultKind::HeartbeatLinkAlone } else { FaultKind::DataLinkAlone });
         }
-        self.ends.set_away(away);
+        self.controls.set_outage(outage);
     }
 
-    pub(super) fn set_away(&mut self, away: Link) {
-        self.ends.set_away(away);
+    pub(super) fn set_outage(&mut self, outage: Link) {
+        self.controls.set_outage(outage);
     }
 
     pub(super) fn set_frozen(&mut self, frozen: bool) {
@@ -233,9 +248,9 @@ impl Member {
         if frozen {
             self.world.fire(FaultKind::Pause);
             self.process.freeze();
-            self.tell(ProcessChange::Paused);
+            self.report(ProcessChange::Paused);
         } else {
-            self.tell(ProcessChange::Resumed);
+            self.report(ProcessChange::Resumed);
             self.process.thaw();
         }
     }
@@ -248,11 +263,11 @@ impl Member {
         if wedged {
             self.world.fire(FaultKind::Wedge);
         }
-        self.tell(if wedged { ProcessChange::Wedged } else { ProcessChange::Unwedged });
+        self.report(if wedged { ProcessChange::Wedged } else { ProcessChange::Unwedged });
     }
 
     /// Whether the node is running and fully connected: not frozen, wedged, isolated or stopped.
-    pub(super) fn takes_part(&self) -> bool {
+    pub(super) fn is_participating(&self) -> bool {
         !self.frozen && !self.wedged && self.links == [Link::Up; 2] && !self.has_ended()
     }
 
@@ -261,6 +276,6 @@ impl Member {
     }
 
     pub(super) fn kill(&mut self) {
-        self.ends.kill();
+        self.controls.kill();
     }
 }

@@ -162,9 +162,9 @@ pub enum StoreChange {
 
 /// The ring's observer, if any.
 #[derive(Clone, Default)]
-pub(super) struct Watched(pub(super) Option<Arc<dyn Observer>>);
+pub(super) struct OptionalObserver(pub(super) Option<Arc<dyn Observer>>);
 
-impl Watched {
+impl OptionalObserver {
     pub(super) fn saw(&self, at: Duration, what: &Observed<'_>) {
         if let Some(observer) = &self.0 {
             observer.saw(at, what);
@@ -172,7 +172,7 @@ impl Watched {
     }
 }
 
-impl fmt::Debug for Watched {
+impl fmt::Debug for OptionalObserver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() { "watched" } else { "unwatched" })
     }

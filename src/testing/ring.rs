@@ -12,8 +12,8 @@ use super::builder::{TestNode, TestRingBuilder, node_name};
 use super::clock::SimulatedClock;
 use super::faults::FaultKind;
 use super::link::Link;
-use super::member::{Member, tapped, twins};
-use super::observer::{ProcessChange, Watched};
+use super::member::{TestMember, build_fakes, tapped};
+use super::observer::{OptionalObserver, ProcessChange};
 use super::settle;
 use super::world::World;
 use crate::coord::mem::MemStore;
@@ -25,33 +25,33 @@ use crate::service::Service;
 use crate::types::{Chance, Clock, Epoch, KeyHash, NodeName, PartitionId, Process, ReadFrom};
 
 /// Interval, in simulated time, between checks of whether the ring has settled.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Extra time that [`TestRing::settled`] allows beyond ten leases, and [`TestRing::leave`] beyond the drain timeout.
 const GRACE: Duration = Duration::from_secs(60);
 /// Request timeout of a plain client.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a supervisor tries to end the lease of a crashed node.
-const PARENTS_PATIENCE: Duration = Duration::from_secs(3);
+const END_LEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of yields to wait for killed tasks to end.
-const TURNS_TO_DIE: usize = 1000;
+const KILL_YIELDS_MAX: usize = 1000;
 
 /// An in-memory ring whose time advances only while the test waits. See the [module](super).
 pub struct TestRing {
     settings: TestRingBuilder,
     pub(super) world: Arc<World>,
     pub(super) switch: MemSwitch,
-    members: Members,
+    members: TestMembers,
     /// The number of processes started so far under each name.
     processes: Mutex<BTreeMap<NodeName, u32>>,
     /// The NATS outage that affects all connections.
-    away: Mutex<Link>,
-    chance: Chance,
+    outage: Mutex<Link>,
+    rng: Chance,
     /// Records cached by the last settle check.
-    records: Mutex<settle::Records>,
+    records: Mutex<settle::RecordCache>,
 }
 
 /// The nodes that have neither crashed nor left, by name.
-type Members = Arc<Mutex<BTreeMap<NodeName, Member>>>;
+type TestMembers = Arc<Mutex<BTreeMap<NodeName, TestMember>>>;
 
 /// A ring did not settle in time.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,11 +80,11 @@ impl TestRing {
 
     pub(super) fn make(settings: TestRingBuilder, clock: SimulatedClock) -> Self {
         let chance = Chance::seeded(settings.seed);
-        let watched = Watched(settings.observer.clone());
+        let watched = OptionalObserver(settings.observer.clone());
         let world = World::new(clock, MemStore::new(chance.number()), chance.fork(), watched);
         let switch = MemSwitch::under(chance.number(), world.process.clone());
-        let (members, processes, away) = (Members::default(), Mutex::default(), Mutex::new(Link::Up));
-        Self { settings, world, switch, members, processes, away, chance, records: Mutex::default() }
+        let (members, processes, away) = (TestMembers::default(), Mutex::default(), Mutex::new(Link::Up));
+        Self { settings, world, switch, members, processes, outage: away, rng: chance, records: Mutex::default() }
     }
 
     /// Starts a node with this service. It owns partitions once the ring has [settled](TestRing::settled). Reusing the
@@ -111,24 +111,24 @@ impl TestRing {
     pub async fn try_add_node(&self, node: impl Into<TestNode>, service: Arc<dyn Service>) -> Result<Ring, NodeError> {
         let node = node.into();
         let name = node.name.clone();
-        let ended = self.members().get(&name).map(Member::has_ended);
+        let ended = self.members().get(&name).map(TestMember::has_ended);
         assert!(ended != Some(false), "node {name} is already running");
         if ended.is_some() {
             self.crash(name.as_str()).await;
         }
         let number = self.next_process(&name);
         let around = (&self.world, &self.switch);
-        let (parts, mut ends) = twins(&self.settings, around, (node, number), service, self.chance.fork());
-        ends.set_away(self.away());
-        ends.tell(ProcessChange::Started);
-        let ring = Ring::start_keeping(parts, self.settings.keep_every).await?;
+        let (parts, mut controls) = build_fakes(&self.settings, around, (node, number), service, self.rng.fork());
+        controls.set_outage(self.outage());
+        controls.report(ProcessChange::Started);
+        let ring = Ring::start_with_checkpoints(parts, self.settings.keep_every).await?;
         // An outage may have begun or ended during startup, when the node was not yet in `members`.
-        ends.set_away(self.away());
-        self.members().insert(name, Member::new(ring.clone(), ends));
+        controls.set_outage(self.outage());
+        self.members().insert(name, TestMember::new(ring.clone(), controls));
         Ok(ring)
     }
 
-    fn records(&self) -> MutexGuard<'_, settle::Records> {
+    fn records(&self) -> MutexGuard<'_, settle::RecordCache> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -139,11 +139,11 @@ impl TestRing {
         *number
     }
 
-    pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<NodeName, Member>> {
+    pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<NodeName, TestMember>> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn with<T>(&self, name: &str, act: impl FnOnce(&mut Member) -> T) -> T {
+    pub(super) fn with<T>(&self, name: &str, act: impl FnOnce(&mut TestMember) -> T) -> T {
         let mut members = self.members();
         match members.get_mut(&node_name(name)) {
             Some(member) => act(member),
@@ -170,7 +170,7 @@ impl TestRing {
 
     /// The names of all running nodes that are not frozen, wedged or affected by a link fault.
     pub fn takes_part(&self) -> Vec<NodeName> {
-        self.members().iter().filter(|(_, member)| member.takes_part()).map(|(name, _)| name.clone()).collect()
+        self.members().iter().filter(|(_, member)| member.is_participating()).map(|(name, _)| name.clone()).collect()
     }
 
     /// Advances simulated time, running everything that becomes due.
@@ -207,24 +207,24 @@ impl TestRing {
     pub async fn settles_within(&self, within: Duration) -> Result<(), Unsettled> {
         let end = self.elapsed() + within;
         loop {
-            let Err(reason) = self.look() else { return Ok(()) };
+            let Err(reason) = self.check_settled() else { return Ok(()) };
             if self.elapsed() >= end {
                 return Err(Unsettled { within, reason });
             }
-            self.advance(LOOK_EVERY).await;
+            self.advance(SETTLE_POLL_INTERVAL).await;
         }
     }
 
-    fn look(&self) -> Result<(), String> {
+    fn check_settled(&self) -> Result<(), String> {
         let nodes: Vec<Ring> =
-            self.members().values().filter(|m| m.takes_part()).map(|member| member.ring.clone()).collect();
+            self.members().values().filter(|m| m.is_participating()).map(|member| member.ring.clone()).collect();
         if nodes.is_empty() {
             return Err("the ring has no participating node".to_owned());
         }
         let records = std::mem::take(&mut *self.records());
-        let mut look = settle::Look { store: self.store(), records };
-        let rest = look.check(self.settings.partitions, &nodes);
-        *self.records() = look.records;
+        let mut checker = settle::SettleCheck { store: self.store(), records };
+        let rest = checker.check(self.settings.partitions, &nodes);
+        *self.records() = checker.records;
         rest
     }
 
@@ -256,7 +256,7 @@ impl TestRing {
     /// If the node is still running long after the drain timeout, because it is frozen or has a bug.
     pub async fn leave(&self, name: &str) -> Result<(), NodeError> {
         let ring = self.with(name, |member| {
-            member.tell(ProcessChange::Leaving);
+            member.report(ProcessChange::Leaving);
             member.ring.clone()
         });
         let limit = self.settings.timing.drain_timeout + GRACE;
@@ -274,13 +274,13 @@ impl TestRing {
         let process = self.with(name, |member| {
             if !member.has_ended() {
                 self.world.fire(FaultKind::Crash);
-                member.tell(ProcessChange::Crashed);
+                member.report(ProcessChange::Crashed);
             }
             member.kill();
             member.process.clone()
         });
         self.members().remove(&node_name(name));
-        for _ in 0..TURNS_TO_DIE {
+        for _ in 0..KILL_YIELDS_MAX {
             if process.tasks() == 0 {
                 return;
             }
@@ -291,12 +291,12 @@ impl TestRing {
 
     /// Like `crash`, but a supervisor sees the exit and ends the node's lease.
     pub async fn crash_seen(&self, name: &str) {
-        let seen = self.with(name, |member| member.ring.life().map(|life| (life, member.of_its_parent())));
+        let seen = self.with(name, |member| member.ring.life().map(|life| (life, member.supervisor_store())));
         self.crash(name).await;
         if let Some((life, store)) = seen {
             self.world.process.spawn(async move {
                 // If this fails, the lease expires normally.
-                let _ = end_lease(&store, &life, PARENTS_PATIENCE).await;
+                let _ = end_lease(&store, &life, END_LEASE_TIMEOUT).await;
             });
         }
     }
@@ -381,19 +381,19 @@ impl TestRing {
 
     /// An RNG derived from the ring's seed, for services and workloads. Drawing from it does not affect the ring.
     pub fn chance(&self) -> Chance {
-        self.chance.fork()
+        self.rng.fork()
     }
 
-    pub(super) fn away(&self) -> Link {
-        *self.away.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn outage(&self) -> Link {
+        *self.outage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn put_away(&self, link: Link) {
-        *self.away.lock().unwrap_or_else(PoisonError::into_inner) = link;
+    pub(super) fn store_outage(&self, link: Link) {
+        *self.outage.lock().unwrap_or_else(PoisonError::into_inner) = link;
     }
 
     /// The names of all nodes ever added.
-    pub(super) fn names_ever(&self) -> Vec<NodeName> {
+    pub(super) fn all_names(&self) -> Vec<NodeName> {
         self.processes.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect()
     }
 
@@ -424,14 +424,14 @@ impl Drop for TestRing {
     /// Kills all nodes. Their tasks end when the runtime next polls them.
     fn drop(&mut self) {
         let mut members = std::mem::take(&mut *self.members());
-        members.values_mut().for_each(Member::kill);
+        members.values_mut().for_each(TestMember::kill);
         self.world.process.kill();
     }
 }
 
 /// Sends calls through any running, fully connected node.
 struct AnyNode {
-    members: Members,
+    members: TestMembers,
 }
 
 #[async_trait]
@@ -441,7 +441,7 @@ impl Caller for AnyNode {
     }
 
     async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
-        self.one().call_with(key, operation, payload, how).await
+        self.pick().call_with(key, operation, payload, how).await
     }
 
     async fn read_from(
@@ -451,14 +451,14 @@ impl Caller for AnyNode {
         payload: Bytes,
         how: (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
-        self.one().read_from(key, operation, payload, how).await
+        self.pick().read_from(key, operation, payload, how).await
     }
 }
 
 impl AnyNode {
-    fn one(&self) -> Ring {
+    fn pick(&self) -> Ring {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-        let through = members.values().find(|member| member.takes_part()).map(|member| member.ring.clone());
+        let through = members.values().find(|member| member.is_participating()).map(|member| member.ring.clone());
         through.unwrap_or_else(|| panic!("cannot make the call: the ring has no participating node"))
     }
 }

@@ -10,20 +10,20 @@ use crate::node::{PartitionState, Phase, Ring, Status};
 use crate::types::{NodeName, PartitionCount, PartitionId};
 
 /// A cache of decoded records, each with its key text and raw value. Most are unchanged between checks.
-pub(super) type Records = BTreeMap<Key, (String, Bytes, Record)>;
+pub(super) type RecordCache = BTreeMap<Key, (String, Bytes, Record)>;
 
 /// One check of whether the ring has settled.
-pub(super) struct Look<'a> {
+pub(super) struct SettleCheck<'a> {
     pub(super) store: &'a MemStore,
-    pub(super) records: Records,
+    pub(super) records: RecordCache,
 }
 
-impl Look<'_> {
+impl SettleCheck<'_> {
     /// Succeeds if every partition is owned and served as planned, the plan lists exactly these nodes, and all of them
     /// agree. Otherwise returns the first unmet condition. The most expensive checks run last.
     pub(super) fn check(&mut self, partitions: PartitionCount, nodes: &[Ring]) -> Result<(), String> {
         self.read(Key::Plan);
-        names_are(self.plan()?, nodes)?;
+        check_names(self.plan()?, nodes)?;
         for partition in partitions.ids() {
             self.read(Key::Own(partition));
         }
@@ -33,17 +33,17 @@ impl Look<'_> {
             let Some((_, _, Record::Own(claim))) = self.records.get(&Key::Own(partition)) else {
                 return Err(format!("partition {partition} never had an owner"));
             };
-            claimed_as_planned(plan, partition, claim)?;
+            check_claim(plan, partition, claim)?;
             claims.push((partition, claim));
         }
         let mut statuses = Vec::with_capacity(nodes.len());
         for node in nodes {
             let status = node.status();
-            at_rest(&status)?;
-            claims.iter().try_for_each(|(partition, claim)| agrees(&status, *partition, claim))?;
+            check_idle(&status)?;
+            claims.iter().try_for_each(|(partition, claim)| check_agreement(&status, *partition, claim))?;
             statuses.push(status);
         }
-        members_are(plan, &statuses)
+        check_incarnations(plan, &statuses)
     }
 
     fn plan(&self) -> Result<&PlanRecord, String> {
@@ -65,7 +65,7 @@ impl Look<'_> {
     }
 }
 
-fn at_rest(node: &Status) -> Result<(), String> {
+fn check_idle(node: &Status) -> Result<(), String> {
     if node.phase != Phase::Active {
         let why = node.not_ready.clone().unwrap_or_default();
         return Err(format!("{} is not active but {:?}: {why}", node.node, node.phase));
@@ -80,7 +80,7 @@ fn at_rest(node: &Status) -> Result<(), String> {
 }
 
 /// Runs first because it is cheap, and because nothing else changes until a dead node is evicted.
-fn names_are(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
+fn check_names(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     let planned: BTreeSet<&NodeName> = plan.members.iter().map(|member| &member.id.node).collect();
     let there: BTreeSet<&NodeName> = nodes.iter().map(Ring::name).collect();
     if planned == there {
@@ -90,7 +90,7 @@ fn names_are(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&there)))
 }
 
-fn members_are(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
+fn check_incarnations(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
     let planned: BTreeMap<_, _> = plan.members.iter().map(|m| (&m.id.node, m.id.incarnation.start)).collect();
     let there: BTreeMap<_, _> = nodes.iter().map(|node| (&node.node, node.start)).collect();
     if planned == there {
@@ -102,7 +102,7 @@ fn members_are(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&there)))
 }
 
-fn claimed_as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Result<(), String> {
+fn check_claim(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Result<(), String> {
     let Some(wanted) = plan.rows.get(partition.index()).and_then(|row| row.first()) else {
         return Err(format!("the plan has no owner for partition {partition}"));
     };
@@ -115,7 +115,7 @@ fn claimed_as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) 
     }
 }
 
-fn agrees(node: &Status, partition: PartitionId, claim: &Claim) -> Result<(), String> {
+fn check_agreement(node: &Status, partition: PartitionId, claim: &Claim) -> Result<(), String> {
     let known = node.partitions.get(partition.index());
     let same = known.is_some_and(|known| {
         known.owner.as_ref() == Some(&claim.owner.node)

@@ -7,53 +7,53 @@ use std::time::Duration;
 
 use futures::StreamExt;
 
-use super::wire::Line;
+use super::wire::StoreConnection;
 use super::world::World;
 use crate::coord::{WatchItem, WatchStream};
 
 /// Maximum number of changes in flight. Beyond this, a later change of a key replaces an earlier one, as in the real
 /// bucket with its history of one.
-const UNDER_WAY_MAX: usize = 4096;
+const IN_FLIGHT_MAX: usize = 4096;
 
-struct Watching {
+struct DelayedWatch {
     world: Arc<World>,
-    line: Arc<Line>,
+    line: Arc<StoreConnection>,
     changes: WatchStream,
-    under_way: VecDeque<(Duration, WatchItem)>,
+    in_flight: VecDeque<(Duration, WatchItem)>,
     last_due: Duration,
     drops: u64,
     ended: bool,
 }
 
 /// Delivers `changes` with the delays and faults of `line`.
-pub(super) fn over(world: Arc<World>, line: Arc<Line>, changes: WatchStream) -> WatchStream {
+pub(super) fn over(world: Arc<World>, line: Arc<StoreConnection>, changes: WatchStream) -> WatchStream {
     let drops = line.drops();
-    let under_way = VecDeque::new();
-    let watching = Watching { world, line, changes, under_way, last_due: Duration::ZERO, drops, ended: false };
+    let in_flight = VecDeque::new();
+    let watching = DelayedWatch { world, line, changes, in_flight, last_due: Duration::ZERO, drops, ended: false };
     Box::pin(futures::stream::unfold(watching, |mut watching| async move {
         watching.next().await.map(|item| (item, watching))
     }))
 }
 
-impl Watching {
+impl DelayedWatch {
     async fn next(&mut self) -> Option<WatchItem> {
         let line = Arc::clone(&self.line);
         loop {
             let changed = line.changed.notified();
-            self.forget_what_was_cut_off();
+            self.clear_if_disconnected();
             let open = line.link().carries_in() && !self.world.is_silent();
             let now = self.world.clock.elapsed();
-            if open && self.under_way.front().is_some_and(|(due, _)| *due <= now) {
-                return self.under_way.pop_front().map(|(_, item)| item);
+            if open && self.in_flight.front().is_some_and(|(due, _)| *due <= now) {
+                return self.in_flight.pop_front().map(|(_, item)| item);
             }
-            if self.ended && self.under_way.is_empty() {
+            if self.ended && self.in_flight.is_empty() {
                 return None;
             }
-            let due = self.under_way.front().map(|(due, _)| due.saturating_sub(now));
-            let asked = !self.ended && self.under_way.len() < UNDER_WAY_MAX && open;
+            let due = self.in_flight.front().map(|(due, _)| due.saturating_sub(now));
+            let can_receive = !self.ended && self.in_flight.len() < IN_FLIGHT_MAX && open;
             tokio::select! {
                 biased;
-                item = self.changes.next(), if asked => self.put(item),
+                item = self.changes.next(), if can_receive => self.put(item),
                 () = tokio::time::sleep(due.unwrap_or_default()), if open && due.is_some() => {}
                 () = changed => {}
             }
@@ -61,23 +61,23 @@ impl Watching {
     }
 
     /// Drops the items that were in flight when the connection closed. The store restarts the watch with a snapshot.
-    fn forget_what_was_cut_off(&mut self) {
+    fn clear_if_disconnected(&mut self) {
         let drops = self.line.drops();
         if std::mem::replace(&mut self.drops, drops) != drops {
-            self.under_way.clear();
+            self.in_flight.clear();
         }
     }
 
     fn put(&mut self, item: Option<WatchItem>) {
         // Clear before queueing: if the process was paused across a disconnect, this item is the new snapshot and must
         // be kept.
-        self.forget_what_was_cut_off();
+        self.clear_if_disconnected();
         let Some(item) = item else {
             self.ended = true;
             return;
         };
         let due = self.world.clock.elapsed() + self.world.watch_lag();
         self.last_due = self.last_due.max(due);
-        self.under_way.push_back((self.last_due, item));
+        self.in_flight.push_back((self.last_due, item));
     }
 }

@@ -14,7 +14,7 @@ use super::clock::SimulatedClock;
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, Write};
 use super::watching;
-use super::world::{Fate, World};
+use super::world::{World, WriteFate};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream};
 use crate::rpc::mem::MemBus;
@@ -25,7 +25,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of a connection, shared by both ends and the fault injector.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct StoreConnection {
     pub(super) of: NodeProcess,
     pub(super) heartbeat: bool,
     pub(super) clock: SimulatedClock,
@@ -43,7 +43,7 @@ struct LineState {
     delay: (Duration, Duration),
 }
 
-impl Line {
+impl StoreConnection {
     pub(super) fn new(of: NodeProcess, heartbeat: bool, clock: SimulatedClock, delay: (Duration, Duration)) -> Self {
         let state = Mutex::new(LineState { link: Link::Up, drops: 0, delay });
         Self { of, heartbeat, clock, state, changed: Notify::new() }
@@ -95,28 +95,28 @@ impl Line {
     }
 }
 
-/// A node's [`Store`], accessed over a [`Line`].
+/// A node's [`Store`], accessed over a [`StoreConnection`].
 #[derive(Debug, Clone)]
-pub(super) struct Wired {
+pub(super) struct SimulatedStore {
     pub(super) world: Arc<World>,
-    pub(super) line: Arc<Line>,
+    pub(super) line: Arc<StoreConnection>,
     /// The store handle for this connection. Its watches are interrupted when the connection closes.
     pub(super) store: MemStore,
     /// The bus that shares this connection, if any.
     pub(super) bus: Option<MemBus>,
 }
 
-type Outcome = Result<Revision, CasError>;
+type CasOutcome = Result<Revision, CasError>;
 
-impl Wired {
+impl SimulatedStore {
     /// Simulates a write's round trip. Returns `None` if the sender never gets a response.
-    async fn trip(self, write: Arc<Write>, fate: Fate, back: Duration) -> Option<Outcome> {
+    async fn round_trip(self, write: Arc<Write>, fate: WriteFate, back: Duration) -> Option<CasOutcome> {
         let drops = self.line.drops();
         // Data sent during a silent outage arrives once it ends, unless the connection was closed.
         if !self.line.until(drops, Link::carries_out).await {
             return None;
         }
-        wait(fate.way_out).await;
+        wait(fate.outbound_delay).await;
         if let Some(bus) = &self.bus {
             bus.made_round_trip();
         }
@@ -126,20 +126,20 @@ impl Wired {
         (arrives && !self.world.is_silent()).then_some(outcome)
     }
 
-    async fn outcome(&self, write: &Arc<Write>) -> Option<Outcome> {
+    async fn outcome(&self, write: &Arc<Write>) -> Option<CasOutcome> {
         let (fate, back) = self.world.fate(&self.line);
-        let trip = self.clone().trip(Arc::clone(write), fate, back);
-        if fate.way_out.is_zero() && back.is_zero() && self.line.link() == Link::Up {
+        let trip = self.clone().round_trip(Arc::clone(write), fate, back);
+        if fate.outbound_delay.is_zero() && back.is_zero() && self.line.link() == Link::Up {
             return trip.await;
         }
-        let (told, hears) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.world.process.spawn(async move {
             if let Some(outcome) = trip.await {
                 // The sender may have timed out or crashed.
-                let _ = told.send(outcome);
+                let _ = sender.send(outcome);
             }
         });
-        hears.await.ok()
+        receiver.await.ok()
     }
 
     /// Waits until a read can proceed, which is immediately if the link is up. A read issued while JetStream is
@@ -170,20 +170,20 @@ async fn wait(span: Duration) {
 }
 
 #[async_trait]
-impl Store for Wired {
-    async fn cas(&self, key: &str, expected: Revision, value: Bytes, timeout: Duration) -> Outcome {
+impl Store for SimulatedStore {
+    async fn cas(&self, key: &str, expected: Revision, value: Bytes, timeout: Duration) -> CasOutcome {
         if self.line.link() == Link::Down {
             return Err(CasError::NotSent("not connected".to_owned()));
         }
         let write = Arc::new(self.world.write(&self.line, key, expected, value));
         self.world.saw(&Observed::Sent(&write));
-        let heard = async {
+        let response = async {
             match self.outcome(&write).await {
                 Some(outcome) => outcome,
                 None => std::future::pending().await,
             }
         };
-        let outcome = tokio::time::timeout(timeout, heard).await;
+        let outcome = tokio::time::timeout(timeout, response).await;
         let outcome =
             outcome.unwrap_or_else(|_| Err(CasError::Unknown(format!("no acknowledgement within {timeout:?}"))));
         let local = self.line.clock.now();

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::clock::SimulatedClock;
 use super::faults::{FaultKind, StoreFaults};
-use super::observer::{Observed, StoreChange, Watched, Write};
-use super::wire::Line;
+use super::observer::{Observed, OptionalObserver, StoreChange, Write};
+use super::wire::StoreConnection;
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Revision, Store, StoreError};
 use crate::types::{Chance, Clock, Process};
@@ -22,20 +22,20 @@ pub(super) struct World {
     pub(super) store: MemStore,
     /// Runs in-flight operations, which belong to no node.
     pub(super) process: Process,
-    chance: Chance,
-    watched: Watched,
+    rng: Chance,
+    observer: OptionalObserver,
     faults: Mutex<StoreFaults>,
     /// Whether JetStream is unresponsive: no write is acknowledged and watches stall.
     silent: AtomicBool,
     fired: Mutex<BTreeMap<FaultKind, u64>>,
     writes: AtomicU64,
-    lines: Mutex<Vec<Weak<Line>>>,
+    lines: Mutex<Vec<Weak<StoreConnection>>>,
 }
 
 /// The delay and fault of one write, chosen when it is sent.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fate {
-    pub(super) way_out: Duration,
+pub(super) struct WriteFate {
+    pub(super) outbound_delay: Duration,
     fault: Option<FaultKind>,
 }
 
@@ -44,13 +44,13 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl World {
-    pub(super) fn new(clock: SimulatedClock, store: MemStore, chance: Chance, watched: Watched) -> Arc<Self> {
+    pub(super) fn new(clock: SimulatedClock, store: MemStore, chance: Chance, watched: OptionalObserver) -> Arc<Self> {
         Arc::new(Self {
             clock,
             store,
             process: Process::simulated(),
-            chance,
-            watched,
+            rng: chance,
+            observer: watched,
             faults: Mutex::default(),
             silent: AtomicBool::new(false),
             fired: Mutex::default(),
@@ -60,17 +60,17 @@ impl World {
     }
 
     pub(super) fn saw(&self, what: &Observed<'_>) {
-        if self.watched.0.is_some() {
-            self.watched.saw(self.clock.elapsed(), what);
+        if self.observer.0.is_some() {
+            self.observer.saw(self.clock.elapsed(), what);
         }
     }
 
     pub(super) fn saw_at(&self, at: Duration, what: &Observed<'_>) {
-        self.watched.saw(at, what);
+        self.observer.saw(at, what);
     }
 
-    pub(super) fn watched(&self) -> &Watched {
-        &self.watched
+    pub(super) fn observer(&self) -> &OptionalObserver {
+        &self.observer
     }
 
     pub(super) fn fired(&self) -> BTreeMap<FaultKind, u64> {
@@ -101,7 +101,7 @@ impl World {
         *locked(&self.faults) = faults;
     }
 
-    pub(super) fn add_line(&self, line: &Arc<Line>) {
+    pub(super) fn add_line(&self, line: &Arc<StoreConnection>) {
         let mut lines = locked(&self.lines);
         lines.retain(|line| line.strong_count() > 0);
         lines.push(Arc::downgrade(line));
@@ -113,27 +113,27 @@ impl World {
 
     pub(super) fn set_silent(&self, silent: bool) {
         self.silent.store(silent, Ordering::SeqCst);
-        let lines: Vec<Arc<Line>> = locked(&self.lines).iter().filter_map(Weak::upgrade).collect();
+        let lines: Vec<Arc<StoreConnection>> = locked(&self.lines).iter().filter_map(Weak::upgrade).collect();
         lines.iter().for_each(|line| line.changed.notify_waiters());
     }
 
-    fn within(&self, from: Duration, to: Duration) -> Duration {
+    fn random_delay(&self, from: Duration, to: Duration) -> Duration {
         // Timers tick in milliseconds.
         let ms = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        Duration::from_millis(ms(from) + self.chance.up_to(ms(to).saturating_sub(ms(from))))
+        Duration::from_millis(ms(from) + self.rng.up_to(ms(to).saturating_sub(ms(from))))
     }
 
     /// Draws the delay of one change to a watch.
     pub(super) fn watch_lag(&self) -> Duration {
         let most = locked(&self.faults).watch_lag;
-        let lag = self.within(Duration::ZERO, most);
+        let lag = self.random_delay(Duration::ZERO, most);
         if !lag.is_zero() {
             self.fire(FaultKind::WatchLagged);
         }
         lag
     }
 
-    pub(super) fn write(&self, line: &Line, key: &str, expected: Revision, value: Bytes) -> Write {
+    pub(super) fn write(&self, line: &StoreConnection, key: &str, expected: Revision, value: Bytes) -> Write {
         Write {
             number: self.writes.fetch_add(1, Ordering::SeqCst) + 1,
             by: line.of.clone(),
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// Draws the fate of a write sent now, and the delay of its response.
-    pub(super) fn fate(&self, line: &Line) -> (Fate, Duration) {
+    pub(super) fn fate(&self, line: &StoreConnection) -> (WriteFate, Duration) {
         let (from, to) = line.delay();
         let faults = locked(&self.faults).clone();
         let likely = [
@@ -156,19 +156,19 @@ impl World {
             (FaultKind::WriteLate, faults.write_late),
             (FaultKind::WriteConflict, faults.write_conflict),
         ];
-        let fault = likely.into_iter().find(|(_, probability)| self.chance.hits(*probability)).map(|(kind, _)| kind);
+        let fault = likely.into_iter().find(|(_, probability)| self.rng.hits(*probability)).map(|(kind, _)| kind);
         let late = fault == Some(FaultKind::WriteLate);
-        let longer = if late { self.within(Duration::from_millis(1), faults.late_by) } else { Duration::ZERO };
-        let way_out = self.within(from, to) + longer;
-        (Fate { way_out, fault }, self.within(from, to))
+        let longer = if late { self.random_delay(Duration::from_millis(1), faults.late_by) } else { Duration::ZERO };
+        let way_out = self.random_delay(from, to) + longer;
+        (WriteFate { outbound_delay: way_out, fault }, self.random_delay(from, to))
     }
 
     /// Processes a write that has reached the store. Returns `None` if the write or its response is lost.
-    pub(super) async fn decide(&self, write: &Write, fate: &Fate) -> Option<Result<Revision, CasError>> {
+    pub(super) async fn decide(&self, write: &Write, fate: &WriteFate) -> Option<Result<Revision, CasError>> {
         let mut fault = fate.fault;
         if self.is_silent() {
             self.fire(FaultKind::JetStreamSilent);
-            fault = Some(if self.chance.hits(0.5) { FaultKind::WriteLost } else { FaultKind::WriteUnanswered });
+            fault = Some(if self.rng.hits(0.5) { FaultKind::WriteLost } else { FaultKind::WriteUnanswered });
         } else if let Some(fault) = fault {
             self.fire(fault);
         }

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_decides_everything_and_the_real_source_repeats_nothing() {
+    fn a_seeded_rng_is_deterministic_and_the_real_one_is_not() {
         let draw = |chance: Chance| (chance.number(), chance.uuid(), chance.up_to(1000), chance.fork().number());
         assert_eq!(draw(Chance::seeded(7)), draw(Chance::seeded(7)));
         assert_ne!(draw(Chance::seeded(7)), draw(Chance::seeded(8)));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identifier_is_a_random_one_by_its_version() {
+    fn uuids_are_version_4() {
         assert_eq!(Chance::seeded(1).uuid().get_version_num(), 4);
         assert_eq!(Chance::real().uuid().get_version_num(), 4);
     }

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_factor_is_one_to_seven_and_says_so() {
+    fn a_factor_outside_one_to_seven_is_rejected_with_the_range() {
         assert_eq!((1..=7).map(|copies| Factor::new(copies).unwrap().get()).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6, 7]);
         for bad in ["0", "8", "255", "256", "-1", "x", ""] {
             let refused = bad.parse::<Factor>().unwrap_err().to_string();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_reads_back_as_it_is_spelled_and_counts_against_the_factor() {
+    fn a_level_round_trips_and_requires_replicas_by_the_factor() {
         for level in [Consistency::Eventual, Consistency::Quorum, Consistency::Strong] {
             assert_eq!(level.as_str().parse(), Ok(level));
             assert_eq!(serde_json::to_string(&level).unwrap(), format!("\"{level}\""));
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(needed(Consistency::Strong), [1, 2, 3, 4, 5]);
     }
     #[test]
-    fn a_choice_on_loss_reads_back_as_it_is_spelled() {
+    fn a_loss_policy_round_trips() {
         for choice in [OnLoss::Accept, OnLoss::Wait] {
             assert_eq!(choice.as_str().parse(), Ok(choice));
             assert_eq!(serde_json::to_string(&choice).unwrap(), format!("\"{choice}\""));

@@ -32,7 +32,7 @@ impl Decimal {
     pub fn checked_add(self, other: Self) -> Option<Self> {
         let fraction = self.fraction.max(other.fraction);
         let digits = self.digits_at(fraction)?.checked_add(other.digits_at(fraction)?)?;
-        Self::checked(digits, fraction)
+        Self::normalised(digits, fraction)
     }
 
     /// Returns the value if it is an integer that fits in an `i64`.
@@ -49,7 +49,7 @@ impl Decimal {
         self.digits.checked_mul(10_i128.pow(u32::from(fraction - self.fraction)))
     }
 
-    fn checked(mut digits: i128, mut fraction: u8) -> Option<Self> {
+    fn normalised(mut digits: i128, mut fraction: u8) -> Option<Self> {
         while fraction > 0 && digits % 10 == 0 {
             (digits, fraction) = (digits / 10, fraction - 1);
         }
@@ -94,7 +94,7 @@ impl FromStr for Decimal {
         }
         let digits: i128 = format!("{whole}{fraction}").parse().map_err(|_| InvalidDecimal)?;
         let digits = if unsigned.len() < text.len() { -digits } else { digits };
-        Self::checked(digits, fraction.len() as u8).ok_or(InvalidDecimal)
+        Self::normalised(digits, fraction.len() as u8).ok_or(InvalidDecimal)
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_ordered_by_what_they_are_worth() {
+    fn numbers_are_ordered_by_value() {
         let ordered =
             ["-9223372036854775808", "-1.5", "-1.25", "-1", "-0.000000000000000001", "0", "0.1", "0.25", "2", "10"];
         let numbers = ordered.map(decimal);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_exact_and_written_without_needless_zeros() {
+    fn sums_are_exact_and_have_no_trailing_zeros() {
         for (a, b, sum) in [
             ("0.1", "0.2", "0.3"),
             ("1.50", "0.5", "2"),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_json_does_not_write_so_is_no_number() {
+    fn only_json_numbers_without_an_exponent_parse() {
         let long = "1".repeat(29);
         for bad in ["", "-", ".5", "5.", "1e3", "+1", " 1", "01", "1.2.3", "0x1", "1_0", "٣", &long] {
             assert_eq!(bad.parse::<Decimal>(), Err(InvalidDecimal), "{bad}");
@@ -155,7 +155,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_number_is_read_as_it_was_written(digits in -(10_i128.pow(28) - 1)..10_i128.pow(28), fraction in 0_u8..=18) {
-            let number = Decimal::checked(digits, fraction).unwrap();
+            let number = Decimal::normalised(digits, fraction).unwrap();
             prop_assert_eq!(number.to_string().parse(), Ok(number));
         }
     }

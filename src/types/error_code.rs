@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_code_is_found_by_its_name_and_a_services_own_are_failures() {
+    fn codes_are_found_by_name_and_custom_codes_map_to_500() {
         for code in ErrorCode::ALL {
             assert_eq!(ErrorCode::named(code.as_str()), Some(code));
         }

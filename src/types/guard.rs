@@ -111,7 +111,7 @@ guards! {
     ///
     /// Without it: requests that arrive during a handoff fail.
     ForwardAfterSwitch = "forward-after-switch",
-    /// A closing subscription is read until no message can be in flight (`node::entrance`).
+    /// A closing subscription is read until no message can be in flight (`node::ingress`).
     ///
     /// Without it: requests in flight to an old owner or a leaving node are lost.
     LetGoWithoutLoss = "let-go-without-loss",
@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_switch_is_off_on_its_thread_only_and_until_it_is_dropped() {
+    fn a_guard_is_disabled_only_on_its_thread_and_until_dropped() {
         let (one, other) = (Guard::ALL[0], Guard::ALL[Guard::ALL.len() - 1]);
         let off = without(&[one]);
         {
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn every_guard_has_a_switch_and_a_name_of_its_own() {
+    fn every_guard_has_a_bit_and_a_unique_name() {
         assert!(Guard::ALL.len() <= 128, "the switches are the bits of one number");
         let names: std::collections::BTreeSet<_> = Guard::ALL.iter().map(|guard| guard.name()).collect();
         assert_eq!(names.len(), Guard::ALL.len());

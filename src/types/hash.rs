@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_key_hash_is_read_back_and_others_are_refused() {
+    fn key_hash_names_round_trip_and_unknown_names_are_rejected() {
         for hash in KeyHash::ALL {
             assert_eq!(hash.to_string().parse(), Ok(hash));
             // The ring's `meta` record stores the same name.
@@ -114,7 +114,7 @@ mod tests {
 
     /// The examples from the "Hash tags" section of the Redis Cluster specification, plus edge cases.
     #[test]
-    fn a_tag_is_between_the_first_brace_and_the_next_closing_one_unless_that_is_nothing() {
+    fn a_hash_tag_is_the_non_empty_text_in_the_first_braces() {
         let tags: [(&str, Option<&str>); 12] = [
             ("{user1000}.following", Some("user1000")),
             ("{user1000}.followers", Some("user1000")),

@@ -38,49 +38,49 @@ fn check_name(what: &'static str, text: &str) -> Result<(), InvalidName> {
 /// A name that is cheap to clone and compare. Both are frequent, and most names differ or end within their first eight
 /// bytes.
 #[derive(Clone)]
-struct Name {
+struct PrefixedName {
     /// The first eight bytes as a big-endian number, which sorts like the text. Shorter names are padded with zeros,
     /// which no name contains.
-    start: u64,
+    prefix: u64,
     text: Arc<str>,
 }
 
-impl Name {
+impl PrefixedName {
     fn new(text: &str) -> Self {
         let mut start = [0; 8];
         start.iter_mut().zip(text.bytes()).for_each(|(to, byte)| *to = byte);
-        Self { start: u64::from_be_bytes(start), text: Arc::from(text) }
+        Self { prefix: u64::from_be_bytes(start), text: Arc::from(text) }
     }
 
-    fn is_all_in_start(&self) -> bool {
-        self.start.trailing_zeros() >= u8::BITS
+    fn fits_in_prefix(&self) -> bool {
+        self.prefix.trailing_zeros() >= u8::BITS
     }
 }
 
-impl PartialEq for Name {
+impl PartialEq for PrefixedName {
     fn eq(&self, other: &Self) -> bool {
-        self.start == other.start && (self.is_all_in_start() || self.text == other.text)
+        self.prefix == other.prefix && (self.fits_in_prefix() || self.text == other.text)
     }
 }
 
-impl Eq for Name {}
+impl Eq for PrefixedName {}
 
-impl PartialOrd for Name {
+impl PartialOrd for PrefixedName {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Name {
+impl Ord for PrefixedName {
     fn cmp(&self, other: &Self) -> Ordering {
-        match self.start.cmp(&other.start) {
-            Ordering::Equal if !self.is_all_in_start() => self.text.cmp(&other.text),
+        match self.prefix.cmp(&other.prefix) {
+            Ordering::Equal if !self.fits_in_prefix() => self.text.cmp(&other.text),
             order => order,
         }
     }
 }
 
-impl Hash for Name {
+impl Hash for PrefixedName {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.text.hash(state);
     }
@@ -90,7 +90,7 @@ macro_rules! name_type {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(Name);
+        pub struct $name(PrefixedName);
 
         impl $name {
             /// Checks that `text` is one subject token.
@@ -99,7 +99,7 @@ macro_rules! name_type {
             /// [`InvalidName`] if it is empty, too long, or has invalid characters.
             pub fn new(text: impl AsRef<str>) -> Result<Self, InvalidName> {
                 check_name($what, text.as_ref())?;
-                Ok(Self(Name::new(text.as_ref())))
+                Ok(Self(PrefixedName::new(text.as_ref())))
             }
 
             /// The name as text.
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_not_one_subject_token_are_refused() {
+    fn names_that_are_not_one_subject_token_are_rejected() {
         for bad in ["", "a.b", "a b", "*", ">", "ü", "a/b", &"x".repeat(65)] {
             assert!(NodeName::new(bad).is_err(), "{bad:?} was accepted");
         }
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_in_the_order_of_their_texts() {
+    fn names_sort_like_their_text() {
         let texts = ["a", "a-", "a-1", "abcdefg", "abcdefgh", "abcdefgh-1", "abcdefgh-2", "abcdefgi", "b"];
         for (one, other) in texts.iter().flat_map(|one| texts.iter().map(move |other| (one, other))) {
             let names = (NodeName::new(one).unwrap(), NodeName::new(other).unwrap());
@@ -431,24 +431,27 @@ mod tests {
     }
 
     #[test]
-    fn a_later_generation_begins_above_all_epochs_of_the_one_before() {
+    fn a_generation_starts_above_all_epochs_of_the_previous_one() {
         let first = |generation| Epoch::first_of(Generation::new(generation)).get();
         assert_eq!((first(1), first(2), first(3)), (1, (1 << 32) + 1, (2 << 32) + 1));
     }
 
     #[test]
-    fn a_life_goes_on_with_the_copies_of_those_it_shares_its_memory_with() {
-        let life = |start, id| Incarnation { start, id };
+    fn an_incarnation_continues_those_with_the_same_memory_id() {
+        let incarnation = |start, id| Incarnation { start, id };
         let (one, other) = (Uuid::from_u64_pair(7, 1), Uuid::from_u64_pair(8, 2));
         let next = Incarnation::id_after(one, other);
-        assert!(life(2, next).continues(&life(1, one)) && next != one);
-        assert!(!life(2, other).continues(&life(1, one)));
-        assert!(!life(2, Uuid::from_u128(1)).continues(&life(1, Uuid::from_u128(2))), "no memory is named");
-        assert!(life(2, Uuid::from_u128(1)).continues(&life(2, Uuid::from_u128(1))));
+        assert!(incarnation(2, next).continues(&incarnation(1, one)) && next != one);
+        assert!(!incarnation(2, other).continues(&incarnation(1, one)));
+        assert!(
+            !incarnation(2, Uuid::from_u128(1)).continues(&incarnation(1, Uuid::from_u128(2))),
+            "no memory is named"
+        );
+        assert!(incarnation(2, Uuid::from_u128(1)).continues(&incarnation(2, Uuid::from_u128(1))));
     }
 
     #[test]
-    fn tokens_order_by_generation_then_epoch_and_refuse_a_second_incarnation() {
+    fn tokens_order_by_generation_then_epoch_and_reject_a_second_incarnation() {
         assert!(token(1, 5, 1).admits(&token(2, 1, 2)));
         assert!(token(1, 5, 1).admits(&token(1, 6, 2)));
         assert!(token(1, 5, 1).admits(&token(1, 5, 1)));

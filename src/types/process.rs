@@ -14,30 +14,30 @@ use tokio_util::task::TaskTracker;
 /// Spawns a node's tasks. Clones refer to the same process.
 #[derive(Debug, Clone, Default)]
 pub struct Process {
-    switch: Option<Arc<Switch>>,
+    control: Option<Arc<ProcessControl>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Mode {
+enum RunMode {
     #[default]
-    Runs,
+    Running,
     Frozen,
     Dead,
 }
 
 #[derive(Debug, Default)]
-struct Switch {
-    state: Mutex<State>,
+struct ProcessControl {
+    state: Mutex<ProcessControlState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    mode: Mode,
+struct ProcessControlState {
+    mode: RunMode,
     /// Whether only the main loop is stopped.
     wedged: bool,
     /// The wakers of all live tasks, in spawn order. They are woken when the mode changes.
     tasks: BTreeMap<u64, Waker>,
-    last: u64,
+    last_task_id: u64,
 }
 
 impl Process {
@@ -48,15 +48,15 @@ impl Process {
 
     /// A simulated process, which can be frozen and killed.
     pub fn simulated() -> Self {
-        Self { switch: Some(Arc::default()) }
+        Self { control: Some(Arc::default()) }
     }
 
     /// Spawns a task. It resolves to `None` if the process is killed first.
     pub fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<Option<T>> {
-        match &self.switch {
+        match &self.control {
             None => tokio::spawn(async move { Some(work.await) }),
             // Boxed, because a future is moved several times when it is spawned, and again when it ends.
-            Some(switch) => tokio::spawn(seated(Seat::new(switch), Box::pin(work))),
+            Some(switch) => tokio::spawn(run_controlled(TaskRegistration::new(switch), Box::pin(work))),
         }
     }
 
@@ -65,9 +65,9 @@ impl Process {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
-        match &self.switch {
+        match &self.control {
             None => self.spawn(work),
-            Some(switch) => tokio::spawn(seated(Seat::of_main(switch), Box::pin(work))),
+            Some(switch) => tokio::spawn(run_controlled(TaskRegistration::of_main(switch), Box::pin(work))),
         }
     }
 
@@ -80,7 +80,7 @@ impl Process {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        match &self.switch {
+        match &self.control {
             None => tokio::task::spawn_blocking(work).await,
             Some(_) => Ok(work()),
         }
@@ -88,43 +88,43 @@ impl Process {
 
     /// Spawns a task on `tracker`.
     pub fn spawn_on(&self, tracker: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
-        match &self.switch {
+        match &self.control {
             None => drop(tracker.spawn(work)),
-            Some(switch) => drop(tracker.spawn(seated(Seat::new(switch), Box::pin(work)))),
+            Some(switch) => drop(tracker.spawn(run_controlled(TaskRegistration::new(switch), Box::pin(work)))),
         }
     }
 
     /// Stops polling all tasks, like SIGSTOP. No effect on the real process.
     pub fn freeze(&self) {
-        self.set(Mode::Frozen);
+        self.set(RunMode::Frozen);
     }
 
     /// Ends [`Process::freeze`].
     pub fn thaw(&self) {
-        self.set(Mode::Runs);
+        self.set(RunMode::Running);
     }
 
     /// Stops or resumes only the main loop. No effect on the real process.
     pub fn set_wedged(&self, wedged: bool) {
-        let Some(switch) = &self.switch else { return };
+        let Some(switch) = &self.control else { return };
         switch.state().wedged = wedged;
         switch.wake_all();
     }
 
     /// Aborts all current and future tasks, like SIGKILL. No effect on the real process.
     pub fn kill(&self) {
-        self.set(Mode::Dead);
+        self.set(RunMode::Dead);
     }
 
     /// The number of live tasks. Always zero for the real process, which does not count them.
     pub fn tasks(&self) -> usize {
-        self.switch.as_ref().map_or(0, |switch| switch.state().tasks.len())
+        self.control.as_ref().map_or(0, |switch| switch.state().tasks.len())
     }
 
-    fn set(&self, mode: Mode) {
-        let Some(switch) = &self.switch else { return };
+    fn set(&self, mode: RunMode) {
+        let Some(switch) = &self.control else { return };
         let mut state = switch.state();
-        if state.mode == Mode::Dead {
+        if state.mode == RunMode::Dead {
             return;
         }
         state.mode = mode;
@@ -133,8 +133,8 @@ impl Process {
     }
 }
 
-impl Switch {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl ProcessControl {
+    fn state(&self) -> MutexGuard<'_, ProcessControlState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -145,53 +145,56 @@ impl Switch {
 }
 
 /// A task's registration with its process, removed on drop.
-struct Seat {
-    switch: Arc<Switch>,
+struct TaskRegistration {
+    control: Arc<ProcessControl>,
     number: u64,
     main: bool,
     /// The waker currently registered with the process.
     waker: Option<Waker>,
 }
 
-impl Seat {
-    fn new(switch: &Arc<Switch>) -> Self {
+impl TaskRegistration {
+    fn new(switch: &Arc<ProcessControl>) -> Self {
         let mut state = switch.state();
-        state.last += 1;
-        let number = state.last;
+        state.last_task_id += 1;
+        let number = state.last_task_id;
         state.tasks.insert(number, Waker::noop().clone());
-        Self { switch: Arc::clone(switch), number, main: false, waker: None }
+        Self { control: Arc::clone(switch), number, main: false, waker: None }
     }
 
-    fn of_main(switch: &Arc<Switch>) -> Self {
+    fn of_main(switch: &Arc<ProcessControl>) -> Self {
         let mut seat = Self::new(switch);
         seat.main = true;
         seat
     }
 
-    fn look(&mut self, context: &Context<'_>) -> Mode {
-        let mut state = self.switch.state();
+    fn current_mode(&mut self, context: &Context<'_>) -> RunMode {
+        let mut state = self.control.state();
         // A task normally keeps one waker for life, so this registers it only once.
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             self.waker = Some(context.waker().clone());
             state.tasks.insert(self.number, context.waker().clone());
         }
-        if self.main && state.wedged && state.mode == Mode::Runs { Mode::Frozen } else { state.mode }
+        if self.main && state.wedged && state.mode == RunMode::Running { RunMode::Frozen } else { state.mode }
     }
 }
 
-impl Drop for Seat {
+impl Drop for TaskRegistration {
     fn drop(&mut self) {
-        self.switch.state().tasks.remove(&self.number);
+        self.control.state().tasks.remove(&self.number);
     }
 }
 
 /// Polls `work` as the process's mode allows. `work` is dropped before its registration, so a process with no tasks
 /// holds no resources.
-async fn seated<T>(mut seat: Seat, mut work: Pin<Box<impl Future<Output = T>>>) -> Option<T> {
-    poll_fn(|context| match seat.look(context) {
-        Mode::Runs => work.as_mut().poll(context).map(Some),
-        Mode::Frozen => Poll::Pending,
-        Mode::Dead => Poll::Ready(None),
+async fn run_controlled<T>(
+    mut registration: TaskRegistration,
+    mut work: Pin<Box<impl Future<Output = T>>>,
+) -> Option<T> {
+    poll_fn(|context| match registration.current_mode(context) {
+        RunMode::Running => work.as_mut().poll(context).map(Some),
+        RunMode::Frozen => Poll::Pending,
+        RunMode::Dead => Poll::Ready(None),
     })
     .await
 }
@@ -224,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frozen_process_stands_still_and_goes_on_where_it_stood() {
+    async fn a_frozen_process_stops_and_resumes_when_thawed() {
         let process = Process::simulated();
         let (count, _task) = counting(&process);
         assert!(turns(&count).await > 0);
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_real_process_starts_tasks_and_takes_no_notice_of_the_rest() {
+    async fn the_real_process_spawns_tasks_and_ignores_kill() {
         let process = Process::real();
         process.kill();
         assert_eq!(process.spawn(async { 7 }).await.unwrap(), Some(7));

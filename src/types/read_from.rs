@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_read_as_it_is_spelled_and_nothing_else() {
+    fn read_preferences_round_trip_and_are_case_sensitive() {
         for from in ReadFrom::ALL {
             assert_eq!(from.to_string().parse(), Ok(from));
         }

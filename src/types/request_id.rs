@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_means_one_request_of_one_operation_for_one_key() {
+    fn a_user_supplied_id_is_scoped_to_its_operation_and_key() {
         let id = |name: &str, operation: &str, key: &str| RequestId::named(name.as_bytes(), operation, key.as_bytes());
         let one = id("order-7", "incr", "user:1").unwrap();
         assert_eq!(id("order-7", "incr", "user:1"), Ok(one));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_empty_too_long_or_not_printable_are_refused() {
+    fn empty_long_or_unprintable_ids_are_rejected() {
         for bad in ["", &"x".repeat(65), "a\nb", "é"] {
             assert!(RequestId::named(bad.as_bytes(), "set", b"k").is_err(), "{bad:?}");
         }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn names_drawn_at_a_time_sort_by_it_and_differ_within_a_millisecond() {
+    fn timestamped_ids_sort_by_time_and_differ_within_a_millisecond() {
         let chance = Chance::seeded(1);
         let at = |nanos| RequestId::draw_at(&chance, Time::from_nanos(nanos));
         assert!((0..100).map(|millisecond| at(millisecond * 1_000_000)).is_sorted());
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_drawn_is_drawn_once() {
+    fn generated_ids_are_unique_and_recognisable() {
         let chance = Chance::seeded(1);
         assert_ne!(RequestId::draw(&chance), RequestId::draw(&chance));
         assert!(RequestId::draw(&chance).is_drawn());

@@ -27,7 +27,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     #[allow(clippy::disallowed_methods)] // The test measures the runtime's paused clock.
-    async fn a_task_goes_on_behind_what_made_it_panic_after_a_pause_and_ends_when_it_is_done() {
+    async fn a_panicked_task_resumes_after_a_pause_and_runs_to_completion() {
         let (mut divisors, mut done, began) = ([1, 0, 2, 0, 3].into_iter(), Vec::new(), tokio::time::Instant::now());
         while panics("divider", async { divisors.by_ref().for_each(|by| done.push(6 / by)) }).await {}
         assert_eq!((done, began.elapsed()), (vec![6, 3, 2], 2 * RESTART_PAUSE));

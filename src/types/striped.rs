@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_count_apart_and_the_sum_has_all() {
+    fn threads_use_separate_stripes_and_the_sum_includes_all() {
         let counter = Striped::<AtomicU64>::default();
         std::thread::scope(|scope| {
             for _ in 0..100 {

@@ -9,13 +9,13 @@ use super::Time;
 #[derive(Debug)]
 pub struct Throttle {
     every: Duration,
-    state: Mutex<State>,
+    state: Mutex<ThrottleState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    passed: Option<Time>,
-    held_back: u64,
+struct ThrottleState {
+    last_passed: Option<Time>,
+    suppressed: u64,
 }
 
 impl Throttle {
@@ -28,12 +28,12 @@ impl Throttle {
     /// event.
     pub fn pass(&self, now: Time) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.passed.is_some_and(|at| now.since(at) < self.every) {
-            state.held_back += 1;
+        if state.last_passed.is_some_and(|at| now.since(at) < self.every) {
+            state.suppressed += 1;
             return None;
         }
-        state.passed = Some(now);
-        Some(std::mem::take(&mut state.held_back))
+        state.last_passed = Some(now);
+        Some(std::mem::take(&mut state.suppressed))
     }
 }
 
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_in_each_span_passes_and_says_how_many_did_not() {
+    fn one_event_per_interval_passes_with_the_suppressed_count() {
         let throttle = Throttle::new(Duration::from_secs(10));
         let at = |seconds| throttle.pass(Time::ZERO + Duration::from_secs(seconds));
         assert_eq!([at(0), at(1), at(9), at(10), at(11), at(40)], [Some(0), None, None, Some(2), None, Some(1)]);

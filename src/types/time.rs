@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_the_machine_s_start_is_as_old_as_it_is() {
+    fn times_before_boot_keep_their_age() {
         let (now, decade) = (BootClock.now(), Duration::from_secs(10 * 365 * 24 * 3600));
         assert_eq!(now.since(now - decade), decade);
     }

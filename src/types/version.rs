@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_read_only_as_it_is_written() {
+    fn only_canonical_versions_parse() {
         let version = Version { epoch: Epoch::new(4), sequence: 170 };
         assert_eq!(version.to_string().parse(), Ok(version));
         for bad in ["", "4", "4.", ".1", "04.1", "4.01", "+4.1", "4.-1", "4.1.2", " 4.1", "4.99999999999999999999"] {

@@ -241,14 +241,14 @@ impl Maker {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_steps_and_another_seed_others() {
+fn the_schedule_is_determined_by_the_seed() {
     let steps_of = |seed| steps(seed, Topology::Cluster, 20);
     assert_eq!(steps_of(7), steps_of(7));
     assert_ne!(steps_of(7), steps_of(8));
 }
 
 #[test]
-fn total_outages_are_rare_nodes_stay_within_bounds_and_every_kind_comes_up() {
+fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
     for (topology, kinds) in [(Topology::Single, SINGLE), (Topology::Cluster, CLUSTER)] {
         let steps = steps(3, topology, 120);
         let outages = steps.iter().filter(|step| step.fault.kind == Kind::KillAllServers).count();

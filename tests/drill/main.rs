@@ -87,7 +87,7 @@ async fn restart_each(ground: &mut Ground) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_restarted_in_turn_under_load_fails_no_request_and_loses_no_write() {
+async fn rolling_restart_under_load_fails_no_request_and_loses_no_write() {
     let _turn = TURN.lock().await;
     let mut ground = Ground::start(&FIVE, "3s").await;
     let load = Load::start(&ground.doors().await, false);
@@ -113,7 +113,7 @@ async fn every_node_restarted_in_turn_under_load_fails_no_request_and_loses_no_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_zone_killed_at_once_under_load_loses_no_acknowledged_quorum_or_strong_write() {
+async fn killing_a_zone_under_load_loses_no_acknowledged_quorum_or_strong_write() {
     let _turn = TURN.lock().await;
     let mut ground = Ground::start(&FIVE, "2s").await;
     let load = Load::start(&ground.doors().await, true);
@@ -178,7 +178,7 @@ const READ_AGAIN: Duration = Duration::from_secs(20);
 const ROUNDS: usize = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_killed_right_on_the_acknowledgement_of_a_quorum_or_strong_write_loses_nothing() {
+async fn killing_any_node_right_after_a_quorum_or_strong_ack_loses_nothing() {
     let _turn = TURN.lock().await;
     tokio::join!(kill_on_acknowledgement(0), kill_on_acknowledgement(32));
 }

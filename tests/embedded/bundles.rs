@@ -67,7 +67,7 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn thirty_requests_at_once_go_in_one_message_each_way() {
+async fn thirty_concurrent_requests_use_one_message_each_way() {
     let mut pair = Pair::agreed().await;
     let observer = NatsBus::new(pair.server.connect().await);
     observer.flush().await.unwrap();
@@ -81,7 +81,7 @@ async fn thirty_requests_at_once_go_in_one_message_each_way() {
 }
 
 #[tokio::test]
-async fn each_gets_its_own_answer_whatever_their_number_and_sizes() {
+async fn each_request_gets_its_own_response_for_any_count_and_size() {
     let mut pair = Pair::agreed().await;
     pair.exchange(&numbered(9000)).await;
     let sized = (0..250_u8).map(|number| vec![number; [0, 4096, 100, 4097, 70_000][usize::from(number % 5)]].into());
@@ -89,7 +89,7 @@ async fn each_gets_its_own_answer_whatever_their_number_and_sizes() {
 }
 
 #[tokio::test]
-async fn no_answer_waits_for_another_of_its_bundle_and_any_client_may_give_it() {
+async fn responses_in_a_bundle_are_independent_and_any_client_may_send_them() {
     let Pair { server, caller, node, mut requests } = Pair::agreed().await;
     let (payloads, other) = (numbered(20), async_nats::connect(server.url()).await.unwrap());
     let answering = async {
@@ -104,7 +104,7 @@ async fn no_answer_waits_for_another_of_its_bundle_and_any_client_may_give_it() 
 }
 
 #[tokio::test]
-async fn what_goes_by_itself_keeps_its_place_among_bundles() {
+async fn unbundled_messages_stay_in_order_with_bundles() {
     let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
     let mut payloads = numbered(21);
     payloads[10] = vec![0; 5000].into();
@@ -117,7 +117,7 @@ async fn what_goes_by_itself_keeps_its_place_among_bundles() {
 }
 
 #[tokio::test]
-async fn all_of_a_bundle_hear_at_once_that_nobody_listens() {
+async fn all_requests_in_a_bundle_fail_immediately_without_responders() {
     let Pair { server: _server, caller, node, requests } = Pair::agreed().await;
     drop(requests);
     // The client unsubscribes in a separate task.
@@ -127,7 +127,7 @@ async fn all_of_a_bundle_hear_at_once_that_nobody_listens() {
 }
 
 #[tokio::test]
-async fn a_reader_that_knows_no_bundles_gets_none() {
+async fn a_subscriber_without_bundle_support_receives_no_bundles() {
     let server = NatsServer::start();
     let (caller, older) = (NatsBus::new(server.connect().await), async_nats::connect(server.url()).await.unwrap());
     let (mut requests, payloads) = (older.subscribe(NODE).await.unwrap(), numbered(100));
@@ -143,7 +143,7 @@ async fn a_reader_that_knows_no_bundles_gets_none() {
 }
 
 #[tokio::test]
-async fn after_an_answer_that_is_overdue_a_node_has_to_accept_bundles_anew() {
+async fn bundling_is_renegotiated_after_a_response_times_out() {
     let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
     for word in [".bundled-", ".offer-"] {
         caller.request(CALL, Vec::new(), Bytes::new(), Duration::from_millis(50)).await.unwrap_err();

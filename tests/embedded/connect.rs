@@ -15,7 +15,7 @@ fn without_patience(server: &NatsServer) -> ConnectOptions {
 }
 
 #[tokio::test]
-async fn an_absent_server_is_waited_for_and_then_named() {
+async fn an_unreachable_server_is_waited_for_and_then_named_in_the_error() {
     let mut server = NatsServer::start();
     server.stop();
     let options = ConnectOptions { wait: Duration::from_millis(700), ..server.connect_options() };
@@ -53,7 +53,7 @@ async fn one_reachable_server_of_several_is_enough() {
 }
 
 #[tokio::test]
-async fn wrong_credentials_are_refused_at_once_and_right_ones_accepted() {
+async fn wrong_credentials_are_rejected_immediately_and_correct_ones_accepted() {
     let extra = "authorization { user: ring, password: right }".to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     let with = |password: &str| ConnectOptions {
@@ -71,7 +71,7 @@ async fn wrong_credentials_are_refused_at_once_and_right_ones_accepted() {
 }
 
 #[tokio::test]
-async fn a_server_without_jetstream_is_refused_and_the_message_says_what_to_do() {
+async fn a_server_without_jetstream_is_rejected_with_advice() {
     let server = NatsServer::start_with(ServerOptions { jetstream: false, ..ServerOptions::default() });
     let error = Connection::open(&server.connect_options()).await.unwrap_err();
     assert!(Connection::open_core(&server.connect_options()).await.unwrap().is_connected(), "requests need none");
@@ -80,14 +80,14 @@ async fn a_server_without_jetstream_is_refused_and_the_message_says_what_to_do()
 }
 
 #[tokio::test]
-async fn max_payload_is_the_servers() {
+async fn max_payload_matches_the_server_setting() {
     let extra = "max_payload: 65536".to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     assert_eq!(Connection::open(&without_patience(&server)).await.unwrap().max_payload(), 65536);
 }
 
 #[tokio::test]
-async fn loss_and_return_of_the_server_are_told() {
+async fn disconnect_and_reconnect_are_reported() {
     let mut server = NatsServer::start();
     let connection = server.connect().await;
     let mut connected = connection.connected();
@@ -101,7 +101,7 @@ async fn loss_and_return_of_the_server_are_told() {
 }
 
 #[tokio::test]
-async fn a_frozen_server_is_given_up_within_the_pings() {
+async fn pings_detect_a_frozen_server() {
     let server = NatsServer::start();
     let options = ConnectOptions { ping_interval: Duration::from_millis(300), ..server.connect_options() };
     let connection = Connection::open(&options).await.unwrap();

@@ -84,7 +84,7 @@ async fn a_failing_on_own_gives_that_partition_to_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partition_that_could_not_be_started_is_tried_again_where_there_is_nobody_else() {
+async fn a_failed_on_own_is_retried_when_there_is_no_other_node() {
     let server = NatsServer::start();
     let embedded = Embedded::fast(server.connect_options());
     let service = Recorder::new("one");
@@ -125,7 +125,7 @@ async fn a_hanging_hook_is_reported_then_costs_the_node_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_hook_that_hangs_meets_its_deadline_too() {
+async fn a_hanging_release_hook_also_hits_the_hook_limit() {
     let server = NatsServer::start();
     let mut embedded = Embedded::fast(server.connect_options());
     embedded.timing.hook_limit = Duration::from_secs(1);
@@ -140,7 +140,7 @@ async fn a_release_hook_that_hangs_meets_its_deadline_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_away_for_longer_than_the_lease_suspends_and_resumes_without_any_hook_or_new_epoch() {
+async fn nats_outage_longer_than_the_lease_suspends_and_resumes_without_hooks_or_new_epochs() {
     let mut server = NatsServer::start();
     let embedded = Embedded::fast(server.connect_options());
     let (first, second) = (Recorder::new("first"), Recorder::new("second"));
@@ -196,7 +196,7 @@ impl Clock for WedgingClock {
 }
 
 #[test]
-fn a_node_whose_loop_does_not_turn_loses_its_lease_though_its_connections_live() {
+fn a_node_with_a_stalled_loop_loses_its_lease_despite_live_connections() {
     let runtime =
         |threads| tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build().unwrap();
     let server = NatsServer::start();

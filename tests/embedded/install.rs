@@ -44,7 +44,7 @@ fn the_installer_takes_a_new_enough_server_from_path_and_a_second_run_changes_no
 }
 
 #[test]
-fn the_installer_refuses_what_it_does_not_know_and_explains_itself() {
+fn the_installer_rejects_invalid_arguments_and_documents_its_options() {
     for wrong in [&["--frobnicate"][..], &["--server", "2.11"], &["--server", "newest"]] {
         let refused = install(wrong);
         assert_eq!(refused.status.code(), Some(2), "{wrong:?}");
@@ -58,7 +58,7 @@ fn the_installer_refuses_what_it_does_not_know_and_explains_itself() {
 }
 
 #[test]
-fn the_installer_says_in_one_message_that_nothing_works_and_fails() {
+fn the_installer_fails_with_one_message_when_no_source_is_available() {
     let folder = tempfile::tempdir().unwrap();
     let tools = folder.path().join("tools");
     std::fs::create_dir(&tools).unwrap();
@@ -88,7 +88,7 @@ fn every_configuration_is_valid_and_drops_frozen_clients_quickly() {
 }
 
 #[test]
-fn every_configuration_takes_the_mapping_by_the_line_that_is_there_for_it() {
+fn every_configuration_is_valid_with_the_mapping_include_enabled() {
     let folder = ConfFolder::new();
     for name in CONFS {
         let path = folder.path().join("nats").join(name);
@@ -101,7 +101,7 @@ fn every_configuration_takes_the_mapping_by_the_line_that_is_there_for_it() {
 }
 
 #[tokio::test]
-async fn the_single_server_answers_jetstream() {
+async fn the_single_server_provides_jetstream() {
     let folder = ConfFolder::new();
     let server = Server::start(&folder, "single.conf");
     let client = server.connect(Duration::from_secs(10)).await;
@@ -112,7 +112,7 @@ async fn the_single_server_answers_jetstream() {
 }
 
 #[tokio::test]
-async fn the_three_servers_form_a_cluster_that_keeps_three_copies_and_outlives_one_server() {
+async fn the_three_servers_form_a_cluster_with_three_replicas_that_survives_losing_one() {
     let folder = ConfFolder::new();
     let mut servers: Vec<Server> = CONFS[1..].iter().map(|name| Server::start(&folder, name)).collect();
     let client = servers[0].connect(Duration::from_secs(10)).await;

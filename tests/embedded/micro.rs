@@ -16,7 +16,7 @@ use nats_ring::rpc::nats::NatsBus;
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_nats_cli_lists_two_instances_and_shows_their_figures() {
+async fn the_nats_cli_lists_two_instances_and_shows_their_stats() {
     let cli = cli::nats_cli();
     let server = NatsServer::start();
     let shutdown = CancellationToken::new();

@@ -61,7 +61,7 @@ async fn a_client_reaches_every_owner_without_being_a_member() {
 }
 
 #[tokio::test]
-async fn a_ring_that_is_not_there_is_named_and_not_created() {
+async fn a_missing_ring_is_named_in_the_error_and_not_created() {
     let server = NatsServer::start();
     let error = RingClient::connect(server.connect_options(), RingName::new("nowhere").unwrap()).await.err().unwrap();
     assert!(matches!(&error, ClientError::NoSuchRing { .. }), "{error:?}");
@@ -71,7 +71,7 @@ async fn a_ring_that_is_not_there_is_named_and_not_created() {
 }
 
 #[tokio::test]
-async fn the_cache_is_used_over_a_client_as_over_a_node() {
+async fn the_cache_works_through_a_ring_client() {
     let server = NatsServer::start();
     let nats = Connections::open(&server.connect_options()).await.unwrap();
     let limits = Limits::within_payload(nats.max_payload());
@@ -89,7 +89,7 @@ async fn the_cache_is_used_over_a_client_as_over_a_node() {
 }
 
 #[tokio::test]
-async fn a_closed_client_refuses_and_a_dropped_one_leaves_no_consumer_behind() {
+async fn a_closed_client_rejects_calls_and_a_dropped_one_leaks_no_consumer() {
     let server = NatsServer::start();
     let ring = Embedded::fast(server.connect_options()).start("one", Recorder::new("one")).await;
     settled(&ring, 1, SOON).await;
@@ -113,7 +113,7 @@ async fn a_closed_client_refuses_and_a_dropped_one_leaves_no_consumer_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn reads_that_pile_up_at_nodes_with_many_threads_get_their_own_values_also_while_one_leaves() {
+async fn concurrent_reads_on_multithreaded_nodes_return_correct_values_while_a_node_leaves() {
     let server = NatsServer::start();
     let start = async |name: &str| {
         let node = NodeName::new(name).unwrap();

@@ -80,7 +80,7 @@ async fn until_owned(client: &RingClient, partition: u16, owner: Option<(&str, u
 }
 
 #[tokio::test]
-async fn routes_stay_true_over_gaps_repeats_and_a_lost_connection() {
+async fn routes_stay_correct_across_gaps_duplicates_and_a_lost_connection() {
     let (played, client) = Played::new(4).await;
     played.store.set_faults(Faults { watch_repeat: 0.3, watch_gap: 0.3, ..Faults::default() });
     for epoch in 1..40 {
@@ -100,7 +100,7 @@ async fn routes_stay_true_over_gaps_repeats_and_a_lost_connection() {
 }
 
 #[tokio::test]
-async fn a_ring_that_comes_back_with_another_shape_is_followed_and_what_was_known_is_forgotten() {
+async fn a_ring_recreated_with_another_shape_is_followed_and_old_routes_are_dropped() {
     let (played, client) = Played::new(4).await;
     played.claim(2, 9, "before", ClaimState::Held).await;
     until_owned(&client, 2, Some(("before", 9))).await;
@@ -121,7 +121,7 @@ async fn a_ring_that_comes_back_with_another_shape_is_followed_and_what_was_know
 }
 
 #[tokio::test]
-async fn a_later_generation_is_followed_where_its_meta_is_all_that_is_seen_of_it() {
+async fn a_later_generation_is_followed_when_only_its_meta_is_seen() {
     let (played, client) = Played::new(4).await;
     played.claim(2, 9, "before", ClaimState::Held).await;
     until_owned(&client, 2, Some(("before", 9))).await;
@@ -136,7 +136,7 @@ async fn a_later_generation_is_followed_where_its_meta_is_all_that_is_seen_of_it
 }
 
 #[tokio::test]
-async fn claims_that_went_back_are_believed_again() {
+async fn rolled_back_claims_are_accepted() {
     let (played, client) = Played::new(4).await;
     played.claim(0, 1, "first", ClaimState::Held).await;
     played.claim(0, 2, "lost", ClaimState::Held).await;
@@ -161,7 +161,7 @@ async fn until_answered(client: &RingClient, owner: &str) {
 }
 
 #[tokio::test]
-async fn calls_go_on_after_the_server_was_restarted_and_after_the_bucket_was_deleted() {
+async fn calls_succeed_after_a_server_restart_and_after_bucket_deletion() {
     let mut server = NatsServer::start();
     let embedded = Embedded::fast(server.connect_options());
     let one = embedded.start("one", Recorder::new("one")).await;

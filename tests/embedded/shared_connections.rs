@@ -69,7 +69,7 @@ async fn connections(server: &NatsServer) -> Connections {
 }
 
 #[tokio::test]
-async fn two_rings_and_their_clients_share_one_pair_of_connections_and_one_ring_can_go() {
+async fn two_rings_and_their_clients_share_connections_and_one_ring_can_shut_down() {
     let monitor = free_ports(1)[0];
     let extra = format!("http: \"127.0.0.1:{monitor}\"");
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
@@ -105,7 +105,7 @@ async fn two_rings_and_their_clients_share_one_pair_of_connections_and_one_ring_
 }
 
 #[tokio::test]
-async fn a_traceparent_goes_with_a_call_to_its_owner_wherever_that_is() {
+async fn traceparent_propagates_to_local_and_remote_owners() {
     let server = NatsServer::start();
     let nats = connections(&server).await;
     let one = start(&nats, "traced", "one", "one").await;
@@ -141,7 +141,7 @@ impl Queries for Owned {
 }
 
 #[tokio::test]
-async fn a_node_that_answers_questions_leaves_when_its_last_handle_is_dropped() {
+async fn a_node_that_serves_queries_leaves_when_its_last_handle_is_dropped() {
     let server = NatsServer::start();
     let nats = connections(&server).await;
     let other = start(&nats, "asked", "other", "other").await;
@@ -171,7 +171,7 @@ async fn a_node_that_answers_questions_leaves_when_its_last_handle_is_dropped() 
 }
 
 #[tokio::test]
-async fn ready_tells_that_a_node_takes_part_or_why_it_never_will() {
+async fn ready_returns_once_the_node_has_joined_or_reports_why_it_never_will() {
     let server = NatsServer::start();
     let nats = connections(&server).await;
     let one = start(&nats, "waited", "one", "one").await;

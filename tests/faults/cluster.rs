@@ -33,7 +33,7 @@ async fn leader(url: &str, not: Option<usize>) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_of_three_servers_killed_evicts_nobody_and_all_resume_with_the_same_epochs() {
+async fn killing_the_stream_leader_evicts_no_node_and_preserves_epochs() {
     let mut cluster = NatsCluster::start();
     let nodes = start(&cluster.url(), &["node-1", "node-2", "node-3"], &[]).await;
     let everybody: Vec<&NodeProcess> = nodes.iter().collect();
@@ -66,7 +66,7 @@ async fn the_leader_of_three_servers_killed_evicts_nobody_and_all_resume_with_th
 
 /// An isolated server keeps its clients connected and gives them no notification.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_cut_off_from_the_others_is_left_and_costs_no_node_its_lease() {
+async fn nodes_leave_an_isolated_server_without_losing_their_leases() {
     // Nodes pick servers at random, so in about one round in eleven no node is on the isolated server.
     for _ in 0..5 {
         if was_left().await {
@@ -117,7 +117,7 @@ async fn lead(cluster: &mut NatsCluster, number: usize) {
 /// The node cannot move to another server, and without the hint its lease loss would be unexplained. An isolated leader
 /// keeps responding: it rejects every heartbeat after the first because another write is awaiting consensus.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_knows_only_the_leader_and_that_is_cut_off_says_that_all_servers_should_be_named() {
+async fn a_node_that_knows_only_an_isolated_leader_advises_listing_all_servers() {
     let logs = tempfile::tempdir().unwrap();
     let mut cluster = tokio::task::block_in_place(|| unadvertised(logs.path()));
     let nodes = start(&cluster.server(0).url(), &["node-1"], &["--lease", "2s"]).await;
@@ -150,7 +150,7 @@ async fn lease_of(jetstream: &async_nats::jetstream::Context, node: &str) -> Res
 
 /// Reproduces the state after an outage of all servers, when writes succeed seconds before consumers can be created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_last_beat_landed_unheard_keeps_its_lease_while_no_watch_can_be_opened() {
+async fn a_node_with_an_unacknowledged_heartbeat_keeps_its_lease_while_no_watch_can_be_opened() {
     const LEASE: Duration = Duration::from_secs(2);
     let with_lease = ["--lease", "2s"];
     let logs = tempfile::tempdir().unwrap();
@@ -200,7 +200,7 @@ async fn a_node_whose_last_beat_landed_unheard_keeps_its_lease_while_no_watch_ca
 /// The request reaches the owner through a third server before the owner's server learns of the client's reply
 /// subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_connects_to_ask_once_is_answered_however_far_the_owners_server_is() {
+async fn a_one_shot_client_gets_a_response_despite_a_slow_route_to_the_owners_server() {
     let logs = tempfile::tempdir().unwrap();
     let (mut cluster, routes) = Routes::start(logs.path()).await;
     let urls = [0, 1, 2].map(|n| cluster.server(n).url());
@@ -241,7 +241,7 @@ async fn one_address(ports: [u16; 3], first_at_first: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_knows_one_address_of_a_whole_cluster_leaves_a_server_that_is_cut_off() {
+async fn a_node_behind_a_load_balancer_leaves_an_isolated_server() {
     let logs = tempfile::tempdir().unwrap();
     let (mut cluster, routes) = Routes::start(logs.path()).await;
     let ports = [0, 1, 2].map(|n| cluster.server(n).port());

@@ -58,7 +58,7 @@ async fn look(url: String, stop: Arc<AtomicBool>) -> (usize, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_kill_9_the_others_answer_everything_within_two_leases_and_stay_ready_all_the_time() {
+async fn survivors_stay_ready_and_serve_all_partitions_within_two_leases_of_kill_9() {
     let (_server, nodes) = three(&[]).await;
     set(&nodes[0], &all(), "before").await.unwrap();
     let before = settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;
@@ -81,7 +81,7 @@ async fn after_kill_9_the_others_answer_everything_within_two_leases_and_stay_re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_coordinator_killed_then_it_and_the_next_oldest_at_once_leaves_one_that_owns_everything() {
+async fn last_node_owns_all_partitions_after_successive_coordinators_are_killed() {
     let server = NatsServer::start();
     let mut nodes = start(&server.url(), &["node-1", "node-2", "node-3", "node-4"], &[]).await;
     assert_eq!(coordinator(&nodes[3]).await, "node-1");
@@ -99,7 +99,7 @@ async fn the_coordinator_killed_then_it_and_the_next_oldest_at_once_leaves_one_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_restarted_at_once_make_the_ring_whole_again_and_epochs_only_grow() {
+async fn ring_recovers_with_higher_epochs_after_all_nodes_restart_at_once() {
     let (server, mut nodes) = three(FAST).await;
     for how in ["SIGTERM", "kill -9"] {
         let before = settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;
@@ -125,7 +125,7 @@ async fn all_nodes_restarted_at_once_make_the_ring_whole_again_and_epochs_only_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_under_the_same_name_right_after_kill_9_waits_for_the_old_lease_and_then_runs() {
+async fn restart_with_the_same_name_after_kill_9_waits_for_the_old_lease() {
     let server = NatsServer::start();
     let mut nodes = start(&server.url(), &["node-1", "node-2"], &[]).await;
     let first_life = start_number(&nodes[1]).await;

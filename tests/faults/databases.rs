@@ -109,11 +109,11 @@ async fn counted_in(mode: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_written_behind_the_cache_is_in_the_database_once_whoever_was_killed() {
+async fn write_behind_reaches_the_database_exactly_once_despite_faults() {
     counted_in("write-behind").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_written_through_the_cache_is_in_the_database_once_whoever_was_killed() {
+async fn write_through_reaches_the_database_exactly_once_despite_faults() {
     counted_in("write-through").await;
 }

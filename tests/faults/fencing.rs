@@ -73,7 +73,7 @@ fn held_up_until(go: &watch::Sender<bool>) -> Box<HoldUp> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stale_owners_write_arrives_after_the_new_owners_and_the_sink_refuses_its_token() {
+async fn sink_rejects_the_token_of_a_stale_owners_late_write() {
     let server = NatsServer::start();
     let go = watch::channel(false).0;
     let (sink, address) = Sink::listen(held_up_until(&go)).await;

@@ -45,7 +45,7 @@ async fn goes_on(nodes: &[&NodeProcess], generation: u64, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_entries_are_there_after_the_bucket_was_deleted_and_after_it_was_deleted_again() {
+async fn entries_survive_repeated_bucket_deletion() {
     let (server, nodes) = three(FAST).await;
     let ring = Bucket::open(&server.url()).await.meta().await.nonce;
     set(&nodes[0], &all(), "before").await.unwrap();
@@ -57,7 +57,7 @@ async fn all_entries_are_there_after_the_bucket_was_deleted_and_after_it_was_del
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newcomer_that_makes_the_bucket_anew_joins_the_ring_that_lives() {
+async fn joining_node_that_recreates_the_bucket_joins_the_running_ring() {
     let (server, mut nodes) = three(FAST).await;
     let ring = Bucket::open(&server.url()).await.meta().await.nonce;
     set(&nodes[0], &all(), "before").await.unwrap();
@@ -69,7 +69,7 @@ async fn a_newcomer_that_makes_the_bucket_anew_joins_the_ring_that_lives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_entries_are_there_after_nats_came_back_with_an_older_disk_and_with_an_empty_one() {
+async fn entries_survive_nats_restarting_with_an_older_or_empty_disk() {
     let (mut server, nodes) = three(FAST).await;
     server.stop();
     let older = server.copy_files();
@@ -92,7 +92,7 @@ async fn all_entries_are_there_after_nats_came_back_with_an_older_disk_and_with_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_entries_are_there_after_all_nodes_were_stopped_and_started_again() {
+async fn entries_survive_a_graceful_restart_of_all_nodes() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
     let flags = [FAST, &["--keep", folder.path().to_str().unwrap()]].concat();
@@ -111,7 +111,7 @@ async fn all_entries_are_there_after_all_nodes_were_stopped_and_started_again() 
 
 /// Simulates a power failure, except that unsynced writes still reach the disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_entries_are_there_after_all_nodes_were_killed_and_what_was_deleted_is_not() {
+async fn writes_and_deletes_survive_killing_all_nodes() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
     let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "10s"]].concat();
@@ -145,7 +145,7 @@ async fn all_entries_are_there_after_all_nodes_were_killed_and_what_was_deleted_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_entries_are_there_after_all_nodes_were_killed_and_the_disk_of_nats_is_lost() {
+async fn entries_survive_killing_all_nodes_and_losing_the_nats_disk() {
     let mut server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
     let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "10s"]].concat();
@@ -163,7 +163,7 @@ async fn all_entries_are_there_after_all_nodes_were_killed_and_the_disk_of_nats_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_was_cut_or_is_gone_costs_nothing_that_other_nodes_have() {
+async fn truncated_or_missing_wal_loses_nothing_that_other_nodes_have() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
     let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"]].concat();
@@ -189,7 +189,7 @@ async fn a_log_that_was_cut_or_is_gone_costs_nothing_that_other_nodes_have() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_whose_nodes_have_all_died_unseen_is_not_called_healthy() {
+async fn status_check_fails_after_all_nodes_die_undetected() {
     let server = NatsServer::start();
     let nodes = start(&server.url(), &["node-1"], &["--watched", "false"]).await;
     nodes[0].kill9();
@@ -200,7 +200,7 @@ async fn a_ring_whose_nodes_have_all_died_unseen_is_not_called_healthy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_begins_to_write_logs_and_is_stopped_at_once_keeps_what_it_had() {
+async fn node_stopped_right_after_enabling_the_wal_keeps_its_entries() {
     let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
     let flags = ["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"];
     let mut nodes = start(&server.url(), &["node-1"], &flags[..2]).await;

@@ -79,7 +79,7 @@ fn assert_new_or_refused(answers: &[Read]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_frozen_beyond_its_lease_never_answers_as_owner_again_and_comes_back_as_a_new_incarnation() {
+async fn node_frozen_beyond_its_lease_stops_acting_as_owner_and_rejoins_as_a_new_incarnation() {
     let (server, nodes) = three(FAST).await;
     set(&nodes[0], &all(), "old").await.unwrap();
     let before = settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;

@@ -16,7 +16,7 @@ async fn leave_at_once(nodes: &[NodeProcess]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_of_three_leave_at_once_and_the_third_has_everything() {
+async fn oldest_node_has_all_entries_after_the_other_two_leave_at_once() {
     let (_server, mut nodes) = three(&[]).await;
     set(&nodes[0], &all(), "kept").await.unwrap();
     // The oldest node stays here; in the next test it leaves.
@@ -27,7 +27,7 @@ async fn two_of_three_leave_at_once_and_the_third_has_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_two_oldest_of_three_leave_at_once_and_the_youngest_has_everything() {
+async fn youngest_node_has_all_entries_after_the_other_two_leave_at_once() {
     let (_server, mut nodes) = three(FAST).await;
     set(&nodes[0], &all(), "kept").await.unwrap();
     let stays = nodes.pop().unwrap();
@@ -37,7 +37,7 @@ async fn the_two_oldest_of_three_leave_at_once_and_the_youngest_has_everything()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_of_two_leave_at_once_and_every_claim_is_released() {
+async fn all_claims_are_released_when_both_nodes_leave_at_once() {
     let server = NatsServer::start();
     let nodes = start(&server.url(), &["node-1", "node-2"], FAST).await;
     leave_at_once(&nodes).await;

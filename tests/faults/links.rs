@@ -31,7 +31,7 @@ async fn cut_watches(server: &NatsServer) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_all_watches_were_cut_a_join_works_within_seconds_and_all_routes_are_right() {
+async fn node_joins_within_seconds_and_routes_are_correct_after_all_watches_are_cut() {
     let (server, mut nodes) = three(&[]).await;
     set(&nodes[0], &all(), "kept").await.unwrap();
     let before = standing(&nodes, &server.url()).await;
@@ -126,17 +126,17 @@ fn assert_nothing_stale(seen: &[Seen], written: Instant) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_link_is_cut_for_longer_than_the_lease_is_evicted_answers_nothing_stale_and_heals() {
+async fn node_with_a_cut_link_is_evicted_serves_no_stale_reads_and_rejoins() {
     a_lost_link_costs_the_lease_and_nothing_else(Link::Cut).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_link_stalls_half_open_is_evicted_answers_nothing_stale_and_heals() {
+async fn node_with_a_half_open_link_is_evicted_serves_no_stale_reads_and_rejoins() {
     a_lost_link_costs_the_lease_and_nothing_else(Link::Stalled).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_link_costs_nobody_a_lease_and_no_request_its_answer() {
+async fn slow_link_causes_no_lease_expiry_or_failed_request() {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.port()).await;
     // A 200 ms round trip; a heartbeat is allowed 500 ms.

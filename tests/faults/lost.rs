@@ -12,7 +12,7 @@ use crate::world::{FAST, SETTLE_LIMIT, all, keys, set, three};
 const AT_ONCE: Duration = Duration::from_millis(1500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_for_partitions_whose_copies_are_all_lost_are_refused_at_once_with_the_reason_and_the_time_left() {
+async fn requests_for_lost_partitions_are_rejected_immediately_with_reason_and_remaining_time() {
     let (server, mut nodes) = three(&[FAST, &["--replicas", "2"]].concat()).await;
     set(&nodes[0], &all(), "value").await.unwrap();
     let client = async_nats::connect(server.url()).await.unwrap();

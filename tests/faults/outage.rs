@@ -45,7 +45,7 @@ async fn plain_client_is_served(server: &NatsServer, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_restarted_with_its_files_evicts_nobody_and_service_resumes_with_the_same_epochs() {
+async fn nats_restart_evicts_no_node_and_preserves_epochs() {
     let (mut server, nodes) = three(&[]).await;
     set(&nodes[0], &all(), "before").await.unwrap();
     let before = standing(&nodes, &server.url()).await;
@@ -69,7 +69,7 @@ async fn nats_restarted_with_its_files_evicts_nobody_and_service_resumes_with_th
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nats_away_for_three_leases_suspends_all_and_all_resume_with_the_same_epochs() {
+async fn nats_outage_of_three_leases_suspends_all_nodes_and_preserves_epochs() {
     let (mut server, nodes) = three(FAST).await;
     set(&nodes[0], &all(), "before").await.unwrap();
     let before = standing(&nodes, &server.url()).await;
@@ -122,7 +122,7 @@ async fn delete_bucket(server: &NatsServer) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_bucket_deleted_stops_every_node_and_the_ring_resumes_under_a_higher_generation() {
+async fn bucket_deletion_stops_every_node_and_the_ring_resumes_in_a_higher_generation() {
     let (server, nodes) = three(&[]).await;
     let before = crate::world::Bucket::open(&server.url()).await.meta().await;
     let deleted = Instant::now();

@@ -59,7 +59,7 @@ async fn copied(nodes: &[NodeProcess]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_node_is_taken_over_long_before_its_lease_is_over_and_comes_back_at_once() {
+async fn killed_node_fails_over_and_rejoins_without_waiting_for_its_lease() {
     let server = NatsServer::start();
     let mut nodes = three(&server).await;
     // `node-1` is the coordinator; `node-3` is not.
@@ -87,7 +87,7 @@ async fn a_killed_node_is_taken_over_long_before_its_lease_is_over_and_comes_bac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_parent_is_killed_leaves_and_nothing_stays_behind() {
+async fn node_leaves_the_ring_and_exits_when_its_parent_is_killed() {
     let server = NatsServer::start();
     let nodes = three(&server).await;
     let process = within(&nodes[2]);
@@ -113,7 +113,7 @@ async fn ended(server: &NatsServer, file: &Path) -> (Option<i32>, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_supervisor_ends_the_life_that_a_killed_node_was_in_and_no_other() {
+async fn ended_command_revokes_only_the_killed_incarnation() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("life");

@@ -6,7 +6,7 @@ use nats_ring::cache::{CacheClient, Condition, ContentType, Limits, NewEntry};
 use crate::one_node::Fake;
 
 #[tokio::test]
-async fn plain_text_and_a_json_string_are_appended_to_each_other_and_the_entry_stays_what_it_is() {
+async fn append_mixes_plain_text_and_json_strings_and_keeps_the_content_type() {
     let (cache, key) = (CacheClient::new(Fake::new().await, Limits::default()), Bytes::from("k"));
     let entry = |(content_type, value): (&str, &'static str)| NewEntry {
         value: value.into(),

@@ -104,7 +104,7 @@ fn some(text: &'static str) -> Option<Bytes> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_thousand_who_miss_a_key_at_three_nodes_one_loads_and_other_keys_are_asked_for_together() {
+async fn concurrent_misses_share_one_load_and_distinct_keys_are_batched() {
     let world = World::new(&["a", "b", "c"], |store| store).await;
     world.table.takes_ms.store(300, Ordering::SeqCst);
     world.table.put("row:1", "17");
@@ -126,7 +126,7 @@ async fn of_a_thousand_who_miss_a_key_at_three_nodes_one_loads_and_other_keys_ar
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_depends_on_an_entry_finds_the_one_behind_the_cache_and_what_replaces_it_does_not_ask() {
+async fn commands_that_depend_on_the_entry_load_it_but_set_and_inspect_do_not() {
     let world = World::new(&["a"], |store| store).await;
     for key in ["row:1", "row:2", "row:3", "row:4", "row:5"] {
         world.table.put(key, "40");
@@ -144,7 +144,7 @@ async fn what_depends_on_an_entry_finds_the_one_behind_the_cache_and_what_replac
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_written_or_deleted_while_it_was_loaded_is_not_undone_by_what_was_loaded() {
+async fn load_does_not_undo_a_concurrent_write_or_delete() {
     let world = World::new(&["a", "b"], |store| store).await;
     world.table.takes_ms.store(500, Ordering::SeqCst);
     for (key, is_written) in [("row:1", true), ("row:2", false)] {
@@ -164,7 +164,7 @@ async fn what_was_written_or_deleted_while_it_was_loaded_is_not_undone_by_what_w
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_fails_hangs_or_panics_is_named_and_the_next_one_who_asks_loads() {
+async fn store_error_timeout_or_panic_is_reported_and_the_next_read_loads_again() {
     let world = World::new(&["a"], |store| store.timeout(SECOND)).await;
     world.table.put("row:1", "1");
     let refused = |says: &'static str| {
@@ -187,7 +187,7 @@ async fn a_store_that_fails_hangs_or_panics_is_named_and_the_next_one_who_asks_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_missing_is_looked_for_again_after_a_while_or_once_the_key_was_deleted() {
+async fn cached_miss_is_reloaded_after_it_expires_or_the_key_is_deleted() {
     let world = World::new(&["a"], |store| store.missing_for(10 * SECOND)).await;
     for _ in 0..3 {
         assert_eq!(world.read("row:1").await.unwrap(), None);
@@ -204,7 +204,7 @@ async fn what_is_missing_is_looked_for_again_after_a_while_or_once_the_key_was_d
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_past_its_time_is_answered_while_it_is_loaded_anew_and_for_longer_where_that_fails() {
+async fn stale_entry_is_served_while_revalidating_and_for_longer_on_error() {
     let store =
         |store: BackingStore| store.ttl(10 * SECOND).stale_while_revalidate(5 * SECOND).stale_if_error(60 * SECOND);
     let world = World::new(&["a"], store).await;
@@ -229,7 +229,7 @@ async fn an_entry_past_its_time_is_answered_while_it_is_loaded_anew_and_for_long
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_who_read_old_entries_get_them_once_the_store_is_known_to_hang() {
+async fn all_readers_get_stale_entries_once_the_store_has_timed_out() {
     let store = |store: BackingStore| store.ttl(SECOND).stale_if_error(60 * SECOND).timeout(2 * SECOND);
     let world = World::new(&["a"], store).await;
     let all = || {
@@ -251,7 +251,7 @@ async fn all_who_read_old_entries_get_them_once_the_store_is_known_to_hang() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_that_was_deleted_is_gone_once_its_entry_is_loaded_anew() {
+async fn deleted_row_disappears_when_its_entry_is_reloaded() {
     let world = World::new(&["a"], |store| store.ttl(SECOND).stale_while_revalidate(60 * SECOND)).await;
     world.table.put("row:1", "1");
     assert_eq!(world.read("row:1").await.unwrap(), some("1"));
@@ -263,7 +263,7 @@ async fn a_row_that_was_deleted_is_gone_once_its_entry_is_loaded_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitions_move_while_their_keys_are_loaded_and_who_waits_is_answered_by_the_next_owner() {
+async fn partitions_move_during_loads_and_the_new_owner_serves_waiting_readers() {
     let store = |store: BackingStore| store.timeout(4 * SECOND);
     let mut world = World::new(&["a"], store).await;
     world.table.takes_ms.store(700, Ordering::SeqCst);

@@ -182,7 +182,7 @@ fn value(text: &'static str) -> Bytes {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_through_is_answered_once_the_table_has_it_and_is_read_by_nobody_before() {
+async fn write_through_is_neither_acknowledged_nor_readable_until_the_table_has_it() {
     let world = World::new(1, &["a", "b", "c"], None).await;
     let cache = world.cache();
     cache.set(value("row:1"), value("1"), None).await.unwrap();
@@ -205,7 +205,7 @@ async fn a_write_through_is_answered_once_the_table_has_it_and_is_read_by_nobody
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_table_refuses_is_told_kept_and_not_in_the_cache_and_while_it_is_away_nothing_is_written() {
+async fn write_through_reports_rejected_writes_and_stops_while_the_table_is_offline() {
     let world = World::new(1, &["a", "b", "c"], None).await;
     let cache = world.cache();
     cache.set(value("row:1"), value("1"), None).await.unwrap();
@@ -224,7 +224,7 @@ async fn what_the_table_refuses_is_told_kept_and_not_in_the_cache_and_while_it_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn writes_behind_come_together_with_the_last_one_of_each_key_and_whoever_reads_has_the_last() {
+async fn write_behind_coalesces_writes_per_key_and_reads_see_the_latest() {
     let world = World::new(1, &["a", "b", "c"], Some(SECOND)).await;
     let cache = world.cache();
     for number in 0..500 {
@@ -242,7 +242,7 @@ async fn writes_behind_come_together_with_the_last_one_of_each_key_and_whoever_r
 /// An entry can be evicted between its load and the increment. Restarting from 0 would then write a wrong sum to the
 /// table.
 #[tokio::test(start_paused = true)]
-async fn sums_are_exact_though_the_entry_is_evicted_all_the_time() {
+async fn increments_are_exact_under_constant_eviction() {
     let world = World::new(1, &["a", "b", "c"], None).await;
     let (cache, evicting) = (world.cache(), world.cache());
     let evicting = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -261,7 +261,7 @@ async fn sums_are_exact_though_the_entry_is_evicted_all_the_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_owner_that_was_replaced_writes_nothing_more() {
+async fn replaced_owner_cannot_write_to_the_table() {
     let mut world = World::new(1, &["a", "b", "c"], Some(5 * SECOND)).await;
     let cache = world.cache();
     for number in 0..40 {
@@ -334,7 +334,7 @@ async fn campaign(seed: u64, delay: Option<Duration>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_that_was_acknowledged_is_in_the_table_once_and_in_order_whoever_crashes() {
+async fn acknowledged_writes_reach_the_table_once_and_in_order_despite_crashes() {
     for seed in 1..=4 {
         campaign(seed, None).await;
         campaign(seed, Some(SECOND)).await;
@@ -342,7 +342,7 @@ async fn all_that_was_acknowledged_is_in_the_table_once_and_in_order_whoever_cra
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_the_database_is_away_writes_wait_up_to_their_bound_and_an_alert_says_so() {
+async fn database_outage_queues_writes_up_to_the_limit_and_raises_an_alert() {
     let world = World::new(1, &["node-1"], Some(SECOND / 5)).await;
     let (node, cache) = (&world.nodes["node-1"], world.cache().with_consistency(Consistency::Eventual));
     node.ring.monitor_by(|_| Default::default());
@@ -372,7 +372,7 @@ async fn while_the_database_is_away_writes_wait_up_to_their_bound_and_an_alert_s
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_writer_has_panicked_its_node_writes_and_loads_as_before_and_nothing_twice() {
+async fn node_recovers_from_a_writer_panic_without_duplicate_writes() {
     let world = World::new(1, &["a"], Some(SECOND)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     world.table.panics_once_written.store(true, Ordering::SeqCst);

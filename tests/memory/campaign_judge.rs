@@ -44,7 +44,7 @@ fn assert_rejected(operations: &[Operation], losses: &[Loss]) {
 }
 
 #[test]
-fn a_stale_read_is_rejected_and_the_same_read_beside_the_write_is_not() {
+fn stale_read_is_rejected_unless_concurrent_with_the_write() {
     let sets = [set(1, (0, 10)), set(2, (20, 30))];
     let with = |read| [sets.to_vec(), vec![read]].concat();
     assert_rejected(&with(get(Some(1), (40, 50))), &[]);
@@ -62,7 +62,7 @@ fn two_reads_that_see_a_write_in_the_wrong_order_are_rejected() {
 }
 
 #[test]
-fn a_read_of_what_was_refused_or_comes_later_or_nobody_wrote_is_rejected() {
+fn read_of_a_failed_future_or_unwritten_value_is_rejected() {
     let refused = operation(Action::Set(1), (0, 10), Outcome::Fail(String::new()));
     assert_rejected(&[refused, get(Some(1), (20, 30))], &[]);
     assert_rejected(&[get(Some(1), (0, 10)), set(1, (20, 30))], &[]);
@@ -70,7 +70,7 @@ fn a_read_of_what_was_refused_or_comes_later_or_nobody_wrote_is_rejected() {
 }
 
 #[test]
-fn an_unknown_write_may_show_at_any_later_time_or_never_but_not_come_and_go() {
+fn write_with_unknown_outcome_may_take_effect_later_or_never_but_not_revert() {
     let (unknown, other) = (unknown_set(1, (0, 10)), set(2, (20, 30)));
     let with = |found: &[Value]| {
         let reads = (0..).zip(found).map(|(n, value)| get(Some(*value), (100 + 20 * n, 110 + 20 * n)));
@@ -82,7 +82,7 @@ fn an_unknown_write_may_show_at_any_later_time_or_never_but_not_come_and_go() {
 }
 
 #[test]
-fn what_was_lost_with_its_owner_may_be_gone_from_then_on_and_only_once() {
+fn value_may_disappear_only_during_a_loss_and_never_reappears() {
     let set = set(1, (0, 10));
     let loss = Loss { from: 100, to: 120 };
     let with = |found: &[Option<Value>]| {
@@ -148,13 +148,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn whatever_one_register_can_do_is_accepted(execution in execution()) {
+    fn every_valid_register_history_is_accepted(execution in execution()) {
         let (operations, losses) = seen_of(&execution);
         prop_assert_eq!(linearizable(&operations, &losses), Ok(()));
     }
 
     #[test]
-    fn a_read_made_stale_is_rejected_whatever_is_around_it(execution in execution()) {
+    fn injected_stale_read_is_always_rejected(execution in execution()) {
         let (mut operations, losses) = seen_of(&execution);
         if let Some((number, value)) = stale_read(&operations) {
             operations[number].outcome = Outcome::Ok { found: Some(value) };
@@ -163,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn an_acknowledged_write_that_is_gone_is_rejected_where_nothing_was_lost(execution in execution()) {
+    fn missing_acknowledged_write_is_rejected_without_a_loss(execution in execution()) {
         let (mut operations, losses) = seen_of(&execution);
         let first = operations.iter().filter(|o| o.outcome == OK && matches!(o.action, Action::Set(_))).map(|o| o.answered).min();
         let read = operations.iter().position(|o| o.action == Action::Get && first.is_some_and(|first| first < o.asked));
@@ -208,7 +208,7 @@ fn write(value: Value, epoch: u64, owner: u128, accepted: bool) -> Write {
 }
 
 #[test]
-fn a_second_owner_of_an_epoch_and_an_epoch_that_goes_back_are_found_in_the_records() {
+fn two_owners_in_one_epoch_and_epoch_regression_are_detected() {
     let wrong = |changes: &[Change]| Ownership::of(changes).wrong;
     assert_eq!(wrong(&[claim(1, 1, 1), claim(2, 2, 2), claim(3, 3, 1)]), [""; 0]);
     assert!(wrong(&[claim(1, 1, 1), claim(2, 1, 2)])[0].contains("two owners at epoch 1"));
@@ -216,7 +216,7 @@ fn a_second_owner_of_an_epoch_and_an_epoch_that_goes_back_are_found_in_the_recor
 }
 
 #[test]
-fn something_may_be_lost_between_an_owners_end_and_the_next_claim_and_in_no_handover() {
+fn loss_is_allowed_between_eviction_and_the_next_claim_but_not_in_a_handoff() {
     let slack = SECOND / 20;
     let (mine, live) = (claim(SECOND, 1, 1), lease(SECOND, 1, LeaseState::Live));
     let handed_over = [live.clone(), mine.clone(), claim(5 * SECOND, 2, 2), lease(9 * SECOND, 1, LeaseState::Left)];
@@ -233,7 +233,7 @@ fn something_may_be_lost_between_an_owners_end_and_the_next_claim_and_in_no_hand
 }
 
 #[test]
-fn tokens_that_go_back_second_writers_and_lost_refused_or_doubled_appends_are_found() {
+fn token_regression_second_writers_and_lost_rejected_or_duplicate_appends_are_detected() {
     let append = |value, outcome| operation(Action::Append(value), (0, 1), outcome);
     let check = |writes: &[Write], told: &[Operation]| appends::check(writes, told);
     let good = [write(1, 1, 1, true), write(2, 2, 2, true), write(3, 1, 1, false), write(4, 2, 2, true)];
@@ -258,7 +258,7 @@ fn verdict(changes: &[Change], writes: &[(Version, &str)]) -> Vec<String> {
 }
 
 #[test]
-fn two_executors_of_an_epoch_a_stranger_and_versions_that_go_back_or_come_twice_are_found() {
+fn wrong_executors_and_regressing_or_duplicate_versions_are_detected() {
     let claims = [claim(1, 1, 1), claim(2, 2, 2)];
     assert_eq!(verdict(&claims, &[((1, 1), "node-1"), ((1, 2), "node-1"), ((2, 1), "node-2")]), [""; 0]);
     assert!(verdict(&[], &[((1, 1), "node-1"), ((1, 2), "node-2")])[0].contains("two executors at epoch 1"));
@@ -272,7 +272,7 @@ fn two_executors_of_an_epoch_a_stranger_and_versions_that_go_back_or_come_twice_
 }
 
 #[test]
-fn an_answer_that_nobody_should_get_is_found() {
+fn invalid_response_is_detected() {
     let operations = [operation(Action::Get, (0, 1), Outcome::Absurd("teapot".into()))];
     let none = Ownership::default();
     let evidence = Evidence { operations: &operations, partitions: 64, cache: &none, writers: &none, writes: &[] };
@@ -301,13 +301,13 @@ fn recorded() -> Recorded {
 }
 
 #[test]
-fn everything_that_is_planted_into_an_accepted_record_is_found() {
+fn every_anomaly_injected_into_a_valid_history_is_detected() {
     assert_eq!(recorded().judged(64), [""; 0]);
     assert_eq!(planted(&recorded(), 64), (Plant::ALL.to_vec(), vec![]));
 }
 
 #[test]
-fn a_read_that_may_find_nothing_is_no_place_for_a_lost_write() {
+fn lost_write_is_not_injected_where_a_miss_is_legal() {
     let mut lost = recorded();
     // The first owner's data is lost with it, and the second owner's write was not acknowledged.
     lost.cache.insert(1, lease(20 * SECOND, 1, LeaseState::Evicted));

@@ -66,7 +66,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flipped_byte_a_dropped_entry_and_a_dropped_deletion_on_a_copy_are_mended_within_a_minute() {
+async fn corrupt_value_missing_entry_and_missed_delete_are_repaired_within_a_minute() {
     let world = World::new().await;
     let (flipped, dropped, deleted) = (key(1), key(2), key(3));
     let is_done = world.copy(&flipped).damage(world.ring.partition_for(&flipped), &flipped, Some(b"9"));
@@ -85,7 +85,7 @@ async fn a_flipped_byte_a_dropped_entry_and_a_dropped_deletion_on_a_copy_are_men
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_that_follow_steady_writes_differ_in_nothing() {
+async fn replicas_need_no_repair_under_steady_writes() {
     let world = World::new().await;
     for round in 0..250 {
         for number in 0..20 {

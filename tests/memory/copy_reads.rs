@@ -44,7 +44,7 @@ fn owned_by(ring: &TestRing, owner: &str) -> Vec<usize> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_crash_copies_answer_at_once_and_say_how_old_their_answer_may_be() {
+async fn replicas_respond_immediately_after_a_crash_and_report_staleness() {
     let ring = ring().await;
     let lost = owned_by(&ring, "node-1");
     assert!(lost.len() > 5);
@@ -84,7 +84,7 @@ async fn after_a_crash_copies_answer_at_once_and_say_how_old_their_answer_may_be
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_come_from_whom_they_are_to_come_from() {
+async fn reads_follow_the_read_preference() {
     let ring = ring().await;
     let elsewhere = owned_by(&ring, "node-1")[0];
     let at = |from| CacheClient::new(Arc::new(ring.node("node-2")), LIMITS).with_reads_from(from);
@@ -106,7 +106,7 @@ async fn reads_come_from_whom_they_are_to_come_from() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_cut_off_answers_from_what_it_owns_and_has_copies_of() {
+async fn isolated_node_serves_reads_from_its_own_partitions_and_replicas() {
     let ring = ring().await;
     ring.set_away(Link::Down);
     ring.advance(Duration::from_secs(5)).await;

@@ -97,7 +97,7 @@ fn about_copies(events: &mut Receiver<Arc<Event>>) -> Vec<Event> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_whose_link_is_cut_for_two_seconds_goes_on_where_it_was() {
+async fn full_sync_resumes_after_a_two_second_link_cut() {
     let sent = Arc::new(Sent::default());
     let copying = Copying { parallel: 1, bytes_per_second: MEGABYTE };
     let builder = TestRing::builder().partitions(1).lease(Duration::from_secs(10)).copying(copying);
@@ -136,7 +136,7 @@ async fn a_copy_whose_link_is_cut_for_two_seconds_goes_on_where_it_was() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_of_which_nothing_arrives_for_half_a_minute_is_given_up_and_begins_anew() {
+async fn full_sync_stalled_for_half_a_minute_is_aborted_and_restarted() {
     let copying = Copying { parallel: 1, bytes_per_second: MEGABYTE };
     let ring = TestRing::builder().partitions(1).lease(Duration::from_secs(60)).copying(copying).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
@@ -157,7 +157,7 @@ async fn a_copy_of_which_nothing_arrives_for_half_a_minute_is_given_up_and_begin
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_more_copies_are_made_at_once_than_is_asked() {
+async fn concurrent_full_syncs_respect_the_configured_limit() {
     let copying = Copying { parallel: 2, bytes_per_second: MEGABYTE };
     let ring = TestRing::builder().partitions(8).copying(copying).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
@@ -185,7 +185,7 @@ async fn no_more_copies_are_made_at_once_than_is_asked() {
 
 /// The learner still joins the in-sync set: the owner has every entry, and each node enforces its own memory limit.
 #[tokio::test(start_paused = true)]
-async fn a_learner_without_the_memory_for_its_copy_is_told_of_by_its_owner_and_nothing_is_lost() {
+async fn owner_reports_a_learner_short_of_memory_and_loses_nothing() {
     let ring = TestRing::builder().partitions(1).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
     ring.settled().await;
@@ -214,7 +214,7 @@ async fn a_learner_without_the_memory_for_its_copy_is_told_of_by_its_owner_and_n
 
 /// The reported eviction count covers only the period since the full sync began.
 #[tokio::test(start_paused = true)]
-async fn a_copy_for_which_there_is_room_says_nothing_of_memory() {
+async fn full_sync_with_enough_memory_reports_no_shortage() {
     let ring = TestRing::builder().partitions(1).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
     ring.settled().await;
@@ -271,7 +271,7 @@ impl Service for Fragile {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_that_panics_over_a_copy_has_it_made_anew() {
+async fn full_sync_completes_after_the_service_panics() {
     let healthy = || Arc::new(Fragile(Mutex::default()));
     for (over, at_owner) in [("snapshot", true), ("held_bytes", true), ("clear", false)] {
         let ring = TestRing::builder().partitions(1).build();
@@ -292,7 +292,7 @@ async fn a_service_that_panics_over_a_copy_has_it_made_anew() {
 
 /// One of the four nodes has no replica, and is the only survivor.
 #[tokio::test(start_paused = true)]
-async fn a_partition_of_which_every_copy_is_lost_says_whom_it_lost_and_how_long_it_waits() {
+async fn partition_with_all_replicas_lost_reports_the_lost_nodes_and_remaining_wait() {
     let lease = Duration::from_secs(1);
     let ring = TestRing::builder().partitions(1).lease(lease).build();
     let mut nodes = Vec::new();
@@ -337,7 +337,7 @@ async fn a_partition_of_which_every_copy_is_lost_says_whom_it_lost_and_how_long_
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_node_holds_is_told_apart_by_whose_it_is() {
+async fn stats_separate_owned_from_replicated_entries() {
     let ring = TestRing::builder().partitions(2).build();
     let mut caches = Vec::new();
     for name in ["node-1", "node-2"] {

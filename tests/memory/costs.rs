@@ -97,7 +97,7 @@ async fn a_read_takes_no_message_at_its_owner_and_two_through_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_near_cache_has_takes_no_message_and_being_up_to_date_two_for_each_owner_elsewhere() {
+async fn near_cache_hit_takes_no_message_and_a_refresh_two_per_remote_owner() {
     let (ring, counter, node) = ring_of(3).await;
     let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
     let near = (1 << 20, Duration::from_secs(1));
@@ -121,7 +121,7 @@ async fn what_a_near_cache_has_takes_no_message_and_being_up_to_date_two_for_eac
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_takes_two_messages_for_each_owner_elsewhere_however_many_keys_it_has() {
+async fn batch_takes_two_messages_per_remote_owner_regardless_of_size() {
     let (ring, counter, node) = ring_of(3).await;
     let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
     let keys: Vec<Bytes> = (0..300).map(|n| format!("key-{n}").into()).collect();
@@ -144,7 +144,7 @@ async fn a_batch_takes_two_messages_for_each_owner_elsewhere_however_many_keys_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_takes_two_messages_for_each_further_copy_whatever_it_waits_for() {
+async fn write_takes_two_messages_per_follower_at_every_consistency_level() {
     let (ring, counter, node) = ring_of(3).await;
     let [own, far] = keys(&node);
     for consistency in [Consistency::Eventual, Consistency::Quorum, Consistency::Strong] {
@@ -162,7 +162,7 @@ async fn a_write_takes_two_messages_for_each_further_copy_whatever_it_waits_for(
 /// The counts exclude the plan write. If the target needs a full sync, one extra write swaps it into the in-sync set in
 /// place of the surplus replica.
 #[tokio::test(start_paused = true)]
-async fn a_planned_move_takes_one_compare_and_set_to_a_copy_and_two_to_a_node_without() {
+async fn planned_move_takes_one_compare_and_set_to_a_follower_and_two_to_another_node() {
     let (ring, counter, node) = ring_of(4).await;
     let partition = PartitionId::new(3);
     let store: Arc<dyn coord::Store> = Arc::new(ring.store().clone());
@@ -197,7 +197,7 @@ async fn a_join_takes_one_plan_and_few_compare_and_sets_of_claims() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_busy_node_sends_the_writes_of_ten_milliseconds_in_one_message_and_a_quorum_waits_for_none_of_that() {
+async fn busy_node_batches_ten_milliseconds_of_writes_without_delaying_quorum_writes() {
     const MILLISECOND: Duration = Duration::from_millis(1);
     let (ring, counter, node) = ring_of(3).await;
     let (cache, [own, _]) = (CacheClient::new(Arc::new(node.clone()), LIMITS), keys(&node));

@@ -39,7 +39,7 @@ async fn until_at_most(ring: &TestRing, name: &str, count: usize) {
 }
 
 #[tokio::test]
-async fn a_node_that_dies_while_it_drains_is_taken_over_for_what_it_still_held() {
+async fn remaining_partitions_fail_over_when_a_draining_node_dies() {
     let (ring, _) = slow_ring(&["node-1", "node-2", "node-3"]).await;
     let leaving = ring.node("node-3");
     tokio::select! {
@@ -56,7 +56,7 @@ async fn a_node_that_dies_while_it_drains_is_taken_over_for_what_it_still_held()
 }
 
 #[tokio::test]
-async fn moves_go_on_without_a_coordinator_and_the_next_oldest_plans() {
+async fn moves_continue_after_the_coordinator_dies_and_the_next_oldest_node_plans() {
     let (ring, history) = slow_ring(&["node-1", "node-2"]).await;
     ring.add_node("node-3", Counter::new("node-3", &history)).await;
     // Both nodes hand off partitions to the joining node. Wait for node-2's first move to complete.
@@ -70,7 +70,7 @@ async fn moves_go_on_without_a_coordinator_and_the_next_oldest_plans() {
 }
 
 #[tokio::test]
-async fn a_frozen_peer_holds_a_leaving_node_up_for_seconds_only() {
+async fn frozen_peer_delays_a_leaving_node_by_seconds_only() {
     let (ring, _) = slow_ring(&["node-1", "node-2", "node-3"]).await;
     let (began, leaving) = (ring.elapsed(), ring.node("node-3"));
     until_drained(&ring, &leaving).await;
@@ -93,7 +93,7 @@ async fn stays_beside_a_frozen_peer() -> Duration {
 }
 
 #[tokio::test]
-async fn without_the_farewell_a_node_leaves_though_a_peer_may_still_route_to_it() {
+async fn without_leave_notification_a_node_exits_while_a_peer_may_still_route_to_it() {
     let stays = stays_beside_a_frozen_peer().await;
     assert!(stays > 2 * SECOND, "{stays:?}");
     let _off = without(&[Guard::Farewell]);

@@ -89,7 +89,7 @@ impl Monitored {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_a_rolling_restart_and_one_crash_raise_nothing() {
+async fn startup_rolling_restart_and_one_crash_raise_no_alert() {
     let all = Monitored::of(4).await;
     for name in ["node-2", "node-3"] {
         all.ring.leave(name).await.unwrap();
@@ -102,7 +102,7 @@ async fn a_start_a_rolling_restart_and_one_crash_raise_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cluster_unhealthy_holds_while_most_nodes_are_gone_and_is_told_in_events() {
+async fn cluster_unhealthy_is_active_while_most_nodes_are_down_and_emits_events() {
     let all = Monitored::of(3).await;
     let mut events = all.ring.node("node-1").events();
     all.ring.crash("node-2").await;
@@ -120,7 +120,7 @@ async fn cluster_unhealthy_holds_while_most_nodes_are_gone_and_is_told_in_events
 }
 
 #[tokio::test(start_paused = true)]
-async fn split_brain_risk_holds_until_there_is_a_third_node() {
+async fn split_brain_risk_is_active_until_a_third_node_joins() {
     let all = Monitored::of(1).await;
     all.add("node-2", "b").await;
     all.until(AlertKind::SplitBrainRisk, true).await;
@@ -130,7 +130,7 @@ async fn split_brain_risk_holds_until_there_is_a_third_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn under_replicated_holds_while_copies_take_long_and_a_slow_move_is_not_stuck() {
+async fn slow_full_sync_raises_under_replicated_but_not_move_stuck() {
     let all = Monitored::copying(1, Copying { bytes_per_second: 30_000, ..Copying::default() }).await;
     all.fill(400).await;
     all.add("node-2", "a").await;
@@ -158,7 +158,7 @@ impl Service for Clinging {
 }
 
 #[tokio::test(start_paused = true)]
-async fn move_stuck_holds_while_handoffs_fail_and_their_errors_degrade_the_node() {
+async fn failing_handoffs_raise_move_stuck_and_degrade_the_node() {
     let (all, service) = (Monitored::of(0).await, Arc::new(Clinging(AtomicBool::new(true))));
     all.add_with("node-1", "a", Arc::clone(&service) as _).await;
     all.ring.settled().await;
@@ -171,7 +171,7 @@ async fn move_stuck_holds_while_handoffs_fail_and_their_errors_degrade_the_node(
 }
 
 #[tokio::test(start_paused = true)]
-async fn lease_margin_low_holds_while_heartbeats_do_not_get_through() {
+async fn lease_margin_low_is_active_while_heartbeats_fail() {
     let all = Monitored::of(3).await;
     all.ring.set_jetstream_silent(true);
     all.until(AlertKind::LeaseMarginLow, true).await;
@@ -180,7 +180,7 @@ async fn lease_margin_low_holds_while_heartbeats_do_not_get_through() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn memory_short_holds_near_the_limit_and_while_much_is_evicted() {
+async fn memory_short_is_active_near_the_limit_and_under_heavy_eviction() {
     let all = Monitored::of(1).await;
     all.uses("node-1", Usage { memory: 0.95, ..IDLE });
     assert!(all.until(AlertKind::MemoryShort, true).await.detail.contains("95 %"));
@@ -206,7 +206,7 @@ async fn hot_key_names_the_key_until_it_is_cold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_degraded_node_sheds_to_a_newcomer_gets_nothing_of_a_crash_and_has_its_share_once_it_recovered() {
+async fn degraded_node_sheds_partitions_and_gains_none_until_it_recovers() {
     let all = Monitored::of(3).await;
     all.uses("node-2", BUSY);
     assert_eq!(all.until(AlertKind::NodeDegraded, true).await.node.unwrap().as_str(), "node-2");
@@ -220,7 +220,7 @@ async fn a_degraded_node_sheds_to_a_newcomer_gets_nothing_of_a_crash_and_has_its
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_most_nodes_are_degraded_nobody_is_spared_and_the_alert_of_one_that_died_ends() {
+async fn no_node_is_spared_when_most_are_degraded_and_a_dead_nodes_alert_resolves() {
     let all = Monitored::of(4).await;
     ["node-2", "node-3", "node-4"].iter().for_each(|name| all.uses(name, BUSY));
     all.ring.advance(SECOND * 15).await;
@@ -230,7 +230,7 @@ async fn where_most_nodes_are_degraded_nobody_is_spared_and_the_alert_of_one_tha
 }
 
 #[tokio::test(start_paused = true)]
-async fn reads_of_any_copy_pass_a_loaded_node_by() {
+async fn reads_from_any_replica_avoid_a_loaded_node() {
     let all = Monitored::of(3).await;
     let cache = all.cache().with_reads_from(ReadFrom::Any);
     for (cpu, answering) in [(0.3, &["node-1", "node-2", "node-3"][..]), (0.7, &["node-1", "node-3"])] {
@@ -245,7 +245,7 @@ async fn reads_of_any_copy_pass_a_loaded_node_by() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_degraded_node_gets_the_copies_that_keep_partitions_in_two_zones() {
+async fn degraded_node_still_gets_replicas_needed_to_span_two_zones() {
     let all = Monitored::of(4).await;
     all.add("node-5", "b").await;
     all.add("node-6", "b").await;

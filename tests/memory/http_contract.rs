@@ -71,7 +71,7 @@ async fn set(fake: &Arc<Fake>, body: impl Into<Body>) -> Answer {
 }
 
 #[tokio::test]
-async fn what_was_set_is_found_by_its_key_until_it_is_deleted() {
+async fn value_is_readable_after_set_until_deleted() {
     let fake = Fake::new().await;
     let stored = set(&fake, r#"{"key":"user:1","value":{"name":"Alice"},"ttl":60}"#).await;
     let stored_body = stored.json();
@@ -96,7 +96,7 @@ async fn what_was_set_is_found_by_its_key_until_it_is_deleted() {
 }
 
 #[tokio::test]
-async fn any_json_value_comes_back_as_the_text_that_was_given() {
+async fn json_values_round_trip_verbatim() {
     let fake = Fake::new().await;
     for value in ["null", "false", "12345678901234567890.10", r#""é \u00e9 🦀""#, "[1, {\"a\": []}]", "\"\""] {
         assert_eq!(set(&fake, format!(r#"{{"key":"k","value":{value}}}"#)).await.status, StatusCode::OK, "{value}");
@@ -107,7 +107,7 @@ async fn any_json_value_comes_back_as_the_text_that_was_given() {
 }
 
 #[tokio::test]
-async fn keys_of_any_script_are_the_same_key_in_body_and_query() {
+async fn unicode_and_escaped_keys_match_between_body_and_query() {
     let fake = Fake::new().await;
     for (key, queried) in [
         ("ключ", "%D0%BA%D0%BB%D1%8E%D1%87"),
@@ -128,7 +128,7 @@ async fn keys_of_any_script_are_the_same_key_in_body_and_query() {
 }
 
 #[tokio::test]
-async fn a_body_is_taken_whatever_its_content_type_says() {
+async fn body_is_accepted_regardless_of_content_type() {
     let fake = Fake::new().await;
     for content_type in ["application/json", "application/x-www-form-urlencoded", "text/plain"] {
         let mut request = request("POST /set", r#"{"key":"k","value":1}"#);
@@ -139,7 +139,7 @@ async fn a_body_is_taken_whatever_its_content_type_says() {
 }
 
 #[tokio::test]
-async fn a_bad_body_is_refused_naming_field_value_and_limit() {
+async fn invalid_body_is_rejected_with_field_value_and_limit() {
     let fake = Fake::new().await;
     let long_key = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
     let large = format!(r#"{{"key":"k","value":"{}"}}"#, "v".repeat(VALUE_MAX_BYTES));
@@ -165,7 +165,7 @@ async fn a_bad_body_is_refused_naming_field_value_and_limit() {
 }
 
 #[tokio::test]
-async fn a_body_over_the_limit_is_refused_announced_or_in_pieces() {
+async fn oversized_body_is_rejected_with_content_length_or_chunked() {
     let fake = Fake::new().await;
     let size = VALUE_MAX_BYTES + 20_000;
     let mut announced =
@@ -193,7 +193,7 @@ async fn a_body_over_the_limit_is_refused_announced_or_in_pieces() {
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_arrive_is_given_up_and_frees_its_share() {
+async fn stalled_body_times_out_and_releases_its_reservation() {
     let fake = Fake::new().await;
     let limits =
         RequestLimits { body_timeout: Duration::from_millis(50), all_bodies_bytes: 0, ..RequestLimits::default() };
@@ -207,7 +207,7 @@ async fn a_body_that_does_not_arrive_is_given_up_and_frees_its_share() {
 }
 
 #[tokio::test]
-async fn a_missing_repeated_empty_long_or_undecodable_key_is_refused() {
+async fn missing_repeated_empty_long_or_undecodable_key_is_rejected() {
     let fake = Fake::new().await;
     let long = "k".repeat(1025);
     for endpoint in ["GET /get", "DELETE /delete", "GET /owner"] {
@@ -222,7 +222,7 @@ async fn a_missing_repeated_empty_long_or_undecodable_key_is_refused() {
 }
 
 #[tokio::test]
-async fn every_way_a_call_can_fail_has_its_status_and_code() {
+async fn every_call_error_maps_to_its_status_and_code() {
     let fake = Fake::new().await;
     let partition = PartitionId::new(3);
     let waited = Duration::from_secs(2);
@@ -250,7 +250,7 @@ async fn every_way_a_call_can_fail_has_its_status_and_code() {
 }
 
 #[tokio::test]
-async fn a_call_that_never_ends_or_panics_is_answered_nevertheless() {
+async fn call_that_hangs_or_panics_still_gets_a_response() {
     let fake = Fake::new().await;
     let limits = RequestLimits { request_timeout: Duration::from_millis(50), ..RequestLimits::default() };
     fake.becomes(Mood::Hangs);
@@ -263,7 +263,7 @@ async fn a_call_that_never_ends_or_panics_is_answered_nevertheless() {
 }
 
 #[tokio::test]
-async fn a_wrong_method_says_which_one_is_right() {
+async fn wrong_method_response_names_the_allowed_method() {
     let fake = Fake::new().await;
     for (line, allow, right) in [
         ("GET /set", "POST", "POST /set"),
@@ -280,7 +280,7 @@ async fn a_wrong_method_says_which_one_is_right() {
 }
 
 #[tokio::test]
-async fn an_unknown_path_lists_what_there_is() {
+async fn unknown_path_response_lists_the_endpoints() {
     let fake = Fake::new().await;
     for line in ["GET /", "POST /sett", "GET /get/key", "DELETE /"] {
         let body = ask(&fake, line).await.refused(404, "not_found", "POST /set");
@@ -289,7 +289,7 @@ async fn an_unknown_path_lists_what_there_is() {
 }
 
 #[tokio::test]
-async fn the_owner_is_named_and_null_while_there_is_none() {
+async fn owner_endpoint_returns_the_owner_or_null() {
     let fake = Fake::new().await;
     let partition = fake.partition(b"user:1");
     let mut expected = json!({
@@ -309,7 +309,7 @@ async fn the_owner_is_named_and_null_while_there_is_none() {
 }
 
 #[tokio::test]
-async fn stats_tell_of_cache_ring_and_node() {
+async fn stats_cover_cache_ring_and_node() {
     let fake = Fake::new().await;
     set(&fake, r#"{"key":"k","value":1,"ttl":60}"#).await;
     ask(&fake, "GET /get?key=k").await;
@@ -342,7 +342,7 @@ async fn stats_tell_of_cache_ring_and_node() {
 }
 
 #[tokio::test]
-async fn the_process_is_healthy_whatever_the_ring_is() {
+async fn node_health_is_independent_of_ring_state() {
     let fake = Fake::new().await;
     fake.set_status(|s| s.partitions.clear());
     for line in ["GET /health", "GET /health?scope=node", "HEAD /health"] {
@@ -424,7 +424,7 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
 }
 
 #[tokio::test]
-async fn metrics_are_text_with_the_cache_and_the_ring_in_figures() {
+async fn metrics_report_cache_and_ring_in_openmetrics_format() {
     let fake = Fake::new().await;
     set(&fake, r#"{"key":"k","value":1}"#).await;
     let answer = ask(&fake, "GET /metrics").await;

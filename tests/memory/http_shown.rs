@@ -41,7 +41,7 @@ fn suspend(fake: &Arc<Fake>, serves_with_copies: bool, remaining_seconds: f64) -
 }
 
 #[tokio::test]
-async fn a_suspended_node_counts_its_own_partitions_as_not_served_but_for_those_with_copies_while_these_serve() {
+async fn suspended_node_reports_its_partitions_unserved_unless_followers_confirm_requests() {
     let fake = Fake::new().await;
     fake.set_status(|s| s.partitions[1].owner = Some(s.node.clone()));
     let told = suspend(&fake, false, 0.0);
@@ -55,7 +55,7 @@ async fn a_suspended_node_counts_its_own_partitions_as_not_served_but_for_those_
 }
 
 #[tokio::test]
-async fn every_answer_about_a_suspended_node_says_what_it_does_and_for_how_much_longer() {
+async fn status_endpoints_report_suspension_and_its_remaining_time() {
     let fake = Fake::new().await;
     let told = suspend(&fake, true, 20.5);
     for path in ["/ready", "/health", "/health?scope=ring", "/ring", "/owner?key=k"] {
@@ -73,7 +73,7 @@ async fn every_answer_about_a_suspended_node_says_what_it_does_and_for_how_much_
 }
 
 #[tokio::test]
-async fn a_partition_all_copies_of_which_are_lost_says_what_it_waits_for_and_what_to_do() {
+async fn partition_without_replicas_reports_what_it_awaits_and_a_hint() {
     let fake = Fake::new().await;
     let partition = fake.partition(b"k").index();
     for (waits, expected) in [

@@ -83,7 +83,7 @@ async fn drained(serving: JoinHandle<ServeEnd>) {
 }
 
 #[tokio::test]
-async fn idle_connections_are_closed_and_a_request_under_way_gets_its_answer_and_is_told_the_end() {
+async fn shutdown_closes_idle_connections_and_completes_in_flight_requests() {
     let served = start(1000, LIMIT).await;
     let (mut idle, mut fresh, mut busy) = (served.connect().await, served.connect().await, served.connect().await);
     for stream in [&mut idle, &mut busy] {
@@ -110,7 +110,7 @@ async fn idle_connections_are_closed_and_a_request_under_way_gets_its_answer_and
 }
 
 #[tokio::test]
-async fn an_answer_whose_reader_is_slow_is_sent_to_its_last_byte() {
+async fn shutdown_sends_the_whole_response_to_a_slow_reader() {
     let served = start(LARGE_BYTES, LIMIT).await;
     let mut stream = served.connect().await;
     let value: Vec<u8> = (0..LARGE_BYTES).map(|n| (n % 251) as u8).collect();
@@ -129,7 +129,7 @@ async fn an_answer_whose_reader_is_slow_is_sent_to_its_last_byte() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_still_being_sent_is_read_stored_and_answered() {
+async fn shutdown_completes_a_request_whose_body_is_still_arriving() {
     let served = start(1000, LIMIT).await;
     let mut stream = served.connect().await;
     let head = "PUT /v1/keys/k HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\nexpect: 100-continue\r\n\r\n";
@@ -148,7 +148,7 @@ async fn a_body_that_is_still_being_sent_is_read_stored_and_answered() {
 }
 
 #[tokio::test]
-async fn what_does_not_end_in_time_is_cut_and_said_to_be() {
+async fn shutdown_aborts_requests_after_the_drain_timeout_and_reports_it() {
     let served = start(1000, Duration::from_millis(200)).await;
     let mut stream = served.connect().await;
     served.fake.becomes(Mood::Hangs);

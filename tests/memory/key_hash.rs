@@ -59,7 +59,7 @@ fn the_vectors_cover_empty_long_binary_and_unicode_keys() {
 }
 
 #[test]
-fn keys_reach_the_partition_that_fnv_1a_modulo_gives_for_the_hash_nats() {
+fn nats_hash_matches_fnv_1a_modulo_the_partition_count() {
     let keys = lines("nats");
     assert_eq!(keys.len(), lines("key").len());
     for fields in keys {
@@ -72,7 +72,7 @@ fn keys_reach_the_partition_that_fnv_1a_modulo_gives_for_the_hash_nats() {
 }
 
 #[test]
-fn keys_with_one_tag_share_the_partition_that_the_tag_alone_has_in_both_hashes() {
+fn tagged_keys_map_to_the_partition_of_their_tag_in_both_hashes() {
     for hash in KeyHash::ALL {
         for count in COUNTS.map(|count| PartitionCount::new(count).unwrap()) {
             let of = |key: &str| hash.partition(key.as_bytes(), count);
@@ -89,7 +89,7 @@ fn keys_with_one_tag_share_the_partition_that_the_tag_alone_has_in_both_hashes()
 
 /// Includes inputs whose step overflows 64 bits, where the algorithm is specified to wrap.
 #[test]
-fn numbers_jump_as_in_other_implementations() {
+fn jump_hash_matches_other_implementations() {
     let numbers = lines("hash");
     assert!(numbers.iter().any(|fields| fields[1] == "2313046976756913067"));
     for fields in numbers {

@@ -57,7 +57,7 @@ async fn loads(cache: &CacheClient, key: &'static str, value: &'static str, take
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_thousand_callers_on_five_nodes_one_loads_and_all_get_what_it_brought() {
+async fn thousand_callers_on_five_nodes_share_one_load() {
     let bed = Bed::start().await;
     let loaded = Arc::new(AtomicUsize::new(0));
     let ask = |number: usize| {
@@ -78,7 +78,7 @@ async fn of_a_thousand_callers_on_five_nodes_one_loads_and_all_get_what_it_broug
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_a_loader_fails_or_its_caller_is_gone_the_next_one_loads_at_once_and_after_ten_seconds_where_it_hangs() {
+async fn next_loader_starts_at_once_after_failure_or_cancellation_and_ten_seconds_after_a_hang() {
     let bed = Bed::start().await;
     let fails = bed.caches[0].get_or_load("k".into(), || async {
         tokio::time::sleep(SOON).await;
@@ -112,7 +112,7 @@ async fn where_a_loader_fails_or_its_caller_is_gone_the_next_one_loads_at_once_a
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_loaded_before_a_write_a_deletion_or_an_invalidation_is_not_stored_after_it() {
+async fn loaded_value_is_not_stored_after_a_concurrent_write_delete_or_invalidation() {
     let bed = Bed::start().await;
     let change = async |what: &str, key: &'static str| {
         bed.ring.advance(SOON).await;
@@ -130,7 +130,7 @@ async fn what_was_loaded_before_a_write_a_deletion_or_an_invalidation_is_not_sto
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_entry_that_is_about_to_end_is_loaded_anew_by_one_caller_while_nobody_waits() {
+async fn entry_near_expiry_is_refreshed_once_without_blocking_readers() {
     let bed = Bed::start().await;
     let short = NewEntry { ttl: Some(Duration::from_secs(10)), ..new("1") };
     bed.caches[0].put("k".into(), short, nats_ring::cache::Condition::NONE).await.unwrap();
@@ -157,7 +157,7 @@ async fn an_entry_that_is_about_to_end_is_loaded_anew_by_one_caller_while_nobody
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_loader_did_not_find_is_not_looked_for_again_for_a_while() {
+async fn not_found_result_is_cached_for_its_ttl() {
     let bed = Bed::start().await;
     let load = async |node: usize, found: Option<&'static str>| {
         let load = || async move { Ok::<_, String>(found.map(new)) };
@@ -172,7 +172,7 @@ async fn what_a_loader_did_not_find_is_not_looked_for_again_for_a_while() {
 /// Workload: 1,000 Zipf-distributed keys, 10,000 reads per second and a 50 ms loader. Entries are fresh for 10 s and
 /// may be served stale for another 10 s.
 #[tokio::test(start_paused = true)]
-async fn under_a_skewed_load_hardly_a_read_waits_and_each_end_costs_one_load() {
+async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
     const FRESH: Duration = Duration::from_secs(10);
     const READS: usize = 250_000;
     let bed = Bed::start().await;

@@ -80,7 +80,7 @@ async fn fake() -> (Arc<Fake>, Arc<ManualClock>) {
 }
 
 #[tokio::test]
-async fn bytes_come_back_with_type_tag_age_and_the_time_they_have() {
+async fn get_returns_the_bytes_with_content_type_etag_age_and_ttl() {
     let (fake, clock) = fake().await;
     let png = ["content-type: image/png", "cache-control: max-age=60"];
     let created = ask(&fake, "PUT /v1/keys/logo", &png, &b"\xff\0png"[..]).await;
@@ -113,7 +113,7 @@ async fn bytes_come_back_with_type_tag_age_and_the_time_they_have() {
 }
 
 #[tokio::test]
-async fn a_time_to_live_is_given_moved_and_taken_away() {
+async fn ttl_can_be_set_changed_and_removed() {
     let (fake, clock) = fake().await;
     ask(&fake, "PUT /v1/keys/k", &["cache-control: max-age=10"], "v").await;
     clock.advance(Duration::from_secs(4));
@@ -137,7 +137,7 @@ async fn a_time_to_live_is_given_moved_and_taken_away() {
 }
 
 #[tokio::test]
-async fn an_increment_answers_with_the_sum_and_refuses_what_it_cannot_add() {
+async fn increment_returns_the_sum_and_rejects_invalid_operands() {
     let (fake, clock) = fake().await;
     let json = ("content-type", Some("application/json"));
     ask(&fake, "POST /v1/keys/n/incr", &[], "").await.is(200, &[json, ("etag", Some("\"3.1\""))], b"1");
@@ -167,7 +167,7 @@ async fn an_increment_answers_with_the_sum_and_refuses_what_it_cannot_add() {
 }
 
 #[tokio::test]
-async fn an_entry_is_appended_to_merged_replaced_read_longer_and_taken() {
+async fn append_merge_get_and_set_get_and_touch_and_take_update_the_entry() {
     let (fake, clock) = fake().await;
     let json = ["content-type: application/json"];
     for (line, headers, body, status, expected) in [
@@ -193,7 +193,7 @@ async fn an_entry_is_appended_to_merged_replaced_read_longer_and_taken() {
 }
 
 #[tokio::test]
-async fn what_looks_like_a_time_to_live_is_taken_or_refused_with_its_right_place() {
+async fn ttl_is_accepted_or_rejected_with_a_hint_at_the_right_syntax() {
     let (fake, clock) = fake().await;
     ask(&fake, "PUT /v1/keys/k?ttl=60", &[], "v").await.status_is(201);
     for (line, header, says) in [
@@ -211,7 +211,7 @@ async fn what_looks_like_a_time_to_live_is_taken_or_refused_with_its_right_place
 }
 
 #[tokio::test]
-async fn get_or_set_answers_201_with_what_was_sent_or_200_with_what_was_there() {
+async fn get_or_set_returns_201_with_the_new_value_or_200_with_the_existing_one() {
     let (fake, clock) = fake().await;
     let line = "POST /v1/keys/a/b/get-or-set";
     let sent = ["content-type: text/html", "cache-control: max-age=9"];
@@ -229,7 +229,7 @@ async fn get_or_set_answers_201_with_what_was_sent_or_200_with_what_was_there() 
 }
 
 #[tokio::test]
-async fn the_same_entry_is_json_for_set_and_get_whatever_it_is() {
+async fn json_and_rest_endpoints_share_entries_of_any_content_type() {
     let (fake, _) = fake().await;
     let set = r#"{"key":"a/b","value":{"n": 1.50}}"#;
     assert_eq!(ask(&fake, "POST /set", &[], set).await.status, 200);
@@ -281,7 +281,7 @@ async fn keys_in_the_path_are_percent_decoded_and_may_have_slashes() {
 }
 
 #[tokio::test]
-async fn bad_input_is_refused_saying_what_is_wrong_and_stores_nothing() {
+async fn bad_input_is_rejected_with_a_reason_and_stores_nothing() {
     let (fake, _) = fake().await;
     let long = format!("PUT /v1/keys/{}", "k".repeat(1025));
     let long_type = format!("content-type: text/{}", "x".repeat(251));
@@ -326,7 +326,7 @@ async fn bad_input_is_refused_saying_what_is_wrong_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn failures_of_the_ring_have_the_status_they_have_elsewhere() {
+async fn ring_errors_map_to_the_usual_statuses() {
     let (fake, _) = fake().await;
     let partition = PartitionId::new(3);
     let reason = "why".to_owned();
@@ -348,7 +348,7 @@ async fn failures_of_the_ring_have_the_status_they_have_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_arrive_and_a_call_that_does_not_end_are_given_up() {
+async fn stalled_bodies_and_hung_calls_time_out() {
     let (fake, _) = fake().await;
     let limits = RequestLimits {
         body_timeout: Duration::from_millis(50),
@@ -373,7 +373,7 @@ async fn a_body_that_does_not_arrive_and_a_call_that_does_not_end_are_given_up()
 }
 
 #[tokio::test]
-async fn a_reader_that_has_the_value_gets_no_body_and_writers_are_refused_with_412() {
+async fn preconditions_give_304_for_unchanged_reads_and_412_on_mismatch() {
     let (fake, _) = fake().await;
     ask(&fake, "PUT /v1/keys/k", &["cache-control: max-age=60"], "v").await;
     let unchanged =
@@ -405,7 +405,7 @@ async fn a_reader_that_has_the_value_gets_no_body_and_writers_are_refused_with_4
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_writers_that_race_with_if_match_exactly_one_wins() {
+async fn exactly_one_concurrent_if_match_writer_wins() {
     let fake = Fake::new().await;
     let mut tag = ask(&fake, "PUT /v1/keys/k", &[], "0").await.header("etag").unwrap().to_owned();
     for round in 0..50 {
@@ -443,7 +443,7 @@ async fn run(steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn any_sequence_of_requests_with_preconditions_is_answered_as_the_model_says(steps in steps()) {
+    fn conditional_request_sequences_match_the_model(steps in steps()) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run(steps));
     }
 }

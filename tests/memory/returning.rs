@@ -114,7 +114,7 @@ fn listeners(bed: &Bed) -> Vec<Receiver<Arc<Event>>> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_was_evicted_while_frozen_is_sent_what_it_missed_and_nothing_else() {
+async fn a_node_evicted_while_frozen_receives_only_the_writes_it_missed() {
     let bed = Bed::start(TestRing::builder()).await;
     let mut events = listeners(&bed);
     let before = bed.sent(&NODES[..2]);
@@ -136,7 +136,7 @@ async fn a_node_that_was_evicted_while_frozen_is_sent_what_it_missed_and_nothing
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_was_cut_off_goes_on_from_what_it_has_too() {
+async fn an_isolated_node_catches_up_without_a_full_sync() {
     let bed = Bed::start(TestRing::builder()).await;
     let before = bed.sent(&NODES[..2]);
     bed.ring.cut("node-3");
@@ -153,7 +153,7 @@ async fn a_node_that_was_cut_off_goes_on_from_what_it_has_too() {
 
 /// By the time the node returns, the owners have discarded the writes it missed.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_late_is_copied_anew_and_holds_the_same() {
+async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
     let returning = Returning { delay: 20 * SECOND, ..Returning::default() };
     let bed = Bed::start(TestRing::builder().returning(returning)).await;
     let before = bed.sent(&NODES[..2]);
@@ -172,7 +172,7 @@ async fn a_node_that_comes_back_late_is_copied_anew_and_holds_the_same() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_kept_for_absent_nodes_stays_within_its_bound_over_all_partitions() {
+async fn retention_for_absent_nodes_is_bounded_across_all_partitions() {
     let returning = Returning { delay: 20 * SECOND, max_bytes: 500_000, ..Returning::default() };
     let bed = Bed::start(TestRing::builder().returning(returning)).await;
     let before = bed.sent(&NODES[..2]);
@@ -189,7 +189,7 @@ async fn what_is_kept_for_absent_nodes_stays_within_its_bound_over_all_partition
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_no_delay_nothing_is_kept_and_every_copy_begins_anew() {
+async fn zero_return_delay_retains_nothing_and_forces_a_full_sync() {
     let returning = Returning { delay: Duration::ZERO, ..Returning::default() };
     let bed = Bed::start(TestRing::builder().returning(returning)).await;
     let before = bed.sent(&NODES[..2]);
@@ -203,7 +203,7 @@ async fn with_no_delay_nothing_is_kept_and_every_copy_begins_anew() {
 
 /// The store is deleted and recreated empty, so it has no record of the existing replicas.
 #[tokio::test(start_paused = true)]
-async fn another_store_takes_nothing_from_nodes_that_live() {
+async fn recreating_the_store_loses_no_entries_of_running_nodes() {
     let bed = Bed::start(TestRing::builder()).await;
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
@@ -262,7 +262,7 @@ impl Observer for SecondGeneration {
 /// Until the other nodes learn of the rollback, they act on metadata that the store has lost and may issue an epoch
 /// twice.
 #[tokio::test(start_paused = true)]
-async fn who_finds_that_the_store_went_back_says_so_before_its_service_has_let_go_of_what_it_held() {
+async fn a_rollback_is_announced_before_the_service_discards_its_partitions() {
     let second = Arc::new(SecondGeneration::default());
     let ring = TestRing::builder().partitions(8).observer(second.clone()).build();
     for node in &NODES[..2] {
@@ -278,7 +278,7 @@ async fn who_finds_that_the_store_went_back_says_so_before_its_service_has_let_g
 
 /// Regression test for seed 41529: sequential discards took 14 s, during which no node served requests.
 #[tokio::test(start_paused = true)]
-async fn a_node_is_back_once_its_service_has_let_go_of_all_partitions_at_the_same_time() {
+async fn a_node_discards_partitions_concurrently_before_rejoining() {
     let ring = TestRing::builder().partitions(8).build();
     for node in &NODES[..2] {
         ring.add_node(*node, Arc::new(SlowToLetGo)).await;
@@ -320,7 +320,7 @@ impl Service for Holds {
 
 /// The incarnation ends during a discard, and the next incarnation does not know that the discard was pending.
 #[tokio::test(start_paused = true)]
-async fn what_a_service_was_letting_go_of_as_the_store_went_back_is_gone_all_the_same() {
+async fn a_discard_interrupted_by_a_rollback_still_completes() {
     let ring = TestRing::builder().partitions(8).build();
     let services = [Arc::new(Holds::default()), Arc::new(Holds::default())];
     for (node, service) in NODES.iter().zip(&services) {
@@ -339,7 +339,7 @@ async fn what_a_service_was_letting_go_of_as_the_store_went_back_is_gone_all_the
 
 /// Regression test for seed 10362: the rollback comes after the node agrees on `meta` and before it starts any watch.
 #[tokio::test(start_paused = true)]
-async fn who_starts_as_the_store_forgets_its_ring_begins_the_next_generation() {
+async fn a_node_starting_during_a_rollback_begins_the_next_generation() {
     let second = Arc::new(SecondGeneration::default());
     let ring = TestRing::builder().partitions(2).observer(second.clone()).build();
     ring.add_node("node-1", Arc::new(SlowToLetGo)).await;
@@ -350,7 +350,7 @@ async fn who_starts_as_the_store_forgets_its_ring_begins_the_next_generation() {
 
 /// One of the four files is corrupt. That partition gets a full sync, and the others resume from their files.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_drained_and_is_back_goes_on_from_its_files_and_a_damaged_one_is_refused() {
+async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     let folder = tempfile::tempdir().unwrap();
     let returning = Returning { keep: Some(folder.path().to_owned()), ..Returning::default() };
     let bed = Bed::start(TestRing::builder().returning(returning)).await;
@@ -379,7 +379,7 @@ async fn a_node_that_drained_and_is_back_goes_on_from_its_files_and_a_damaged_on
 
 /// Data persisted by another ring must not be loaded into this one.
 #[tokio::test(start_paused = true)]
-async fn files_of_another_ring_are_refused_and_removed() {
+async fn files_of_another_ring_are_rejected_and_removed() {
     let folder = tempfile::tempdir().unwrap();
     let returning = || Returning { keep: Some(folder.path().to_owned()), ..Returning::default() };
     let first = TestRing::builder().partitions(2).returning(returning()).build();

@@ -10,7 +10,7 @@ use nats_ring::testing::TestRing;
 const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
-async fn what_is_read_lives_on_also_after_a_takeover_and_a_time_of_its_own_is_never_extended() {
+async fn sliding_ttl_renewals_survive_takeover_and_never_extend_an_explicit_ttl() {
     let ring = TestRing::builder().partitions(4).build();
     for name in ["node-1", "node-2", "node-3"] {
         let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1024, node: name.parse().unwrap() };

@@ -49,7 +49,7 @@ async fn owned_by(ring: &TestRing, node: &str) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_whose_main_loop_stands_still_is_replaced_and_comes_back_once_it_turns_again() {
+async fn a_node_with_a_stalled_main_loop_is_replaced_and_rejoins_when_it_resumes() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     ring.wedge("node-2");
@@ -102,7 +102,7 @@ async fn a_node_that_loses_one_of_its_connections_is_replaced_and_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_on_its_way_lands_although_its_sender_was_killed_and_nobody_is_told() {
+async fn an_in_flight_write_of_a_killed_node_is_applied_without_a_response() {
     let (seen, history) = (Arc::new(Seen::default()), History::new());
     let ring = ring_of(TestRing::builder().observer(seen.clone()), &history).await;
     ring.set_store_delay("node-2", 100 * MS, 100 * MS);
@@ -123,7 +123,7 @@ async fn a_write_on_its_way_lands_although_its_sender_was_killed_and_nobody_is_t
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_jetstream_answers_nothing_nobody_is_evicted_and_all_goes_on_afterwards() {
+async fn unresponsive_jetstream_evicts_no_node_and_the_ring_resumes() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     let (owners, calls) = (ring.owners().await, history.all());
@@ -136,7 +136,7 @@ async fn while_jetstream_answers_nothing_nobody_is_evicted_and_all_goes_on_after
 }
 
 #[tokio::test(start_paused = true)]
-async fn nats_away_as_a_whole_evicts_nobody_whether_or_not_it_is_noticed() {
+async fn a_total_nats_outage_evicts_no_node_whether_detected_or_not() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     let owners = ring.owners().await;
@@ -151,7 +151,7 @@ async fn nats_away_as_a_whole_evicts_nobody_whether_or_not_it_is_noticed() {
 
 /// Otherwise the starting node alone would keep running and evict all the others.
 #[tokio::test(start_paused = true)]
-async fn nats_that_goes_away_while_a_node_starts_is_away_for_that_node_too() {
+async fn a_nats_outage_also_affects_a_node_that_is_starting() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     let owners = ring.owners().await;
@@ -174,7 +174,7 @@ async fn nats_that_goes_away_while_a_node_starts_is_away_for_that_node_too() {
 /// Watch events in flight are lost with the connection and must be redelivered. Otherwise the node would wait for ever
 /// for its name to become free.
 #[tokio::test(start_paused = true)]
-async fn a_process_stopped_for_longer_than_its_connection_is_away_sees_what_there_is() {
+async fn a_process_paused_across_a_reconnect_receives_the_current_state() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     ring.crash("node-3").await;

@@ -35,7 +35,7 @@ async fn add(caller: &dyn Caller, key: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn hooks_come_in_order_with_growing_epochs_through_join_leave_and_crash() {
+async fn hooks_run_in_order_with_increasing_epochs_through_join_leave_and_crash() {
     let history = History::new();
     let ring = ring_of(&["node-1"], &history).await;
     assert_eq!(history.of("node-1").len(), 16, "the first node owns all");
@@ -59,7 +59,7 @@ async fn hooks_come_in_order_with_growing_epochs_through_join_leave_and_crash() 
 }
 
 #[tokio::test]
-async fn a_crashed_node_is_replaced_once_its_lease_has_run_out_and_may_come_back() {
+async fn a_crashed_node_is_replaced_after_its_lease_expires_and_can_rejoin() {
     let history = History::new();
     let ring = ring_of(&["node-1"], &history).await;
     ring.add_node("node-2", Counter::new("node-2", &history)).await;
@@ -80,7 +80,7 @@ async fn a_crashed_node_is_replaced_once_its_lease_has_run_out_and_may_come_back
 }
 
 #[tokio::test]
-async fn a_handoff_moves_what_a_service_holds_and_a_crash_loses_it() {
+async fn a_handoff_transfers_service_state_and_a_crash_loses_it() {
     let history = History::new();
     let ring = ring_of(&["node-1"], &history).await;
     let keys: Vec<String> = (0..64).map(|n| format!("key-{n}")).collect();
@@ -106,7 +106,7 @@ async fn a_handoff_moves_what_a_service_holds_and_a_crash_loses_it() {
 }
 
 #[tokio::test]
-async fn requests_go_on_while_partitions_move() {
+async fn requests_succeed_while_partitions_move() {
     let history = History::new();
     let ring = ring_of(&["node-1", "node-2"], &history).await;
     let caller = ring.caller();
@@ -125,7 +125,7 @@ async fn requests_go_on_while_partitions_move() {
 }
 
 #[tokio::test]
-async fn an_entry_of_the_cache_is_there_until_its_time_is_over() {
+async fn a_cache_entry_survives_handoffs_until_its_ttl_expires() {
     let ring = TestRing::new();
     let config =
         |name: &str| CacheConfig { memory_bytes: 16 << 20, max_value_bytes: 1024, node: NodeName::new(name).unwrap() };
@@ -148,7 +148,7 @@ async fn an_entry_of_the_cache_is_there_until_its_time_is_over() {
 }
 
 #[tokio::test]
-async fn a_partition_whose_hook_fails_is_given_back_and_planned_elsewhere() {
+async fn a_partition_whose_hook_fails_is_released_and_reassigned() {
     let history = History::new();
     let ring = ring_of(&["node-1"], &history).await;
     let broken = Counter::new("node-2", &history);
@@ -166,7 +166,7 @@ async fn a_partition_whose_hook_fails_is_given_back_and_planned_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_hook_that_hangs_ends_the_node_after_its_limit() {
+async fn a_hung_hook_stops_the_node_after_the_hook_limit() {
     let history = History::new();
     let timing = Timing { hook_limit: 20 * SECOND, ..Timing::for_lease(3 * SECOND) };
     let ring = TestRing::builder().timing(timing).build();
@@ -187,14 +187,14 @@ async fn a_hook_that_hangs_ends_the_node_after_its_limit() {
 
 #[tokio::test]
 #[should_panic(expected = "node node-1 is already running")]
-async fn a_name_that_is_taken_is_refused() {
+async fn a_duplicate_node_name_is_rejected() {
     let history = History::new();
     let ring = ring_of(&["node-1"], &history).await;
     ring.add_node("node-1", Counter::new("node-1", &history)).await;
 }
 
 #[tokio::test]
-async fn a_node_frozen_beyond_its_lease_is_replaced_then_told_and_comes_back() {
+async fn a_node_frozen_beyond_its_lease_is_replaced_then_notified_and_rejoins() {
     let history = History::new();
     let ring = ring_of(&["node-1", "node-2"], &history).await;
     ring.pause("node-2");
@@ -213,7 +213,7 @@ async fn a_node_frozen_beyond_its_lease_is_replaced_then_told_and_comes_back() {
 }
 
 #[tokio::test]
-async fn a_node_cut_off_is_replaced_and_one_cut_off_for_a_moment_is_not() {
+async fn an_isolated_node_is_replaced_unless_the_isolation_is_brief() {
     let history = History::new();
     let ring = ring_of(&["node-1", "node-2", "node-3"], &history).await;
     let before = ring.owners().await;
@@ -234,7 +234,7 @@ async fn a_node_cut_off_is_replaced_and_one_cut_off_for_a_moment_is_not() {
 }
 
 #[tokio::test]
-async fn when_all_are_cut_off_nobody_is_evicted() {
+async fn no_node_is_evicted_when_all_are_isolated() {
     let history = History::new();
     let ring = ring_of(&["node-1", "node-2"], &history).await;
     let before = (ring.owners().await, history.all());
@@ -249,7 +249,7 @@ async fn when_all_are_cut_off_nobody_is_evicted() {
 }
 
 #[tokio::test]
-async fn clocks_that_run_apart_by_the_promised_five_percent_evict_nobody() {
+async fn clock_drift_of_five_percent_evicts_no_node() {
     let history = History::new();
     let ring = TestRing::new();
     for (name, rate) in [("node-1", 1.025), ("node-2", 0.975)] {
@@ -263,7 +263,7 @@ async fn clocks_that_run_apart_by_the_promised_five_percent_evict_nobody() {
 }
 
 #[tokio::test]
-async fn a_node_whose_member_record_was_cleaned_away_may_leave_all_the_same() {
+async fn a_node_can_leave_after_its_member_record_was_removed() {
     let history = History::new();
     let ring = ring_of(&["node-1", "node-2"], &history).await;
     assert!(ring.clean_up("member.node-2").await);
@@ -321,7 +321,7 @@ async fn all_seeds_end_with_the_same_owners() {
 }
 
 #[tokio::test]
-async fn an_hour_of_a_quiet_ring_passes_in_a_moment() {
+async fn a_simulated_idle_hour_takes_under_a_minute() {
     let history = History::new();
     let ring = ring_of(&["node-1", "node-2", "node-3"], &history).await;
     let (before, began) = (ring.owners().await, std_now());
@@ -338,7 +338,7 @@ fn std_now() -> std::time::Instant {
 }
 
 #[tokio::test]
-async fn nothing_is_left_when_the_ring_is_dropped() {
+async fn dropping_the_ring_releases_all_tasks_and_services() {
     let history = History::new();
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = tasks();
@@ -357,7 +357,7 @@ async fn nothing_is_left_when_the_ring_is_dropped() {
 }
 
 #[tokio::test]
-async fn what_does_not_settle_says_why() {
+async fn a_ring_that_does_not_settle_reports_why() {
     let history = History::new();
     let ring = TestRing::new();
     let broken = Counter::new("node-1", &history);
@@ -371,18 +371,18 @@ async fn what_does_not_settle_says_why() {
 
 #[tokio::test]
 #[should_panic(expected = "node node-2 is not running; running nodes: node-1")]
-async fn a_node_that_is_not_there_is_named_with_those_that_are() {
+async fn an_unknown_node_name_panics_and_lists_the_running_nodes() {
     ring_of(&["node-1"], &History::new()).await.pause("node-2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[should_panic(expected = "current-thread runtime")]
-async fn a_runtime_of_several_threads_is_refused_with_what_to_do() {
+async fn a_multi_thread_runtime_is_rejected_with_a_hint() {
     let _ = TestRing::new();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_runtime_whose_clock_is_paused_already_will_do() {
+async fn an_already_paused_runtime_is_accepted() {
     let ring = ring_of(&["node-1"], &History::new()).await;
     assert!(ring.elapsed() < 10 * SECOND);
 }

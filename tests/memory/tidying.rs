@@ -24,7 +24,7 @@ fn has(ring: &TestRing, key: &str) -> bool {
 }
 
 #[tokio::test]
-async fn what_a_node_leaves_behind_goes_an_hour_after_it_ended_whether_it_left_or_crashed() {
+async fn records_are_removed_an_hour_after_a_node_leaves_or_crashes() {
     let (ring, _) = ring_of(&["node-1", "node-2", "node-3"]).await;
     ring.leave("node-2").await.unwrap();
     ring.crash("node-3").await;
@@ -40,7 +40,7 @@ async fn what_a_node_leaves_behind_goes_an_hour_after_it_ended_whether_it_left_o
 }
 
 #[tokio::test]
-async fn a_name_whose_records_are_gone_begins_above_all_its_former_lives() {
+async fn a_reused_name_gets_a_higher_incarnation_after_its_records_are_removed() {
     let (ring, history) = ring_of(&["node-1", "node-2"]).await;
     ring.crash("node-2").await;
     ring.add_node("node-2", Counter::new("node-2", &history)).await;
@@ -56,7 +56,7 @@ async fn a_name_whose_records_are_gone_begins_above_all_its_former_lives() {
 }
 
 #[tokio::test]
-async fn a_node_that_wakes_up_after_its_records_were_removed_begins_anew() {
+async fn a_node_that_resumes_after_its_records_were_removed_starts_a_new_incarnation() {
     let (ring, _) = ring_of(&["node-1", "node-2"]).await;
     let former = ring.node("node-2").status().start;
     ring.pause("node-2");
@@ -70,7 +70,7 @@ async fn a_node_that_wakes_up_after_its_records_were_removed_begins_anew() {
 }
 
 #[tokio::test]
-async fn the_lease_of_a_dead_owner_stays_for_as_long_as_a_claim_names_it() {
+async fn a_dead_owners_lease_is_retained_while_a_claim_refers_to_it() {
     let (ring, _) = ring_of(&["node-1", "node-2"]).await;
     ring.pause("node-1");
     ring.crash("node-2").await;

@@ -152,7 +152,7 @@ async fn restart_as_drawn(seed: u64) {
 }
 
 #[test]
-fn whatever_the_store_has_kept_and_whoever_starts_first_the_ring_has_what_the_newest_files_hold() {
+fn a_restart_recovers_the_newest_files_for_any_store_state_and_start_order() {
     let fails = |seed: &u64| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| runtime.block_on(restart_as_drawn(*seed)))).is_err()
@@ -162,7 +162,7 @@ fn whatever_the_store_has_kept_and_whoever_starts_first_the_ring_has_what_the_ne
 }
 
 #[tokio::test(start_paused = true)]
-async fn four_folders_of_five_have_everything_where_the_store_is_lost() {
+async fn four_of_five_directories_recover_every_entry_after_metadata_loss() {
     let site = Site::new(1, Ending::Killed, &["a", "b", "c", "d", "e"]).await;
     site.end(&["a", "b", "c", "d", "e"]).await;
     site.ring.recreate_store();
@@ -179,7 +179,7 @@ async fn with_one_ended_early(mut site: Site) -> Site {
 }
 
 #[tokio::test(start_paused = true)]
-async fn files_of_a_node_that_the_ring_went_on_without_bring_nothing_back() {
+async fn stale_files_of_a_node_that_stopped_early_restore_nothing() {
     for ending in [Ending::Drained, Ending::Killed] {
         let site = with_one_ended_early(Site::new(1, ending, &THREE).await).await;
         site.start(&["a"]).await;
@@ -188,7 +188,7 @@ async fn files_of_a_node_that_the_ring_went_on_without_bring_nothing_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn on_loss_wait_outlives_the_store_and_keeps_a_lone_folder_from_deciding() {
+async fn on_loss_wait_survives_metadata_loss_and_makes_a_lone_node_wait() {
     let site = Site::new(1, Ending::Killed, &THREE).await;
     site.configure(Revision::NONE, |config| config.on_loss = OnLoss::Wait).await;
     let site = with_one_ended_early(site).await;
@@ -200,7 +200,7 @@ async fn on_loss_wait_outlives_the_store_and_keeps_a_lone_folder_from_deciding()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_folder_from_a_backup_and_a_cut_log_wait_for_the_others_and_alone_bring_nothing_back() {
+async fn a_restored_backup_or_truncated_log_waits_for_peers_and_restores_nothing_alone() {
     for (restored, is_alone) in [(".a.", false), (".a.", true), (".a.1.log", false), (".a.1.log", true)] {
         let mut site = Site::new(1, Ending::Killed, &THREE).await;
         let backup: Vec<_> =
@@ -222,7 +222,7 @@ async fn a_folder_from_a_backup_and_a_cut_log_wait_for_the_others_and_alone_brin
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_a_base_cannot_be_written_an_alert_says_so_and_its_logs_stay() {
+async fn a_failing_checkpoint_raises_an_alert_and_retains_its_logs() {
     let mut site = Site::new(1, Ending::Killed, &["a"]).await;
     site.ring.node("a").monitor_by(|_| Default::default());
     site.ring.advance(SECOND * 25).await;
@@ -240,7 +240,7 @@ async fn while_a_base_cannot_be_written_an_alert_says_so_and_its_logs_stay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_folder_that_was_removed_is_written_anew() {
+async fn a_removed_data_directory_is_rewritten() {
     let site = Site::new(1, Ending::Killed, &["a"]).await;
     std::fs::remove_dir_all(site.folder.path()).unwrap();
     site.ring.advance(SECOND * 25).await;
@@ -250,7 +250,7 @@ async fn a_folder_that_was_removed_is_written_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_operators_wanted_last_holds_after_the_store_went_back() {
+async fn the_latest_config_survives_a_store_rollback() {
     let site = Site::new(1, Ending::Drained, &THREE).await;
     let first = site.configure(Revision::NONE, |config| config.paused = true).await;
     site.ring.advance(SECOND * 20).await;
@@ -263,7 +263,7 @@ async fn what_operators_wanted_last_holds_after_the_store_went_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_drains_as_the_store_is_lost_is_not_waited_for() {
+async fn the_ring_does_not_wait_for_a_node_that_drains_during_metadata_loss() {
     let site = Site::new(1, Ending::Drained, &THREE).await;
     site.ring.recreate_store();
     site.end(&["c"]).await;
@@ -272,7 +272,7 @@ async fn a_node_that_drains_as_the_store_is_lost_is_not_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_newcomer_begins_no_ring_beside_nodes_that_stand_still() {
+async fn a_joining_node_creates_no_ring_while_existing_nodes_are_frozen() {
     let site = Site::new(1, Ending::Drained, &THREE).await;
     THREE.iter().for_each(|name| site.ring.pause(name));
     site.ring.recreate_store();
@@ -286,7 +286,7 @@ async fn a_newcomer_begins_no_ring_beside_nodes_that_stand_still() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_listens_to_everything_is_not_taken_for_a_node_that_stands_still() {
+async fn a_wildcard_subscriber_is_not_mistaken_for_a_frozen_node() {
     let site = Site::new(1, Ending::Drained, &["a"]).await;
     site.end(&["a"]).await;
     site.ring.recreate_store();
@@ -297,7 +297,7 @@ async fn who_listens_to_everything_is_not_taken_for_a_node_that_stands_still() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_that_is_broken_off_after_the_store_was_lost_costs_nothing() {
+async fn an_aborted_start_after_metadata_loss_loses_no_entries() {
     let site = Site::new(1, Ending::Drained, &THREE).await;
     for name in THREE {
         site.end(&[name]).await;
@@ -313,7 +313,7 @@ async fn a_start_that_is_broken_off_after_the_store_was_lost_costs_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_stopped_while_nats_is_away_leaves_its_copies() {
+async fn a_node_stopped_during_a_nats_outage_persists_its_replicas() {
     let site = Site::new(1, Ending::Drained, &["a"]).await;
     site.ring.cut("a");
     site.ring.leave("a").await.unwrap_err();

@@ -119,7 +119,7 @@ fn changed(before: &Overview, after: &Overview) -> Vec<PartitionId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_that_does_not_exist_is_said_so_and_nothing_is_created() {
+async fn opening_a_missing_ring_fails_and_creates_nothing() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let ring = ring_name("nowhere");
@@ -156,7 +156,7 @@ async fn a_node_that_joins_a_paused_ring_gets_nothing_until_it_is_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cordoned_node_keeps_what_it_has_and_gets_nothing_until_it_is_uncordoned() {
+async fn a_cordoned_node_keeps_its_partitions_and_gets_no_more_until_uncordoned() {
     let mut world = World::of(&["one", "two"]).await;
     let before = world.overview().await;
     let unknown = world.admin.cordon(&name("seven")).await.unwrap_err();
@@ -177,7 +177,7 @@ async fn a_cordoned_node_keeps_what_it_has_and_gets_nothing_until_it_is_uncordon
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pinned_partition_moves_and_stays_over_pause_resume_and_a_join() {
+async fn a_pinned_partition_moves_and_stays_through_pause_resume_and_a_join() {
     let mut world = World::of(&["one", "two"]).await;
     let before = world.overview().await;
     let pinned = owned_by(&before, "one")[3];
@@ -207,7 +207,7 @@ async fn a_pinned_partition_moves_and_stays_over_pause_resume_and_a_join() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_would_move_is_what_moves() {
+async fn plan_previews_match_the_actual_moves() {
     let mut world = World::of(&["one", "two"]).await;
     let before = world.overview().await;
     let preview = world.admin.plan_with(&name("three"), Some("z"), 1).await.unwrap();
@@ -234,7 +234,7 @@ async fn what_would_move_is_what_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_config_that_cannot_be_read_hurts_nobody_and_is_not_overwritten() {
+async fn an_unreadable_config_is_ignored_and_not_overwritten() {
     let mut world = World::of(&["one", "two"]).await;
     world.admin.pause().await.unwrap();
     let store = NatsStore::find(&world.server.connect().await, world.admin.ring()).await.unwrap().unwrap();
@@ -256,7 +256,7 @@ async fn a_config_that_cannot_be_read_hurts_nobody_and_is_not_overwritten() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_are_told_as_they_happen_each_with_its_type() {
+async fn watch_streams_ring_changes_as_typed_events() {
     let mut world = World::of(&["one"]).await;
     let mut events = world.admin.watch().await.unwrap();
     world.join("two").await;
@@ -352,7 +352,7 @@ async fn a_drained_process_ends_with_code_0_and_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_safe_to_stop_a_node_only_while_others_are_there_and_well() {
+async fn stopping_a_node_is_safe_only_while_other_nodes_are_healthy() {
     let server = NatsServer::start();
     let (mut nodes, admin) = processes(&server, &["node-1"]).await;
     let codes = async |node: &str| -> Vec<&'static str> {

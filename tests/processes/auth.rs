@@ -106,7 +106,7 @@ async fn a_token_works_as_a_flag_and_in_the_url_and_a_wrong_one_ends_with_code_4
 }
 
 #[tokio::test]
-async fn an_nkey_seed_works_and_another_users_or_a_broken_one_is_refused() {
+async fn an_nkey_seed_works_and_an_unknown_or_corrupt_one_is_rejected() {
     let home = nowhere();
     let (known, stranger) = (KeyPair::new_user(), KeyPair::new_user());
     let server = server(&format!("authorization {{ users: [ {{ nkey: {} }} ] }}", known.public_key()));
@@ -128,7 +128,7 @@ async fn an_nkey_seed_works_and_another_users_or_a_broken_one_is_refused() {
 }
 
 #[tokio::test]
-async fn a_creds_file_works_in_operator_mode_and_a_strangers_or_unreadable_one_is_refused() {
+async fn a_creds_file_works_in_operator_mode_and_a_foreign_or_unreadable_one_is_rejected() {
     let home = nowhere();
     let operator = Operator::new();
     let server = server(&operator.server_lines);
@@ -146,7 +146,7 @@ async fn a_creds_file_works_in_operator_mode_and_a_strangers_or_unreadable_one_i
 }
 
 #[tokio::test]
-async fn a_private_authority_is_trusted_where_it_is_named_and_no_other() {
+async fn a_private_ca_is_trusted_only_when_configured() {
     let home = nowhere();
     let (authority, other) = (Authority::new("ours"), Authority::new("theirs"));
     let server = server(&authority.server_tls(""));
@@ -162,7 +162,7 @@ async fn a_private_authority_is_trusted_where_it_is_named_and_no_other() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_encrypt_is_not_spoken_to_where_encryption_is_asked_for() {
+async fn a_plaintext_server_is_rejected_when_tls_is_required() {
     let home = nowhere();
     let authority = Authority::new("ours");
     let server = server("");
@@ -172,7 +172,7 @@ async fn a_server_that_does_not_encrypt_is_not_spoken_to_where_encryption_is_ask
 }
 
 #[tokio::test]
-async fn a_client_certificate_is_shown_where_the_server_asks_for_one() {
+async fn a_client_certificate_is_presented_when_the_server_requires_one() {
     let home = nowhere();
     let (authority, other) = (Authority::new("ours"), Authority::new("theirs"));
     let server = server(&authority.server_tls("verify: true"));
@@ -194,7 +194,7 @@ async fn a_client_certificate_is_shown_where_the_server_asks_for_one() {
 }
 
 #[tokio::test]
-async fn the_handshake_comes_first_where_the_server_wants_it_so() {
+async fn tls_first_connects_to_a_server_that_requires_the_handshake_first() {
     let home = nowhere();
     let authority = Authority::new("ours");
     let server = server(&authority.server_tls("handshake_first: true"));
@@ -205,7 +205,7 @@ async fn the_handshake_comes_first_where_the_server_wants_it_so() {
 }
 
 #[tokio::test]
-async fn files_for_tls_that_cannot_be_used_are_named() {
+async fn unusable_tls_files_are_reported() {
     let home = nowhere();
     let authority = Authority::new("ours");
     let own = authority.issue("node-1");
@@ -234,7 +234,7 @@ fn add_context(home: &Path, arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_context_of_the_nats_command_line_says_server_login_and_tls() {
+async fn a_nats_cli_context_supplies_server_credentials_and_tls() {
     let home = nowhere();
     let authority = Authority::new("ours");
     let lines = format!("authorization {{ user: ring, password: {SECRET:?} }}\n");
@@ -268,7 +268,7 @@ async fn the_selected_context_is_not_used_unless_it_is_named() {
 }
 
 #[tokio::test]
-async fn contexts_that_cannot_be_followed_are_refused_by_the_field() {
+async fn unusable_contexts_are_rejected_with_the_reason() {
     let home = nowhere();
     let context = |name: &str, content: &str| drop(written(&home, &format!("nats/context/{name}.json"), content));
     for (name, content, says) in [

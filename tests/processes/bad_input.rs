@@ -135,7 +135,7 @@ fn bad_sets() -> Vec<(String, u16, &'static str, Vec<&'static str>)> {
 }
 
 #[tokio::test]
-async fn a_bad_set_is_refused_over_http_and_nats_alike_naming_field_value_and_limit() {
+async fn invalid_set_errors_name_field_value_and_limit_over_http_and_nats() {
     let node = Node::start("").await;
     for (body, status, code, says) in bad_sets() {
         let over_http = node.over_http(Method::POST, "/set", Some(body.clone().into())).await;
@@ -149,7 +149,7 @@ async fn a_bad_set_is_refused_over_http_and_nats_alike_naming_field_value_and_li
 }
 
 #[tokio::test]
-async fn a_bad_key_is_refused_by_every_operation_over_http_and_nats_alike() {
+async fn every_operation_rejects_an_invalid_key_over_http_and_nats() {
     let node = Node::start("").await;
     let long = "k".repeat(1025);
     let keys = [
@@ -320,7 +320,7 @@ async fn garbage_on_every_subject_of_the_node_is_survived_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn requests_without_a_reply_subject_are_executed_or_dropped_in_silence() {
+async fn requests_without_a_reply_subject_are_executed_or_silently_dropped() {
     let node = Node::start("").await;
     for (operation, body) in
         [("set", "{}"), ("get", ""), ("delete", "[]"), ("owner", "{}"), ("stats", ""), ("get", "{\"key\":\"k\"}")]

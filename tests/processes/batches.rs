@@ -11,7 +11,7 @@ use crate::common::node::NodeProcess;
 const READY: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_command_of_a_batch_has_its_answer_in_its_place_whoever_owns_the_key() {
+async fn batch_responses_keep_command_order_across_owners() {
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &[]));
     for node in &nodes {
@@ -50,7 +50,7 @@ async fn each_command_of_a_batch_has_its_answer_in_its_place_whoever_owns_the_ke
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_do_not_fit_a_message_are_named_over_nats_and_whole_over_http() {
+async fn oversized_batch_responses_fail_over_nats_but_succeed_over_http() {
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &[]));
     for node in &nodes {
@@ -79,7 +79,7 @@ async fn answers_that_do_not_fit_a_message_are_named_over_nats_and_whole_over_ht
 }
 
 #[tokio::test]
-async fn what_belongs_into_a_command_is_never_dropped_where_it_stands_beside_its_json() {
+async fn options_outside_the_json_command_are_never_silently_ignored() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(READY).await;

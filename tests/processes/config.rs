@@ -41,7 +41,7 @@ fn refused(arguments: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, Stri
 }
 
 #[test]
-fn what_is_not_given_has_the_documented_default() {
+fn omitted_settings_use_the_documented_defaults() {
     let config = Config::new(Settings::default()).unwrap();
     assert_eq!((config.node.as_str(), config.platform.as_str()), ("node-1", "cache-platform"));
     assert_eq!((config.nats.servers, config.nats.login), (vec!["nats://localhost:4222".to_owned()], NatsLogin::None));
@@ -65,7 +65,7 @@ fn the_upper_layer_wins_field_by_field() {
 }
 
 #[test]
-fn a_flag_wins_over_its_variable_that_over_the_file_and_the_file_over_the_default() {
+fn precedence_is_flag_then_variable_then_file_then_default() {
     let (_folder, file) = written("ring.toml", "partitions = 5001");
     let file = file.to_str().unwrap();
     let variables = [("NATS_RING_PARTITIONS", "5002"), ("NATS_RING_CONFIG", file)];
@@ -82,7 +82,7 @@ fn a_flag_wins_over_its_variable_that_over_the_file_and_the_file_over_the_defaul
 }
 
 #[test]
-fn toml_yaml_and_json_say_the_same_with_numbers_as_numbers_or_texts() {
+fn toml_yaml_and_json_are_equivalent_and_accept_quoted_numbers() {
     let files = [
         ("ring.toml", "node = \"n-2\"\nkv-replicas = 3\nweight = \"4\"\nmemory = \"512MB\"\n"),
         ("ring.yaml", "node: n-2\nkv-replicas: 3\nweight: 4\nmemory: 512MB\n"),
@@ -109,7 +109,7 @@ fn the_data_directory_is_read_under_its_new_and_its_old_key() {
 }
 
 #[test]
-fn a_key_that_is_no_setting_is_named_with_its_file_in_one_line() {
+fn an_unknown_key_is_reported_with_its_file_on_one_line() {
     for (name, text) in [("r.toml", "wieght = 2\n"), ("r.yml", "wieght: 2\n"), ("r.json", r#"{"wieght": 2}"#)] {
         let (_folder, file) = written(name, text);
         let error = Settings::from_file(&file).err().unwrap().to_string();
@@ -118,7 +118,7 @@ fn a_key_that_is_no_setting_is_named_with_its_file_in_one_line() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named_with_the_place_and_without_what_is_in_it() {
+fn parse_errors_give_the_line_number_but_not_the_contents() {
     for (name, text) in [
         ("r.toml", "node = \"a\"\nnats-password = \"s3cret\n"),
         ("r.yaml", "node: a\nnats-password: \"s3cret\n"),
@@ -202,7 +202,7 @@ fn values_outside_their_limits_are_refused_by_field_value_and_limit() {
 }
 
 #[test]
-fn values_at_their_limits_are_taken() {
+fn boundary_values_are_accepted() {
     for (field, given) in [
         ("partitions", "1"),
         ("partitions", "4096"),
@@ -264,7 +264,7 @@ fn servers_are_separated_by_commas_and_never_shown_where_they_are_refused() {
 }
 
 #[test]
-fn each_way_to_log_in_is_taken_alone_and_two_or_a_half_are_refused() {
+fn each_login_method_works_alone_but_mixed_or_partial_logins_are_rejected() {
     let user = NatsLogin::UserPassword { user: "u".to_owned(), password: "p".to_owned() };
     for (text, login) in [
         ("nats-user = \"u\"\nnats-password = \"p\"", user),
@@ -299,7 +299,7 @@ fn secrets_do_not_show_in_debug_output() {
 }
 
 #[test]
-fn a_flag_that_does_not_exist_is_named_in_one_line_with_what_to_do() {
+fn an_unknown_flag_is_reported_on_one_line_with_a_hint() {
     let (code, line) = refused(&["--nod", "x"], &[]);
     assert_eq!(code, Some(2));
     assert!(line.starts_with("nats-ring: ") && line.contains("--nod") && line.contains("--help"), "{line}");

@@ -43,7 +43,7 @@ async fn figure(node: &NodeProcess, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn who_creates_the_ring_says_what_it_keeps_to_and_who_comes_later_is_told_and_goes_on() {
+async fn the_first_node_sets_ring_wide_settings_and_later_conflicts_are_logged() {
     let server = NatsServer::start();
     let given = ["--replicas", "2", "--consistency", "quorum", "--on-loss", "wait"];
     let first = NodeProcess::spawn("node-1", &server.url(), &given);
@@ -72,7 +72,7 @@ async fn who_creates_the_ring_says_what_it_keeps_to_and_who_comes_later_is_told_
 }
 
 #[tokio::test]
-async fn what_the_first_node_did_not_say_is_the_default_and_no_later_one_writes_it() {
+async fn later_nodes_cannot_override_ring_wide_defaults() {
     let server = NatsServer::start();
     let first = NodeProcess::spawn("node-1", &server.url(), &[]);
     first.wait_ready(LIMIT).await;
@@ -87,7 +87,7 @@ async fn what_the_first_node_did_not_say_is_the_default_and_no_later_one_writes_
 }
 
 #[tokio::test]
-async fn copies_that_a_newcomer_gets_are_counted_and_nothing_is_under_replicated_then() {
+async fn syncing_a_joining_node_is_counted_and_ends_fully_replicated() {
     const VALUES: u64 = 40;
     const VALUE_BYTES: u64 = 50_000;
     let server = NatsServer::start();
@@ -123,7 +123,7 @@ fn code(answer: &Value) -> Option<&str> {
 }
 
 #[tokio::test]
-async fn each_way_in_names_a_level_and_one_that_lacks_copies_is_refused_and_not_executed() {
+async fn every_front_end_rejects_a_consistency_level_that_lacks_replicas() {
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &["--replicas", "3"]));
     for node in &nodes {
@@ -181,7 +181,7 @@ async fn each_way_in_names_a_level_and_one_that_lacks_copies_is_refused_and_not_
 }
 
 #[tokio::test]
-async fn what_is_stored_without_a_time_to_live_gets_the_rings_and_what_is_there_already_keeps_its_own() {
+async fn the_default_ttl_applies_only_to_new_entries_without_a_ttl() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(LIMIT).await;

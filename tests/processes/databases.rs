@@ -114,7 +114,7 @@ impl Ring {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rows_are_read_changed_ones_are_told_and_keys_that_can_be_no_row_are_missing() {
+async fn rows_are_loaded_and_invalidated_on_notify_and_invalid_keys_miss() {
     let ring = Ring::start().await;
     for node in [0, 1] {
         let (status, row) = ring.get(node, "user:7").await;
@@ -134,7 +134,7 @@ async fn rows_are_read_changed_ones_are_told_and_keys_that_can_be_no_row_are_mis
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_stored_is_written_at_once_or_later_and_what_is_refused_can_be_written_again() {
+async fn write_through_and_write_behind_work_and_rejected_writes_can_be_retried() {
     let ring = Ring::start().await;
     assert_eq!(ring.says(&["set", "note:1", "short"]).split(" at ").next().unwrap(), "stored 'note:1'");
     assert_eq!(ring.database.query("select * from notes"), "1|short");
@@ -173,7 +173,7 @@ async fn what_is_stored_is_written_at_once_or_later_and_what_is_refused_can_be_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_the_table_over() {
+async fn the_last_node_flushes_pending_writes_and_a_new_ring_must_adopt_the_table() {
     let mut ring = Ring::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
@@ -209,7 +209,7 @@ async fn the_last_node_writes_out_what_waits_and_a_ring_begun_anew_has_to_take_t
 
 /// Every node replicates the others' partitions, but none stays to take them over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_all_end_at_the_same_time_write_out_what_waits() {
+async fn nodes_stopping_simultaneously_flush_pending_writes() {
     let mut ring = Ring::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
@@ -232,7 +232,7 @@ async fn nodes_that_all_end_at_the_same_time_write_out_what_waits() {
 
 /// Such a node would neither load its partitions from the database nor write them to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_the_databases_of_the_others_is_told_of_at_both() {
+async fn mismatched_database_settings_are_logged_on_both_nodes() {
     let mut ring = Ring::start().await;
     let third = NodeProcess::spawn("node-3", &ring.server.url(), &[]);
     third.wait_log("different database settings", READY).await;
@@ -243,7 +243,7 @@ async fn a_node_without_the_databases_of_the_others_is_told_of_at_both() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_that_cannot_be_right_are_refused_by_name() {
+async fn invalid_store_settings_are_rejected_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("ring.toml");
     for (store, says) in [

@@ -164,7 +164,7 @@ fn heads() -> Vec<Head> {
 }
 
 #[test]
-fn todays_records_are_written_and_read_as_the_golden_lines_have_them() {
+fn current_records_match_the_golden_lines() {
     let written: Vec<_> = records()
         .iter()
         .map(|(key, record)| format!("{} {}", key.text(), String::from_utf8(record.encode().to_vec()).unwrap()))
@@ -182,7 +182,7 @@ fn todays_records_are_written_and_read_as_the_golden_lines_have_them() {
 }
 
 #[test]
-fn fields_that_the_next_release_adds_to_a_record_change_nothing_of_what_is_known_here() {
+fn record_fields_added_by_a_later_release_are_ignored() {
     let today: Vec<_> = records();
     for (key, json) in lines(RECORDS, "next") {
         let key = Key::parse(key).unwrap();
@@ -200,7 +200,7 @@ fn fields_that_the_next_release_adds_to_a_record_change_nothing_of_what_is_known
 }
 
 #[test]
-fn what_replication_adds_is_written_only_where_it_says_something() {
+fn replication_fields_are_written_only_when_set() {
     let lines: Vec<_> = RECORDS.lines().filter_map(|line| line.strip_prefix("copies ")?.split_once(' ')).collect();
     for (key, json) in &lines {
         let record = Record::decode(&Key::parse(key).unwrap(), json.as_bytes()).unwrap();
@@ -217,7 +217,7 @@ fn what_replication_adds_is_written_only_where_it_says_something() {
 }
 
 #[test]
-fn what_is_said_of_nodes_that_come_back_is_written_only_where_it_says_something() {
+fn return_delay_fields_are_written_only_when_set() {
     let lines: Vec<_> = RECORDS.lines().filter_map(|line| line.strip_prefix("kept ")?.split_once(' ')).collect();
     for (key, json) in &lines {
         let record = Record::decode(&Key::parse(key).unwrap(), json.as_bytes()).unwrap();
@@ -240,7 +240,7 @@ fn what_is_said_of_nodes_that_come_back_is_written_only_where_it_says_something(
 }
 
 #[test]
-fn a_record_that_would_be_misread_is_refused_by_key_and_by_both_formats() {
+fn an_incompatible_record_is_rejected_naming_the_key_and_both_formats() {
     for (key, json) in lines(RECORDS, "refused") {
         let refused = match Record::decode(&Key::parse(key).unwrap(), json.as_bytes()) {
             Ok(Record::Config(Err(reason))) => reason,
@@ -255,7 +255,7 @@ fn a_record_that_would_be_misread_is_refused_by_key_and_by_both_formats() {
 }
 
 #[test]
-fn todays_messages_are_written_and_read_as_the_golden_lines_have_them() {
+fn current_messages_match_the_golden_lines() {
     let written: Vec<_> = heads().iter().map(|head| format!("{} {}", head.name, hex(&head.sealed))).collect();
     let golden: Vec<_> = lines(MESSAGES, "today").iter().map(|(name, bytes)| format!("{name} {bytes}")).collect();
     assert_eq!(
@@ -270,7 +270,7 @@ fn todays_messages_are_written_and_read_as_the_golden_lines_have_them() {
 }
 
 #[test]
-fn fields_that_the_next_release_adds_at_the_end_of_a_head_are_ignored_and_the_payload_is_whole() {
+fn header_fields_appended_by_a_later_release_are_ignored() {
     let known = heads();
     for (name, bytes) in lines(MESSAGES, "next") {
         let head = known.iter().find(|head| head.name == name).unwrap();
@@ -279,7 +279,7 @@ fn fields_that_the_next_release_adds_at_the_end_of_a_head_are_ignored_and_the_pa
 }
 
 #[test]
-fn a_message_that_would_be_misread_is_refused_and_names_both_formats() {
+fn an_incompatible_message_is_rejected_naming_both_formats() {
     let known = heads();
     for (name, bytes) in lines(MESSAGES, "refused") {
         let head = known.iter().find(|head| head.name == name).unwrap();
@@ -307,7 +307,7 @@ fn a_reader_of_a_longer_head_can_tell_that_the_added_fields_are_missing() {
 }
 
 #[test]
-fn an_operator_reads_the_answer_of_a_later_release_and_refuses_what_is_none() {
+fn drain_responses_tolerate_unknown_fields_but_not_missing_ones() {
     let answer = DrainAnswer { node: node(1).node, start: 1 };
     assert_eq!(&answer.encode()[..], br#"{"node":"node-1","start":1}"#);
     assert_eq!(DrainAnswer::decode(br#"{"node":"node-1","start":1,"later":{"x":2}}"#), Ok(answer));
@@ -320,7 +320,7 @@ fn raised_meta() -> Bytes {
 }
 
 #[tokio::test]
-async fn following_ends_where_the_ring_goes_over_to_a_newer_format() {
+async fn following_stops_when_the_ring_moves_to_a_newer_format() {
     let store = Arc::new(MemStore::new(1));
     let (_, meta) = records().remove(0);
     let revision = store.cas("meta", Revision::NONE, meta.encode(), CAS_LIMIT).await.unwrap();

@@ -42,7 +42,7 @@ async fn get(node: &NodeProcess, tls: &TlsConnector, path: &str, authorization: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_shows_the_token_is_answered_over_tls_and_probes_need_none() {
+async fn requests_over_tls_need_the_token_but_probes_do_not() {
     let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
     let tls = certificate(folder.path());
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
@@ -64,7 +64,7 @@ async fn who_shows_the_token_is_answered_over_tls_and_probes_need_none() {
 }
 
 #[tokio::test]
-async fn half_a_login_half_a_certificate_and_files_of_another_kind_are_refused_by_name() {
+async fn incomplete_or_invalid_auth_and_tls_settings_are_rejected_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let other = folder.path().join("other.pem");
     std::fs::write(&other, "nothing").unwrap();
@@ -82,7 +82,7 @@ async fn half_a_login_half_a_certificate_and_files_of_another_kind_are_refused_b
 }
 
 #[tokio::test]
-async fn a_path_or_headers_too_long_for_http_are_refused_in_json_and_a_value_that_looks_so_stays_as_it_is() {
+async fn oversized_paths_and_headers_get_json_errors_and_lookalike_values_are_unchanged() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(LIMIT).await;

@@ -43,7 +43,7 @@ async fn written(nats: &str, kind: &str, node: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_came_failed_and_left_are_in_the_journal_with_who_noticed_and_what_moved() {
+async fn joins_failures_leaves_and_moves_are_journalled() {
     let server = NatsServer::start();
     let nats = server.url();
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &nats, &["--journal", "1h"]));
@@ -68,7 +68,7 @@ async fn nodes_that_came_failed_and_left_are_in_the_journal_with_who_noticed_and
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_without_a_journal_says_how_to_have_one_and_one_whose_journal_is_deleted_begins_it_anew() {
+async fn a_missing_journal_gives_a_hint_and_a_deleted_one_is_recreated() {
     let server = NatsServer::start();
     let nats = server.url();
     let first = NodeProcess::spawn("node-1", &nats, &[]);
@@ -87,7 +87,7 @@ async fn a_ring_without_a_journal_says_how_to_have_one_and_one_whose_journal_is_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_leave_their_marks_and_every_front_reads_the_same_pages() {
+async fn requests_are_journalled_and_every_front_end_reads_the_same_pages() {
     let server = NatsServer::start();
     let (nats, http) = (server.url(), Http::new());
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
@@ -121,7 +121,7 @@ async fn requests_leave_their_marks_and_every_front_reads_the_same_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_journal_that_is_full_harms_nobody_and_is_written_once_it_has_room() {
+async fn a_full_journal_does_not_block_requests_and_catches_up_later() {
     let server = NatsServer::start();
     let nats = server.url();
     let jetstream = async_nats::jetstream::new(async_nats::connect(&nats).await.unwrap());

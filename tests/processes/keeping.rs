@@ -120,7 +120,7 @@ async fn a_node_frozen_past_its_lease_is_sent_what_it_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_restarted_goes_on_from_what_it_kept_in_files() {
+async fn a_restarted_node_resumes_from_its_persisted_data() {
     let folder = tempfile::tempdir().unwrap();
     let kept = |folder: &Path| std::fs::read_dir(folder).unwrap().count();
     let keep = ["--keep", folder.path().to_str().unwrap()];

@@ -132,7 +132,7 @@ async fn without_a_mapping_any_node_takes_the_request_and_the_owner_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_set_stores_is_said_by_payload_and_headers_and_what_is_wrong_is_refused() {
+async fn set_uses_payload_and_headers_and_rejects_invalid_ones() {
     let ring = Ring::start("", &[]).await;
     let set = "cache-platform.key.set.k";
     let value = || async { ring.ask("cache-platform.key.get.k", "").await["value"].clone() };
@@ -194,7 +194,7 @@ fn mapping_of_orders() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_mapping_for_another_name_and_count_is_made_by_the_command_in_its_head() {
+async fn the_header_command_generates_a_mapping_for_another_ring() {
     let server = NatsServer::start_with(ServerOptions { extra: mapping_of_orders(), ..ServerOptions::default() });
     let flags = ["--platform", "orders", "--partitions", "256", "--key-hash", "nats"];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
@@ -217,7 +217,7 @@ async fn the_mapping_for_another_name_and_count_is_made_by_the_command_in_its_he
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tagged_key_that_the_server_takes_elsewhere_is_forwarded_to_the_owner_of_its_tag() {
+async fn a_misrouted_tagged_key_is_forwarded_to_the_owner_of_its_tag() {
     let ring = Ring::start(MAPPING, &["--key-hash", "nats"]).await;
     let mut forwarded = 0;
     for number in 0..40 {
@@ -273,7 +273,7 @@ async fn a_request_at_another_partitions_subject_is_executed_by_the_keys_owner()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn while_an_owner_that_crashed_is_taken_over_its_keys_have_no_responders_and_then_the_next_owner_answers() {
+async fn keys_of_a_crashed_owner_have_no_responders_until_takeover() {
     let ring = Ring::start(MAPPING, &["--key-hash", "nats"]).await;
     let mut key = String::new();
     for number in 0..64 {

@@ -50,7 +50,7 @@ async fn lines_while_cut(rust_log: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_cut_link_is_told_once_for_each_connection_when_it_goes_and_when_it_is_back() {
+async fn disconnect_and_reconnect_are_logged_once_per_connection() {
     for rust_log in ["", "info"] {
         let log = lines_while_cut(rust_log).await;
         assert_eq!(lines_with(&log, "connection to NATS lost").len(), 2, "RUST_LOG={rust_log}\n{log}");
@@ -60,13 +60,13 @@ async fn a_cut_link_is_told_once_for_each_connection_when_it_goes_and_when_it_is
 }
 
 #[tokio::test]
-async fn who_names_the_clients_attempts_sees_them() {
+async fn connection_attempts_are_logged_when_enabled_explicitly() {
     let log = lines_while_cut("info,async_nats::connector=error").await;
     assert!(lines_with(&log, "expected INFO, got nothing").len() > 10, "{log}");
 }
 
 #[tokio::test]
-async fn garbage_from_whoever_may_publish_to_a_node_costs_a_line_now_and_then() {
+async fn logging_of_undecodable_messages_is_rate_limited() {
     let server = NatsServer::start();
     let node = node(&server.url(), "info");
     node.wait_ready(LIMIT).await;

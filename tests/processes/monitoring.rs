@@ -166,7 +166,7 @@ fn promtool_loads_the_rules_and_the_queries_of_the_board() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_node_has_the_metrics_of_the_page_and_no_others() {
+async fn a_node_exports_exactly_the_documented_metrics() {
     let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
     let flags = ["--near-cache", "8MiB", "--config", &crate::traces::notes_table(folder.path())];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
@@ -187,7 +187,7 @@ async fn a_node_has_the_metrics_of_the_page_and_no_others() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_works_over_its_limit_is_degraded_wherever_one_looks() {
+async fn an_overloaded_node_is_reported_as_degraded_everywhere() {
     let (server, http) = (NatsServer::start(), Http::new());
     let other = NodeProcess::spawn("node-1", &server.url(), &["--degraded-above", "never"]);
     // Pin the node to one core, so that 1% means the same load on any machine.

@@ -20,7 +20,7 @@ const RUN_LIMIT: Duration = Duration::from_secs(1200);
 const EXAMPLES: &str = "3";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_made_of_the_document_are_answered_as_it_says() {
+async fn responses_conform_to_the_openapi_document() {
     let checker = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("clients/openapi");
     if !checker.join(".client").is_file() {
         crate::common::skip::skip("schemathesis");

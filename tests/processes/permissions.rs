@@ -81,7 +81,7 @@ async fn ask(client: &async_nats::Client, operation: &str, body: Value) -> Value
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_the_documented_permissions_nodes_join_serve_move_and_take_over_and_are_refused_nothing() {
+async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
     let server = server();
     let spawn = |name| {
         NodeProcess::spawn(
@@ -172,7 +172,7 @@ async fn a_client_that_writes_the_bucket_or_speaks_as_a_node_is_refused_by_the_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_routes_by_itself_sees_the_ring_and_asks_any_node() {
+async fn a_routing_client_can_watch_the_ring_and_call_any_node() {
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
     whole(&nodes).await;
@@ -195,7 +195,7 @@ async fn a_client_that_routes_by_itself_sees_the_ring_and_asks_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_steers_and_drains_and_can_write_nothing_else_of_the_bucket() {
+async fn an_operator_can_configure_and_drain_but_not_write_claims() {
     let server = server();
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &NODE));
     whole(&nodes).await;
@@ -217,7 +217,7 @@ async fn an_operator_steers_and_drains_and_can_write_nothing_else_of_the_bucket(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_logs_in_as_a_client_ends_with_code_4_and_says_what_it_may_not() {
+async fn a_node_with_client_credentials_exits_with_code_4_and_names_the_permission() {
     let server = server();
     let login = ["--nats-user", "app", "--nats-password", "change-me-app", "--nats-inbox-prefix", "_INBOX_app"];
     let node = NodeProcess::spawn("node-1", &server.url(), &login);
@@ -228,7 +228,7 @@ async fn a_node_that_logs_in_as_a_client_ends_with_code_4_and_says_what_it_may_n
 
 /// The server does not respond to a denied request, which also happens when a server is isolated from its cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_may_not_write_its_lease_is_told_so_and_does_not_go_from_server_to_server() {
+async fn a_denied_lease_write_is_logged_and_does_not_switch_servers() {
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
     whole(&nodes).await;

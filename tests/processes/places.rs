@@ -134,7 +134,7 @@ fn sets(ring: &Value) -> Sets {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_restarted_in_time_has_its_places_again_and_nothing_was_copied() {
+async fn a_node_restarted_in_time_regains_its_replicas_without_a_full_sync() {
     let mut bed = Bed::start("5m").await;
     let (before, sent_before) = (bed.at_rest(4).await, bed.sent(&bed.nodes[..3]).await);
     bed.stop_last().await;
@@ -162,7 +162,7 @@ async fn a_node_that_is_restarted_in_time_has_its_places_again_and_nothing_was_c
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_a_node_does_not_come_back_copies_are_made_once_the_delay_is_over() {
+async fn replicas_are_reassigned_after_the_return_delay() {
     let mut bed = Bed::start("8s").await;
     let before = bed.sent(&bed.nodes[..3]).await;
     bed.stop_last().await;

@@ -25,7 +25,7 @@ accounts {
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_of_another_account_are_answered_also_where_it_has_other_names_for_the_subjects() {
+async fn clients_in_another_account_get_responses_on_remapped_subjects() {
     let server = NatsServer::start_with(ServerOptions { extra: ACCOUNTS.to_owned(), ..ServerOptions::default() });
     let login = ["--nats-user", "ring", "--nats-password", "ring"];
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &login));
@@ -46,7 +46,7 @@ async fn clients_of_another_account_are_answered_also_where_it_has_other_names_f
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_of_a_cluster_that_connect_ask_once_and_leave_are_all_answered() {
+async fn one_shot_clients_of_a_cluster_all_get_responses() {
     const ASKED: u64 = 600;
     let mut cluster = NatsCluster::start();
     cluster.connect().await;
@@ -72,7 +72,7 @@ async fn clients_of_a_cluster_that_connect_ask_once_and_leave_are_all_answered()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_rings_of_one_name_that_a_leaf_connection_joins_are_told_of_at_both_sites() {
+async fn same_named_rings_joined_by_a_leaf_node_are_reported_at_both_sites() {
     let (folders, port) = (tempfile::tempdir().unwrap(), free_ports(1)[0]);
     let site = |domain: &str, leaf: String| {
         let store = folders.path().join(domain);
@@ -93,7 +93,7 @@ async fn two_rings_of_one_name_that_a_leaf_connection_joins_are_told_of_at_both_
 /// Scripts send the subscription and the request in one write, so the response can be published before the subscription
 /// has propagated to the other cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_beyond_a_gateway_that_connect_ask_once_and_leave_are_all_answered() {
+async fn one_shot_clients_across_a_gateway_all_get_responses() {
     let ports = free_ports(4);
     let sites = [(0, 1), (1, 0)].map(|(own, other)| {
         let (route, gateway, remote) = (ports[2 + own], ports[own], ports[other]);

@@ -105,7 +105,7 @@ fn greet(mut client: &TcpStream, info: &str) {
 }
 
 #[tokio::test]
-async fn names_that_are_not_one_subject_token_and_no_partitions_are_refused_before_anything_is_tried() {
+async fn invalid_names_and_zero_partitions_are_rejected_before_connecting() {
     for (flag, value, hint) in [
         ("--node", "a.b", "used in NATS subjects"),
         ("--node", "*", "used in NATS subjects"),
@@ -142,7 +142,7 @@ async fn urls_and_key_files_that_cannot_be_used_are_usage_errors() {
 }
 
 #[tokio::test]
-async fn a_taken_http_port_is_told_before_nats_is_asked() {
+async fn a_busy_http_port_is_reported_before_connecting_to_nats() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let node = program(&["--http", &address, "--nats", "nats://127.0.0.1:9", "--wait", "60s"]);
@@ -150,7 +150,7 @@ async fn a_taken_http_port_is_told_before_nats_is_asked() {
 }
 
 #[tokio::test]
-async fn an_absent_nats_is_waited_for_aloud_and_then_refused() {
+async fn waiting_for_nats_is_logged_and_times_out() {
     let mut server = NatsServer::start();
     server.stop();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--wait", "1s"]);
@@ -159,7 +159,7 @@ async fn an_absent_nats_is_waited_for_aloud_and_then_refused() {
 }
 
 #[tokio::test]
-async fn asked_to_end_while_it_waits_for_nats_it_ends_with_code_0() {
+async fn sigterm_while_waiting_for_nats_exits_with_code_0() {
     let mut server = NatsServer::start();
     server.stop();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--wait", "5m"]);
@@ -197,7 +197,7 @@ async fn wrong_credentials_are_refused_and_right_ones_from_flag_or_variable_take
 }
 
 #[tokio::test]
-async fn a_partition_count_other_than_the_rings_is_refused_with_both() {
+async fn a_partition_count_mismatch_is_rejected_naming_both_values() {
     let server = NatsServer::start();
     let first = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "48"]);
     first.address().await;
@@ -206,7 +206,7 @@ async fn a_partition_count_other_than_the_rings_is_refused_with_both() {
 }
 
 #[tokio::test]
-async fn a_key_hash_other_than_the_rings_is_refused_with_both_also_where_it_is_the_default() {
+async fn a_key_hash_mismatch_is_rejected_even_for_the_default() {
     let server = NatsServer::start();
     let first = NodeProcess::spawn("node-1", &server.url(), &["--key-hash", "nats"]);
     first.address().await;
@@ -218,7 +218,7 @@ async fn a_key_hash_other_than_the_rings_is_refused_with_both_also_where_it_is_t
 }
 
 #[tokio::test]
-async fn a_name_that_a_live_node_holds_is_refused_and_the_holder_goes_on() {
+async fn a_duplicate_node_name_is_rejected_and_the_holder_keeps_running() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let holder = NodeProcess::spawn("node-1", &server.url(), &[]);
@@ -230,7 +230,7 @@ async fn a_name_that_a_live_node_holds_is_refused_and_the_holder_goes_on() {
 }
 
 #[tokio::test]
-async fn a_single_node_asked_to_end_gives_everything_back_and_exits_with_code_0() {
+async fn a_single_node_releases_everything_on_sigterm_and_exits_with_code_0() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let node = NodeProcess::spawn("node-1", &server.url(), &["--log-format", "json"]);
@@ -247,7 +247,7 @@ async fn a_single_node_asked_to_end_gives_everything_back_and_exits_with_code_0(
 /// Sets the SIGHUP disposition explicitly, because the tests themselves may run with it ignored.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_terminal_that_closes_has_its_node_drain_unless_nohup_keeps_it() {
+async fn sighup_drains_a_node_unless_it_is_ignored() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let spawn = |name: &str, hang_up: &str| {
@@ -275,7 +275,7 @@ async fn a_terminal_that_closes_has_its_node_drain_unless_nohup_keeps_it() {
 }
 
 #[tokio::test]
-async fn of_two_nodes_the_one_asked_to_end_exits_with_code_0_and_the_other_owns_all() {
+async fn sigterm_hands_all_partitions_to_the_other_node_and_exits_with_code_0() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let (leaves, stays) = (("node-1", 32), ("node-2", 32));
@@ -289,7 +289,7 @@ async fn of_two_nodes_the_one_asked_to_end_exits_with_code_0_and_the_other_owns_
 }
 
 #[tokio::test]
-async fn a_second_signal_ends_a_drain_at_once_with_code_130_unless_it_is_the_first_passed_on() {
+async fn a_second_signal_aborts_a_drain_with_code_130_unless_it_is_a_duplicate() {
     let mut server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     wait_held(&server.connect().await, &[("node-1", 64)]).await;
@@ -307,7 +307,7 @@ async fn a_second_signal_ends_a_drain_at_once_with_code_130_unless_it_is_the_fir
 
 /// The delay lets a load balancer that polls `/ready` every second or two remove the node before it drains.
 #[tokio::test]
-async fn with_a_drain_delay_a_node_is_not_ready_at_once_and_serves_on_until_it_drains() {
+async fn during_the_drain_delay_a_node_is_not_ready_but_keeps_serving() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--drain-delay", "3s"]);
     node.wait_ready(Duration::from_secs(30)).await;
@@ -326,7 +326,7 @@ async fn with_a_drain_delay_a_node_is_not_ready_at_once_and_serves_on_until_it_d
 }
 
 #[tokio::test]
-async fn a_node_that_waits_for_nats_says_that_it_lives_and_answers_the_rest_once_it_has_joined() {
+async fn a_node_waiting_for_nats_is_live_and_serves_queued_requests_after_joining() {
     let mut server = NatsServer::start();
     server.stop();
     let port = crate::common::ports::free_ports(1)[0];

@@ -62,7 +62,7 @@ impl Ring {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_read_fails_while_a_node_is_killed_and_copies_say_so() {
+async fn reads_survive_a_node_crash_and_replica_reads_are_marked_stale() {
     let ring = Ring::start().await;
     for number in 0..KEYS {
         let (stored, _) =
@@ -100,7 +100,7 @@ async fn no_read_fails_while_a_node_is_killed_and_copies_say_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_a_near_cache_nodes_answer_what_others_own_by_themselves_and_what_was_written_is_read_within_its_age() {
+async fn the_near_cache_serves_remote_keys_within_the_staleness_bound() {
     let server = NatsServer::start();
     let more = ["--near-cache", "4MiB", "--max-staleness", "500ms"];
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &more));
@@ -186,7 +186,7 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stale_entry_is_answered_while_one_caller_loads_it_anew_and_where_that_fails() {
+async fn a_stale_entry_is_served_during_a_reload_and_after_it_fails() {
     let ring = Ring::start().await;
     let url = ring.nodes[0].url("/v1/keys/report").await;
     let control = ("cache-control", "max-age=1, stale-while-revalidate=30, stale-if-error=600");

@@ -235,7 +235,7 @@ async fn increments_at_both_nodes_over_http_and_nats_add_up_exactly() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_keeps_type_tag_age_and_end_when_its_partition_moves() {
+async fn an_entry_keeps_its_type_etag_age_and_expiry_across_a_handoff() {
     let ring = Ring::start().await;
     let keys = ring.keys().await;
     let path = format!("/v1/keys/{}", keys[1]);
@@ -257,7 +257,7 @@ async fn an_entry_keeps_type_tag_age_and_end_when_its_partition_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_writers_at_both_nodes_that_race_exactly_one_wins() {
+async fn exactly_one_racing_conditional_write_wins() {
     let ring = Ring::start().await;
     for key in ring.keys().await {
         let line = format!("PUT /v1/keys/{key}");

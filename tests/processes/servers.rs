@@ -152,7 +152,7 @@ async fn the_ring_works_on_the_newest_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_of_the_line_before_is_refused_by_its_version() {
+async fn a_server_older_than_the_minimum_version_is_rejected() {
     let program = old_server(TOO_OLD);
     let server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
@@ -180,7 +180,7 @@ async fn begin_ring(server: &NatsServer) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_loses_keys_gets_no_new_ring_and_one_that_is_there_goes_on_with_a_warning() {
+async fn a_server_that_loses_keys_is_rejected_for_a_new_ring_and_warned_about_for_an_existing_one() {
     let program = old_server(LOSES_KEYS);
     let server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
@@ -194,7 +194,7 @@ async fn a_server_that_loses_keys_gets_no_new_ring_and_one_that_is_there_goes_on
 }
 
 #[test]
-fn the_versions_named_here_are_those_that_the_installer_brings() {
+fn the_tested_versions_match_the_installer() {
     let script = include_str!("../../nats/install.sh");
     assert!(script.contains(&format!("OLD_VERSIONS=\"{OLDEST_ACCEPTED} {TOO_OLD} {LOSES_KEYS}\"")), "nats/install.sh");
 }

@@ -45,7 +45,7 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_matters_and_is_not_known_is_refused_by_name_and_changes_nothing() {
+async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
     let node = Node::start().await;
     assert_eq!(node.ask("PUT /v1/keys/kept", &[], "one").await.status, 201);
     for (line, headers, body, names) in [
@@ -96,7 +96,7 @@ async fn what_matters_and_is_not_known_is_refused_by_name_and_changes_nothing() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn json_sent_as_curl_sends_everything_is_json_and_tags_are_joined() {
+async fn json_with_curls_default_content_type_is_json_and_tag_headers_are_merged() {
     let node = Node::start().await;
     node.ask("PUT /v1/keys/cart", &[FORM], r#"{"apple":1}"#).await;
     assert_eq!(node.ask("PATCH /v1/keys/cart", &[FORM], "\u{feff}{\"pear\":2}").await.status, 204);
@@ -122,7 +122,7 @@ async fn json_sent_as_curl_sends_everything_is_json_and_tags_are_joined() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_tell_caches_on_the_way_to_ask_each_time_and_the_version_that_is_there_now() {
+async fn responses_require_revalidation_and_carry_the_current_version() {
     let node = Node::start().await;
     node.ask("PUT /v1/keys/page", &[], "one").await;
     for line in ["GET /v1/keys/page", "GET /v1/keys/none", "HEAD /v1/keys/page", "GET /get?key=page", "GET /stats"] {
@@ -134,7 +134,7 @@ async fn answers_tell_caches_on_the_way_to_ask_each_time_and_the_version_that_is
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_that_comes_again_under_its_name_is_executed_once_and_an_answer_that_is_not_kept_is_said_at_once() {
+async fn a_retried_batch_executes_once_and_a_discarded_response_fails_fast() {
     let node = Node::start().await;
     let name = [("idempotency-key", "batch-1")];
     let twice = json!([{"command":"incr","key":"n"},{"command":"incr","key":"n"}]).to_string();
@@ -156,7 +156,7 @@ async fn a_batch_that_comes_again_under_its_name_is_executed_once_and_an_answer_
 
 /// Requests wait until the frozen node's lease expires and another node takes over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn while_an_owner_is_frozen_reads_takes_and_commands_are_answered_by_who_takes_over() {
+async fn requests_to_a_frozen_owner_are_served_after_takeover() {
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &["--lease", "2s"]));
     for node in &nodes {

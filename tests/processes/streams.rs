@@ -23,7 +23,7 @@ async fn add_stream(server: &NatsServer, name: &str, subject: &str, no_ack: bool
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_whose_subjects_a_stream_answers_is_refused_by_the_names_of_both() {
+async fn a_stream_on_the_rings_subjects_prevents_startup_and_is_named() {
     let server = NatsServer::start();
     // Neither stream responds to the ring's requests: one sends no acknowledgements, and the other's subject is unused.
     add_stream(&server, "ARCHIVE", "orders.get", true).await;
@@ -39,7 +39,7 @@ async fn a_ring_whose_subjects_a_stream_answers_is_refused_by_the_names_of_both(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_stream_that_comes_later_answers_is_not_taken_for_the_rings_answer() {
+async fn acks_from_a_later_stream_are_not_mistaken_for_responses() {
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &RING));
     for node in &nodes {

@@ -80,7 +80,7 @@ pub(crate) fn notes_table(folder: &std::path::Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_trace_has_door_owner_copies_and_database_with_request_and_user_and_without_the_key() {
+async fn one_trace_spans_all_hops_with_request_and_user_ids_but_no_key() {
     let (server, collector, folder, http) =
         (NatsServer::start(), Collector::start().await, tempfile::tempdir().unwrap(), Http::new());
     let flags = ["--otlp", &collector.url, "--config", &notes_table(folder.path())];
@@ -135,7 +135,7 @@ async fn one_trace_has_door_owner_copies_and_database_with_request_and_user_and_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collector_that_never_answers_holds_up_neither_requests_nor_the_end() {
+async fn an_unresponsive_collector_blocks_neither_requests_nor_shutdown() {
     let (server, silent, http) =
         (NatsServer::start(), std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Http::new());
     let node =

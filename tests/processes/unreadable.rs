@@ -63,7 +63,7 @@ impl RawClient {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_text_is_refused_with_its_reason_and_costs_nobody_else_an_answer() {
+async fn malformed_messages_are_rejected_without_affecting_other_clients() {
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &[]));
     for node in &nodes {

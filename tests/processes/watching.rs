@@ -58,7 +58,7 @@ impl Events {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_are_told_in_their_order_and_to_who_comes_back_what_it_missed() {
+async fn changes_arrive_in_order_and_are_replayed_after_a_reconnect() {
     let server = NatsServer::start();
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &[]));
     for node in &nodes {

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_counts_once_it_is_for_what_operators_want_and_every_node_knows_it() {
+    fn a_plan_counts_once_it_matches_the_config_and_every_node_knows_it() {
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(1) };
         let author = NodeId { node: NodeName::new("n1").unwrap(), incarnation };
         let (generation, config) = (Generation::new(1), copies(1));

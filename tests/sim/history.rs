@@ -223,7 +223,7 @@ struct Seen {
     judge: Judge,
     broken: Option<Broken>,
     kept: Option<Kept>,
-    /// Time of the latest event. `at_once` counts the events at that instant.
+    /// Time of the latest event. `concurrency` counts the events at that instant.
     moment: Duration,
     at_once: u32,
 }

@@ -42,7 +42,7 @@ pub(crate) struct Figures {
     pub(crate) refused: AtomicU64,
     pub(crate) stop: AtomicBool,
     next_value: AtomicU64,
-    /// Once [`Figures::must_succeed`] is set, the first failed request is recorded in `first_failure`.
+    /// Once [`EndpointCounters::must_succeed`] is set, the first failed request is recorded in `first_failure`.
     pub(crate) must_succeed: AtomicBool,
     pub(crate) first_failure: std::sync::Mutex<Option<String>>,
 }

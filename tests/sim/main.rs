@@ -57,14 +57,14 @@ fn no_invariant_breaks_in_a_few_seeds() {
 }
 
 #[test]
-fn seeds_that_once_broke_something_break_nothing() {
+fn regression_seeds_pass() {
     for (seed, broke) in regressions::SEEDS.iter().step_by(sampled()) {
         assert_eq!(run_seed(*seed).broken, None, "seed {seed}, which once broke {broke}");
     }
 }
 
 #[test]
-fn the_same_seed_is_the_same_history() {
+fn the_same_seed_produces_the_same_history() {
     for seed in [2, 3, 5] {
         let [first, second] = [replay(seed, Timeline::Kept), replay(seed, Timeline::Kept)];
         let text = |outcome: &run::Outcome| outcome.timeline.iter().map(ToString::to_string).collect::<Vec<_>>();

@@ -5,25 +5,25 @@
 
 /// Each seed with a description of its defect.
 pub(crate) const SEEDS: &[(u64, &str)] = &[
-    // `coord::mem::tests::a_watch_knows_that_the_store_went_back_while_it_was_cut_off`
+    // `coord::mem::tests::a_watch_detects_a_rollback_that_happened_while_disconnected`
     (
         444,
         "the store's twin: a watch cut off while the store went back did not tell, and its node beat in vain for ever",
     ),
     (820, "the same"),
-    // `ring::machine::tests::lease::a_newcomer_right_after_a_reset_...`
+    // `ring::machine::tests::lease::after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_close`
     (2103, "who came right after a reset did not hold off, and owned beside a node whose loop stood still"),
     (2679, "the same"),
-    // `ring::machine::tests::coordinate::an_elder_whose_lease_was_removed_...`
+    // `ring::machine::tests::coordinate::an_older_member_without_a_lease_is_awaited_for_one_lease_and_not_evicted`
     (2201, "nobody planned for as long as an elder's lease, removed by a clean-up, was waited for"),
     // `a_watch_of_a_reader_that_saw_more_than_there_is_begins_with_a_reset` of the store's conformance suite, and
-    // `coord::mem::tests::a_rollback_is_noticed_by_any_watch_...`
+    // `coord::mem::tests::a_rollback_resets_all_watches_that_share_a_position`
     (2246, "a lease lost in a rollback was evicted in vain for ever: the watch that had seen it was over"),
-    // `ring::machine::tests::coordinate::a_live_lease_that_is_not_among_all_leases_any_more_...`
+    // `ring::machine::tests::coordinate::a_lease_missing_from_the_snapshot_is_neither_evicted_nor_planned_for`
     (529, "a name whose lease had been removed was evicted in vain, and planned for, for ever"),
-    // `ring::machine::tests::coordinate::an_elder_whose_lease_was_seen_and_removed_since_...`
+    // `ring::machine::tests::coordinate::an_older_member_whose_lease_was_deleted_is_awaited_for_one_lease`
     (15394, "an elder whose lease was removed after it had been seen was waited for, for ever: nobody planned"),
-    // `ring::machine::tests::coordinate::a_lease_that_was_not_watched_...`
+    // `ring::machine::tests::coordinate::an_unwatched_lease_is_checked_only_after_the_snapshot_of_all_leases`
     (
         95574,
         "who was to plan evicted in vain, by leases it had not watched since, and waited for elders without a lease anew each time",
@@ -58,13 +58,13 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         344,
         "a member that took over in a store which had lost a heartbeat nobody knew of was taken for one that begins with nothing",
     ),
-    // `coord::mem::tests::a_watch_that_nobody_asked_while_it_was_cut_off_...`
+    // `coord::mem::tests::a_watch_not_polled_during_a_disconnect_resumes_with_a_snapshot`
     (
         5516,
         "the store's twin: a process stopped for longer than its connection was away lost what was on its way to a watch, and \
          never saw the lease it waited for",
     ),
-    // `who_finds_that_the_store_went_back_says_so_before_its_service_has_let_go_...` of tests/memory/returning.rs
+    // `a_rollback_is_announced_before_the_service_discards_its_partitions` of tests/memory/returning.rs
     (
         1699,
         "two nodes knew that the store had gone back, and told nobody for 14 s, while their services let go of what they held",
@@ -83,9 +83,9 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         "requests had to succeed while a slow watch had yet to tell that the store had gone back before everything healed",
     ),
     (3221, "a partition whose whole set had died was to be served before the eleven leases of its wait were over"),
-    // `replica::tests::following::what_is_let_go_is_not_brought_back_...`
+    // `replica::tests::following::a_released_replica_rejects_a_full_sync_from_a_replaced_owner`
     (4830, "a replaced owner that went on after it had stood still brought back a copy that had been let go, for ever"),
-    // `ring::machine::tests::recovery::what_the_last_node_gave_back_...`
+    // `ring::machine::tests::recovery::with_on_loss_wait_a_partition_released_by_the_last_node_waits`
     (
         3798,
         "what the last node had given back as it left began empty, where operators had said that a loss waits for them",
@@ -110,16 +110,16 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     ),
     // A bug in the simulation: `invariants::owners::tests::no_change_counts_during_the_grace_period`
     (8407, "the only changes of ownership came so soon after the store had gone back that none was counted"),
-    // `what_a_service_was_letting_go_of_as_the_store_went_back_...` of tests/memory/returning.rs
+    // `a_discard_interrupted_by_a_rollback_still_completes` of tests/memory/returning.rs
     (10455, "what a service without copies was letting go of as an incarnation ended stayed for ever"),
     (10696, "the same"),
-    // `cache::tests::once::a_copy_knows_all_names_however_small_its_chunks_are`
+    // `cache::tests::once::a_replica_gets_all_records_however_small_the_chunks`
     (
         10925,
         "a copy was told only the names that fit one message, and a write held up by a frozen process was executed twice",
     ),
     (4157, "the same: a write held up in a planned move ended as unknown"),
-    // `what_an_owner_held_is_there_in_its_next_turn_...` of src/node/copies/tests.rs
+    // `data_survives_epochs_in_which_on_own_failed` of src/node/copies/tests.rs
     (
         23471,
         "an owner whose `on_own` had failed took its partition over again, and its cache began empty, for it had missed an epoch",
@@ -129,27 +129,27 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         17098,
         "a partition moved once more by a plan that one owner had heard of late, and its former copy was taken for left behind",
     ),
-    // `who_starts_as_the_store_forgets_its_ring_...` of tests/memory/returning.rs
+    // `a_node_starting_during_a_rollback_begins_the_next_generation` of tests/memory/returning.rs
     (
         10362,
         "the store lost `meta` between a node's agreement on it and its first watch, and the node owned in a ring that was not there",
     ),
-    // `ring::machine::tests::lease::another_life_of_the_store_that_shows_while_an_eviction_is_told_...`
+    // `ring::machine::tests::lease::a_store_reset_during_eviction_handling_is_not_lost`
     (
         10942,
         "an evicted node heard of another store while it told its service, forgot that, and gave the same epochs out again",
     ),
-    // `what_began_before_the_set_is_to_be_smaller_...` of src/node/copies/tests.rs
+    // `write_during_a_set_shrink_commits_on_both_sets` of src/node/copies/tests.rs
     (
         19492,
         "two of four nodes drained, and a strong write that all three copies had ended as unknown: the next set was to have two",
     ),
-    // `ring::machine::tests::moves::a_partition_whose_move_is_given_up_...`
+    // `ring::machine::tests::moves::an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided`
     (
         35410,
         "an owner that gave a move up said that it served, while the store had lost its claim: the ring was taken for at rest",
     ),
-    // `ring::machine::tests::former::a_claim_that_landed_after_the_store_went_back_...`
+    // `ring::machine::tests::former::a_claim_applied_after_a_rollback_is_taken_over_though_its_owner_has_no_lease`
     (
         35017,
         "a claim sent before the bucket was made anew landed after it, and its partition waited for ever for an owner without a lease",
@@ -160,7 +160,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         33662,
         "a node began a ring in a bucket made anew, and an owner cut off since before was judged by the claims and versions of that one",
     ),
-    // `a_node_is_back_once_its_service_has_let_go_...` of tests/memory/returning.rs
+    // `a_node_discards_partitions_concurrently_before_rejoining` of tests/memory/returning.rs
     (
         41529,
         "the store went back, and nodes let go of 64 partitions one after the other before they took a lease again: for 14 s",
@@ -175,12 +175,12 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         42097,
         "a frozen owner answered late what it had executed in time, and was judged by the same request's second sending, executed since",
     ),
-    // `nats_that_goes_away_while_a_node_starts_...` of tests/memory/testing_faults.rs
+    // `a_nats_outage_also_affects_a_node_that_is_starting` of tests/memory/testing_faults.rs
     (
         62217,
         "the ring's twin: NATS went away while a node started, which alone stayed connected, and evicted who was cut off",
     ),
-    // `ring::machine::tests::coordinate::an_elder_that_announced_itself_...`
+    // `ring::machine::tests::coordinate::an_older_member_announced_after_a_rollback_is_awaited_for_one_lease`
     (
         82520,
         "the store lost the lease of a node that had left, whose member record landed after that: it was waited for, and nobody planned",
@@ -206,7 +206,7 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
         57154,
         "a node that had not heard of a bucket made anew sent a heartbeat, which met its own next lease at a revision that came again",
     ),
-    // A bug in the simulation: `agree::tests::a_plan_counts_once_...`
+    // A bug in the simulation: `agree::tests::a_plan_counts_once_it_matches_the_config_and_every_node_knows_it`
     (
         81730,
         "operators wanted three copies instead of one, who plans had not heard of it yet, and two nodes were asked for all of them",

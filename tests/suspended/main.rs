@@ -134,7 +134,7 @@ async fn doors(cluster: &NatsCluster, nodes: &[NodeProcess]) -> Vec<(&'static st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_jetstream_leader_killed_under_load_fails_nothing_but_what_was_in_flight_through_it() {
+async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it() {
     let mut cluster = NatsCluster::start();
     let mut nodes = Vec::new();
     for name in NAMES {

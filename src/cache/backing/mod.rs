@@ -18,8 +18,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::client::{CacheClient, answer_of, unexpected};
-use super::command::{Answer, Command};
+use super::client::{CacheClient, decode_response, unexpected};
+use super::command::{CacheResponse, Command};
 use super::condition::Condition;
 use super::content_type::ContentType;
 use super::replies::{DeleteReply, NewEntry};
@@ -56,7 +56,7 @@ pub struct BackingStore {
     if_error: Duration,
     missing_for: Duration,
     timeout: Duration,
-    at_once: usize,
+    concurrency: usize,
     writer: Option<(Arc<dyn Writer>, WriteMode)>,
 }
 
@@ -78,7 +78,7 @@ impl BackingStore {
             if_error: Duration::ZERO,
             missing_for: Duration::from_secs(1),
             timeout: Duration::from_secs(3),
-            at_once: 4,
+            concurrency: 4,
             writer: None,
         }
     }
@@ -90,7 +90,7 @@ impl BackingStore {
         E: Into<BoxError>,
         F: Future<Output = Result<Option<V>, E>> + Send + 'static,
     {
-        Self::new(OneByOne(load))
+        Self::new(PerKeyLoader(load))
     }
 
     /// Restricts the store to keys with this prefix. If several stores match a key, the longest prefix wins.
@@ -147,7 +147,7 @@ impl BackingStore {
     /// Limits concurrent loader calls per node. Further keys wait and are loaded in batches.
     #[must_use]
     pub fn loads_at_once(self, at_once: usize) -> Self {
-        Self { at_once: at_once.max(1), ..self }
+        Self { concurrency: at_once.max(1), ..self }
     }
 
     /// How long a stale entry is retained.
@@ -167,7 +167,9 @@ impl CacheClient {
 
     async fn evict_if(&self, key: Bytes, condition: Condition) -> Result<DeleteReply, CallError> {
         let reply = self.run(key, &Command::Evict { condition }).await?;
-        let Answer::Deleted { existed, version } = answer_of(&reply)? else { return Err(unexpected(&reply)) };
+        let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
+            return Err(unexpected(&reply));
+        };
         Ok(DeleteReply { node: reply.node, existed, version })
     }
 
@@ -179,10 +181,10 @@ impl CacheClient {
 }
 
 /// See [`BackingStore::of`].
-struct OneByOne<L>(L);
+struct PerKeyLoader<L>(L);
 
 #[async_trait]
-impl<L, F, V, E> Loader for OneByOne<L>
+impl<L, F, V, E> Loader for PerKeyLoader<L>
 where
     L: Fn(String) -> F + Send + Sync + 'static,
     F: Future<Output = Result<Option<V>, E>> + Send + 'static,

@@ -18,7 +18,7 @@ use crate::cache::stats::{add, read};
 use crate::service::{BoxError, ServiceError};
 use crate::types::{ErrorCode, Throttle, Time};
 
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// After an error, stale entries are served for this long without another attempt.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
@@ -35,20 +35,20 @@ pub struct LoadStats {
     pub calls: u64,
 }
 
-type Loaded = Result<Option<NewEntry>, ServiceError>;
+type LoadResult = Result<Option<NewEntry>, ServiceError>;
 
-struct Wanted {
+struct QueuedLoad {
     key: Bytes,
-    told: oneshot::Sender<Loaded>,
+    reply: oneshot::Sender<LoadResult>,
 }
 
 /// A backing store with its load queue and health.
-pub(super) struct Source {
+pub(super) struct BackingSource {
     pub(super) store: BackingStore,
-    wanted: Mutex<VecDeque<Wanted>>,
+    queue: Mutex<VecDeque<QueuedLoad>>,
     slots: Semaphore,
     /// Writes have separate slots, so that a slow write does not delay loads.
-    pub(super) writing: Semaphore,
+    pub(super) write_slots: Semaphore,
     /// Maximum keys per call. Halved after a timeout, and grows by one with each call that returns in time.
     batch_max: AtomicUsize,
     failing_until: AtomicU64,
@@ -57,11 +57,11 @@ pub(super) struct Source {
     /// Whether the last load failed.
     pub(super) fails_loads: AtomicBool,
     /// Throttles for the warnings about delayed and rejected writes, whose rate depends on clients.
-    pub(super) told: [Throttle; 2],
+    pub(super) warn_throttles: [Throttle; 2],
     /// Notified on each failure.
-    pub(super) troubled: Notify,
+    pub(super) on_failure: Notify,
     /// The last error message.
-    trouble: Mutex<String>,
+    last_error: Mutex<String>,
     counts: Counts,
 }
 
@@ -73,51 +73,51 @@ struct Counts {
     calls: AtomicU64,
 }
 
-impl Source {
+impl BackingSource {
     pub(super) fn new(store: BackingStore) -> Self {
-        let (slots, writing) = (Semaphore::new(store.at_once), Semaphore::new(store.at_once));
+        let (slots, writing) = (Semaphore::new(store.concurrency), Semaphore::new(store.concurrency));
         let batch_max = AtomicUsize::new(MAX_LOADED_AT_ONCE);
         Self {
             store,
-            wanted: Mutex::default(),
+            queue: Mutex::default(),
             slots,
-            writing,
+            write_slots: writing,
             batch_max,
             failing_until: AtomicU64::new(0),
             fails_writes: AtomicBool::new(false),
             fails_loads: AtomicBool::new(false),
-            trouble: Mutex::default(),
-            troubled: Notify::new(),
-            told: [(); 2].map(|()| Throttle::new(TELL_EVERY)),
+            last_error: Mutex::default(),
+            on_failure: Notify::new(),
+            warn_throttles: [(); 2].map(|()| Throttle::new(WARN_INTERVAL)),
             counts: Counts::default(),
         }
     }
 
     /// Loads one key. The task that acquires a slot loads a batch from the queue, which may include other tasks' keys.
-    pub(super) async fn load(&self, key: Bytes) -> Loaded {
-        let (told, answer) = oneshot::channel();
-        self.wanted().push_back(Wanted { key, told });
-        let turn = self.slots.acquire().await;
-        let wanted: Vec<Wanted> = {
-            let mut all = self.wanted();
+    pub(super) async fn load(&self, key: Bytes) -> LoadResult {
+        let (reply, result) = oneshot::channel();
+        self.queue().push_back(QueuedLoad { key, reply });
+        let slot = self.slots.acquire().await;
+        let wanted: Vec<QueuedLoad> = {
+            let mut all = self.queue();
             // Leave a share of the queue to the other slots.
-            let count = all.len().div_ceil(self.store.at_once).min(self.batch_max.load(Ordering::Relaxed));
+            let count = all.len().div_ceil(self.store.concurrency).min(self.batch_max.load(Ordering::Relaxed));
             let mut taken = Vec::with_capacity(count);
             while taken.len() < count
                 && let Some(wanted) = all.pop_front()
             {
                 // Skip keys whose requester has given up.
-                if !wanted.told.is_closed() {
+                if !wanted.reply.is_closed() {
                     taken.push(wanted);
                 }
             }
             taken
         };
         if !wanted.is_empty() {
-            self.ask_for(wanted).await;
+            self.load_batch(wanted).await;
         }
-        drop(turn);
-        answer.await.unwrap_or_else(|_| Err(self.failure("the load was cancelled")))
+        drop(slot);
+        result.await.unwrap_or_else(|_| Err(self.failure("the load was cancelled")))
     }
 
     /// Whether the store is in its back-off period after a failure.
@@ -126,18 +126,18 @@ impl Source {
     }
 
     /// The last error message.
-    pub(super) fn trouble(&self) -> String {
-        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn last_error(&self) -> String {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn failed(&self, now: Time, reason: &str) {
-        reason.clone_into(&mut self.trouble.lock().unwrap_or_else(PoisonError::into_inner));
+    pub(super) fn record_failure(&self, now: Time, reason: &str) {
+        reason.clone_into(&mut self.last_error.lock().unwrap_or_else(PoisonError::into_inner));
         self.failing_until.store((now + PAUSE_AFTER_ERROR).as_nanos(), Ordering::Relaxed);
-        self.troubled.notify_waiters();
+        self.on_failure.notify_waiters();
     }
 
     /// Ends the back-off period.
-    pub(super) fn works(&self) {
+    pub(super) fn record_success(&self) {
         self.failing_until.store(0, Ordering::Relaxed);
     }
 
@@ -146,7 +146,7 @@ impl Source {
         LoadStats { loaded: read(loaded), missing: read(missing), failed: read(failed), calls: read(calls) }
     }
 
-    async fn ask_for(&self, wanted: Vec<Wanted>) {
+    async fn load_batch(&self, wanted: Vec<QueuedLoad>) {
         let keys: Vec<Bytes> = wanted.iter().map(|wanted| wanted.key.clone()).collect();
         let count = keys.len();
         add(&self.counts.calls, 1);
@@ -157,7 +157,7 @@ impl Source {
             }
             Err(error) => vec![Err(self.failure(error.to_string())); count],
         };
-        for (Wanted { told, .. }, found) in wanted.into_iter().zip(found) {
+        for (QueuedLoad { reply: told, .. }, found) in wanted.into_iter().zip(found) {
             let counted = match &found {
                 Ok(Some(_)) => &self.counts.loaded,
                 Ok(None) => &self.counts.missing,
@@ -194,7 +194,7 @@ impl Source {
         ServiceError::new(ErrorCode::LoadFailed, format!("cannot load the key from the backing store{whose}: {reason}"))
     }
 
-    fn wanted(&self) -> std::sync::MutexGuard<'_, VecDeque<Wanted>> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queue(&self) -> std::sync::MutexGuard<'_, VecDeque<QueuedLoad>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,9 +14,9 @@ use futures::FutureExt;
 use serde::Serialize;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::kept::{Hit, NearEntries, ReadUnderWay};
+use self::kept::{Hit, InFlightRead, NearEntries};
 use super::client::CacheClient;
-use super::json::Fields;
+use super::json::RequestFields;
 use super::plain;
 use super::replies::GetReply;
 use super::service::CacheService;
@@ -32,11 +32,11 @@ const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
 /// The near cache shared by a client and its clones.
 pub(super) struct NearCache {
-    kept: Arc<NearEntries>,
+    entries: Arc<NearEntries>,
     /// A client without a near cache, used to reach the owners.
     client: CacheClient,
     process: Process,
-    asker: Mutex<Option<AbortOnDropHandle<Option<()>>>>,
+    poller: Mutex<Option<AbortOnDropHandle<Option<()>>>>,
 }
 
 /// Near cache statistics.
@@ -77,7 +77,8 @@ impl CacheClient {
         // Only a caller attached to a ring knows the partition count. Without a ring there are no owners to poll.
         let Some(partitions) = self.caller_partitions() else { return self };
         let kept = Arc::new(NearEntries::new((max_bytes, max_staleness), partitions, clock));
-        self.near = Some(Arc::new(NearCache { kept, client: self.clone(), process, asker: Mutex::default() }));
+        self.near =
+            Some(Arc::new(NearCache { entries: kept, client: self.clone(), process, poller: Mutex::default() }));
         self
     }
 
@@ -85,24 +86,24 @@ impl CacheClient {
     #[inline]
     fn near(&self) -> Option<&Arc<NearCache>> {
         let near = self.near.as_ref().filter(|_| self.read_from != Some(ReadFrom::Owner))?;
-        let level = self.consistency.unwrap_or(near.kept.usual_consistency());
+        let level = self.consistency.unwrap_or(near.entries.default_consistency());
         (level == Consistency::Eventual).then_some(near)
     }
 
     /// Starts a read that missed in [`CacheClient::read_near`]. Concurrent misses on a key wait for the first one.
-    pub(super) async fn begin_reading(&self, key: &Bytes) -> Near<'_> {
+    pub(super) async fn begin_reading(&self, key: &Bytes) -> NearLookup<'_> {
         let Some(near) = self.near() else {
             // A client that reads a newer value by bypassing the near cache must not then read an older cached one.
-            return Near::Ask(self.near.as_deref().map(|near| NearReading::past(near, key)));
+            return NearLookup::Miss(self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)));
         };
-        if let Some(first) = near.kept.under_way(key) {
+        if let Some(first) = near.entries.in_flight(key) {
             // The semaphore is closed when the first read finishes.
             let _ = Box::pin(tokio::time::timeout(WAIT_FOR_OTHERS, first.acquire())).await;
             if let Some((reply, age)) = near.answer(key) {
-                return Near::Answer(reply, age);
+                return NearLookup::Hit(reply, age);
             }
         }
-        Near::Ask(Some(near.begin(key)))
+        NearLookup::Miss(Some(near.begin(key)))
     }
 
     /// Returns the cached response and an upper bound on its staleness.
@@ -112,17 +113,17 @@ impl CacheClient {
     }
 
     /// Starts one read of a batch, without waiting for concurrent reads.
-    pub(super) fn begin_one(&self, key: &Bytes) -> Option<NearReading<'_>> {
+    pub(super) fn begin_one(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
         match self.near() {
             Some(near) => Some(near.begin(key)),
-            None => self.near.as_deref().map(|near| NearReading::past(near, key)),
+            None => self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)),
         }
     }
 
     /// Starts a write, or any other request that bypasses the near cache. Dropping the guard invalidates the key,
     /// whatever the outcome. An empty key invalidates everything.
-    pub(super) fn begin_writing(&self, key: &Bytes) -> Option<NearReading<'_>> {
-        self.near.as_deref().map(|near| NearReading::past(near, key))
+    pub(super) fn begin_writing(&self, key: &Bytes) -> Option<NearRequestGuard<'_>> {
+        self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key))
     }
 
     /// Returns the listener that must see each watched change before the change is delivered locally.
@@ -135,7 +136,7 @@ impl CacheClient {
 pub(crate) struct NearListener(Weak<NearCache>);
 
 impl NearListener {
-    pub(crate) fn heard(&self, change: &EntryChange) {
+    pub(crate) fn on_change(&self, change: &EntryChange) {
         if let Some(near) = self.0.upgrade() {
             near.forget(change.key.as_deref().unwrap_or_default().as_bytes());
         }
@@ -145,7 +146,7 @@ impl NearListener {
 impl CacheService {
     /// Registers the client's near cache as the node's, so that plain clients can read through it and its statistics
     /// are reported. The first registration wins.
-    pub(crate) fn reads_through(&self, client: &CacheClient) {
+    pub(crate) fn register_near_cache(&self, client: &CacheClient) {
         if let Some(near) = &client.near {
             let _ = self.near.set(Arc::downgrade(near));
         }
@@ -153,7 +154,7 @@ impl CacheService {
 
     /// Statistics of the node's near cache, if it has one.
     pub(crate) fn near_stats(&self) -> Option<NearStats> {
-        Some(self.near.get()?.upgrade()?.kept.stats())
+        Some(self.near.get()?.upgrade()?.entries.stats())
     }
 
     /// Whether a plain client's read asks for the nearest source.
@@ -161,7 +162,8 @@ impl CacheService {
         let payload = &request.payload;
         // Few requests have the field, so a byte search avoids parsing most of them twice.
         payload.windows(READ_FROM.len()).any(|part| part == READ_FROM)
-            && Fields::read_beside_key("get", payload).is_ok_and(|fields| fields.is_for_nearest().unwrap_or(false))
+            && RequestFields::read_without_key("get", payload)
+                .is_ok_and(|fields| fields.reads_from_nearest().unwrap_or(false))
     }
 
     /// Serves a plain client's `get` through the node's near cache, if the request opts in. Opting in is required
@@ -172,7 +174,7 @@ impl CacheService {
             return None;
         }
         // Malformed requests are left for the owner to reject.
-        let level = Fields::read_beside_key("get", &request.payload).ok()?.consistency().ok()?;
+        let level = RequestFields::read_without_key("get", &request.payload).ok()?.consistency().ok()?;
         let mut client = near.client.clone().with_timeouts(request.remaining, request.remaining);
         (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(near));
         client.near()?;
@@ -183,7 +185,7 @@ impl CacheService {
                 Some(entry) => plain::found(entry, &reply.node),
                 None => plain::not_found(&reply.node),
             };
-            limits.check_answer(&text)?;
+            limits.check_response(&text)?;
             Ok((text, age))
         };
         Some(read.boxed())
@@ -193,82 +195,87 @@ impl CacheService {
 impl NearCache {
     #[inline]
     fn answer(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
-        let Hit { reply, age, is_due } = self.kept.get(key)?;
+        let Hit { reply, age, needs_refetch: is_due } = self.entries.get(key)?;
         if is_due {
             let (near, key) = (Arc::clone(self), key.clone());
-            self.process.spawn(async move { near.ask_again(key).await });
+            self.process.spawn(async move { near.refresh(key).await });
         }
         Some((reply, age))
     }
 
     /// Rereads the key so that the owner sees that it is in use.
-    async fn ask_again(&self, key: Bytes) {
+    async fn refresh(&self, key: Bytes) {
         let reading = self.begin(&key);
         let answer = self.client.get(key).await.map(|reply| (reply, None));
         reading.end(&answer);
     }
 
-    fn begin(&self, key: &Bytes) -> NearReading<'_> {
+    fn begin(&self, key: &Bytes) -> NearRequestGuard<'_> {
         let caller = &self.client.caller;
         let Some(partition) = caller.partition_of(key).filter(|partition| !caller.owns(*partition)) else {
-            return NearReading::past(self, key);
+            return NearRequestGuard::bypass(self, key);
         };
-        self.see_to_asking();
-        NearReading { near: self, key: key.clone(), reading: Some(self.kept.begin(partition, key)), is_kept: false }
+        self.ensure_polling();
+        NearRequestGuard {
+            near: self,
+            key: key.clone(),
+            reading: Some(self.entries.begin(partition, key)),
+            is_cached: false,
+        }
     }
 
     /// Starts the polling task unless it is running. Deferred to the first read, when a runtime is certain to exist.
-    fn see_to_asking(&self) {
-        let mut asker = self.asker.lock().unwrap_or_else(PoisonError::into_inner);
+    fn ensure_polling(&self) {
+        let mut asker = self.poller.lock().unwrap_or_else(PoisonError::into_inner);
         if asker.as_ref().is_none_or(|asker| asker.is_finished()) {
-            let asking = Arc::clone(&self.kept).keep_asking(self.client.clone());
+            let asking = Arc::clone(&self.entries).poll_loop(self.client.clone());
             *asker = Some(AbortOnDropHandle::new(self.process.spawn(asking)));
         }
     }
 
     fn forget(&self, key: &[u8]) {
         if key.is_empty() {
-            self.kept.forget_all();
+            self.entries.invalidate_all();
         } else if let Some(partition) = self.client.caller.partition_of(key) {
-            self.kept.forget(partition, key);
+            self.entries.invalidate(partition, key);
         }
     }
 }
 
 /// Result of a near cache lookup.
-pub(super) enum Near<'n> {
-    Answer(GetReply, Duration),
-    Ask(Option<NearReading<'n>>),
+pub(super) enum NearLookup<'n> {
+    Hit(GetReply, Duration),
+    Miss(Option<NearRequestGuard<'n>>),
 }
 
 /// Guard for a request in flight to the owner.
-pub(super) struct NearReading<'n> {
+pub(super) struct NearRequestGuard<'n> {
     near: &'n NearCache,
     key: Bytes,
     /// `None` if the request bypasses the near cache: its response is not cached, and the key is invalidated on drop.
-    reading: Option<ReadUnderWay>,
-    is_kept: bool,
+    reading: Option<InFlightRead>,
+    is_cached: bool,
 }
 
-impl<'n> NearReading<'n> {
-    fn past(near: &'n NearCache, key: &Bytes) -> Self {
-        Self { near, key: key.clone(), reading: None, is_kept: false }
+impl<'n> NearRequestGuard<'n> {
+    fn bypass(near: &'n NearCache, key: &Bytes) -> Self {
+        Self { near, key: key.clone(), reading: None, is_cached: false }
     }
 
     /// Records the response. A response from a replica carries a staleness and is not cached.
     pub(super) fn end(mut self, answer: &Result<(GetReply, Option<Duration>), CallError>) {
         if let (Some(reading), Ok((reply, None))) = (&self.reading, answer) {
-            self.is_kept = self.near.kept.keep(reading, &self.key, reply);
+            self.is_cached = self.near.entries.insert(reading, &self.key, reply);
         }
     }
 }
 
-impl Drop for NearReading<'_> {
+impl Drop for NearRequestGuard<'_> {
     fn drop(&mut self) {
         match &self.reading {
             None => self.near.forget(&self.key),
-            Some(_) if self.is_kept => {}
-            Some(_) => self.near.kept.is_to_be_asked_again(&self.key),
+            Some(_) if self.is_cached => {}
+            Some(_) => self.near.entries.cancel_refetch(&self.key),
         }
     }
 }

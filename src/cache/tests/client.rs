@@ -8,39 +8,39 @@ use super::*;
 use crate::cache::{CacheClient, CacheEntry, ContentType, EntryInfo, Limits, NewEntry};
 use crate::rpc::{CallError, Caller, Reply};
 
-/// Routes every call to one node and records its operation and timeout. `instead` replaces the response.
-pub(super) struct Direct {
+/// Routes every call to one node and records its operation and timeout. `substitute` replaces the response.
+pub(super) struct DirectCaller {
     node: Node,
     calls: Mutex<Vec<(String, Duration)>>,
-    instead: Option<Bytes>,
+    substitute: Option<Bytes>,
 }
 
-impl Direct {
+impl DirectCaller {
     pub(super) fn calls(&self) -> usize {
         self.calls.lock().unwrap().len()
     }
 }
 
 #[async_trait]
-impl Caller for Direct {
+impl Caller for DirectCaller {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
         self.calls.lock().unwrap().push((operation.to_owned(), timeout));
         let grant = grant(4, 9);
         let answer = self.node.cache.handle(&grant, request(operation, &key, payload, Form::Native)).await?;
-        let payload = self.instead.clone().unwrap_or(answer);
+        let payload = self.substitute.clone().unwrap_or(answer);
         Ok(Reply { partition: grant.partition, node: NodeName::new("node-1").unwrap(), epoch: grant.epoch(), payload })
     }
 }
 
-pub(super) async fn client(instead: Option<Bytes>) -> (CacheClient, Arc<Direct>) {
+pub(super) async fn client(instead: Option<Bytes>) -> (CacheClient, Arc<DirectCaller>) {
     let node = node();
     node.own(&grant(4, 9)).await;
-    let caller = Arc::new(Direct { node, calls: Mutex::default(), instead });
+    let caller = Arc::new(DirectCaller { node, calls: Mutex::default(), substitute: instead });
     (CacheClient::new(caller.clone(), Limits { max_value_bytes: 100 }), caller)
 }
 
 #[tokio::test]
-async fn answers_come_back_typed_with_node_version_and_time_left() {
+async fn responses_are_typed_and_carry_node_version_and_remaining_ttl() {
     let (client, caller) = client(None).await;
     let key = Bytes::from_static(b"user:1");
     assert_eq!(client.get(key.clone()).await.unwrap().found, None);
@@ -96,7 +96,7 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
 }
 
 #[tokio::test]
-async fn what_is_over_a_limit_is_refused_before_it_is_sent() {
+async fn a_request_over_a_limit_is_rejected_before_it_is_sent() {
     let (client, caller) = client(None).await;
     let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"1"));
     let absurd = Some(Duration::from_secs(u64::MAX / 4));
@@ -112,8 +112,8 @@ async fn what_is_over_a_limit_is_refused_before_it_is_sent() {
 }
 
 #[tokio::test]
-async fn an_answer_that_cannot_be_read_leaves_the_outcome_unknown() {
-    let stored = encode(&Answer::Stored { version: version(1, 1), created: true }, 0).unwrap();
+async fn an_undecodable_response_leaves_the_outcome_unknown() {
+    let stored = encode(&CacheResponse::Stored { version: version(1, 1), created: true }, 0).unwrap();
     for answer in [Bytes::from_static(&[77, 0]), stored] {
         let (client, _) = client(Some(answer)).await;
         let unknown = client.delete(Bytes::from_static(b"k")).await.unwrap_err();

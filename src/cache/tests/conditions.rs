@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::executor::block_on;
 use serde_json::{Value, json};
 
-use super::copies::Kept;
+use super::copies::FakeChangeLog;
 use super::*;
 use crate::cache::native::encode_command;
 use crate::cache::{MAX_VERSIONS, Matching};
@@ -20,7 +20,7 @@ fn put<'a>(value: &'a [u8], content_type: &'a [u8], condition: Condition) -> Com
 }
 
 #[tokio::test]
-async fn what_a_failed_precondition_refuses_leaves_no_trace() {
+async fn a_failed_precondition_leaves_no_trace() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     node.set(&grant, b"k", b"1", Some(1000)).await;
@@ -46,8 +46,8 @@ async fn what_a_failed_precondition_refuses_leaves_no_trace() {
 }
 
 #[tokio::test]
-async fn a_refusal_that_tells_of_an_entry_waits_until_that_is_committed() {
-    let log = Kept::new(2, 3);
+async fn a_rejection_that_reveals_an_entry_waits_for_its_commit() {
+    let log = FakeChangeLog::new(2, 3);
     let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
     node.own(&grant).await;
     let stale = Condition::if_version(version(1, 99));
@@ -73,7 +73,7 @@ async fn a_refusal_that_tells_of_an_entry_waits_until_that_is_committed() {
 }
 
 #[tokio::test]
-async fn nobody_makes_room_for_what_is_refused_anyway() {
+async fn a_rejected_write_evicts_nothing() {
     let (node, full, asked) = (node_with(200_000), grant(0, 1), grant(1, 1));
     node.cache.on_own(&[full.clone(), asked.clone()]).await.unwrap();
     for number in 0..1000 {
@@ -99,11 +99,14 @@ async fn an_expired_entry_counts_as_absent() {
     let refused = node.native(&grant, b"k", &put(b"2", b"", Condition::if_version(old))).await.unwrap_err();
     assert!(refused.message.contains("does not exist"), "{refused}");
     let created = node.native(&grant, b"k", &put(b"2", b"", Condition::if_absent())).await.unwrap();
-    assert_eq!(decode::<Answer<'_>>(&created).unwrap(), Answer::Stored { version: version(1, 2), created: true });
+    assert_eq!(
+        decode::<CacheResponse<'_>>(&created).unwrap(),
+        CacheResponse::Stored { version: version(1, 2), created: true }
+    );
 }
 
 #[tokio::test]
-async fn touch_and_persist_move_the_end_and_the_sweeper_follows() {
+async fn touch_and_persist_change_the_expiry_and_the_sweeper_honours_it() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     for key in [b"a", b"b", b"c"] {
@@ -123,7 +126,7 @@ async fn touch_and_persist_move_the_end_and_the_sweeper_follows() {
 }
 
 #[tokio::test]
-async fn the_memory_bound_holds_while_entries_get_content_types_and_ends() {
+async fn the_memory_limit_holds_with_content_types_and_ttls() {
     const BOUND_BYTES: u64 = 300_000;
     let (node, grant) = (node_with(BOUND_BYTES), grant(0, 1));
     node.own(&grant).await;
@@ -178,7 +181,7 @@ async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
 }
 
 #[tokio::test]
-async fn a_value_that_no_nats_answer_can_hold_as_json_is_refused_to_plain_clients_saying_where_to_read_it() {
+async fn a_value_too_large_for_a_json_response_is_rejected_with_a_pointer_to_http() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     let bytes = vec![0xff; 100_000];
@@ -192,7 +195,7 @@ async fn a_value_that_no_nats_answer_can_hold_as_json_is_refused_to_plain_client
 }
 
 #[tokio::test]
-async fn a_condition_with_too_many_versions_is_refused() {
+async fn a_condition_with_too_many_versions_is_rejected() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     let if_match = Some(Matching::OneOf(vec![version(1, 1); MAX_VERSIONS + 1]));
@@ -204,7 +207,7 @@ async fn a_condition_with_too_many_versions_is_refused() {
 /// The threads spin until each round starts, so that their writes overlap. Each version must have one winner, and none
 /// may be skipped.
 #[test]
-fn of_conditional_writes_that_race_exactly_one_wins_each_version() {
+fn exactly_one_racing_conditional_write_wins_each_version() {
     const WRITERS: u64 = 2;
     const ROUNDS: u64 = 20_000;
     let (node, grant) = (node(), grant(0, 1));

@@ -17,13 +17,13 @@ use crate::types::{Consistency, Time};
 
 /// A fake log that records changes and commits only when the test says so.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct FakeChangeLog {
     changes: Mutex<Vec<Change>>,
     copies: Mutex<Copies>,
     committed: watch::Sender<Option<Version>>,
 }
 
-impl Kept {
+impl FakeChangeLog {
     pub(super) fn new(in_sync: usize, factor: usize) -> Arc<Self> {
         let copies = Mutex::new(Copies { in_sync, factor, consistency: Consistency::Eventual });
         Arc::new(Self { changes: Mutex::default(), copies, committed: watch::Sender::new(None) })
@@ -38,7 +38,7 @@ impl Kept {
     }
 }
 
-impl ChangeLog for Kept {
+impl ChangeLog for FakeChangeLog {
     fn append(&self, change: Change) {
         self.changes.lock().unwrap().push(change);
     }
@@ -59,7 +59,7 @@ impl ChangeLog for Kept {
 
 const PARTITION: PartitionId = PartitionId::new(0);
 
-async fn owner(epoch: u64, log: &Arc<Kept>) -> (Node, Grant) {
+async fn owner(epoch: u64, log: &Arc<FakeChangeLog>) -> (Node, Grant) {
     let (node, grant) = (node(), grant(0, epoch).with_log(log.clone()));
     node.own(&grant).await;
     (node, grant)
@@ -86,11 +86,11 @@ async fn write_something(node: &Node, grant: &Grant, rng: &mut StdRng, keys: u32
 }
 
 #[tokio::test]
-async fn a_copy_begun_while_writes_go_on_is_what_the_owner_has() {
+async fn a_full_sync_during_writes_matches_the_owner() {
     const KEYS: u32 = 30;
     for seed in 0..200 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let log = Kept::new(1, 3);
+        let log = FakeChangeLog::new(1, 3);
         let (owner, one) = owner(1, &log).await;
         for _ in 0..60 {
             write_something(&owner, &one, &mut rng, KEYS).await;
@@ -112,7 +112,7 @@ async fn a_copy_begun_while_writes_go_on_is_what_the_owner_has() {
             copy.cache.copy_changes(PARTITION, batch).unwrap();
         }
         let expected = contents(&owner, &one, KEYS).await;
-        let two = grant(0, 2).with_log(Kept::new(1, 3));
+        let two = grant(0, 2).with_log(FakeChangeLog::new(1, 3));
         copy.own(&two).await;
         assert_eq!(contents(&copy, &two, KEYS).await, expected, "seed {seed}");
         assert_eq!(copy.set(&two, b"k0", b"1", None).await, version(2, 1));
@@ -120,8 +120,8 @@ async fn a_copy_begun_while_writes_go_on_is_what_the_owner_has() {
 }
 
 #[tokio::test]
-async fn what_a_change_and_a_chunk_took_on_their_way_is_taken_off_a_time_to_live() {
-    let log = Kept::new(2, 3);
+async fn transit_time_of_changes_and_chunks_is_subtracted_from_the_ttl() {
+    let log = FakeChangeLog::new(2, 3);
     let (owner, one) = owner(1, &log).await;
     owner.set(&one, b"chunk", b"1", Some(10_000)).await;
     let chunk = owner.cache.snapshot(&one, 4096).await.unwrap().next().await.unwrap().unwrap();
@@ -145,9 +145,9 @@ async fn what_a_change_and_a_chunk_took_on_their_way_is_taken_off_a_time_to_live
 /// The replica applies the changes after both the original TTL and that of the first touch could have expired the
 /// entry.
 #[tokio::test]
-async fn a_new_time_to_live_reaches_a_copy_that_takes_the_entry_for_expired() {
+async fn a_new_ttl_reaches_a_replica_that_considers_the_entry_expired() {
     for (chunk_before, persists) in [(false, false), (true, false), (false, true), (true, true)] {
-        let log = Kept::new(2, 3);
+        let log = FakeChangeLog::new(2, 3);
         let (owner, one) = owner(1, &log).await;
         let copy = node();
         copy.clock.advance(Duration::from_secs(1_000));
@@ -183,7 +183,7 @@ async fn a_new_time_to_live_reaches_a_copy_that_takes_the_entry_for_expired() {
 
 #[tokio::test]
 async fn a_former_owner_follows_its_successor_and_may_own_again() {
-    let log = Kept::new(2, 2);
+    let log = FakeChangeLog::new(2, 2);
     let (first, one) = owner(1, &log).await;
     first.set(&one, b"a", b"1", None).await;
     first.cache.on_release(std::slice::from_ref(&one), Release::Handoff).await.unwrap();
@@ -204,7 +204,7 @@ async fn a_former_owner_follows_its_successor_and_may_own_again() {
 }
 
 #[tokio::test]
-async fn a_change_that_cannot_be_read_is_refused() {
+async fn an_undecodable_change_is_rejected() {
     let node = node();
     let change = Change { version: version(1, 1), made: node.clock.now(), body: Bytes::from_static(b"\x09") };
     let error = node.cache.copy_changes(PARTITION, &[change]).unwrap_err();
@@ -212,13 +212,18 @@ async fn a_change_that_cannot_be_read_is_refused() {
     assert!(node.cache.copy_chunk(PARTITION, Bytes::from_static(b"\x01\x00\xff"), Duration::ZERO).is_err());
 }
 
-async fn ask(node: &Node, grant: &Grant, operation: &Command<'_>, level: Consistency) -> Result<Bytes, ServiceError> {
+async fn execute_at(
+    node: &Node,
+    grant: &Grant,
+    operation: &Command<'_>,
+    level: Consistency,
+) -> Result<Bytes, ServiceError> {
     let payload = encode_command(operation, Some(level), 0).unwrap();
     node.cache.handle(grant, request(operation.name(), b"k", payload, Form::Native)).await
 }
 
 #[tokio::test]
-async fn too_few_copies_in_sync_for_a_level_are_refused_before_anything_is_executed() {
+async fn too_few_in_sync_replicas_reject_a_request_before_execution() {
     for (in_sync, factor, eventual, quorum, strong) in [
         (1, 1, true, true, true),
         (1, 2, true, false, false),
@@ -226,13 +231,13 @@ async fn too_few_copies_in_sync_for_a_level_are_refused_before_anything_is_execu
         (2, 3, true, true, false),
         (3, 3, true, true, true),
     ] {
-        let log = Kept::new(in_sync, factor);
+        let log = FakeChangeLog::new(in_sync, factor);
         log.commit(version(9, 0));
         let (node, one) = owner(1, &log).await;
         for (level, taken) in Consistency::ALL.into_iter().zip([eventual, quorum, strong]) {
             log.take();
             for operation in [set(b"1", None), DELETE, Command::Get] {
-                let answer = ask(&node, &one, &operation, level).await;
+                let answer = execute_at(&node, &one, &operation, level).await;
                 assert_eq!(answer.is_ok(), taken, "{in_sync} of {factor}, {level}, {operation:?}");
                 if let Err(error) = answer {
                     assert_eq!(error.code, NOT_ENOUGH_REPLICAS);
@@ -245,35 +250,38 @@ async fn too_few_copies_in_sync_for_a_level_are_refused_before_anything_is_execu
 }
 
 #[tokio::test]
-async fn an_answer_of_a_level_waits_until_the_copies_have_what_it_goes_back_to() {
-    let log = Kept::new(3, 3);
+async fn a_response_waits_until_the_replicas_have_the_write_it_depends_on() {
+    let log = FakeChangeLog::new(3, 3);
     let (node, one) = owner(1, &log).await;
-    assert!(ask(&node, &one, &Command::Get, Consistency::Quorum).now_or_never().is_none(), "nothing is committed yet");
+    assert!(
+        execute_at(&node, &one, &Command::Get, Consistency::Quorum).now_or_never().is_none(),
+        "nothing is committed yet"
+    );
     node.set(&one, b"k", b"1", None).await;
     for level in [Consistency::Quorum, Consistency::Strong] {
-        let mut read = Box::pin(ask(&node, &one, &Command::Get, level));
+        let mut read = Box::pin(execute_at(&node, &one, &Command::Get, level));
         assert!((&mut read).now_or_never().is_none(), "what it found is at the owner alone");
-        assert!(ask(&node, &one, &Command::Get, Consistency::Eventual).now_or_never().is_some());
+        assert!(execute_at(&node, &one, &Command::Get, Consistency::Eventual).now_or_never().is_some());
     }
     log.commit(version(1, 1));
-    assert!(ask(&node, &one, &Command::Get, Consistency::Strong).await.is_ok());
-    let mut write = Box::pin(ask(&node, &one, &DELETE, Consistency::Quorum));
+    assert!(execute_at(&node, &one, &Command::Get, Consistency::Strong).await.is_ok());
+    let mut write = Box::pin(execute_at(&node, &one, &DELETE, Consistency::Quorum));
     assert!((&mut write).now_or_never().is_none());
-    let mut absent = Box::pin(ask(&node, &one, &Command::Get, Consistency::Quorum));
+    let mut absent = Box::pin(execute_at(&node, &one, &Command::Get, Consistency::Quorum));
     assert!((&mut absent).now_or_never().is_none(), "that there is nothing goes back to the deletion");
     log.commit(version(1, 2));
     assert!(write.await.is_ok() && absent.await.is_ok());
 }
 
 #[tokio::test]
-async fn a_level_not_reached_after_all_is_an_unknown_outcome() {
-    let log = Kept::new(3, 3);
+async fn a_level_not_reached_after_execution_is_an_unknown_outcome() {
+    let log = FakeChangeLog::new(3, 3);
     let (node, one) = owner(1, &log).await;
     node.set(&one, b"k", b"1", None).await;
     // A replica left the in-sync set meanwhile. The remaining ones have the write.
-    let fewer = Kept::new(2, 3);
+    let fewer = FakeChangeLog::new(2, 3);
     fewer.commit(version(1, 1));
-    let left = crate::cache::levels::settle(&one.with_log(fewer), Consistency::Strong, version(1, 1)).await;
+    let left = crate::cache::levels::await_replication(&one.with_log(fewer), Consistency::Strong, version(1, 1)).await;
     let error = left.unwrap_err();
     assert_eq!(error.code, "unknown");
     assert!(error.message.contains("only 2"), "{error}");
@@ -281,7 +289,7 @@ async fn a_level_not_reached_after_all_is_an_unknown_outcome() {
 
 #[tokio::test]
 async fn plain_clients_name_a_consistency_in_a_field() {
-    let log = Kept::new(1, 3);
+    let log = FakeChangeLog::new(1, 3);
     let (node, one) = owner(1, &log).await;
     let set = |level: &str| format!(r#"{{"key":"k","value":1,"consistency":{level}}}"#);
     for level in ["null", r#""eventual""#] {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cache::item::{Item, NEVER, WrittenAt};
-use crate::cache::map::{BoundedMap, Gone};
+use crate::cache::map::{BoundedMap, RemovalCounts};
 use crate::types::Time;
 
 const BOUND_BYTES: u64 = 1 << 20;
@@ -14,7 +14,7 @@ async fn fill(node: &Node, grant: &Grant, entries: usize, value_len: usize) {
 }
 
 #[tokio::test]
-async fn the_bound_holds_and_live_entries_that_make_room_are_counted() {
+async fn the_limit_holds_and_evictions_are_counted() {
     let node = node_with(BOUND_BYTES);
     let grants: Vec<_> = (0..4).map(|partition| grant(partition, 1)).collect();
     node.cache.on_own(&grants).await.unwrap();
@@ -42,13 +42,13 @@ fn an_entry_whose_successor_was_not_admitted_counts_as_evicted() {
             Item { key: b"k", value: &value, content_type: b"", version: version(1, 1), deadline: NEVER, written };
         map.insert(&item, now)
     };
-    assert_eq!(put(100), (Gone::default(), true));
-    assert_eq!(put(5000), (Gone { evicted: 1, expired: 0 }, false));
+    assert_eq!(put(100), (RemovalCounts::default(), true));
+    assert_eq!(put(5000), (RemovalCounts { evicted: 1, expired: 0 }, false));
     assert!(map.look(b"k", now).is_none());
 }
 
 #[tokio::test]
-async fn what_was_just_written_can_be_read_however_full_the_cache_is() {
+async fn a_new_write_is_readable_however_full_the_cache_is() {
     let node = node_with(BOUND_BYTES);
     let grants: Vec<_> = (0..16).map(|partition| grant(partition, 1)).collect();
     node.cache.on_own(&grants).await.unwrap();
@@ -96,7 +96,7 @@ async fn memory_of_expired_and_of_discarded_entries_is_used_by_others() {
 }
 
 #[tokio::test]
-async fn an_entry_that_the_bound_can_never_hold_is_refused_and_the_old_one_stays() {
+async fn an_entry_that_can_never_fit_is_rejected_and_the_old_one_stays() {
     let (node, grant) = (node_with(50_000), grant(0, 1));
     node.own(&grant).await;
     node.set(&grant, b"k", b"1", None).await;

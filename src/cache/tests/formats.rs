@@ -5,7 +5,7 @@
 use futures::TryStreamExt;
 
 use super::*;
-use crate::cache::command::{Found, Seen};
+use crate::cache::command::{EntryMetadata, FoundEntry};
 use crate::cache::condition::Matching;
 use crate::types::Consistency;
 
@@ -51,30 +51,33 @@ fn operations() -> Vec<Command<'static>> {
     ]
 }
 
-fn answers() -> Vec<(&'static str, Answer<'static>)> {
+fn answers() -> Vec<(&'static str, CacheResponse<'static>)> {
     let version = version(4, 17);
     let (content_type, age_ms, remaining_ttl_ms): (&[u8], _, _) = (b"text/plain", 300, Some(1200));
-    let found = Found { value: b"x", content_type, version, age_ms, remaining_ttl_ms };
-    let seen = Seen { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
+    let found = FoundEntry { value: b"x", content_type, version, age_ms, remaining_ttl_ms };
+    let seen = EntryMetadata { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
     vec![
-        ("answer.got", Answer::Got(Some(found))),
-        ("answer.none", Answer::Got(None)),
-        ("answer.stored", Answer::Stored { version, created: true }),
-        ("answer.deleted", Answer::Deleted { existed: true, version }),
-        ("answer.changed", Answer::Changed(Some(version))),
-        ("answer.inspected", Answer::Inspected(Some(seen))),
-        ("answer.incremented", Answer::Incremented { value: -3, version }),
-        ("answer.exists", Answer::Exists(true)),
-        ("answer.replaced", Answer::Replaced { old: None, version }),
-        ("answer.counted", Answer::Counted(300)),
-        ("answer.listed", Answer::Listed { keys: vec![crate::cache::command::Key(b"k")], next: None }),
-        ("answer.sum", Answer::Sum { value: "-2.5".parse().unwrap(), version }),
-        ("answer.permitted", Answer::Permitted { permit: version, lasts_ms: 1500, old: None }),
+        ("answer.got", CacheResponse::Got(Some(found))),
+        ("answer.none", CacheResponse::Got(None)),
+        ("answer.stored", CacheResponse::Stored { version, created: true }),
+        ("answer.deleted", CacheResponse::Deleted { existed: true, version }),
+        ("answer.changed", CacheResponse::Changed(Some(version))),
+        ("answer.inspected", CacheResponse::Inspected(Some(seen))),
+        ("answer.incremented", CacheResponse::Incremented { value: -3, version }),
+        ("answer.exists", CacheResponse::Exists(true)),
+        ("answer.replaced", CacheResponse::Replaced { old: None, version }),
+        ("answer.counted", CacheResponse::Counted(300)),
+        ("answer.listed", CacheResponse::Listed { keys: vec![crate::cache::command::WireKey(b"k")], next: None }),
+        ("answer.sum", CacheResponse::Sum { value: "-2.5".parse().unwrap(), version }),
+        ("answer.permitted", CacheResponse::Permitted { permit: version, lasts_ms: 1500, old: None }),
         (
             "answer.hot",
-            Answer::Hot(vec![crate::cache::command::Hot { key: crate::cache::command::Key(b"k"), per_second: 300 }]),
+            CacheResponse::Hot(vec![crate::cache::command::HotKeyRate {
+                key: crate::cache::command::WireKey(b"k"),
+                per_second: 300,
+            }]),
         ),
-        ("answer.changes", Answer::Changes { upto: version, keys: Some(vec![7]), usual: Consistency::Quorum }),
+        ("answer.changes", CacheResponse::Changes { upto: version, keys: Some(vec![7]), usual: Consistency::Quorum }),
     ]
 }
 
@@ -89,7 +92,7 @@ async fn snapshot() -> Vec<Bytes> {
 }
 
 #[tokio::test]
-async fn todays_messages_and_snapshots_are_written_as_the_golden_lines_have_them() {
+async fn messages_and_snapshots_encode_to_the_golden_lines() {
     let mut written = Vec::new();
     for operation in operations() {
         written.push(format!("{} {}", operation.name(), hex(&encode(&operation, 0).unwrap())));
@@ -127,14 +130,14 @@ async fn todays_messages_and_snapshots_are_written_as_the_golden_lines_have_them
 }
 
 #[tokio::test]
-async fn todays_messages_and_snapshots_are_read_from_the_golden_lines() {
+async fn messages_and_snapshots_decode_from_the_golden_lines() {
     let today = lines("today");
     let named = |wanted: &str| &today.iter().find(|(name, _)| *name == wanted).unwrap().1;
     for operation in operations() {
         assert_eq!(decode::<Command<'_>>(named(operation.name())).unwrap(), operation);
     }
     for (name, answer) in answers() {
-        assert_eq!(decode::<Answer<'_>>(named(name)).unwrap(), answer);
+        assert_eq!(decode::<CacheResponse<'_>>(named(name)).unwrap(), answer);
     }
     for release in ["today", "before"] {
         let lines = lines(release);
@@ -149,14 +152,14 @@ async fn todays_messages_and_snapshots_are_read_from_the_golden_lines() {
 }
 
 #[tokio::test]
-async fn messages_and_snapshots_of_a_newer_format_or_with_more_in_them_are_refused_and_say_so() {
+async fn newer_formats_and_trailing_bytes_are_rejected_with_the_reason() {
     for (name, bytes) in lines("refused") {
         let refused = match name {
             "snapshot" => {
                 let error = node().cache.restore(&grant(0, 2), vec![bytes.clone().into()], Duration::ZERO).await;
                 error.unwrap_err().to_string()
             }
-            answer if answer.starts_with("answer.") => decode::<Answer<'_>>(&bytes).unwrap_err().message,
+            answer if answer.starts_with("answer.") => decode::<CacheResponse<'_>>(&bytes).unwrap_err().message,
             _ => decode::<Command<'_>>(&bytes).unwrap_err().message,
         };
         let why = match bytes[0] {

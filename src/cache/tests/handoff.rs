@@ -17,7 +17,7 @@ async fn release(node: &Node, grant: &Grant, why: Release) {
 
 /// Returns a node that has handed off its partition in epoch 1, and the snapshot. Besides `entries` permanent keys, it
 /// wrote `short` (10 s TTL, 4 s ago) and `over` (expired).
-async fn handed_over(entries: usize) -> (Node, Vec<Bytes>) {
+async fn handed_off(entries: usize) -> (Node, Vec<Bytes>) {
     let (node, one) = (node(), grant(0, 1));
     node.own(&one).await;
     for number in 0..entries {
@@ -33,7 +33,7 @@ async fn handed_over(entries: usize) -> (Node, Vec<Bytes>) {
 
 #[tokio::test]
 async fn the_next_owner_has_all_live_entries_with_their_versions_and_writes_in_its_own_epoch() {
-    let (_, chunks) = handed_over(100).await;
+    let (_, chunks) = handed_off(100).await;
     assert!(chunks.len() > 20 && chunks.iter().all(|chunk| chunk.len() <= CHUNK_BYTES));
     let (next, two) = (node(), grant(0, 2));
     next.clock.advance(Duration::from_secs(1_000_000));
@@ -72,8 +72,8 @@ async fn time_that_a_chunk_waits_for_the_rest_is_subtracted_from_the_time_to_liv
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_not_whole_or_not_intact_is_refused_and_what_was_there_stays() {
-    let (_, chunks) = handed_over(20).await;
+async fn an_incomplete_or_corrupt_snapshot_is_rejected_and_existing_data_stays() {
+    let (_, chunks) = handed_off(20).await;
     let (next, two) = (node(), grant(0, 2));
     next.own(&two).await;
     next.set(&two, b"mine", b"1", None).await;
@@ -122,8 +122,8 @@ async fn an_empty_partition_has_a_snapshot_too_and_an_entry_over_the_chunk_size_
 }
 
 #[tokio::test]
-async fn a_handoff_called_off_keeps_the_entries_under_the_next_epoch() {
-    let (node, _) = handed_over(3).await;
+async fn a_cancelled_handoff_keeps_the_entries_in_the_next_epoch() {
+    let (node, _) = handed_off(3).await;
     let two = grant(0, 2);
     node.own(&two).await;
     assert_eq!(node.get(&two, b"key:1").await.unwrap().version, version(1, 2));
@@ -132,7 +132,7 @@ async fn a_handoff_called_off_keeps_the_entries_under_the_next_epoch() {
 
 #[tokio::test]
 async fn entries_left_from_before_another_owner_are_never_served() {
-    let (node, _) = handed_over(3).await;
+    let (node, _) = handed_off(3).await;
     let three = grant(0, 3);
     node.own(&three).await;
     assert_eq!(node.get(&three, b"key:1").await, None);
@@ -140,8 +140,8 @@ async fn entries_left_from_before_another_owner_are_never_served() {
 }
 
 #[tokio::test]
-async fn what_was_restored_for_a_handoff_called_off_is_not_used_for_a_later_epoch() {
-    let (_, chunks) = handed_over(3).await;
+async fn data_restored_for_a_cancelled_handoff_is_not_used_in_a_later_epoch() {
+    let (_, chunks) = handed_off(3).await;
     let next = node();
     next.cache.restore(&grant(0, 2), chunks, Duration::ZERO).await.unwrap();
     next.own(&grant(0, 3)).await;
@@ -149,8 +149,8 @@ async fn what_was_restored_for_a_handoff_called_off_is_not_used_for_a_later_epoc
 }
 
 #[tokio::test]
-async fn a_lost_partition_is_gone_at_once_and_a_handed_over_one_when_discarded() {
-    let (node, _) = handed_over(3).await;
+async fn a_lost_partition_is_dropped_at_once_and_a_handed_off_one_when_discarded() {
+    let (node, _) = handed_off(3).await;
     assert_eq!(node.cache.stats().entries, 5);
     node.cache.discard(PartitionId::new(0)).await;
     assert_eq!((node.cache.stats().entries, node.cache.stats().bytes), (0, 0));
@@ -163,8 +163,8 @@ async fn a_lost_partition_is_gone_at_once_and_a_handed_over_one_when_discarded()
 }
 
 #[tokio::test]
-async fn the_time_between_the_last_chunk_and_its_restoration_is_taken_off_as_well() {
-    let (_, chunks) = handed_over(1).await;
+async fn the_delay_after_the_last_chunk_is_subtracted_from_the_ttl() {
+    let (_, chunks) = handed_off(1).await;
     let (next, two) = (node(), grant(0, 2));
     next.cache.restore(&two, chunks, Duration::from_secs(5)).await.unwrap();
     next.own(&two).await;
@@ -177,10 +177,10 @@ async fn the_time_between_the_last_chunk_and_its_restoration_is_taken_off_as_wel
 
 /// Simulates a busy machine: no blocking thread is free until the test releases one.
 #[test]
-fn the_time_until_a_restoration_begins_is_taken_off_as_well() {
+fn the_wait_for_a_blocking_thread_is_subtracted_from_the_ttl() {
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
-        let (_, chunks) = handed_over(1).await;
+        let (_, chunks) = handed_off(1).await;
         let (next, two) = (node(), grant(0, 2));
         let (free, busy) = std::sync::mpsc::sync_channel::<()>(1);
         let occupied = tokio::task::spawn_blocking(move || busy.recv());

@@ -6,10 +6,10 @@ use crate::types::Epoch;
 
 const LIMITS: Limits = Limits { max_value_bytes: 40 };
 
-fn asked<T>(operation: &str, body: &str, look: impl Fn(&Bytes, &Command<'_>) -> T) -> Result<T, ServiceError> {
-    let fields = Fields::read(operation, body.as_bytes())?;
+fn parse<T>(operation: &str, body: &str, look: impl Fn(&Bytes, &Command<'_>) -> T) -> Result<T, ServiceError> {
+    let fields = RequestFields::read(operation, body.as_bytes())?;
     let key = fields.key(operation)?;
-    Ok(look(&key, &fields.asked(find(operation)?, &LIMITS)?.command))
+    Ok(look(&key, &fields.parse_command(find(operation)?, &LIMITS)?.command))
 }
 
 fn version(sequence: u64) -> Version {
@@ -19,7 +19,7 @@ fn version(sequence: u64) -> Version {
 #[test]
 fn a_value_is_kept_as_the_text_that_was_given() {
     for value in ["12345678901234567890.000", r#"{ "b":1, "a" : [1e3] }"#, "null", "\"\\u00e9\"", "-0"] {
-        let kept = asked("set", &format!(r#"{{"key":"k","value": {value} }}"#), |_, command| {
+        let kept = parse("set", &format!(r#"{{"key":"k","value": {value} }}"#), |_, command| {
             String::from_utf8(command.value().unwrap().0.to_vec()).unwrap()
         });
         assert_eq!(kept.unwrap(), value);
@@ -29,7 +29,7 @@ fn a_value_is_kept_as_the_text_that_was_given() {
 #[test]
 fn absent_null_and_zero_ttl_mean_none_and_unknown_fields_are_ignored() {
     let ttl = |fields: &str| {
-        asked("set", &format!(r#"{{"key":"k\n","value":1{fields}}}"#), |key, command| match command {
+        parse("set", &format!(r#"{{"key":"k\n","value":1{fields}}}"#), |key, command| match command {
             Command::Set { ttl_ms, .. } => (key.to_vec(), *ttl_ms),
             other => panic!("{other:?}"),
         })
@@ -44,13 +44,13 @@ fn absent_null_and_zero_ttl_mean_none_and_unknown_fields_are_ignored() {
         let refused = ttl(&format!(r#","{misnamed}":60"#)).unwrap_err();
         assert!(refused.message.contains(misnamed) && refused.message.contains("\"ttl\""), "{refused}");
     }
-    assert!(asked("delete", r#"{"key":"k","expires":1}"#, |_, _| ()).is_ok(), "it has none");
+    assert!(parse("delete", r#"{"key":"k","expires":1}"#, |_, _| ()).is_ok(), "it has none");
 }
 
 #[test]
 fn conditions_are_one_version_several_or_absence() {
     let of = |fields: &str| {
-        asked("set", &format!(r#"{{"key":"k","value":1{fields}}}"#), |_, command| command.condition().clone()).unwrap()
+        parse("set", &format!(r#"{{"key":"k","value":1{fields}}}"#), |_, command| command.condition().clone()).unwrap()
     };
     assert_eq!(of(""), Condition::NONE);
     assert_eq!(of(r#","if_version":null,"if_absent":false"#), Condition::NONE);
@@ -58,18 +58,18 @@ fn conditions_are_one_version_several_or_absence() {
     assert_eq!(of(r#","if_version":"4.1""#), Condition::if_version(version(1)));
     let both = Some(Matching::OneOf(vec![version(1), version(2)]));
     assert_eq!(of(r#","if_version":["4.1","4.2"]"#).if_match, both);
-    assert_eq!(Fields::read_beside_key("delete", b" ").unwrap().condition().unwrap(), Condition::NONE);
+    assert_eq!(RequestFields::read_without_key("delete", b" ").unwrap().condition().unwrap(), Condition::NONE);
     for bad in [r#"{"key":"k"}"#, r#"{"key":"k","ttl":0}"#, r#"{"key":"k","ttl":null}"#, r#"{"key":"k","ttl":-1}"#] {
-        assert!(asked("touch", bad, |_, _| ()).unwrap_err().message.contains("\"ttl\""), "{bad}");
+        assert!(parse("touch", bad, |_, _| ()).unwrap_err().message.contains("\"ttl\""), "{bad}");
     }
     let many = format!(r#"{{"key":"k","if_version":[{}]}}"#, vec!["\"4.1\""; 65].join(","));
-    assert!(asked("delete", &many, |_, _| ()).unwrap_err().message.contains("65 versions"));
+    assert!(parse("delete", &many, |_, _| ()).unwrap_err().message.contains("65 versions"));
 }
 
 #[test]
-fn what_is_added_is_one_where_nothing_is_said_and_may_have_a_fraction() {
+fn the_increment_defaults_to_one_and_may_have_a_fraction() {
     let by = |fields: &str| {
-        asked("incr", &format!(r#"{{"key":"k"{fields}}}"#), |_, command| match command {
+        parse("incr", &format!(r#"{{"key":"k"{fields}}}"#), |_, command| match command {
             Command::Add { by, ttl_ms, new_ttl_ms } => (by.to_string(), *ttl_ms, *new_ttl_ms),
             other => panic!("{other:?}"),
         })
@@ -92,7 +92,7 @@ fn what_is_added_is_one_where_nothing_is_said_and_may_have_a_fraction() {
 }
 
 #[test]
-fn bad_bodies_are_refused_naming_the_field_and_what_is_wrong_with_it() {
+fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
     let cases = [
         (r#"{"key":"k","value":1,"if_version":7}"#, "bad_request", "\"if_version\": expected a version"),
         (r#"{"key":"k","value":1,"if_version":"7"}"#, "bad_request", "\"if_version\" is '7': invalid version"),
@@ -117,21 +117,21 @@ fn bad_bodies_are_refused_naming_the_field_and_what_is_wrong_with_it() {
         (r#"{"key":"k","value":"0123456789012345678901234567890123456789"}"#, "too_large", "42 bytes"),
     ];
     for (body, code, names) in cases {
-        let refused = asked("set", body, |_, _| ()).unwrap_err();
+        let refused = parse("set", body, |_, _| ()).unwrap_err();
         assert_eq!(refused.code, code, "{body}: {refused}");
         assert!(refused.message.contains(names), "{body}: {refused}");
     }
     let long = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
-    assert_eq!(asked("set", &long, |_, _| ()).unwrap_err().code, "too_large");
-    assert!(asked("get", "{}", |_, _| ()).unwrap_err().message.starts_with("get: "));
-    assert!(asked("get-or-set", r#"{"key":"k","value":1,"if_absent":true}"#, |_, _| ()).is_err());
+    assert_eq!(parse("set", &long, |_, _| ()).unwrap_err().code, "too_large");
+    assert!(parse("get", "{}", |_, _| ()).unwrap_err().message.starts_with("get: "));
+    assert!(parse("get-or-set", r#"{"key":"k","value":1,"if_absent":true}"#, |_, _| ()).is_err());
 }
 
 #[test]
-fn text_as_editors_save_it_is_read_and_other_encodings_are_named() {
-    assert!(asked("get", "\u{feff}{\"key\":\"k\"}", |_, _| ()).is_ok());
+fn a_byte_order_mark_is_accepted_and_other_encodings_are_named() {
+    assert!(parse("get", "\u{feff}{\"key\":\"k\"}", |_, _| ()).is_ok());
     for (bytes, names) in [(&b"\xff\xfe{\0"[..], "UTF-16"), (b"{\0\"\0k\0", "UTF-16"), (b"\x1f\x8b\x08", "gzip")] {
-        let read = Fields::read("get", bytes).map(drop);
+        let read = RequestFields::read("get", bytes).map(drop);
         for refused in [read.unwrap_err(), check_json(bytes).unwrap_err()] {
             assert!(refused.message.contains(names) || bytes.starts_with(b"{"), "{refused}");
         }
@@ -139,16 +139,16 @@ fn text_as_editors_save_it_is_read_and_other_encodings_are_named() {
 }
 
 #[test]
-fn answers_are_json_with_the_fields_promised() {
+fn responses_have_the_documented_json_fields() {
     let node = NodeName::new("node-2").unwrap();
     let version = Version { epoch: Epoch::new(3), sequence: 9 };
-    let place = Place { node: &node, partition: PartitionId::new(0), copies: Copies::ONE };
-    let told = |command: &Command<'_>, answered: &Answer<'_>| {
-        String::from_utf8(answer(command, answered, &place).to_vec()).unwrap()
+    let place = ResponseOrigin { node: &node, partition: PartitionId::new(0), copies: Copies::ONE };
+    let encode = |command: &Command<'_>, answered: &CacheResponse<'_>| {
+        String::from_utf8(render_response(command, answered, &place).to_vec()).unwrap()
     };
     let got = |value: &[u8], content_type: &[u8]| {
-        let found = Found { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
-        told(&Command::Get, &Answer::Got(Some(found)))
+        let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
+        encode(&Command::Get, &CacheResponse::Got(Some(found)))
     };
     let around = |middle: &str| format!(r#"{{"found":true,{middle},"node":"node-2","version":"3.9"}}"#);
     assert_eq!(got(br#"{"a":1}"#, b""), around(r#""value":{"a":1}"#));
@@ -164,17 +164,18 @@ fn answers_are_json_with_the_fields_promised() {
     for (command, answer, expected) in [
         (
             Command::Touch { ttl_ms: 1, condition: condition.clone() },
-            Answer::Changed(Some(version)),
+            CacheResponse::Changed(Some(version)),
             r#""touched":true"#,
         ),
-        (Command::Persist { condition: condition.clone() }, Answer::Changed(None), r#""persisted":false"#),
-        (Command::Get, Answer::Got(None), r#""found":false"#),
-        (Command::Take { condition }, Answer::Replaced { old: None, version }, r#""found":false"#),
-        (Command::Exists, Answer::Exists(true), r#""exists":true"#),
-        (Command::Increment { by: 1, ttl_ms: None }, Answer::Incremented { value: 7, version }, r#""value":7"#),
+        (Command::Persist { condition: condition.clone() }, CacheResponse::Changed(None), r#""persisted":false"#),
+        (Command::Get, CacheResponse::Got(None), r#""found":false"#),
+        (Command::Take { condition }, CacheResponse::Replaced { old: None, version }, r#""found":false"#),
+        (Command::Exists, CacheResponse::Exists(true), r#""exists":true"#),
+        (Command::Increment { by: 1, ttl_ms: None }, CacheResponse::Incremented { value: 7, version }, r#""value":7"#),
     ] {
-        let has_version = !matches!(answer, Answer::Changed(None) | Answer::Got(_) | Answer::Exists(_));
+        let has_version =
+            !matches!(answer, CacheResponse::Changed(None) | CacheResponse::Got(_) | CacheResponse::Exists(_));
         let version = if has_version { r#","version":"3.9""# } else { "" };
-        assert_eq!(told(&command, &answer), format!(r#"{{{expected},"node":"node-2"{version}}}"#));
+        assert_eq!(encode(&command, &answer), format!(r#"{{{expected},"node":"node-2"{version}}}"#));
     }
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::command::{Answer, Command};
+use super::command::{CacheResponse, Command};
 use super::native::{decode, encode};
 use super::{CacheConfig, CacheService, Condition, Version};
 use crate::service::{Form, Gate, Grant, Request, Service, ServiceError, Validity};
@@ -94,7 +94,7 @@ impl Node {
 
     async fn get(&self, grant: &Grant, key: &[u8]) -> Option<Got> {
         let answer = self.native(grant, key, &Command::Get).await.unwrap();
-        let Answer::Got(found) = decode(&answer).unwrap() else { panic!("not an answer to get") };
+        let CacheResponse::Got(found) = decode(&answer).unwrap() else { panic!("not an answer to get") };
         found.map(|found| Got {
             value: found.value.to_vec(),
             version: found.version,
@@ -115,7 +115,7 @@ impl Node {
         ttl_ms: Option<u64>,
     ) -> Result<Version, ServiceError> {
         let answer = self.native(grant, key, &set(value, ttl_ms)).await?;
-        let Answer::Stored { version, .. } = decode(&answer).unwrap() else { panic!("not an answer to set") };
+        let CacheResponse::Stored { version, .. } = decode(&answer).unwrap() else { panic!("not an answer to set") };
         Ok(version)
     }
 
@@ -127,13 +127,15 @@ impl Node {
             None => Command::Persist { condition },
         };
         let answer = self.native(grant, key, &operation).await.unwrap();
-        let Answer::Changed(version) = decode(&answer).unwrap() else { panic!("not an answer to touch") };
+        let CacheResponse::Changed(version) = decode(&answer).unwrap() else { panic!("not an answer to touch") };
         version
     }
 
     async fn delete(&self, grant: &Grant, key: &[u8]) -> (bool, Version) {
         let answer = self.native(grant, key, &DELETE).await.unwrap();
-        let Answer::Deleted { existed, version } = decode(&answer).unwrap() else { panic!("not an answer to delete") };
+        let CacheResponse::Deleted { existed, version } = decode(&answer).unwrap() else {
+            panic!("not an answer to delete")
+        };
         (existed, version)
     }
 }

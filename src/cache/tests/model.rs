@@ -14,7 +14,7 @@ enum Step {
     Get { key: u8 },
     Advance { ms: u64 },
     Sweep { max_entries: usize },
-    HandOver,
+    Handoff,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -25,7 +25,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         5 => (0u8..20).prop_map(|key| Step::Get { key }),
         3 => (0u64..40).prop_map(|ms| Step::Advance { ms }),
         1 => (0usize..10).prop_map(|max_entries| Step::Sweep { max_entries }),
-        1 => Just(Step::HandOver),
+        1 => Just(Step::Handoff),
     ];
     prop::collection::vec(step, 1..120)
 }
@@ -99,7 +99,7 @@ async fn run(steps: Vec<Step>) {
                 node.clock.advance(Duration::from_millis(ms));
             }
             Step::Sweep { max_entries } => assert!(node.sweep(max_entries) <= max_entries),
-            Step::HandOver => {
+            Step::Handoff => {
                 (model.epoch, model.sequence) = (model.epoch + 1, 0);
                 let next = super::node();
                 let chunks = node.cache.snapshot(&grant, 16_384).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::*;
 
 #[tokio::test]
-async fn plain_requests_are_answered_in_the_json_promised() {
+async fn plain_requests_get_the_documented_json() {
     let (node, grant) = (node(), grant(3, 7));
     node.own(&grant).await;
     let get = r#"{"key":"user:1"}"#;
@@ -41,7 +41,7 @@ async fn an_expired_entry_is_invisible_at_once_and_swept_and_counted_once() {
 }
 
 #[tokio::test]
-async fn a_sweep_takes_no_more_than_it_may_and_goes_on_in_the_next_partition() {
+async fn a_sweep_respects_its_limit_and_resumes_in_the_next_partition() {
     let node = node();
     for partition in 0..3 {
         let grant = grant(partition, 1);
@@ -72,7 +72,7 @@ async fn an_expired_entry_is_not_deleted_and_writing_over_it_counts_it_as_expire
 }
 
 #[tokio::test]
-async fn writes_are_numbered_within_the_epoch_and_a_repeated_on_own_does_not_number_anew() {
+async fn writes_are_numbered_per_epoch_and_a_repeated_on_own_keeps_the_sequence() {
     let (node, five) = (node(), grant(0, 5));
     node.own(&five).await;
     assert_eq!(node.set(&five, b"a", b"1", None).await, version(5, 1));
@@ -98,7 +98,7 @@ async fn requests_for_a_partition_or_epoch_that_is_not_held_are_unavailable_and_
 }
 
 #[tokio::test]
-async fn bad_requests_are_refused_with_a_code_and_what_is_wrong() {
+async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
     let (node, grant) = (node_with(200_000), grant(0, 1));
     node.own(&grant).await;
     let (long_key, large, long_type) = ([b'k'; 1025], text(100_001), format!("text/{}", "x".repeat(251)));

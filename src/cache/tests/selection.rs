@@ -1,9 +1,9 @@
 //! Tests of tags, listings and invalidations at an owner, its replicas and the next owner.
 
-use super::copies::Kept;
+use super::copies::FakeChangeLog;
 use super::*;
 use crate::cache::bans::Selector;
-use crate::cache::command::Position;
+use crate::cache::command::ListCursor;
 
 fn tagged<'a>(value: &'a [u8], stored_type: &'a [u8]) -> Command<'a> {
     Command::Set { value, content_type: stored_type, ttl_ms: None, condition: Condition::NONE }
@@ -12,25 +12,27 @@ fn tagged<'a>(value: &'a [u8], stored_type: &'a [u8]) -> Command<'a> {
 impl Node {
     async fn invalidate(&self, grant: &Grant, selector: Selector<'_>) -> Version {
         let answer = self.native(grant, b"", &Command::Invalidate(selector)).await.unwrap();
-        let Answer::Stored { version, .. } = decode(&answer).unwrap() else { panic!("not an answer to invalidate") };
+        let CacheResponse::Stored { version, .. } = decode(&answer).unwrap() else {
+            panic!("not an answer to invalidate")
+        };
         version
     }
 
     async fn count(&self, grant: &Grant, selector: Selector<'_>) -> u64 {
         let answer = self.native(grant, b"", &Command::Count(selector)).await.unwrap();
-        let Answer::Counted(count) = decode(&answer).unwrap() else { panic!("not an answer to count") };
+        let CacheResponse::Counted(count) = decode(&answer).unwrap() else { panic!("not an answer to count") };
         count
     }
 
-    async fn list(&self, grant: &Grant, after: Option<Position>, limit: u32) -> (Vec<Vec<u8>>, Option<Position>) {
+    async fn list(&self, grant: &Grant, after: Option<ListCursor>, limit: u32) -> (Vec<Vec<u8>>, Option<ListCursor>) {
         let answer = self.native(grant, b"", &Command::List { selector: Selector::All, after, limit }).await.unwrap();
-        let Answer::Listed { keys, next } = decode(&answer).unwrap() else { panic!("not an answer to list") };
+        let CacheResponse::Listed { keys, next } = decode(&answer).unwrap() else { panic!("not an answer to list") };
         (keys.iter().map(|key| key.0.to_vec()).collect(), next)
     }
 }
 
 #[tokio::test]
-async fn what_was_invalidated_is_gone_at_once_and_what_comes_later_is_not() {
+async fn an_invalidation_is_immediate_and_spares_later_writes() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     for n in 0..1000 {
@@ -62,8 +64,8 @@ async fn what_was_invalidated_is_gone_at_once_and_what_comes_later_is_not() {
 }
 
 #[tokio::test]
-async fn copies_and_the_next_owner_know_what_was_invalidated() {
-    let log = Kept::new(2, 2);
+async fn invalidations_reach_replicas_and_the_next_owner() {
+    let log = FakeChangeLog::new(2, 2);
     let (node, one) = (node(), grant(0, 1).with_log(log.clone()));
     node.own(&one).await;
     for key in [b"a:1", b"a:2", b"b:1"] {
@@ -92,8 +94,8 @@ async fn copies_and_the_next_owner_know_what_was_invalidated() {
 
 /// A snapshot chunk read before an invalidation can arrive after it.
 #[tokio::test]
-async fn an_entry_that_arrives_late_at_a_copy_stays_gone() {
-    let log = Kept::new(2, 2);
+async fn an_invalidated_entry_that_reaches_a_replica_late_stays_invalid() {
+    let log = FakeChangeLog::new(2, 2);
     let (node, one) = (node(), grant(0, 1).with_log(log.clone()));
     node.own(&one).await;
     node.set(&one, b"a", b"1", None).await;
@@ -113,7 +115,7 @@ async fn an_entry_that_arrives_late_at_a_copy_stays_gone() {
 }
 
 #[tokio::test]
-async fn pages_have_each_key_once_and_go_on_at_the_next_owner() {
+async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
     let (node, one) = (node(), grant(0, 1));
     node.own(&one).await;
     for n in 0..500 {
@@ -135,7 +137,7 @@ async fn pages_have_each_key_once_and_go_on_at_the_next_owner() {
 }
 
 #[tokio::test]
-async fn nothing_is_tagged_or_invalidated_while_a_member_would_lose_it() {
+async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
     #[derive(Debug)]
     struct Older;
     impl crate::service::ChangeLog for Older {

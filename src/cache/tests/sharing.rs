@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::future::BoxFuture;
 use futures::{FutureExt, pin_mut};
 
-use super::copies::Kept;
+use super::copies::FakeChangeLog;
 use super::*;
 use crate::replica::Change;
 use crate::service::{ChangeLog, Copies, NotCommitted};
@@ -19,7 +19,7 @@ async fn fill(node: &Node, grant: &Grant) {
 }
 
 #[tokio::test]
-async fn entries_make_room_for_an_eighth_of_what_the_ring_keeps_and_have_it_back() {
+async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() {
     let (node, grant) = (node_with(BOUND_BYTES), grant(0, 1));
     node.own(&grant).await;
     assert_eq!(node.cache.share_memory(0), Some(BOUND_BYTES / 8), "nothing is known yet of what is free");
@@ -42,7 +42,7 @@ async fn entries_make_room_for_an_eighth_of_what_the_ring_keeps_and_have_it_back
 
 /// A log whose replicas can be made to lag too far behind.
 #[derive(Debug)]
-struct FarAhead(Arc<Kept>, AtomicBool);
+struct FarAhead(Arc<FakeChangeLog>, AtomicBool);
 
 impl ChangeLog for FarAhead {
     fn append(&self, change: Change) {
@@ -63,8 +63,8 @@ impl ChangeLog for FarAhead {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_far_ahead_of_its_copies_waits_for_them_but_not_for_long_and_a_read_does_not() {
-    let log = Arc::new(FarAhead(Kept::new(2, 2), AtomicBool::new(false)));
+async fn lagging_replicas_delay_a_write_briefly_and_never_a_read() {
+    let log = Arc::new(FarAhead(FakeChangeLog::new(2, 2), AtomicBool::new(false)));
     let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
     node.own(&grant).await;
     assert!(node.set(&grant, b"k", b"1", None).now_or_never().is_some(), "at eventual nothing is waited for");

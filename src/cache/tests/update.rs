@@ -6,7 +6,7 @@ use std::thread;
 
 use proptest::prelude::*;
 
-use super::copies::Kept;
+use super::copies::FakeChangeLog;
 use super::*;
 use crate::cache::change::Effect;
 use crate::cache::{ContentType, NewEntry};
@@ -18,7 +18,9 @@ fn increment(by: i64) -> Command<'static> {
 impl Node {
     async fn increment(&self, grant: &Grant, key: &[u8], by: i64) -> Result<(i64, Version), ServiceError> {
         let answer = self.native(grant, key, &increment(by)).await?;
-        let Answer::Incremented { value, version } = decode(&answer).unwrap() else { panic!("not an answer to incr") };
+        let CacheResponse::Incremented { value, version } = decode(&answer).unwrap() else {
+            panic!("not an answer to incr")
+        };
         Ok((value, version))
     }
 }
@@ -55,7 +57,7 @@ async fn an_increment_keeps_the_time_to_live_unless_it_gives_another() {
 }
 
 #[tokio::test]
-async fn what_is_no_integer_or_would_overflow_is_refused_and_stays_as_it_was() {
+async fn a_non_integer_or_an_overflow_is_rejected_and_the_entry_is_unchanged() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     for (value, by, names) in [
@@ -80,7 +82,7 @@ async fn what_is_no_integer_or_would_overflow_is_refused_and_stays_as_it_was() {
 }
 
 #[tokio::test]
-async fn fractions_are_added_exactly_and_a_new_counter_may_have_an_end_of_its_own() {
+async fn fractions_add_exactly_and_a_new_counter_can_have_its_own_ttl() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     let add = async |by: &str| node.plain(&grant, "incr", "n", &format!(r#"{{"by":{by},"new_ttl":60}}"#)).await;
@@ -94,7 +96,7 @@ async fn fractions_are_added_exactly_and_a_new_counter_may_have_an_end_of_its_ow
 }
 
 #[tokio::test]
-async fn what_is_appended_merged_replaced_and_taken_is_answered_as_promised() {
+async fn append_merge_get_and_set_and_take_return_the_documented_responses() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     let version = |number: u32| format!(r#""node":"node-1","version":"1.{number}"}}"#);
@@ -130,7 +132,7 @@ async fn what_is_appended_merged_replaced_and_taken_is_answered_as_promised() {
 }
 
 #[tokio::test]
-async fn a_value_that_grows_over_the_limit_is_refused() {
+async fn a_value_that_grows_over_the_limit_is_rejected() {
     let (node, grant) = (node(), grant(0, 1));
     node.own(&grant).await;
     node.set(&grant, b"k", &text(60_000), None).await;
@@ -140,7 +142,7 @@ async fn a_value_that_grows_over_the_limit_is_refused() {
 }
 
 #[tokio::test]
-async fn what_is_there_is_answered_and_only_what_is_absent_is_stored() {
+async fn get_or_set_returns_an_existing_entry_and_stores_only_if_absent() {
     let (node, grant) = (node(), grant(0, 2));
     node.own(&grant).await;
     let ask = |value: &str| format!(r#"{{"key":"k","value":{value},"ttl":1}}"#);
@@ -157,8 +159,8 @@ async fn what_is_there_is_answered_and_only_what_is_absent_is_stored() {
 }
 
 #[tokio::test]
-async fn the_copies_get_the_sum_and_nothing_of_what_was_only_read() {
-    let log = Kept::new(1, 3);
+async fn replicas_receive_the_sum_and_nothing_for_reads() {
+    let log = FakeChangeLog::new(1, 3);
     let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
     node.own(&grant).await;
     node.increment(&grant, b"n", 4).await.unwrap();
@@ -180,7 +182,7 @@ async fn the_copies_get_the_sum_and_nothing_of_what_was_only_read() {
 }
 
 #[tokio::test]
-async fn the_client_has_both_typed() {
+async fn the_client_returns_typed_replies_to_increment_and_get_or_set() {
     let (client, caller) = client::client(None).await;
     let key = Bytes::from_static(b"n");
     let sum = client.increment(key.clone(), 7, None).await.unwrap();

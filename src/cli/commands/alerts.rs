@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::super::exit::{Code, Failure};
 use super::client::ClientArgs;
-use super::output::{Done, Output, one_line};
+use super::output::{CommandResult, Output, one_line};
 use crate::health::{Alert, Health};
 use crate::types::NodeName;
 
@@ -18,7 +18,7 @@ Examples:
   nats-ring alerts --json | jq '.alerts[].name'";
 
 /// Timeout for commands that show alerts only as an extra.
-const ASIDE_LIMIT: Duration = Duration::from_secs(1);
+const OPTIONAL_HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub(in crate::cli) struct AlertsArgs {
@@ -30,17 +30,17 @@ pub(in crate::cli) struct AlertsArgs {
 }
 
 async fn health(client: &ClientArgs) -> Result<Health, Failure> {
-    let answer = client.ask("alerts", String::new()).await?;
+    let answer = client.request("alerts", String::new()).await?;
     serde_json::from_str(answer.get()).map_err(|error| Failure::internal("cannot parse the response", error))
 }
 
 /// Returns no alerts unless a node responds quickly. The nodes may be down, or run an earlier release or another
 /// service.
-pub(super) async fn health_if_told(client: &ClientArgs) -> Health {
-    tokio::time::timeout(ASIDE_LIMIT, health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
+pub(super) async fn health_or_default(client: &ClientArgs) -> Health {
+    tokio::time::timeout(OPTIONAL_HEALTH_TIMEOUT, health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-pub(super) async fn alerts(args: AlertsArgs) -> Done {
+pub(super) async fn alerts(args: AlertsArgs) -> CommandResult {
     let (health, mut output) = (health(&args.client).await?, args.client.output());
     match &health.alerts[..] {
         _ if output.json => output.document(&health),
@@ -53,7 +53,7 @@ pub(super) async fn alerts(args: AlertsArgs) -> Done {
     }
 }
 
-fn write(alert: &Alert, output: &mut Output) -> Done {
+fn write(alert: &Alert, output: &mut Output) -> CommandResult {
     if !alert.is_active() {
         return output.line(&output.paint(Style::new().dimmed(), &line(alert)));
     }

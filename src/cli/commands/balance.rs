@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::change::ChangeArgs;
-use super::output::Done;
+use super::output::CommandResult;
 use crate::types::{NodeName, PartitionId};
 
 pub(super) const PAUSE_EXAMPLES: &str = "\
@@ -45,25 +45,25 @@ pub(in crate::cli) struct UnpinArgs {
     change: ChangeArgs,
 }
 
-pub(super) async fn pause(args: ChangeArgs) -> Done {
+pub(super) async fn pause(args: ChangeArgs) -> CommandResult {
     let admin = args.admin().await?;
     let change = admin.pause().await?;
     args.report(&admin, &change, "rebalancing is paused until 'nats-ring resume'").await
 }
 
-pub(super) async fn resume(args: ChangeArgs) -> Done {
+pub(super) async fn resume(args: ChangeArgs) -> CommandResult {
     let admin = args.admin().await?;
     let change = admin.resume().await?;
     args.report(&admin, &change, "rebalancing is enabled").await
 }
 
-pub(super) async fn pin(args: MoveArgs) -> Done {
+pub(super) async fn pin(args: MoveArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.pin(PartitionId::new(args.partition), &args.node).await?;
     args.change.report(&admin, &change, &format!("partition {} is pinned to {}", args.partition, args.node)).await
 }
 
-pub(super) async fn unpin(args: UnpinArgs) -> Done {
+pub(super) async fn unpin(args: UnpinArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.unpin(PartitionId::new(args.partition)).await?;
     args.change.report(&admin, &change, &format!("partition {} is not pinned", args.partition)).await

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::super::exit::Failure;
 use super::client::ClientArgs;
-use super::output::Done;
+use super::output::CommandResult;
 use crate::admin::{Admin, Change};
 
 #[derive(Args)]
@@ -25,13 +25,13 @@ impl ChangeArgs {
     }
 
     /// Prints a current setting.
-    pub(super) fn show(&self, document: &serde_json::Value, text: &str) -> Done {
+    pub(super) fn show(&self, document: &serde_json::Value, text: &str) -> CommandResult {
         let mut output = self.client.output();
         if output.json { output.document(document) } else { output.line(text) }
     }
 
     /// Prints the result of a change. With `--wait`, first waits until the ring has settled.
-    pub(super) async fn report(&self, admin: &Admin, change: &Change, what: &str) -> Done {
+    pub(super) async fn report(&self, admin: &Admin, change: &Change, what: &str) -> CommandResult {
         if let Some(limit) = self.wait {
             admin.wait_at_rest(limit).await?;
         }

@@ -1,7 +1,7 @@
 //! The options that all client commands share (ring, NATS connection, output format), and sending one request to the
 //! ring.
 //!
-//! Start at `ClientArgs::ask`. Every attempt of a request has the same request ID, so a write is executed once.
+//! Start at `ClientArgs::request`. Every attempt of a request has the same request ID, so a write is executed once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,9 +32,9 @@ const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
 /// How long to wait for a response before sending a second attempt.
 const RESEND_AFTER: Duration = Duration::from_secs(1);
 /// Polling interval while another caller loads the entry.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A node's timeout is this much shorter than the client's, so that its error arrives in time.
-const HEAD_START: Duration = Duration::from_millis(200);
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 #[derive(Args, Clone)]
 pub(super) struct ClientArgs {
@@ -90,42 +90,42 @@ impl ClientArgs {
     }
 
     /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.
-    pub(super) async fn ask(&self, operation: &str, body: String) -> Result<Box<RawValue>, Failure> {
+    pub(super) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, Failure> {
         let bus = NatsBus::new(self.connect_core().await?);
         let timeout = self.timeout();
-        let patience = timeout.saturating_sub(HEAD_START).max(timeout / 2);
+        let node_timeout = timeout.saturating_sub(TIMEOUT_MARGIN).max(timeout / 2);
         let headers = vec![
-            (TIMEOUT_HEADER.to_owned(), patience.as_millis().max(1).to_string()),
+            (TIMEOUT_HEADER.to_owned(), node_timeout.as_millis().max(1).to_string()),
             // All attempts share one request ID, so a write is executed once.
             (REQUEST_ID_HEADER.to_owned(), RequestId::draw(&Chance::real()).to_string()),
         ];
         let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
         let request = Message { payload: Bytes::from(body), ..request };
-        let mut answer = sent_until_answered(&bus, request.clone(), timeout).await;
+        let mut answer = send_with_retries(&bus, request.clone(), timeout).await;
         if is_loading(&answer) {
             // The owner waits only briefly for a load, so poll.
             let loaded = async {
                 while is_loading(&answer) {
-                    tokio::time::sleep(ASK_AGAIN_AFTER).await;
-                    answer = sent_until_answered(&bus, request.clone(), timeout).await;
+                    tokio::time::sleep(LOAD_POLL_INTERVAL).await;
+                    answer = send_with_retries(&bus, request.clone(), timeout).await;
                 }
             };
             let _ = tokio::time::timeout(timeout, loaded).await;
         }
         let reads =
             matches!(operation, "keys" | "count" | "hot" | "stats") || find(operation).is_ok_and(|spec| spec.reads);
-        read_answer(operation, answer.map_err(|error| self.not_answered(&error, reads))?)
+        parse_response(operation, answer.map_err(|error| self.no_response_failure(&error, reads))?)
     }
 
     /// Adds a node's own status to a failure to read the ring's bucket, because nodes may still serve while JetStream
     /// is unavailable.
-    pub(super) async fn with_word_of_a_node(&self, failure: Failure) -> Failure {
+    pub(super) async fn with_node_status(&self, failure: Failure) -> Failure {
         #[derive(Deserialize)]
-        struct Stats {
-            node: NodePart,
+        struct NodeStatsResponse {
+            node: NodeStatusFields,
         }
         #[derive(Deserialize)]
-        struct NodePart {
+        struct NodeStatusFields {
             name: NodeName,
             phase: String,
             suspended: Option<Suspended>,
@@ -133,13 +133,13 @@ impl ClientArgs {
         if failure.code != Code::Nats {
             return failure;
         }
-        let Ok(answer) = self.ask("stats", String::new()).await else { return failure };
-        let Ok(Stats { node }) = serde_json::from_str(answer.get()) else { return failure };
+        let Ok(answer) = self.request("stats", String::new()).await else { return failure };
+        let Ok(NodeStatsResponse { node }) = serde_json::from_str(answer.get()) else { return failure };
         let does = node.suspended.map_or(String::new(), |suspended| format!(", {}", while_suspended(suspended)));
         Failure::new(failure.code, format!("{}; node '{}' reports: {}{does}", failure.message, node.name, node.phase))
     }
 
-    fn not_answered(&self, error: &RequestError, reads: bool) -> Failure {
+    fn no_response_failure(&self, error: &RequestError, reads: bool) -> Failure {
         match error {
             RequestError::NoResponders(_) => Failure::new(
                 Code::NoRing,
@@ -168,22 +168,22 @@ impl ClientArgs {
 
 /// Sends the request, and sends it again after one second, two more seconds and so on, because NATS may deliver it to a
 /// frozen or partitioned node.
-async fn sent_until_answered(bus: &dyn Bus, request: Message, timeout: Duration) -> Result<Message, RequestError> {
-    let (mut asked, mut wait, mut left) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
+async fn send_with_retries(bus: &dyn Bus, request: Message, timeout: Duration) -> Result<Message, RequestError> {
+    let (mut attempts, mut wait, mut left) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
     let mut best: Option<Result<Message, RequestError>> = None;
     loop {
         let Message { subject, headers, payload, .. } = request.clone();
-        asked.push(async move { bus.request(&subject, headers, payload, left).await });
+        attempts.push(async move { bus.request(&subject, headers, payload, left).await });
         let again = tokio::time::sleep(wait.min(left));
         tokio::pin!(again);
         loop {
             tokio::select! {
-                Some(answer) = asked.next() => {
-                    if best.as_ref().is_none_or(|best| worth(&answer) > worth(best)) {
+                Some(answer) = attempts.next() => {
+                    if best.as_ref().is_none_or(|best| rank(&answer) > rank(best)) {
                         best = Some(answer);
                     }
                     // While another attempt is in flight, only a definitive response ends the wait.
-                    if let Some(best) = best.take_if(|best| asked.is_empty() || worth(best) == ANSWERED) {
+                    if let Some(best) = best.take_if(|best| attempts.is_empty() || rank(best) == RANK_DEFINITIVE) {
                         return best;
                     }
                 }
@@ -201,16 +201,16 @@ fn is_loading(answer: &Result<Message, RequestError>) -> bool {
     body.is_some_and(|ErrorBody { error }| error.code == ErrorCode::Loading.as_str())
 }
 
-const ANSWERED: u8 = 3;
+const RANK_DEFINITIVE: u8 = 3;
 
 /// Ranks an attempt's result by how much it reveals. That a later attempt was not executed says nothing about earlier
 /// ones.
-fn worth(answer: &Result<Message, RequestError>) -> u8 {
+fn rank(answer: &Result<Message, RequestError>) -> u8 {
     let is_gone = |body: ErrorBody| body.error.code == ErrorCode::AnswerGone.as_str();
     match answer {
         // The original response may still be in flight.
         Ok(answer) if serde_json::from_slice(&answer.payload).is_ok_and(is_gone) => 2,
-        Ok(_) => ANSWERED,
+        Ok(_) => RANK_DEFINITIVE,
         Err(RequestError::Timeout(..)) => 1,
         Err(_) => 0,
     }
@@ -228,9 +228,9 @@ struct ErrorText {
 }
 
 /// Returns the JSON of a response, or the error that it reports.
-fn read_answer(operation: &str, answer: Message) -> Result<Box<RawValue>, Failure> {
+fn parse_response(operation: &str, answer: Message) -> Result<Box<RawValue>, Failure> {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&answer.payload) {
-        return Err(refused(operation, &error));
+        return Err(failure_from_error(operation, &error));
     }
     serde_json::from_slice(&answer.payload).map_err(|error| {
         Failure::internal("the response is not JSON (another service may be using the ring's subjects)", error)
@@ -238,7 +238,7 @@ fn read_answer(operation: &str, answer: Message) -> Result<Box<RawValue>, Failur
 }
 
 /// The error's code decides the exit code. A verdict and advice are added only if the message has none.
-fn refused(operation: &str, ErrorText { code, message }: &ErrorText) -> Failure {
+fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) -> Failure {
     let known = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
     let (exit, verdict, advice) = match (known, known.executed()) {
         (ErrorCode::NotFound, _) => (Code::NotFound, None, "check the name"),
@@ -273,17 +273,17 @@ mod tests {
     use super::*;
 
     fn read(payload: &'static str) -> Result<Box<RawValue>, Failure> {
-        read_answer("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
+        parse_response("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
     }
 
     #[test]
-    fn an_answer_is_given_as_it_came() {
+    fn a_response_is_returned_unchanged() {
         let text = r#"{"found":true,"value":12345678901234567890.10}"#;
         assert_eq!(read(text).unwrap().get(), text);
     }
 
     #[test]
-    fn each_error_has_the_exit_code_that_says_whether_it_was_done() {
+    fn each_error_has_an_exit_code_that_says_whether_it_was_executed() {
         for (code, exit) in [
             ("bad_request", Code::Usage),
             ("too_large", Code::Usage),
@@ -314,7 +314,7 @@ mod tests {
             ("unknown", "no response", ": may have been executed, retry only if executing it twice is harmless"),
             ("bad_request", "the prefix is empty; use all", ""),
         ] {
-            let failure = refused("set", &ErrorText { code: code.to_owned(), message: message.to_owned() });
+            let failure = failure_from_error("set", &ErrorText { code: code.to_owned(), message: message.to_owned() });
             assert_eq!(failure.message, format!("{message} ({code}){hint}"));
         }
     }
@@ -323,7 +323,7 @@ mod tests {
     fn a_partly_applied_invalidation_is_never_reported_as_not_executed() {
         let partly = "the invalidation may have been applied to some partitions and should be repeated";
         for message in [format!("{partly}: no owner"), "no owner; nothing was executed".to_owned()] {
-            let text = refused("invalidate", &ErrorText { code: "unavailable".to_owned(), message }).message;
+            let text = failure_from_error("invalidate", &ErrorText { code: "unavailable".to_owned(), message }).message;
             assert!(text.matches(partly).count() == 1 && !text.contains("executed"), "{text}");
         }
     }

@@ -6,7 +6,7 @@ use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
 use super::super::args::Cli;
-use super::output::Done;
+use super::output::CommandResult;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -20,7 +20,7 @@ pub(in crate::cli) struct CompletionArgs {
     shell: Shell,
 }
 
-pub(super) fn completion(args: &CompletionArgs) -> Done {
+pub(super) fn completion(args: &CompletionArgs) -> CommandResult {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "nats-ring", &mut script);
     if args.shell == Shell::Bash {

@@ -7,7 +7,7 @@ use clap::Args;
 use super::super::exit::{Code, Failure};
 use super::change::ChangeArgs;
 use super::entry;
-use super::output::Done;
+use super::output::CommandResult;
 use crate::types::{Consistency, Factor, OnLoss, ReadFrom};
 
 pub(super) const REPLICAS_EXAMPLES: &str = "\
@@ -105,8 +105,8 @@ pub(in crate::cli) struct OnLossArgs {
     change: ChangeArgs,
 }
 
-pub(super) async fn default_ttl(args: DefaultTtlArgs) -> Done {
-    let told = |ttl: Option<Duration>, sliding| match ttl {
+pub(super) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
+    let describe = |ttl: Option<Duration>, sliding| match ttl {
         Some(ttl) if sliding => {
             format!("entries written without a TTL expire {} after the last read", humantime::format_duration(ttl))
         }
@@ -120,7 +120,7 @@ pub(super) async fn default_ttl(args: DefaultTtlArgs) -> Done {
             let seconds = ttl.map(|ttl| ttl.as_secs_f64());
             return args
                 .change
-                .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &told(ttl, sliding));
+                .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &describe(ttl, sliding));
         }
         Some("none") => None,
         Some(text) => {
@@ -132,21 +132,21 @@ pub(super) async fn default_ttl(args: DefaultTtlArgs) -> Done {
         Some(ttl) if args.sliding => admin.set_sliding_ttl(ttl).await?,
         _ => admin.set_default_ttl(wanted).await?,
     };
-    args.change.report(&admin, &change, &told(wanted, args.sliding)).await
+    args.change.report(&admin, &change, &describe(wanted, args.sliding)).await
 }
 
-pub(super) async fn read_from(args: ReadFromArgs) -> Done {
-    let told = |from: ReadFrom| format!("default read preference: {from}");
+pub(super) async fn read_from(args: ReadFromArgs) -> CommandResult {
+    let describe = |from: ReadFrom| format!("default read preference: {from}");
     let admin = args.change.admin().await?;
     let Some(from) = args.from else {
         let from = admin.reads_from().await?;
-        return args.change.show(&serde_json::json!({ "read_from": from }), &told(from));
+        return args.change.show(&serde_json::json!({ "read_from": from }), &describe(from));
     };
     let change = admin.set_reads_from(from).await?;
-    args.change.report(&admin, &change, &told(from)).await
+    args.change.report(&admin, &change, &describe(from)).await
 }
 
-pub(super) async fn replicas(args: ReplicasArgs) -> Done {
+pub(super) async fn replicas(args: ReplicasArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_replicas(args.replicas).await?;
     let what = match args.replicas.get() {
@@ -156,14 +156,14 @@ pub(super) async fn replicas(args: ReplicasArgs) -> Done {
     args.change.report(&admin, &change, &what).await
 }
 
-pub(super) async fn consistency(args: ConsistencyArgs) -> Done {
+pub(super) async fn consistency(args: ConsistencyArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_consistency(args.consistency).await?;
     let what = format!("default consistency level: {}", args.consistency);
     args.change.report(&admin, &change, &what).await
 }
 
-pub(super) async fn on_loss(args: OnLossArgs) -> Done {
+pub(super) async fn on_loss(args: OnLossArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_on_loss(args.on_loss).await?;
     let what = match args.on_loss {

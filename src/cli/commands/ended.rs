@@ -6,9 +6,9 @@ use clap::Args;
 use serde::Serialize;
 
 use super::super::exit::{Code, Failure};
-use super::super::life_file::LifeFile;
+use super::super::life_file::IncarnationFile;
 use super::client::ClientArgs;
-use super::output::Done;
+use super::output::CommandResult;
 use crate::coord::nats::NatsStore;
 use crate::coord::revoke_lease;
 use crate::types::NodeName;
@@ -32,19 +32,19 @@ pub(in crate::cli) struct EndedArgs {
 
 /// The command's JSON output.
 #[derive(Serialize)]
-struct EndedAnswer {
+struct EndedReport {
     node: Option<NodeName>,
     /// Whether this command revoked the lease.
     ended: bool,
 }
 
-pub(super) async fn ended(args: EndedArgs) -> Done {
+pub(super) async fn ended(args: EndedArgs) -> CommandResult {
     let path = args.life_file.display();
     let unread = |error| Failure::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
-    let mut told = EndedAnswer { node: None, ended: false };
+    let mut report = EndedReport { node: None, ended: false };
     // A node that failed to start leaves no file.
-    let life = if args.life_file.exists() {
-        let Some(mut file) = LifeFile::left(&args.life_file)? else {
+    let incarnation = if args.life_file.exists() {
+        let Some(mut file) = IncarnationFile::open_if_exited(&args.life_file)? else {
             return Err(Failure::new(
                 Code::NotSafe,
                 format!("the node that wrote '{path}' is still running; nothing was changed"),
@@ -55,12 +55,12 @@ pub(super) async fn ended(args: EndedArgs) -> Done {
     } else {
         None
     };
-    if let Some(life) = life {
-        let store = NatsStore::find(&args.client.connect().await?, &life.ring).await.map_err(Failure::from)?;
+    if let Some(incarnation) = incarnation {
+        let store = NatsStore::find(&args.client.connect().await?, &incarnation.ring).await.map_err(Failure::from)?;
         if let Some(store) = store {
             let mut tried = false;
-            let revoked = revoke_lease(&store, &life.node, args.client.timeout(), &mut tried).await;
-            told.ended = revoked.map_err(|error| match tried {
+            let revoked = revoke_lease(&store, &incarnation.node, args.client.timeout(), &mut tried).await;
+            report.ended = revoked.map_err(|error| match tried {
                 true => Failure::new(
                     Code::Unknown,
                     format!("outcome unknown: the lease may have been revoked ({error}); safe to retry"),
@@ -68,13 +68,13 @@ pub(super) async fn ended(args: EndedArgs) -> Done {
                 false => error.into(),
             })?;
         }
-        told.node = Some(life.node.node);
+        report.node = Some(incarnation.node.node);
     }
     let mut output = args.client.output();
     if output.json {
-        return output.document(&told);
+        return output.document(&report);
     }
-    output.line(&match (&told.node, told.ended) {
+    output.line(&match (&report.node, report.ended) {
         (Some(node), true) => format!("revoked the lease of {node}; the other nodes will take over its partitions"),
         (Some(node), false) => format!("nothing to do: the lease of {node} has already ended"),
         (None, _) => "nothing to do: the node has already left the ring, or never joined it".to_owned(),

@@ -13,8 +13,8 @@ use serde_json::{Map, Value};
 use super::super::exit::{Code, Failure};
 use super::client::ClientArgs;
 use super::entry_args::{self, Shorthand};
-use super::fields::{decoded, field, is, known, shown};
-use super::output::{Done, Output, Table, printable};
+use super::fields::{decoded, field, is, optional_field, shown};
+use super::output::{CommandResult, Output, Table, printable};
 use crate::cache::MAX_TTL_SECONDS;
 use crate::cache::table::{Spec, Takes};
 use crate::types::{Consistency, Decimal};
@@ -57,7 +57,7 @@ pub(in crate::cli) struct EntryCommand {
 }
 
 #[derive(Serialize)]
-struct Body<'a> {
+struct EntryRequestBody<'a> {
     key: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     consistency: Option<Consistency>,
@@ -145,14 +145,14 @@ pub(super) fn ttl(text: &str) -> Result<Duration, String> {
     Ok(ttl.min(longest))
 }
 
-pub(super) async fn run(args: EntryCommand) -> Done {
+pub(super) async fn run(args: EntryCommand) -> CommandResult {
     let mut output = args.client.output();
     let value = args.value.as_deref().map(|given| value(given, std::io::stdin(), args.must_be_json)).transpose()?;
     let by = args.by.map(|by| RawValue::from_string(by.to_string())).transpose();
-    let body = Body {
+    let body = EntryRequestBody {
         key: &args.key,
         consistency: args.consistency,
-        by: by.map_err(unwritable)?,
+        by: by.map_err(encode_failure)?,
         ttl: args.ttl.map(|ttl| ttl.as_secs_f64()),
         refresh: args.refresh.map(|before| before.as_secs_f64()),
         new_ttl: args.new_ttl.map(|ttl| ttl.as_secs_f64()),
@@ -161,16 +161,16 @@ pub(super) async fn run(args: EntryCommand) -> Done {
         tags: &args.tags,
         value,
     };
-    let answer = args.client.ask(args.spec.name, serde_json::to_string(&body).map_err(unwritable)?).await?;
+    let answer = args.client.request(args.spec.name, serde_json::to_string(&body).map_err(encode_failure)?).await?;
     show(&args, &answer, &mut output)
 }
 
-fn unwritable(error: serde_json::Error) -> Failure {
+fn encode_failure(error: serde_json::Error) -> Failure {
     Failure::internal("cannot encode the request", error)
 }
 
 /// Prints a response according to the fields that it contains.
-fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
+fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> CommandResult {
     let key = printable(&args.key);
     let absent = ["found", "exists", "touched", "persisted"];
     let is_absent =
@@ -200,7 +200,7 @@ fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
         return Ok(());
     }
     if args.shorthand == Some(Shorthand::Ttl) {
-        return output.line(&remaining(known(answer, "ttl")?));
+        return output.line(&remaining(optional_field(answer, "ttl")?));
     }
     match field(answer, "value")? {
         Some(value) if is(answer, "encoding", "\"base64\"")? => return output.bytes(&decoded(value)?),
@@ -208,7 +208,7 @@ fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> Done {
         None => {}
     }
     if is(answer, "success", "true")? {
-        return output.line(&format!("stored '{key}'{}", whereabouts(answer)?));
+        return output.line(&format!("stored '{key}'{}", node_and_version(answer)?));
     }
     for (name, done) in
         [("deleted", "deleted"), ("evicted", "evicted"), ("touched", "touched"), ("persisted", "persisted")]
@@ -241,7 +241,7 @@ fn remaining(ttl_seconds: Option<f64>) -> String {
 }
 
 /// ` at node-1 version 4.17`.
-fn whereabouts(answer: &RawValue) -> Result<String, Failure> {
+fn node_and_version(answer: &RawValue) -> Result<String, Failure> {
     let mut text = String::new();
     for (word, name) in [("at", "node"), ("version", "version")] {
         if let Some(value) = field(answer, name)? {
@@ -280,7 +280,7 @@ fn read(stdin: impl Read) -> Result<String, Failure> {
         return Err(unreadable(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
     }
     let mut text = String::from_utf8(bytes).map_err(|error| {
-        let encoding = crate::cache::json::encoding_of(error.as_bytes());
+        let encoding = crate::cache::json::wrong_encoding_hint(error.as_bytes());
         unreadable(
             encoding.map_or_else(|| "the input is not UTF-8; store binary values over HTTP".to_owned(), str::to_owned),
         )
@@ -310,7 +310,7 @@ fn details(fields: &Map<String, Value>) -> Table {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::output::tests::Written;
+    use super::super::output::tests::CapturedOutput;
     use super::*;
 
     fn value_of(given: &str, stdin: &str) -> String {
@@ -367,9 +367,9 @@ mod tests {
     }
 
     #[test]
-    fn inspecting_shows_what_is_known_first_and_leaves_nothing_out() {
+    fn inspect_shows_known_fields_first_and_omits_none() {
         let fields = serde_json::json!({ "zeal": [1], "ttl": null, "age": 2.5, "node": "a", "found": true });
-        let written = Written::default();
+        let written = CapturedOutput::default();
         written.output(false, false, false).table(&details(fields.as_object().unwrap())).unwrap();
         assert_eq!(written.text(), "found  true\nnode   a\nage    2.5 s\nttl    none\nzeal   [1]\n");
     }

@@ -119,7 +119,7 @@ fn flags(spec: &Spec) -> Vec<Arg> {
             "give-up" => "Cache \"not found\" for this long, such as 90 (seconds), 5m or 1h30m",
             _ => "Expire the key after this time, such as 90 (seconds), 5m or 1h30m",
         };
-        flags.push(flag("ttl", "DURATION", help).value_parser(ttl).required(spec.ttl == TakesTtl::Needed));
+        flags.push(flag("ttl", "DURATION", help).value_parser(ttl).required(spec.ttl == TakesTtl::Required));
     }
     if spec.refresh {
         let help = "Within this time of expiry, give one caller a load permit along with the value";

@@ -29,7 +29,7 @@ pub(super) fn decoded(value: &RawValue) -> Result<Vec<u8>, Failure> {
 }
 
 /// Deserialises a field that may be null, or absent from an older node's response.
-pub(super) fn known<T: DeserializeOwned>(answer: &RawValue, name: &str) -> Result<Option<T>, Failure> {
+pub(super) fn optional_field<T: DeserializeOwned>(answer: &RawValue, name: &str) -> Result<Option<T>, Failure> {
     let value = field(answer, name)?.map_or("null", RawValue::get);
     serde_json::from_str(value).map_err(|error| Failure::internal("unexpected response format", error))
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::super::exit::{Code, Failure};
 use super::super::signals::Signals;
 use super::client::ClientArgs;
-use super::output::{Done, Output, Stop, one_line};
+use super::output::{CommandResult, Output, Stop, one_line};
 use crate::journal::{Journal, JournalEntry, JournalQuery};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, KeyHash, PartitionCount};
@@ -74,7 +74,7 @@ impl JournalArgs {
     }
 }
 
-pub(super) async fn journal(args: JournalArgs) -> Done {
+pub(super) async fn journal(args: JournalArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let (mut query, mut output) = (args.query().await?, args.client.output());
     let journal = Journal::of(&args.client.connect().await?, &args.client.platform);
@@ -105,7 +105,7 @@ pub(super) async fn journal(args: JournalArgs) -> Done {
 
 /// Prints all matching entries and returns their number. Advances the query past them by time, which stays valid if the
 /// stream is recreated.
-async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> Done<usize> {
+async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> CommandResult<usize> {
     let (mut next, mut written) = (query.clone(), 0);
     loop {
         let page = journal.read(&next).await.map_err(failure)?;
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_a_line_that_says_when_what_whom_and_why() {
+    fn an_entry_is_one_line_with_time_type_node_and_fields() {
         let entry =
             json!({ "at": "then", "type": "node.failed", "node": "b", "detected_by": "a", "silent_seconds": 3.1 });
         let line = line(&serde_json::from_value(entry).unwrap());

@@ -9,7 +9,7 @@ use super::super::exit::{Code, Failure};
 use super::client::ClientArgs;
 use super::entry;
 use super::fields::{field, is, shown};
-use super::output::{Done, Output, printable};
+use super::output::{CommandResult, Output, printable};
 use crate::types::{ErrorCode, Executed};
 
 pub(super) const GET_EXAMPLES: &str = "\
@@ -30,7 +30,7 @@ Examples:
   nats-ring mdelete user:1 user:2";
 
 #[derive(Args)]
-pub(in crate::cli) struct KeysArgs {
+pub(in crate::cli) struct MultiKeyArgs {
     /// One or more keys
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
@@ -51,14 +51,17 @@ pub(in crate::cli) struct PairsArgs {
 }
 
 #[derive(Deserialize)]
-struct Answers {
+struct BatchResponseBody {
     answers: Vec<Box<RawValue>>,
 }
 
 /// Sends the commands in one batch and returns their responses in order.
-pub(super) async fn ask(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<Vec<Box<RawValue>>, Failure> {
-    let answer = client.ask("batch", json!({ "commands": commands }).to_string()).await?;
-    let answers: Answers =
+pub(super) async fn send_batch(
+    client: &ClientArgs,
+    commands: Vec<serde_json::Value>,
+) -> Result<Vec<Box<RawValue>>, Failure> {
+    let answer = client.request("batch", json!({ "commands": commands }).to_string()).await?;
+    let answers: BatchResponseBody =
         serde_json::from_str(answer.get()).map_err(|error| Failure::internal("unexpected response format", error))?;
     Ok(answers.answers)
 }
@@ -68,7 +71,7 @@ fn show(
     output: &mut Output,
     (keys, answers): (&[&str], &[Box<RawValue>]),
     line: impl Fn(&str, &RawValue) -> Result<Option<String>, Failure>,
-) -> Done {
+) -> CommandResult {
     for (key, answer) in keys.iter().zip(answers) {
         if output.json {
             output.line(answer.get())?;
@@ -97,9 +100,9 @@ fn failure(keys: &[&str], answers: &[Box<RawValue>]) -> Result<Option<Failure>, 
     Ok(first)
 }
 
-pub(super) async fn get(KeysArgs { keys, client }: KeysArgs) -> Done {
+pub(super) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
     let commands = keys.iter().map(|key| json!({ "command": "get", "key": key })).collect();
-    let answers = ask(&client, commands).await?;
+    let answers = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     show(&mut client.output(), (&keys, &answers), |key, answer| {
         Ok(field(answer, "value")?.map(|value| format!("{key}\t{}", shown(value))))
@@ -111,7 +114,7 @@ pub(super) async fn get(KeysArgs { keys, client }: KeysArgs) -> Done {
     }
 }
 
-pub(super) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> Done {
+pub(super) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if let [key] = rest {
         return Err(Failure::new(
@@ -125,14 +128,14 @@ pub(super) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> Done {
         let value = entry::value(value, std::io::empty(), false)?;
         commands.push(json!({ "command": "set", "key": key, "value": value, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }));
     }
-    let answers = ask(&client, commands).await?;
+    let answers = send_batch(&client, commands).await?;
     let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();
     show(&mut client.output(), (&keys, &answers), |key, _| Ok(Some(format!("stored '{key}'"))))
 }
 
-pub(super) async fn delete(KeysArgs { keys, client }: KeysArgs) -> Done {
+pub(super) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
     let commands = keys.iter().map(|key| json!({ "command": "delete", "key": key })).collect();
-    let answers = ask(&client, commands).await?;
+    let answers = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     show(&mut client.output(), (&keys, &answers), |key, answer| {
         let deleted = is(answer, "deleted", "true")?;

@@ -11,7 +11,7 @@ use super::super::exit::{Code, Failure};
 use super::super::signals::Signals;
 use super::change::ChangeArgs;
 use super::client::ClientArgs;
-use super::output::{Done, Output};
+use super::output::{CommandResult, Output};
 use crate::admin::{DrainOptions, DrainStep, DrainSteps};
 use crate::types::{BootClock, Clock, NodeName};
 
@@ -91,7 +91,7 @@ struct TimedStep<'a> {
     elapsed_seconds: f64,
 }
 
-pub(super) async fn cordon(args: CordonArgs) -> Done {
+pub(super) async fn cordon(args: CordonArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.cordon(&args.node).await?;
     args.change
@@ -99,13 +99,13 @@ pub(super) async fn cordon(args: CordonArgs) -> Done {
         .await
 }
 
-pub(super) async fn uncordon(args: CordonArgs) -> Done {
+pub(super) async fn uncordon(args: CordonArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.uncordon(&args.node).await?;
     args.change.report(&admin, &change, &format!("{} is not cordoned: it can be assigned partitions", args.node)).await
 }
 
-pub(super) async fn safe_to_stop(args: NodeArgs) -> Done {
+pub(super) async fn safe_to_stop(args: NodeArgs) -> CommandResult {
     let mut output = args.client.output();
     let safety = args.client.admin().await?.safe_to_stop(&args.node).await?;
     if output.json {
@@ -119,7 +119,7 @@ pub(super) async fn safe_to_stop(args: NodeArgs) -> Done {
     if output.json { Ok(()) } else { output.line(&format!("{} can be stopped", args.node)) }
 }
 
-pub(super) async fn drain(args: DrainArgs) -> Done {
+pub(super) async fn drain(args: DrainArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let mut output = args.client.output();
     let admin = args.client.admin().await?;
@@ -135,15 +135,15 @@ pub(super) async fn drain(args: DrainArgs) -> Done {
 }
 
 /// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.
-async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> Done {
+async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> CommandResult {
     let began = BootClock.now();
-    let mut progress = Progress { node, left: 0, of: 0 };
+    let mut progress = DrainProgressLine { node, left: 0, total: 0 };
     let mut redraw = tokio::time::interval(REDRAW_EVERY);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let step = tokio::select! {
             step = steps.next() => step,
-            _ = redraw.tick(), if output.redraws() && progress.of > 0 => {
+            _ = redraw.tick(), if output.redraws() && progress.total > 0 => {
                 output.progress(&progress.text(BootClock.now().since(began)))?;
                 continue;
             }
@@ -156,8 +156,8 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
             output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?;
         } else {
             match &step {
-                DrainStep::Acknowledged { partitions, .. } => progress.at(*partitions, *partitions),
-                DrainStep::Progress { left, of } => progress.at(*left, *of),
+                DrainStep::Acknowledged { partitions, .. } => progress.update(*partitions, *partitions),
+                DrainStep::Progress { left, of } => progress.update(*left, *of),
                 DrainStep::Left { .. } => output.line(&format!("{node} has left after {}", shown(elapsed)))?,
             }
             if !matches!(step, DrainStep::Left { .. }) {
@@ -170,19 +170,19 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
     }
 }
 
-struct Progress<'a> {
+struct DrainProgressLine<'a> {
     node: &'a NodeName,
     left: usize,
-    of: usize,
+    total: usize,
 }
 
-impl Progress<'_> {
-    fn at(&mut self, left: usize, of: usize) {
-        (self.left, self.of) = (left, of);
+impl DrainProgressLine<'_> {
+    fn update(&mut self, left: usize, of: usize) {
+        (self.left, self.total) = (left, of);
     }
 
     fn text(&self, elapsed: Duration) -> String {
-        let Self { node, left, of } = self;
+        let Self { node, left, total: of } = self;
         format!("draining {node}: {left} of {of} partitions left, {}", shown(elapsed))
     }
 }
@@ -196,7 +196,7 @@ fn shown(elapsed: Duration) -> String {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::super::output::Stop;
-    use super::super::output::tests::Written;
+    use super::super::output::tests::CapturedOutput;
     use super::*;
     use crate::admin::AdminError;
 
@@ -207,8 +207,8 @@ mod tests {
         futures::stream::iter(begin.into_iter().chain([end])).boxed()
     }
 
-    async fn followed(steps: DrainSteps, json: bool, redraw: bool) -> (Done, String) {
-        let written = Written::default();
+    async fn followed(steps: DrainSteps, json: bool, redraw: bool) -> (CommandResult, String) {
+        let written = CapturedOutput::default();
         let done = follow(steps, &NodeName::new("a").unwrap(), &mut written.output(json, false, redraw)).await;
         (done, written.text())
     }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_drain_says_what_is_left_in_lines_or_in_one_line_drawn_over() {
+    async fn drain_progress_is_printed_as_lines_or_redrawn_in_place() {
         let (done, lines) = followed(steps(left()), false, false).await;
         assert!(done.is_ok());
         let lines: Vec<&str> = lines.lines().collect();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_drain_that_breaks_off_has_the_code_of_one_that_did_not_finish() {
+    async fn an_aborted_drain_exits_with_drain_incomplete() {
         let node = NodeName::new("a").unwrap();
         let (done, _) = followed(steps(Err(AdminError::DrainBroken { node, how: "evicted" })), false, false).await;
         assert!(matches!(done, Err(Stop::Failed(Failure { code: Code::DrainIncomplete, .. }))), "{done:?}");

@@ -31,7 +31,7 @@ use clap::Subcommand;
 
 use super::exit::Failure;
 use super::logging;
-use output::{Done, Stop};
+use output::{CommandResult, Stop};
 
 #[derive(Subcommand)]
 pub(super) enum ClientCommand {
@@ -48,16 +48,16 @@ pub(super) enum ClientCommand {
     Entry(entry::EntryCommand),
     /// Get the values of several keys
     #[command(after_help = many::GET_EXAMPLES)]
-    Mget(many::KeysArgs),
+    Mget(many::MultiKeyArgs),
     /// Set several keys
     #[command(after_help = many::SET_EXAMPLES)]
     Mset(many::PairsArgs),
     /// Delete several keys
     #[command(after_help = many::DELETE_EXAMPLES)]
-    Mdelete(many::KeysArgs),
+    Mdelete(many::MultiKeyArgs),
     /// List keys, optionally by prefix or tag
     #[command(after_help = selection::KEYS_EXAMPLES)]
-    Keys(selection::KeysArgs),
+    Keys(selection::ListKeysArgs),
     /// Count keys, optionally by prefix or tag
     #[command(after_help = selection::COUNT_EXAMPLES)]
     Count(selection::CountArgs),
@@ -140,7 +140,7 @@ pub(super) enum ClientCommand {
 /// # Errors
 /// [`Failure`], with a message and an exit code.
 pub(super) fn run(command: ClientCommand) -> Result<(), Failure> {
-    logging::start_if_asked()?;
+    logging::start_if_enabled()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -153,7 +153,7 @@ pub(super) fn run(command: ClientCommand) -> Result<(), Failure> {
     }
 }
 
-async fn dispatch(command: ClientCommand) -> Done {
+async fn dispatch(command: ClientCommand) -> CommandResult {
     match command {
         ClientCommand::Status(args) => overview::status(args).await,
         ClientCommand::Nodes(args) => overview::nodes(args).await,

@@ -44,7 +44,7 @@ impl From<io::Error> for Stop {
 }
 
 /// The result of a command or one of its steps.
-pub(super) type Done<T = ()> = Result<T, Stop>;
+pub(super) type CommandResult<T = ()> = Result<T, Stop>;
 
 /// Escapes control characters, except newlines and tabs.
 pub(super) fn printable(text: &str) -> String {
@@ -56,7 +56,7 @@ pub(super) fn printable(text: &str) -> String {
 const CELL_MAX_CHARS: usize = 80;
 
 /// Like `one_line`, but truncates long text.
-pub(super) fn in_line(text: &str) -> String {
+pub(super) fn truncated_line(text: &str) -> String {
     match text.char_indices().nth(CELL_MAX_CHARS) {
         Some((end, _)) => one_line(&text[..end]) + "…",
         None => one_line(text),
@@ -66,15 +66,16 @@ pub(super) fn in_line(text: &str) -> String {
 /// Escapes untrusted text so that it can neither control the terminal nor pass for another line.
 pub(super) fn one_line(text: &str) -> String {
     // Bidirectional text controls.
-    let turns = |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let is_harmless = |c: char| !c.is_control() && !turns(c) && !matches!(c, '\u{2028}' | '\u{2029}');
+    let is_bidi_control =
+        |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_harmless = |c: char| !c.is_control() && !is_bidi_control(c) && !matches!(c, '\u{2028}' | '\u{2029}');
     let shown = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
     text.chars().map(shown).collect()
 }
 
 /// A command's output.
 pub(super) struct Output {
-    to: Box<dyn Write>,
+    writer: Box<dyn Write>,
     /// Whether to print JSON.
     pub(super) json: bool,
     /// Whether to use colour.
@@ -100,46 +101,46 @@ impl Output {
 
     /// Writes to any writer.
     pub(super) fn to(to: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
-        Self { to, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
+        Self { writer: to, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
     }
 
     /// Prints one line.
-    pub(super) fn line(&mut self, text: &str) -> Done {
+    pub(super) fn line(&mut self, text: &str) -> CommandResult {
         if !self.drawn.is_empty() {
             self.drawn.clear();
-            write!(self.to, "{ERASE_LINE}")?;
+            write!(self.writer, "{ERASE_LINE}")?;
         }
-        writeln!(self.to, "{text}")?;
-        Ok(self.to.flush()?)
+        writeln!(self.writer, "{text}")?;
+        Ok(self.writer.flush()?)
     }
 
     /// Prints a stored value. On a terminal, control characters are escaped.
-    pub(super) fn value(&mut self, text: &str) -> Done {
+    pub(super) fn value(&mut self, text: &str) -> CommandResult {
         if self.redraw { self.line(&printable(text)) } else { self.line(text) }
     }
 
     /// Writes raw bytes, without a trailing newline.
-    pub(super) fn bytes(&mut self, bytes: &[u8]) -> Done {
-        self.to.write_all(bytes)?;
-        Ok(self.to.flush()?)
+    pub(super) fn bytes(&mut self, bytes: &[u8]) -> CommandResult {
+        self.writer.write_all(bytes)?;
+        Ok(self.writer.flush()?)
     }
 
     /// One JSON document, on one line.
-    pub(super) fn document(&mut self, document: &impl Serialize) -> Done {
+    pub(super) fn document(&mut self, document: &impl Serialize) -> CommandResult {
         let text = serde_json::to_string(document)
             .map_err(|error| Failure::internal("cannot encode the response as JSON", error))?;
         self.line(&text)
     }
 
     /// Shows progress by overwriting the previous progress line, or on a new line if the output is not a terminal.
-    pub(super) fn progress(&mut self, text: &str) -> Done {
+    pub(super) fn progress(&mut self, text: &str) -> CommandResult {
         if !self.redraw {
             return self.line(text);
         }
         if self.drawn != text {
             text.clone_into(&mut self.drawn);
-            write!(self.to, "{ERASE_LINE}{text}")?;
-            self.to.flush()?;
+            write!(self.writer, "{ERASE_LINE}{text}")?;
+            self.writer.flush()?;
         }
         Ok(())
     }
@@ -155,7 +156,7 @@ impl Output {
     }
 
     /// Prints a table, with two spaces between columns.
-    pub(super) fn table(&mut self, table: &Table) -> Done {
+    pub(super) fn table(&mut self, table: &Table) -> CommandResult {
         for line in table.lines(self.colour) {
             self.line(&line)?;
         }
@@ -167,18 +168,18 @@ impl Drop for Output {
     /// Ends the progress line, so that later output such as an error starts on its own line.
     fn drop(&mut self) {
         if !self.drawn.is_empty() {
-            let _ = writeln!(self.to).and_then(|()| self.to.flush());
+            let _ = writeln!(self.writer).and_then(|()| self.writer.flush());
         }
     }
 }
 
-pub(super) struct Cell {
+pub(super) struct TableCell {
     text: String,
     style: Style,
     right: bool,
 }
 
-impl Cell {
+impl TableCell {
     /// A right-aligned number.
     pub(super) fn number(number: impl std::fmt::Display) -> Self {
         Self { text: number.to_string(), style: Style::new(), right: true }
@@ -189,7 +190,7 @@ impl Cell {
     }
 }
 
-impl<T: Into<String>> From<T> for Cell {
+impl<T: Into<String>> From<T> for TableCell {
     fn from(text: T) -> Self {
         Self { text: text.into(), style: Style::new(), right: false }
     }
@@ -198,18 +199,18 @@ impl<T: Into<String>> From<T> for Cell {
 /// Rows of cells.
 #[derive(Default)]
 pub(super) struct Table {
-    rows: Vec<Vec<Cell>>,
+    rows: Vec<Vec<TableCell>>,
 }
 
 impl Table {
     /// Creates a table with a header row.
     pub(super) fn titled(titles: &[&str]) -> Self {
-        let titles = titles.iter().map(|title| Cell::from(*title).styled(Style::new().dimmed())).collect();
+        let titles = titles.iter().map(|title| TableCell::from(*title).styled(Style::new().dimmed())).collect();
         Self { rows: vec![titles] }
     }
 
     /// Appends a row.
-    pub(super) fn row(&mut self, cells: Vec<Cell>) {
+    pub(super) fn row(&mut self, cells: Vec<TableCell>) {
         self.rows.push(cells);
     }
 
@@ -220,7 +221,7 @@ impl Table {
         let widths: Vec<usize> =
             (0..columns).map(|c| cells(c).map(|cell| cell.text.chars().count()).max().unwrap_or(0)).collect();
         let right: Vec<bool> = (0..columns).map(|c| cells(c).any(|cell| cell.right)).collect();
-        let line = |row: &Vec<Cell>| {
+        let line = |row: &Vec<TableCell>| {
             let mut line = String::new();
             for (column, cell) in row.iter().enumerate() {
                 let gap = widths[column] - cell.text.chars().count();
@@ -246,9 +247,9 @@ pub(super) mod tests {
 
     /// Captures output for assertions.
     #[derive(Clone, Default)]
-    pub(in super::super) struct Written(Arc<Mutex<Vec<u8>>>);
+    pub(in super::super) struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-    impl Written {
+    impl CapturedOutput {
         pub(in super::super) fn text(&self) -> String {
             String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
         }
@@ -259,7 +260,7 @@ pub(super) mod tests {
         }
     }
 
-    impl Write for Written {
+    impl Write for CapturedOutput {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -270,9 +271,9 @@ pub(super) mod tests {
     }
 
     /// A pipe whose reader has closed it.
-    struct Gone;
+    struct ClosedPipe;
 
-    impl Write for Gone {
+    impl Write for ClosedPipe {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
             Err(io::ErrorKind::BrokenPipe.into())
         }
@@ -284,13 +285,13 @@ pub(super) mod tests {
 
     fn table() -> Table {
         let mut table = Table::titled(&["node", "held"]);
-        table.row(vec![Cell::from("a").styled(AnsiColor::Green.on_default()), Cell::number(7)]);
-        table.row(vec!["longer".into(), Cell::number(21)]);
+        table.row(vec![TableCell::from("a").styled(AnsiColor::Green.on_default()), TableCell::number(7)]);
+        table.row(vec!["longer".into(), TableCell::number(21)]);
         table
     }
 
     #[test]
-    fn columns_line_up_and_numbers_stand_to_the_right() {
+    fn columns_line_up_and_numbers_are_right_aligned() {
         assert_eq!(table().lines(false), ["node    held", "a          7", "longer    21"]);
     }
 
@@ -312,14 +313,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_would_act_on_a_terminal_is_shown_instead() {
+    fn terminal_control_characters_are_escaped() {
         assert!(!printable("\u{1b}[2Jgone").contains('\u{1b}'));
         assert_eq!(one_line("Zoë\n\u{1b}[2J"), "Zoë\\n\\u{1b}[2J");
     }
 
     #[test]
-    fn progress_is_one_line_per_change_or_drawn_over() {
-        let (lines, redrawn) = (Written::default(), Written::default());
+    fn progress_is_one_line_per_change_or_redrawn_in_place() {
+        let (lines, redrawn) = (CapturedOutput::default(), CapturedOutput::default());
         for (written, redraw) in [(&lines, false), (&redrawn, true)] {
             let mut output = written.output(false, false, redraw);
             output.progress("2 left").unwrap();
@@ -331,15 +332,15 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_was_drawn_last_stays_on_a_line_of_its_own() {
-        let written = Written::default();
+    fn the_last_progress_line_ends_with_a_newline() {
+        let written = CapturedOutput::default();
         written.output(false, false, true).progress("2 left").unwrap();
         assert_eq!(written.text(), "\r\u{1b}[2K2 left\n");
     }
 
     #[test]
-    fn a_reader_that_is_gone_is_no_failure() {
-        let mut output = Output::to(Box::new(Gone), false, false, false);
+    fn a_closed_pipe_is_not_a_failure() {
+        let mut output = Output::to(Box::new(ClosedPipe), false, false, false);
         assert!(matches!(output.line("x"), Err(Stop::PipeClosed)));
         let full: Stop = io::Error::from(io::ErrorKind::StorageFull).into();
         assert!(matches!(full, Stop::Failed(_)));

@@ -10,7 +10,7 @@ use super::super::exit::{Code, Failure};
 use super::super::told;
 use super::alerts;
 use super::client::ClientArgs;
-use super::output::{Cell, Done, Output, Table};
+use super::output::{CommandResult, Output, Table, TableCell};
 use super::picture;
 use crate::admin::{
     ConfigView, NodeOverview, NodeState, Overview, PartitionMove, PartitionOverview, PlacesKeptFor, Told,
@@ -125,16 +125,17 @@ struct Nodes<'a> {
 
 impl<'a> Summary<'a> {
     /// `nodes_answer` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
-    fn of(overview: &'a Overview, told: &'a Told, nodes_answer: bool) -> Self {
+    fn of(overview: &'a Overview, reports: &'a Told, nodes_respond: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
         let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
-        let serves =
-            |node: &NodeName| !told.suspended.iter().any(|one| one.node == *node && !one.suspended.serves_with_copies);
+        let serves = |node: &NodeName| {
+            !reports.suspended.iter().any(|one| one.node == *node && !one.suspended.serves_with_copies)
+        };
         let idle = overview.nodes.iter().filter(|node| !serves(&node.node) && node.state != NodeState::Suspect);
         let not_served = idle.map(|node| node.owned).sum();
         Self {
             ring: overview.ring.as_str(),
-            healthy: nodes_answer && unowned + orphaned + not_served == 0 && suspects.is_empty(),
+            healthy: nodes_respond && unowned + orphaned + not_served == 0 && suspects.is_empty(),
             not_served,
             at_rest: overview.plan_current && overview.moves.is_empty() && overview.copying.is_empty(),
             partitions: overview.partition_count.get(),
@@ -151,47 +152,47 @@ impl<'a> Summary<'a> {
             config: &overview.config,
             nodes: &overview.nodes,
             warnings: &overview.warnings,
-            told,
+            told: reports,
         }
     }
 }
 
 impl OverviewArgs {
-    async fn look(&self) -> Result<Overview, Failure> {
+    async fn fetch(&self) -> Result<Overview, Failure> {
         Ok(self.client.admin().await?.overview(self.observe).await?)
     }
 }
 
 /// Observation time when no owner responds. Long enough to detect missed renewals of leases of up to twice this
 /// duration.
-const SILENT_OBSERVED_FOR: Duration = Duration::from_secs(5);
+const UNRESPONSIVE_OBSERVE_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn status(args: StatusArgs) -> Done {
+pub(super) async fn status(args: StatusArgs) -> CommandResult {
     let OverviewArgs { client, observe } = &args.overview;
     let mut output = client.output();
-    let looked = async {
+    let fetched = async {
         let admin = client.admin().await?;
         let mut overview = admin.overview(*observe).await?;
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
-        let (told, stream, health) = tokio::join!(
+        let (reports, stream, health) = tokio::join!(
             admin.ask_nodes(&overview),
             admin.answering_stream(&operations),
-            alerts::health_if_told(client)
+            alerts::health_or_default(client)
         );
         // If all nodes have crashed, none is left to evict them, so observe the leases directly.
-        let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || told.silent.contains(&node.node));
-        if observe.is_zero() && !told.silent.is_empty() && all_silent {
-            overview = admin.overview(SILENT_OBSERVED_FOR).await?;
+        let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || reports.silent.contains(&node.node));
+        if observe.is_zero() && !reports.silent.is_empty() && all_silent {
+            overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
         }
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
         overview.warnings.extend(stream.iter().map(ToString::to_string));
-        Ok((overview, told, stream))
+        Ok((overview, reports, stream))
     };
-    let (overview, told, stream) = match looked.await {
-        Ok(looked) => looked,
-        Err(failure) => return Err(client.with_word_of_a_node(failure).await.into()),
+    let (overview, reports, stream) = match fetched.await {
+        Ok(fetched) => fetched,
+        Err(failure) => return Err(client.with_node_status(failure).await.into()),
     };
-    let summary = Summary::of(&overview, &told, stream.is_none());
+    let summary = Summary::of(&overview, &reports, stream.is_none());
     if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
     if args.check && !summary.healthy {
         let what = stream.map_or_else(|| partitions(&summary), |stream| stream.to_string());
@@ -201,7 +202,7 @@ pub(super) async fn status(args: StatusArgs) -> Done {
     Ok(())
 }
 
-fn write_status(summary: &Summary<'_>, output: &mut Output) -> Done {
+fn write_status(summary: &Summary<'_>, output: &mut Output) -> CommandResult {
     let (style, word) = match (summary.healthy, summary.at_rest) {
         (true, true) => (AnsiColor::Green.on_default().bold(), "healthy"),
         (true, false) => (AnsiColor::Yellow.on_default().bold(), "healthy, rebalancing"),
@@ -210,24 +211,24 @@ fn write_status(summary: &Summary<'_>, output: &mut Output) -> Done {
     output.line(&format!("{}: {}", summary.ring, output.paint(style, word)))?;
     let mut table = Table::default();
     table.row(vec!["partitions".into(), partitions(summary).into()]);
-    table.row(vec!["replicas".into(), copies(summary).into()]);
+    table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
     for kept in summary.places_kept {
-        table.row(vec!["reserved".into(), places_kept(kept).into()]);
+        table.row(vec!["reserved".into(), describe_reservation(kept).into()]);
     }
-    if let Some(text) = told::copies_together(&summary.told.copies_under_way) {
+    if let Some(text) = told::sync_summary(&summary.told.copies_under_way) {
         table.row(vec!["syncing".into(), text.into()]);
     }
-    table.row(vec!["nodes".into(), counted(summary.nodes).into()]);
+    table.row(vec!["nodes".into(), describe_node_counts(summary.nodes).into()]);
     if let Some(text) = told::suspended_nodes(&summary.told.suspended) {
         table.row(vec!["suspended".into(), text.into()]);
     }
     let coordinator = summary.coordinator.map_or("none", NodeName::as_str);
     table.row(vec!["plan".into(), format!("version {}, coordinator {coordinator}", summary.plan_version).into()]);
-    for (name, text) in asked(summary.config) {
+    for (name, text) in operator_overrides(summary.config) {
         table.row(vec![name.into(), text.into()]);
     }
     output.table(&table)?;
-    for line in told::copy_lines(&summary.told.copies_under_way, MOVES_LISTED) {
+    for line in told::sync_lines(&summary.told.copies_under_way, MOVES_LISTED) {
         output.line(&format!("            {line}"))?;
     }
     for line in told::waiting_lines(summary.told) {
@@ -264,7 +265,7 @@ fn partitions(summary: &Summary<'_>) -> String {
 }
 
 /// `2 per partition (3 configured, too few nodes), 5 under-replicated, 7 syncing; consistency quorum, on-loss wait`.
-fn copies(summary: &Summary<'_>) -> String {
+fn describe_replicas(summary: &Summary<'_>) -> String {
     let ConfigView { replicas, consistency, on_loss, .. } = summary.config;
     let mut text = format!("{} per partition", summary.copies_wanted);
     if summary.copies_wanted < replicas.get() {
@@ -281,14 +282,14 @@ fn copies(summary: &Summary<'_>) -> String {
 }
 
 /// `48 replicas stay assigned to node-3 for 30s after it went offline, in case it returns`.
-fn places_kept(kept: &PlacesKeptFor) -> String {
+fn describe_reservation(kept: &PlacesKeptFor) -> String {
     let PlacesKeptFor { node, places, for_ms } = kept;
     let limit = humantime::format_duration(Duration::from_millis(*for_ms));
     format!("{places} replicas stay assigned to {node} for {limit} after it went offline, in case it returns")
 }
 
 /// `3 active, 1 draining in zones a, b`.
-fn counted(nodes: &[NodeOverview]) -> String {
+fn describe_node_counts(nodes: &[NodeOverview]) -> String {
     let mut states: Vec<(&str, usize)> = Vec::new();
     let live: Vec<&NodeOverview> = nodes.iter().filter(|node| node.state.is_live()).collect();
     for node in &live {
@@ -314,25 +315,25 @@ fn counted(nodes: &[NodeOverview]) -> String {
 }
 
 /// Table rows for the operator overrides in force: pause, cordons and pins.
-fn asked(config: &ConfigView) -> Vec<(&'static str, String)> {
-    let mut asked = Vec::new();
+fn operator_overrides(config: &ConfigView) -> Vec<(&'static str, String)> {
+    let mut rows = Vec::new();
     if config.paused {
-        asked.push(("paused", "no rebalancing until 'nats-ring resume'".to_owned()));
+        rows.push(("paused", "no rebalancing until 'nats-ring resume'".to_owned()));
     }
     if !config.cordoned.is_empty() {
         let nodes: Vec<&str> = config.cordoned.iter().map(NodeName::as_str).collect();
-        asked.push(("cordoned", nodes.join(", ")));
+        rows.push(("cordoned", nodes.join(", ")));
     }
     if !config.pins.is_empty() {
         let pins: Vec<String> = config.pins.iter().map(|(partition, node)| format!("{partition} to {node}")).collect();
-        asked.push(("pinned", pins.join(", ")));
+        rows.push(("pinned", pins.join(", ")));
     }
-    asked
+    rows
 }
 
-pub(super) async fn nodes(args: NodesArgs) -> Done {
-    let overview = args.overview.look().await?;
-    let load = alerts::health_if_told(&args.overview.client).await.load;
+pub(super) async fn nodes(args: NodesArgs) -> CommandResult {
+    let overview = args.overview.fetch().await?;
+    let load = alerts::health_or_default(&args.overview.client).await.load;
     let mut output = args.overview.client.output();
     if output.json {
         return output.document(&Nodes { ring: overview.ring.as_str(), nodes: &overview.nodes, load: &load });
@@ -347,7 +348,7 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLo
     for node in nodes {
         let load = load.iter().find(|load| load.node == node.node && node.state.is_live());
         let percent = |share: Option<f64>| {
-            Cell::number(share.map_or_else(|| "-".to_owned(), |share| format!("{:.0}%", share * 100.0)))
+            TableCell::number(share.map_or_else(|| "-".to_owned(), |share| format!("{:.0}%", share * 100.0)))
         };
         let notes = [
             (node.coordinator, "coordinator"),
@@ -362,10 +363,10 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLo
         };
         table.row(vec![
             node.node.as_str().into(),
-            Cell::from(node.state.as_str()).styled(state_style(node.state)),
+            TableCell::from(node.state.as_str()).styled(state_style(node.state)),
             node.zone.as_deref().unwrap_or("-").into(),
-            Cell::number(node.weight.map_or_else(|| "-".to_owned(), |weight| weight.to_string())),
-            Cell::number(owned),
+            TableCell::number(node.weight.map_or_else(|| "-".to_owned(), |weight| weight.to_string())),
+            TableCell::number(owned),
             node.http.as_deref().unwrap_or("-").into(),
             node.version.as_deref().unwrap_or("-").into(),
             percent(load.map(|load| load.cpu)),
@@ -385,8 +386,8 @@ fn state_style(state: NodeState) -> Style {
     }
 }
 
-pub(super) async fn ring(args: RingArgs) -> Done {
-    let overview = args.overview.look().await?;
+pub(super) async fn ring(args: RingArgs) -> CommandResult {
+    let overview = args.overview.fetch().await?;
     let mut output = args.overview.client.output();
     match (output.json, args.partitions) {
         (true, _) => output.document(&overview),
@@ -403,9 +404,9 @@ fn partitions_table(partitions: &[PartitionOverview]) -> Table {
     };
     for one in partitions {
         table.row(vec![
-            Cell::number(one.partition),
+            TableCell::number(one.partition),
             one.owner.as_ref().map_or("-", NodeName::as_str).into(),
-            Cell::number(one.epoch),
+            TableCell::number(one.epoch),
             names(&one.replicas).into(),
             names(&one.learners).into(),
             if one.under_replicated { "under-replicated" } else { "" }.into(),
@@ -414,7 +415,7 @@ fn partitions_table(partitions: &[PartitionOverview]) -> Table {
     table
 }
 
-fn write_ring(overview: &Overview, output: &mut Output) -> Done {
+fn write_ring(overview: &Overview, output: &mut Output) -> CommandResult {
     let shown: Vec<&NodeOverview> =
         overview.nodes.iter().filter(|node| node.state.is_live() || node.owned > 0).collect();
     let number = |owner: &NodeName| shown.iter().position(|node| node.node == *owner);
@@ -436,25 +437,25 @@ fn write_ring(overview: &Overview, output: &mut Output) -> Done {
     write_moves(&overview.moves, output)
 }
 
-fn write_legend(nodes: &[&NodeOverview], output: &mut Output) -> Done {
+fn write_legend(nodes: &[&NodeOverview], output: &mut Output) -> CommandResult {
     let most = nodes.iter().map(|node| node.owned).max().unwrap_or(0);
     let mut table = Table::default();
     for (number, node) in nodes.iter().enumerate() {
         let state = if node.state == NodeState::Active { "" } else { node.state.as_str() };
         table.row(vec![
             "      ".into(),
-            Cell::from(picture::symbol(number)).styled(picture::style(number)),
+            TableCell::from(picture::symbol(number)).styled(picture::style(number)),
             node.node.as_str().into(),
             node.zone.as_ref().map_or_else(String::new, |zone| format!("zone {zone}")).into(),
-            Cell::number(node.owned),
+            TableCell::number(node.owned),
             picture::bar(node.owned, most).into(),
-            Cell::from(state).styled(state_style(node.state)),
+            TableCell::from(state).styled(state_style(node.state)),
         ]);
     }
     output.table(&table)
 }
 
-fn write_moves(moves: &[PartitionMove], output: &mut Output) -> Done {
+fn write_moves(moves: &[PartitionMove], output: &mut Output) -> CommandResult {
     let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
     if !moves.is_empty() {
         output.line("")?;

@@ -8,8 +8,8 @@ use serde_json::value::RawValue;
 use super::super::exit::Failure;
 use super::super::told;
 use super::client::ClientArgs;
-use super::fields::{field, known, shown};
-use super::output::Done;
+use super::fields::{field, optional_field, shown};
+use super::output::CommandResult;
 use crate::rpc::status::{Suspended, Waits};
 
 pub(super) const EXAMPLES: &str = "\
@@ -25,15 +25,15 @@ pub(in crate::cli) struct OwnerArgs {
     client: ClientArgs,
 }
 
-pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Done {
+pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> CommandResult {
     let mut output = client.output();
-    let answer = client.ask("owner", json!({ "key": key }).to_string()).await?;
+    let response = client.request("owner", json!({ "key": key }).to_string()).await?;
     if output.json {
-        return output.line(answer.get());
+        return output.line(response.get());
     }
-    let text = |name: &str| Ok::<_, Failure>(field(&answer, name)?.map_or_else(|| "?".to_owned(), shown));
+    let text = |name: &str| Ok::<_, Failure>(field(&response, name)?.map_or_else(|| "?".to_owned(), shown));
     let (partition, epoch) = (text("partition")?, text("epoch")?);
-    let waits = known::<Waits>(&answer, "waits")?;
+    let waits = optional_field::<Waits>(&response, "waits")?;
     match text("owner")?.as_str() {
         owner if waits.is_some() && owner != "null" => {
             output.line(&format!("{owner} owned partition {partition} at epoch {epoch}, but is down"))?;
@@ -41,13 +41,13 @@ pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Done {
         "null" => output.line(&format!("partition {partition} currently has no owner"))?,
         owner => {
             let owner = output.paint(Style::new().bold(), owner);
-            output.line(&format!("{owner} owns partition {partition} at epoch {epoch}{}", followers(&answer)?))?;
+            output.line(&format!("{owner} owns partition {partition} at epoch {epoch}{}", followers(&response)?))?;
         }
     }
     if let Some(waits) = waits {
         output.line(&told::waits(&waits))?;
     }
-    match known::<Suspended>(&answer, "suspended")? {
+    match optional_field::<Suspended>(&response, "suspended")? {
         Some(suspended) => {
             let node = text("node")?;
             output.line(&format!("the responding node {node} is suspended: it {}", told::while_suspended(suspended)))
@@ -58,10 +58,10 @@ pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Done {
 
 /// Formats the owner's followers. Falls back to the `replicas` field if the response has no `in_sync`; empty if an
 /// older node sends neither.
-fn followers(answer: &RawValue) -> Result<String, Failure> {
-    let in_sync = known::<Vec<String>>(answer, "in_sync")?;
-    let replicas = in_sync.or(known(answer, "replicas")?).unwrap_or_default();
-    let owner = field(answer, "owner")?.map(shown);
+fn followers(response: &RawValue) -> Result<String, Failure> {
+    let in_sync = optional_field::<Vec<String>>(response, "in_sync")?;
+    let replicas = in_sync.or(optional_field(response, "replicas")?).unwrap_or_default();
+    let owner = field(response, "owner")?.map(shown);
     let others: Vec<&str> =
         replicas.iter().map(String::as_str).filter(|name| owner.as_deref() != Some(*name)).collect();
     Ok(if others.is_empty() { String::new() } else { format!(", in sync with {}", others.join(", ")) })

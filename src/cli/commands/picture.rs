@@ -9,7 +9,7 @@ use super::output::Output;
 const SYMBOLS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 /// Symbol for owners beyond the end of `SYMBOLS`.
 const OTHER: char = '*';
-const NOBODY: char = '.';
+const UNOWNED: char = '.';
 /// Background colours on which black text is legible.
 const COLOURS: [AnsiColor; 12] = [
     AnsiColor::Green,
@@ -61,7 +61,7 @@ pub(super) fn rows(owners: &[Option<usize>], output: &Output) -> Vec<String> {
     let columns = columns(owners.len());
     // Two characters per cell make the map roughly square. The widest layout uses one, to fit a terminal.
     let cell = |owner: &Option<usize>| {
-        let (symbol, style) = owner.map_or((NOBODY, alarm()), |node| (symbol(node), style(node)));
+        let (symbol, style) = owner.map_or((UNOWNED, alarm()), |node| (symbol(node), style(node)));
         output.paint(style, &if columns < 64 { format!("{symbol} ") } else { symbol.to_string() })
     };
     let row = |(number, row): (usize, &[Option<usize>])| {
@@ -73,28 +73,28 @@ pub(super) fn rows(owners: &[Option<usize>], output: &Output) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::output::tests::Written;
+    use super::super::output::tests::CapturedOutput;
     use super::*;
 
     #[test]
-    fn each_partition_has_its_owners_letter_at_its_place() {
+    fn each_cell_shows_its_owners_letter() {
         let mut owners: Vec<Option<usize>> = (0..20).map(|p| Some(p % 3)).collect();
         owners[17] = None;
-        let plain = Written::default().output(false, false, false);
+        let plain = CapturedOutput::default().output(false, false, false);
         assert_eq!(rows(&owners, &plain), ["     0  A B C A B C A B C A B C A B C A", "    16  B . A B"]);
     }
 
     #[test]
-    fn colours_are_there_when_wanted_and_never_in_json() {
+    fn colour_is_used_on_request_and_never_with_json() {
         let cell = "\u{1b}[30m\u{1b}[42mA \u{1b}[0m";
-        assert!(rows(&[Some(0)], &Written::default().output(false, true, false))[0].contains(cell));
-        assert_eq!(rows(&[Some(0)], &Written::default().output(true, true, false)), ["     0  A"]);
+        assert!(rows(&[Some(0)], &CapturedOutput::default().output(false, true, false))[0].contains(cell));
+        assert_eq!(rows(&[Some(0)], &CapturedOutput::default().output(true, true, false)), ["     0  A"]);
     }
 
     #[test]
-    fn the_largest_ring_fits_a_terminal_and_more_nodes_than_letters_do_no_harm() {
+    fn largest_ring_fits_a_terminal_with_more_nodes_than_letters() {
         let owners: Vec<Option<usize>> = (0..4096).map(|p| Some(p % 100)).collect();
-        let plain = Written::default().output(false, false, false);
+        let plain = CapturedOutput::default().output(false, false, false);
         let lines = rows(&owners, &plain);
         assert_eq!((lines.len(), lines[0].len()), (64, 72));
         assert!(lines[1].contains(OTHER));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 
 use super::client::ClientArgs;
-use super::output::{Cell, Done, Output, Table};
+use super::output::{CommandResult, Output, Table, TableCell};
 use super::picture;
 use crate::admin::Preview;
 use crate::types::NodeName;
@@ -44,7 +44,7 @@ fn newcomer(text: &str) -> Result<(NodeName, Option<String>), String> {
     Ok((name, zone.map(str::to_owned)))
 }
 
-pub(super) async fn plan(args: PlanArgs) -> Done {
+pub(super) async fn plan(args: PlanArgs) -> CommandResult {
     let mut output = args.client.output();
     let admin = args.client.admin().await?;
     let preview = match (&args.without, &args.with) {
@@ -56,7 +56,7 @@ pub(super) async fn plan(args: PlanArgs) -> Done {
     if output.json { output.document(&preview) } else { write(&preview, &mut output) }
 }
 
-fn write(preview: &Preview, output: &mut Output) -> Done {
+fn write(preview: &Preview, output: &mut Output) -> CommandResult {
     let count = preview.moves.len();
     output.line(&format!("{count} partition{} would move", if count == 1 { "" } else { "s" }))?;
     if preview.paused {
@@ -66,27 +66,27 @@ fn write(preview: &Preview, output: &mut Output) -> Done {
         let text = format!("{} partitions would have no owner", preview.stranded.len());
         output.line(&output.paint(picture::alarm(), &text))?;
     }
-    let mut ways: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
+    let mut by_route: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
     for one in &preview.moves {
-        ways.entry((name(&one.from), name(&one.to))).or_default().push(one.partition.to_string());
+        by_route.entry((name(&one.from), name(&one.to))).or_default().push(one.partition.to_string());
     }
     let mut table = Table::titled(&["from", "to", "count", "partitions"]);
-    for ((from, to), partitions) in &ways {
+    for ((from, to), partitions) in &by_route {
         table.row(vec![
             from.as_str().into(),
             to.as_str().into(),
-            Cell::number(partitions.len()),
+            TableCell::number(partitions.len()),
             partitions.join(" ").into(),
         ]);
     }
-    if !ways.is_empty() {
+    if !by_route.is_empty() {
         output.table(&table)?;
     }
     output.line("")?;
     let mut shares = Table::titled(&["node", "before", "after"]);
     for share in &preview.nodes {
-        shares.row(vec![share.node.as_str().into(), Cell::number(share.before), Cell::number(share.after)]);
+        shares.row(vec![share.node.as_str().into(), TableCell::number(share.before), TableCell::number(share.after)]);
     }
     output.table(&shares)
 }
@@ -94,13 +94,13 @@ fn write(preview: &Preview, output: &mut Output) -> Done {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::output::tests::Written;
+    use super::super::output::tests::CapturedOutput;
     use super::*;
     use crate::admin::{NodeShare, PartitionMove};
     use crate::types::PartitionId;
 
     #[test]
-    fn a_newcomer_has_a_name_and_perhaps_a_zone() {
+    fn added_node_is_parsed_with_optional_zone() {
         let name = NodeName::new("n-4").unwrap();
         assert_eq!(newcomer("n-4:zone b:1"), Ok((name.clone(), Some("zone b:1".to_owned()))));
         assert_eq!(newcomer("n-4"), Ok((name, None)));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_are_told_by_their_way_and_shares_before_and_after() {
+    fn preview_groups_moves_by_route_and_shows_shares() {
         let node = |name: &str| NodeName::new(name).unwrap();
         let one = |partition, from: Option<&str>, to: &str| PartitionMove {
             partition: PartitionId::new(partition),
@@ -122,7 +122,7 @@ mod tests {
             stranded: vec![],
             paused: false,
         };
-        let written = Written::default();
+        let written = CapturedOutput::default();
         write(&preview, &mut written.output(false, false, false)).unwrap();
         let expected = "3 partitions would move\n\
                         from    to  count  partitions\n\

@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::super::exit::{Code, Failure};
 use super::client::ClientArgs;
-use super::fields::{field, known, shown};
-use super::output::{Cell, Done, Table, in_line};
+use super::fields::{field, optional_field, shown};
+use super::output::{CommandResult, Table, TableCell, truncated_line};
 
 pub(super) const KEYS_EXAMPLES: &str = "\
 Prints one key per line, in no particular order. A key that exists throughout the listing appears
@@ -53,7 +53,7 @@ struct SelectionArgs {
 }
 
 #[derive(Args)]
-pub(in crate::cli) struct KeysArgs {
+pub(in crate::cli) struct ListKeysArgs {
     #[command(flatten)]
     of: SelectionArgs,
     /// Maximum number of keys [default: all]
@@ -102,35 +102,35 @@ struct HotRow {
     node: String,
 }
 
-pub(super) async fn top(TopArgs { limit, client }: TopArgs) -> Done {
+pub(super) async fn top(TopArgs { limit, client }: TopArgs) -> CommandResult {
     let mut output = client.output();
-    let answer = client.ask("hot", json!({ "limit": limit }).to_string()).await?;
+    let response = client.request("hot", json!({ "limit": limit }).to_string()).await?;
     if output.json {
-        return output.line(answer.get());
+        return output.line(response.get());
     }
-    let keys = known::<Vec<HotRow>>(&answer, "keys")?.unwrap_or_default();
+    let keys = optional_field::<Vec<HotRow>>(&response, "keys")?.unwrap_or_default();
     if keys.is_empty() {
         return output.line("no hot keys");
     }
     let mut table = Table::titled(&["requests/s", "key", "owner"]);
     for HotRow { key, per_second, node } in keys {
-        table.row(vec![Cell::number(per_second), in_line(&key).into(), node.into()]);
+        table.row(vec![TableCell::number(per_second), truncated_line(&key).into(), node.into()]);
     }
     output.table(&table)
 }
 
-pub(super) async fn keys(KeysArgs { of, limit, client }: KeysArgs) -> Done {
+pub(super) async fn keys(ListKeysArgs { of, limit, client }: ListKeysArgs) -> CommandResult {
     let mut output = client.output();
     let (mut left, mut cursor) = (limit.unwrap_or(usize::MAX), None);
     while left > 0 {
         let body = json!({ "prefix": of.prefix, "tag": of.tag, "limit": left.min(10_000), "cursor": cursor });
-        let page = client.ask("keys", body.to_string()).await?;
-        let keys = known::<Vec<String>>(&page, "keys")?.unwrap_or_default();
+        let page = client.request("keys", body.to_string()).await?;
+        let keys = optional_field::<Vec<String>>(&page, "keys")?.unwrap_or_default();
         left = left.saturating_sub(keys.len());
         for key in keys {
             if output.json { output.document(&key)? } else { output.value(&key)? }
         }
-        cursor = known::<String>(&page, "cursor")?;
+        cursor = optional_field::<String>(&page, "cursor")?;
         // Show progress only if stdout is redirected; on a terminal the keys themselves show progress.
         if io::stderr().is_terminal() && !io::stdout().is_terminal() {
             let end = if cursor.is_none() || left == 0 { "\n" } else { "" };
@@ -143,27 +143,27 @@ pub(super) async fn keys(KeysArgs { of, limit, client }: KeysArgs) -> Done {
     Ok(())
 }
 
-pub(super) async fn count(CountArgs { of, client }: CountArgs) -> Done {
+pub(super) async fn count(CountArgs { of, client }: CountArgs) -> CommandResult {
     let mut output = client.output();
-    let answer = client.ask("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
-    match field(&answer, "count")? {
+    let response = client.request("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
+    match field(&response, "count")? {
         Some(count) if !output.json => output.line(count.get()),
-        _ => output.line(answer.get()),
+        _ => output.line(response.get()),
     }
 }
 
-pub(super) async fn invalidate(InvalidateArgs { of, all, dry_run, client }: InvalidateArgs) -> Done {
+pub(super) async fn invalidate(InvalidateArgs { of, all, dry_run, client }: InvalidateArgs) -> CommandResult {
     if !all && of.prefix.is_none() && of.tag.is_none() {
         return Err(Failure::new(Code::Usage, "no keys selected: use --prefix, --tag or --all".to_owned()).into());
     }
     let mut output = client.output();
     if dry_run {
-        let answer = client.ask("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
-        let count = field(&answer, "count")?.map_or_else(|| "?".to_owned(), shown);
+        let response = client.request("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
+        let count = field(&response, "count")?.map_or_else(|| "?".to_owned(), shown);
         let text = format!("would invalidate {count} {}", if count == "1" { "key" } else { "keys" });
-        return output.line(if output.json { answer.get() } else { &text });
+        return output.line(if output.json { response.get() } else { &text });
     }
     let body = json!({ "prefix": of.prefix, "tag": of.tag, "all": all });
-    let answer = client.ask("invalidate", body.to_string()).await?;
-    if output.json { output.line(answer.get()) } else { output.line("invalidated") }
+    let response = client.request("invalidate", body.to_string()).await?;
+    if output.json { output.line(response.get()) } else { output.line("invalidated") }
 }

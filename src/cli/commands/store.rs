@@ -16,8 +16,8 @@ use super::super::stores::{self, NamedStore};
 use super::client::ClientArgs;
 use super::fields::{field, is, shown};
 use super::many;
-use super::output::{Cell, Done, Output, Table, in_line, printable};
-use crate::config::{StoreConfig, StoreMode, Stores};
+use super::output::{CommandResult, Output, Table, TableCell, printable, truncated_line};
+use crate::config::{StoreConfig, StoreConfigs, StoreMode};
 use crate::sql::RefusedRow;
 
 pub(super) const EXAMPLES: &str = "\
@@ -28,32 +28,32 @@ Examples:
   nats-ring store adopt --config ring.toml        # take over a table from a retired ring";
 
 /// Keys per request when warming the cache.
-const WARMED_AT_ONCE: usize = 200;
-const BATCHES_AT_ONCE: usize = 4;
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+const WARM_BATCH_SIZE: usize = 200;
+const MAX_CONCURRENT_BATCHES: usize = 4;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub(in crate::cli) struct StoreArgs {
     #[command(subcommand)]
-    what: What,
+    what: StoreCommand,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum StoreCommand {
     /// List the writes that the database rejected
-    Refused(Of),
+    Refused(StoreSelectionArgs),
     /// Retry the writes that the database rejected
-    Retry(Of),
+    Retry(StoreSelectionArgs),
     /// Preload the cache with the keys that an SQL query returns
     Warm(WarmArgs),
     /// Let this ring write to a table that another ring wrote to
     ///
     /// Make sure that the other ring has stopped permanently: its writes are rejected from then on.
-    Adopt(Of),
+    Adopt(StoreSelectionArgs),
 }
 
 #[derive(Args)]
-struct Of {
+struct StoreSelectionArgs {
     /// The nodes' configuration file, which defines the stores
     #[arg(long, env = "NATS_RING_CONFIG", value_name = "FILE")]
     config: PathBuf,
@@ -67,18 +67,18 @@ struct Of {
 #[derive(Args)]
 struct WarmArgs {
     #[command(flatten)]
-    of: Of,
+    of: StoreSelectionArgs,
     /// Query whose first column returns the keys to load, without the prefix
     #[arg(long, value_name = "SQL")]
     query: String,
 }
 
-impl Of {
+impl StoreSelectionArgs {
     fn stores(&self, which: impl Fn(&StoreConfig) -> bool) -> Result<Vec<NamedStore>, Failure> {
-        let Stores(all) = Stores::of_file(&self.config)?;
+        let StoreConfigs(all) = StoreConfigs::of_file(&self.config)?;
         let chosen =
             |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && which(store);
-        let chosen: Vec<_> = all.iter().filter(chosen).map(stores::place).collect::<Result<_, _>>()?;
+        let chosen: Vec<_> = all.iter().filter(chosen).map(stores::resolve).collect::<Result<_, _>>()?;
         if chosen.is_empty() {
             let file = self.config.display();
             return Err(Failure::new(
@@ -89,38 +89,43 @@ impl Of {
         Ok(chosen)
     }
 
-    fn written(&self) -> Result<Vec<NamedStore>, Failure> {
+    fn writable_stores(&self) -> Result<Vec<NamedStore>, Failure> {
         self.stores(|store| store.mode != StoreMode::Read)
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> Failure {
+fn database_error(error: impl std::fmt::Display) -> Failure {
     Failure::new(Code::TryAgain, format!("database error: {error}"))
 }
 
-pub(super) async fn store(args: StoreArgs) -> Done {
+pub(super) async fn store(args: StoreArgs) -> CommandResult {
     match args.what {
-        What::Refused(of) => refused(of).await,
-        What::Retry(of) => retry(of).await,
-        What::Warm(args) => warm(args).await,
-        What::Adopt(of) => adopt(of).await,
+        StoreCommand::Refused(of) => refused(of).await,
+        StoreCommand::Retry(of) => retry(of).await,
+        StoreCommand::Warm(args) => warm(args).await,
+        StoreCommand::Adopt(of) => adopt(of).await,
     }
 }
 
-async fn refused(of: Of) -> Done {
+async fn refused(of: StoreSelectionArgs) -> CommandResult {
     let mut output = of.client.output();
     let mut table = Table::titled(&["key", "value", "rejected at", "reason"]);
     let mut count = 0;
-    for place in of.written()? {
-        for row in place.writer()?.refused().await.map_err(failed)? {
+    for store in of.writable_stores()? {
+        for row in store.writer()?.refused().await.map_err(database_error)? {
             count += 1;
             let RefusedRow { key, value, reason, at } = row;
             if output.json {
                 output.document(&json!({ "key": key, "value": value, "reason": reason, "refused_at": at }))?;
                 continue;
             }
-            let value = value.map_or("(deleted)".to_owned(), |value| in_line(&value));
-            table.row(vec![in_line(&key).into(), value.into(), Cell::from(at), in_line(&reason).into()]);
+            let value = value.map_or("(deleted)".to_owned(), |value| truncated_line(&value));
+            table.row(vec![
+                truncated_line(&key).into(),
+                value.into(),
+                TableCell::from(at),
+                truncated_line(&reason).into(),
+            ]);
         }
     }
     match (output.json, count) {
@@ -130,13 +135,13 @@ async fn refused(of: Of) -> Done {
     }
 }
 
-async fn retry(of: Of) -> Done {
+async fn retry(of: StoreSelectionArgs) -> CommandResult {
     let mut output = of.client.output();
     let (mut done, mut left) = (0, 0);
-    for place in of.written()? {
-        let writer = place.writer()?;
-        for RefusedRow { key, value, .. } in writer.refused().await.map_err(failed)? {
-            let asked = match &value {
+    for store in of.writable_stores()? {
+        let writer = store.writer()?;
+        for RefusedRow { key, value, .. } in writer.refused().await.map_err(database_error)? {
+            let request = match &value {
                 Some(value) => {
                     let value = serde_json::from_str::<Box<RawValue>>(value)
                         .or_else(|_| serde_json::value::to_raw_value(value));
@@ -145,9 +150,9 @@ async fn retry(of: Of) -> Done {
                 }
                 None => ("delete", json!({ "key": key })),
             };
-            match of.client.ask(asked.0, asked.1.to_string()).await {
+            match of.client.request(request.0, request.1.to_string()).await {
                 Ok(_) => {
-                    writer.forget_refused(&key).await.map_err(failed)?;
+                    writer.forget_refused(&key).await.map_err(database_error)?;
                     done += 1;
                 }
                 Err(failure) => {
@@ -168,62 +173,63 @@ async fn retry(of: Of) -> Done {
     }
 }
 
-async fn warm(WarmArgs { of, query }: WarmArgs) -> Done {
+async fn warm(WarmArgs { of, query }: WarmArgs) -> CommandResult {
     let mut output = of.client.output();
     let stores = of.stores(|_| true)?;
-    let [place] = &stores[..] else {
+    let [store] = &stores[..] else {
         return Err(Failure::new(Code::Usage, "several stores are configured: select one with --prefix").into());
     };
-    let keys = place.database.first_column(&query).await.map_err(failed)?;
-    let (began, mut told, mut done, all) = (Instant::now(), Instant::now(), Warmed::default(), keys.len());
+    let keys = store.database.first_column(&query).await.map_err(database_error)?;
+    let (began, mut last_progress, mut done, all) = (Instant::now(), Instant::now(), WarmStats::default(), keys.len());
     let batch = |some: &[String]| {
-        let get = |key: &String| json!({ "command": "get", "key": format!("{}{key}", place.prefix) });
-        warmed(&of.client, some.iter().map(get).collect())
+        let get = |key: &String| json!({ "command": "get", "key": format!("{}{key}", store.prefix) });
+        warm_batch(&of.client, some.iter().map(get).collect())
     };
-    let mut batches = futures::stream::iter(keys.chunks(WARMED_AT_ONCE).map(batch)).buffer_unordered(BATCHES_AT_ONCE);
+    let mut batches =
+        futures::stream::iter(keys.chunks(WARM_BATCH_SIZE).map(batch)).buffer_unordered(MAX_CONCURRENT_BATCHES);
     while let Some(warmed) = batches.next().await {
         done.add(warmed?);
-        if told.elapsed() > TOLD_EVERY && !output.json {
-            told = Instant::now();
-            output.progress(&format!("{} of {all} keys", done.asked))?;
+        if last_progress.elapsed() > PROGRESS_INTERVAL && !output.json {
+            last_progress = Instant::now();
+            output.progress(&format!("{} of {all} keys", done.requested))?;
         }
     }
-    tell_warmed(&mut output, &done, began.elapsed())
+    report_warm_stats(&mut output, &done, began.elapsed())
 }
 
 /// Totals of a warm-up.
 #[derive(Default)]
-struct Warmed {
-    asked: usize,
+struct WarmStats {
+    requested: usize,
     found: usize,
     failed: usize,
-    why: Option<String>,
+    first_error: Option<String>,
 }
 
-impl Warmed {
+impl WarmStats {
     fn add(&mut self, more: Self) {
-        self.asked += more.asked;
+        self.requested += more.requested;
         self.found += more.found;
         self.failed += more.failed;
-        self.why = self.why.take().or(more.why);
+        self.first_error = self.first_error.take().or(more.first_error);
     }
 }
 
-async fn warmed(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<Warmed, Failure> {
-    let answers = many::ask(client, commands).await?;
-    let mut done = Warmed { asked: answers.len(), ..Warmed::default() };
-    for answer in &answers {
-        done.found += usize::from(is(answer, "found", "true")?);
-        if let Some(error) = field(answer, "error")? {
+async fn warm_batch(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<WarmStats, Failure> {
+    let responses = many::send_batch(client, commands).await?;
+    let mut done = WarmStats { requested: responses.len(), ..WarmStats::default() };
+    for response in &responses {
+        done.found += usize::from(is(response, "found", "true")?);
+        if let Some(error) = field(response, "error")? {
             done.failed += 1;
-            done.why = done.why.or(field(error, "message")?.map(shown));
+            done.first_error = done.first_error.or(field(error, "message")?.map(shown));
         }
     }
     Ok(done)
 }
 
-fn tell_warmed(output: &mut Output, done: &Warmed, took: Duration) -> Done {
-    let Warmed { asked, found, failed, why } = done;
+fn report_warm_stats(output: &mut Output, done: &WarmStats, took: Duration) -> CommandResult {
+    let WarmStats { requested: asked, found, failed, first_error: why } = done;
     if output.json {
         output.document(&json!({ "found": found, "keys": asked, "failed": failed, "seconds": took.as_secs_f64() }))?;
     } else {
@@ -237,17 +243,17 @@ fn tell_warmed(output: &mut Output, done: &Warmed, took: Duration) -> Done {
     }
 }
 
-async fn adopt(of: Of) -> Done {
-    let (mut output, places) = (of.client.output(), of.written()?);
+async fn adopt(of: StoreSelectionArgs) -> CommandResult {
+    let (mut output, stores) = (of.client.output(), of.writable_stores()?);
     let ring = of.client.admin().await?.ring_number().await?;
-    for place in places {
-        let taken = place.writer()?.adopt(ring).await.map_err(failed)?;
+    for store in stores {
+        let taken = store.writer()?.adopt(ring).await.map_err(database_error)?;
         let what = if taken == 0 {
             "nothing to adopt: no other ring has written to it"
         } else {
             "adopted by this ring; pending writes resume within seconds"
         };
-        output.line(&format!("{} (key prefix '{}'): {what}", place.database, printable(&place.prefix)))?;
+        output.line(&format!("{} (key prefix '{}'): {what}", store.database, printable(&store.prefix)))?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use super::super::exit::{Code, Failure};
 use super::super::signals::Signals;
 use super::client::ClientArgs;
-use super::output::{Done, Output, printable};
+use super::output::{CommandResult, Output, printable};
 use super::picture;
 use crate::admin::{ConfigView, RingEvent, RingEvents};
 use crate::cache::{EntryChange, EntryEvent, EntryWatch, Watched};
@@ -51,13 +51,13 @@ pub(in crate::cli) struct WatchArgs {
 
 /// One line of `watch --json`: an event and the local time at which it was received.
 #[derive(Serialize)]
-struct SeenEvent<'a> {
+struct TimestampedEvent<'a> {
     at: &'a str,
     #[serde(flatten)]
     event: &'a RingEvent,
 }
 
-pub(super) async fn watch(args: WatchArgs) -> Done {
+pub(super) async fn watch(args: WatchArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let mut output = args.client.output();
     let ended = async {
@@ -86,8 +86,12 @@ pub(super) async fn watch(args: WatchArgs) -> Done {
     }
 }
 
-async fn follow_entries(mut watch: EntryWatch, (watched, count): (&Watched, Option<u64>), output: &mut Output) -> Done {
-    let mut told = 0;
+async fn follow_entries(
+    mut watch: EntryWatch,
+    (watched, count): (&Watched, Option<u64>),
+    output: &mut Output,
+) -> CommandResult {
+    let mut printed = 0;
     while let Some(event) = watch.next().await {
         let at = timestamp(OffsetDateTime::now_utc());
         let (name, change) = match event {
@@ -108,12 +112,12 @@ async fn follow_entries(mut watch: EntryWatch, (watched, count): (&Watched, Opti
             seen["at"] = serde_json::json!(at);
             output.document(seen)?;
         } else {
-            let text = change.as_ref().map_or_else(String::new, shown);
+            let text = change.as_ref().map_or_else(String::new, describe_change);
             let text = if name == "missed" { " some changes: re-read the keys you depend on".to_owned() } else { text };
             output.line(&format!("{at}  {name}{text}"))?;
         }
-        told += u64::from(change.is_some());
-        if count.is_some_and(|count| told >= count) {
+        printed += u64::from(change.is_some());
+        if count.is_some_and(|count| printed >= count) {
             return Ok(());
         }
     }
@@ -121,7 +125,7 @@ async fn follow_entries(mut watch: EntryWatch, (watched, count): (&Watched, Opti
 }
 
 /// Formats a change, for example ` user:1 version 4.17`.
-fn shown(change: &EntryChange) -> String {
+fn describe_change(change: &EntryChange) -> String {
     let what = match change {
         EntryChange { key: Some(key), .. } => printable(key).to_string(),
         EntryChange { prefix: Some(prefix), .. } => format!("all keys with the prefix '{}'", printable(prefix)),
@@ -132,18 +136,18 @@ fn shown(change: &EntryChange) -> String {
     format!(" {what}{version}")
 }
 
-async fn follow(mut events: RingEvents, count: Option<u64>, output: &mut Output) -> Done {
-    let mut told = 0;
+async fn follow(mut events: RingEvents, count: Option<u64>, output: &mut Output) -> CommandResult {
+    let mut printed = 0;
     while let Some(event) = events.next().await {
         let at = timestamp(OffsetDateTime::now_utc());
         if output.json {
-            output.document(&SeenEvent { at: &at, event: &event })?;
+            output.document(&TimestampedEvent { at: &at, event: &event })?;
         } else {
-            let (style, text) = told_as(&event);
+            let (style, text) = describe_event(&event);
             output.line(&format!("{at}  {}", output.paint(style, &text)))?;
         }
-        told += u64::from(!matches!(event, RingEvent::Watching { .. }));
-        if count.is_some_and(|count| told >= count) {
+        printed += u64::from(!matches!(event, RingEvent::Watching { .. }));
+        if count.is_some_and(|count| printed >= count) {
             return Ok(());
         }
     }
@@ -157,7 +161,7 @@ fn timestamp(at: OffsetDateTime) -> String {
 }
 
 /// Formats an event as one human-readable line.
-fn told_as(event: &RingEvent) -> (Style, String) {
+fn describe_event(event: &RingEvent) -> (Style, String) {
     let (good, attention) = (AnsiColor::Green.on_default(), AnsiColor::Yellow.on_default());
     match event {
         RingEvent::Watching { plan_version, members } => {
@@ -207,7 +211,7 @@ fn names(nodes: &[NodeName]) -> String {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::super::output::Stop;
-    use super::super::output::tests::Written;
+    use super::super::output::tests::CapturedOutput;
     use super::*;
 
     fn events() -> RingEvents {
@@ -221,17 +225,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_ends_after_as_many_events_as_asked_for_not_counting_the_first() {
-        let written = Written::default();
+    async fn stops_after_count_events_excluding_the_initial_one() {
+        let written = CapturedOutput::default();
         follow(events(), Some(1), &mut written.output(false, false, false)).await.unwrap();
         let text = written.text();
-        let said: Vec<&str> = text.lines().map(|line| line.split_once("Z  ").unwrap().1).collect();
-        assert_eq!(said, ["watching: plan 3, members a", "a is draining"]);
+        let lines: Vec<&str> = text.lines().map(|line| line.split_once("Z  ").unwrap().1).collect();
+        assert_eq!(lines, ["watching: plan 3, members a", "a is draining"]);
     }
 
     #[tokio::test]
-    async fn as_json_every_event_says_when_and_what() {
-        let written = Written::default();
+    async fn json_events_have_a_timestamp_and_a_type() {
+        let written = CapturedOutput::default();
         follow(events(), Some(2), &mut written.output(true, false, false)).await.unwrap();
         let lines: Vec<serde_json::Value> =
             written.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -242,8 +246,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bucket_that_is_gone_ends_it_with_a_failure() {
-        let done = follow(events(), None, &mut Written::default().output(true, false, false)).await;
+    async fn fails_when_the_event_stream_ends() {
+        let done = follow(events(), None, &mut CapturedOutput::default().output(true, false, false)).await;
         assert!(matches!(done, Err(Stop::Failed(Failure { code: Code::Nats, .. }))), "{done:?}");
     }
 }

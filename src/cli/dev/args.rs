@@ -80,7 +80,7 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "DIR")]
     pub(super) logs: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) at: RingArgs,
+    pub(super) at: DevRingArgs,
     /// Replicas per partition, 1 to 7, limited by the number of nodes (new rings only)
     #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
     replicas: Option<Factor>,
@@ -110,7 +110,7 @@ impl RunArgs {
 
 /// Which ring, on which NATS.
 #[derive(Args)]
-pub(super) struct RingArgs {
+pub(super) struct DevRingArgs {
     // Deliberately ignores `NATS_RING_NATS`, so that a development ring cannot end up on a NATS deployment configured
     // for something else.
     /// Comma-separated URLs of an existing NATS deployment; credentials come from NATS_RING_NATS_* variables
@@ -129,40 +129,40 @@ pub(super) enum DevCommand {
         /// Node name [default: the next free node-N]
         name: Option<String>,
         #[command(flatten)]
-        how: AskArgs,
+        how: ControlArgs,
     },
     /// Drain a node (SIGTERM) and wait until it exits
-    Stop(OneNode),
+    Stop(NodeTargetArgs),
     /// Crash a node (SIGKILL); other nodes take over from their replicas
-    Kill(OneNode),
+    Kill(NodeTargetArgs),
     /// Restart a running or stopped node and wait until it is ready
-    Restart(OneNode),
+    Restart(NodeTargetArgs),
     /// Freeze a node (SIGSTOP); others take over when its lease expires
-    Freeze(OneNode),
+    Freeze(NodeTargetArgs),
     /// Resume a frozen node (SIGCONT)
-    Thaw(OneNode),
+    Thaw(NodeTargetArgs),
     /// Show the nodes, their partition counts and recent events
-    Status(AskArgs),
+    Status(ControlArgs),
     /// Clean up after dev is killed (internal; started by dev)
     #[command(hide = true)]
     Keeper,
 }
 
 #[derive(Args)]
-pub(super) struct OneNode {
+pub(super) struct NodeTargetArgs {
     /// Node name
     pub(super) node: String,
     #[command(flatten)]
-    pub(super) how: AskArgs,
+    pub(super) how: ControlArgs,
 }
 
 #[derive(Args)]
-pub(super) struct AskArgs {
+pub(super) struct ControlArgs {
     /// Print the response as JSON
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) at: RingArgs,
+    pub(super) at: DevRingArgs,
 }
 
 /// `nats-ring demo`.

@@ -5,15 +5,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Command {
+pub(super) enum ControlCommand {
     Add(Option<String>),
-    Do(Verb, String),
+    Do(NodeOperation, String),
     Status,
 }
 
 /// An operation on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(super) enum NodeOperation {
     Stop,
     Kill,
     Restart,
@@ -21,24 +21,24 @@ pub(super) enum Verb {
     Thaw,
 }
 
-const VERBS: [(Verb, &str); 5] = [
-    (Verb::Stop, "stop"),
-    (Verb::Kill, "kill"),
-    (Verb::Restart, "restart"),
-    (Verb::Freeze, "freeze"),
-    (Verb::Thaw, "thaw"),
+const VERBS: [(NodeOperation, &str); 5] = [
+    (NodeOperation::Stop, "stop"),
+    (NodeOperation::Kill, "kill"),
+    (NodeOperation::Restart, "restart"),
+    (NodeOperation::Freeze, "freeze"),
+    (NodeOperation::Thaw, "thaw"),
 ];
 
 /// Request payload, such as `{"node":"node-2"}`. An empty payload is treated as `{}`.
 #[derive(Default, Serialize, Deserialize)]
-struct Body {
+struct ControlPayload {
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<String>,
 }
 
-impl Command {
+impl ControlCommand {
     /// Last token of the subject.
-    pub(super) fn word(&self) -> &'static str {
+    pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Add(_) => "add",
             Self::Status => "status",
@@ -53,13 +53,14 @@ impl Command {
             Self::Do(_, node) => Some(node.clone()),
             Self::Status => None,
         };
-        serde_json::to_string(&Body { node }).unwrap_or_default()
+        serde_json::to_string(&ControlPayload { node }).unwrap_or_default()
     }
 
     /// Parses a command from the last subject token and the payload. The error is a message for the user.
     pub(super) fn parse(word: &str, payload: &[u8]) -> Result<Self, String> {
         let blank = payload.iter().all(u8::is_ascii_whitespace);
-        let body = if blank { Ok(Body::default()) } else { serde_json::from_slice::<Body>(payload) };
+        let body =
+            if blank { Ok(ControlPayload::default()) } else { serde_json::from_slice::<ControlPayload>(payload) };
         let node =
             body.map_err(|error| format!("the payload must be JSON such as {{\"node\":\"node-2\"}}: {error}"))?.node;
         match word {
@@ -82,18 +83,18 @@ pub(super) fn subject(ring: &str) -> String {
 }
 
 /// Builds a success response.
-pub(super) fn done(node: &str, text: &str, seconds: f64) -> Value {
+pub(super) fn success(node: &str, text: &str, seconds: f64) -> Value {
     json!({ "ok": true, "node": node, "message": text, "seconds": (seconds * 1000.0).round() / 1000.0 })
 }
 
 /// Builds an error response in the standard format.
-pub(super) fn failed(code: &str, message: &str) -> Value {
+pub(super) fn error_response(code: &str, message: &str) -> Value {
     json!({ "error": { "code": code, "message": message } })
 }
 
 /// Returns the code and message of an error response.
-pub(super) fn error_of(answer: &Value) -> Option<(&str, &str)> {
-    let error = answer.get("error")?;
+pub(super) fn error_of(response: &Value) -> Option<(&str, &str)> {
+    let error = response.get("error")?;
     Some((error["code"].as_str().unwrap_or("internal"), error["message"].as_str().unwrap_or("no reason given")))
 }
 
@@ -103,21 +104,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_is_read_back_from_its_word_and_body() {
-        let verbs = VERBS.map(|(verb, _)| Command::Do(verb, "node-2".to_owned()));
-        let others = [Command::Add(None), Command::Add(Some("spare".to_owned())), Command::Status];
+    fn commands_round_trip() {
+        let verbs = VERBS.map(|(verb, _)| ControlCommand::Do(verb, "node-2".to_owned()));
+        let others = [ControlCommand::Add(None), ControlCommand::Add(Some("spare".to_owned())), ControlCommand::Status];
         for command in verbs.into_iter().chain(others) {
-            assert_eq!(Command::parse(command.word(), command.body().as_bytes()), Ok(command));
+            assert_eq!(ControlCommand::parse(command.name(), command.body().as_bytes()), Ok(command));
         }
-        assert_eq!(Command::parse("status", b" "), Ok(Command::Status));
+        assert_eq!(ControlCommand::parse("status", b" "), Ok(ControlCommand::Status));
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
-        assert!(Command::parse("explode", b"{}").unwrap_err().contains("'explode': expected add, stop, kill"));
-        assert!(Command::parse("kill", b"").unwrap_err().contains("'kill' needs a node"));
-        assert!(Command::parse("kill", b"node-2").unwrap_err().contains("payload must be"));
-        assert_eq!(error_of(&failed("not_found", "there is no node 'x'")), Some(("not_found", "there is no node 'x'")));
-        assert_eq!(error_of(&done("a", "b", 1.0)), None);
+    fn parse_errors_name_the_problem() {
+        assert!(ControlCommand::parse("explode", b"{}").unwrap_err().contains("'explode': expected add, stop, kill"));
+        assert!(ControlCommand::parse("kill", b"").unwrap_err().contains("'kill' needs a node"));
+        assert!(ControlCommand::parse("kill", b"node-2").unwrap_err().contains("payload must be"));
+        assert_eq!(
+            error_of(&error_response("not_found", "there is no node 'x'")),
+            Some(("not_found", "there is no node 'x'"))
+        );
+        assert_eq!(error_of(&success("a", "b", 1.0)), None);
     }
 }

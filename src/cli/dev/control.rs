@@ -1,6 +1,6 @@
 //! Controls a running `dev` from a second terminal, through NATS requests to `<ring>.dev.<command>`.
 //!
-//! `Control` is the server side; it responds once a command has taken effect. `ask` is the client side.
+//! `Control` is the server side; it responds once a command has taken effect. `send_command` is the client side.
 
 use std::io::ErrorKind::BrokenPipe;
 use std::io::Write;
@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures::StreamExt;
 use serde_json::Value;
 
-use super::args::{AskArgs, RingArgs};
-use super::command::{self, Command};
+use super::args::{ControlArgs, DevRingArgs};
+use super::command::{self, ControlCommand};
 use super::status;
 use crate::cli::exit::{Code, Failure};
 use crate::cli::login;
@@ -23,15 +23,15 @@ use crate::rpc::{Bus, Message, RequestError, Subscription};
 /// Maximum number of requests queued for the main loop.
 const REQUESTS_MAX: usize = 64;
 /// Maximum time for a command to take effect.
-pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(60);
-/// Client timeout. Longer than `COMMAND_LIMIT`, so that `dev` can report its own, more specific timeout.
-const ANSWER_LIMIT: Duration = Duration::from_secs(65);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Client timeout. Longer than `COMMAND_TIMEOUT`, so that `dev` can report its own, more specific timeout.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 /// How long to wait for NATS. Short, because `dev` is either already running or not coming.
-const WAIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A received command and its reply subject.
-pub(super) struct Asked {
-    pub(super) command: Result<Command, String>,
+pub(super) struct ControlRequest {
+    pub(super) command: Result<ControlCommand, String>,
     pub(super) reply: Option<String>,
 }
 
@@ -48,8 +48,8 @@ impl Control {
         let fail = |error: &dyn std::fmt::Display| {
             Failure::new(Code::Nats, format!("cannot subscribe to dev commands: {error}"))
         };
-        let asked = bus.request(&topic(ring, "status"), Vec::new(), Bytes::new(), WAIT).await;
-        if asked.is_ok() {
+        let probe = bus.request(&topic(ring, "status"), Vec::new(), Bytes::new(), CONNECT_TIMEOUT).await;
+        if probe.is_ok() {
             let message = format!(
                 "'nats-ring dev' is already running for ring '{ring}' on this NATS: use that one, or choose another \
                  ring name with --platform"
@@ -62,13 +62,13 @@ impl Control {
     }
 
     /// Returns the next request. Cancel-safe. Never completes once the connection is permanently closed.
-    pub(super) async fn next(&mut self) -> Asked {
+    pub(super) async fn next(&mut self) -> ControlRequest {
         let Some(message) = self.requests.next().await else { return std::future::pending().await };
         let word = message.subject.rsplit('.').next().unwrap_or_default();
-        Asked { command: Command::parse(word, &message.payload), reply: message.reply }
+        ControlRequest { command: ControlCommand::parse(word, &message.payload), reply: message.reply }
     }
 
-    pub(super) async fn answer(&self, reply: Option<String>, answer: &Value) {
+    pub(super) async fn respond(&self, reply: Option<String>, answer: &Value) {
         let Some(subject) = reply else { return };
         let payload = Bytes::from(answer.to_string());
         // If publishing fails, the client times out and can retry.
@@ -81,14 +81,18 @@ fn topic(ring: &str, word: &str) -> String {
 }
 
 /// Validates and returns the ring name and the options for connecting to an existing NATS deployment.
-pub(super) fn target(at: &RingArgs) -> Result<(String, ConnectOptions), Failure> {
+pub(super) fn target(at: &DevRingArgs) -> Result<(String, ConnectOptions), Failure> {
     let from_environment = super::credentials()?;
     let config = Config::new(Settings { nats: at.nats.clone(), platform: at.platform.clone(), ..from_environment })?;
     Ok((config.platform.as_str().to_owned(), login::connect_options(&config.nats, config.wait)?))
 }
 
 /// Client side: sends one command and prints the response.
-pub(super) async fn ask(command: &Command, how: &AskArgs, out: &mut impl Write) -> Result<(), Failure> {
+pub(super) async fn send_command(
+    command: &ControlCommand,
+    how: &ControlArgs,
+    out: &mut impl Write,
+) -> Result<(), Failure> {
     let (ring, options) = target(&how.at)?;
     let servers = options.servers_without_users();
     let absent = |why: &str| {
@@ -98,35 +102,38 @@ pub(super) async fn ask(command: &Command, how: &AskArgs, out: &mut impl Write) 
         );
         Failure::new(Code::Nats, message)
     };
-    let connection = Connection::open(&ConnectOptions { wait: WAIT, ..options }).await;
+    let connection = Connection::open(&ConnectOptions { wait: CONNECT_TIMEOUT, ..options }).await;
     let connection = connection.map_err(|error| match error {
         crate::connect::ConnectError::Unreachable { reason, .. } => absent(&reason),
         other => other.into(),
     })?;
     let bus = NatsBus::new(connection);
-    let answer = bus.request(&topic(&ring, command.word()), Vec::new(), command.body().into(), ANSWER_LIMIT).await;
-    let answer = answer.map_err(|error| match error {
+    let response =
+        bus.request(&topic(&ring, command.name()), Vec::new(), command.body().into(), RESPONSE_TIMEOUT).await;
+    let response = response.map_err(|error| match error {
         RequestError::NoResponders(_) => absent("no responders"),
         RequestError::Timeout(..) => Failure::new(
             Code::Unknown,
-            format!("'dev' did not respond within {ANSWER_LIMIT:?}; the command may have run: check with 'dev status'"),
+            format!(
+                "'dev' did not respond within {RESPONSE_TIMEOUT:?}; the command may have run: check with 'dev status'"
+            ),
         ),
         RequestError::NotSent(error) => absent(&error.to_string()),
     })?;
-    let answer: Value = serde_json::from_slice(&answer.payload)
+    let response: Value = serde_json::from_slice(&response.payload)
         .map_err(|error| Failure::internal("cannot parse the response from 'dev'", error))?;
-    print(&answer, how.json, out)
+    print(&response, how.json, out)
 }
 
 /// Prints a response. An error response is printed only with `--json`, and always determines the exit code.
-fn print(answer: &Value, json: bool, out: &mut impl Write) -> Result<(), Failure> {
-    let error = command::error_of(answer);
+fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), Failure> {
+    let error = command::error_of(response);
     let text = if json {
-        format!("{answer}\n")
+        format!("{response}\n")
     } else if error.is_some() {
         String::new()
     } else {
-        status::text(answer)
+        status::text(response)
     };
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         // A closed pipe (`| head`) is not an error.

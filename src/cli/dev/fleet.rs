@@ -9,31 +9,31 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
-use super::keeper::Keeper;
+use super::keeper::CleanupProcess;
 use super::logs;
-use super::member::{Member, State};
-use super::node::{NodeEvent, Process, Recipe, Teller, What};
+use super::member::{DevNode, DevNodeState};
+use super::node::{DevNodeProcess, LaunchConfig, NodeEvent, NodeEventKind, NodeEventSender};
 use super::server::is_free;
-use crate::cli::http_client::Http;
+use crate::cli::http_client::NodeHttpClient;
 use crate::types::{BootClock, Clock, NodeName};
 
 /// Timeout for each HTTP request that polls a node.
-const LOOK_LIMIT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of events queued for the main loop.
 const EVENTS_MAX: usize = 256;
 /// Limits the load on the machine.
 const MEMBERS_MAX: usize = 64;
-/// Time allowed at shutdown for all nodes to drain. `KILL_LIMIT` is the further wait for killed nodes to exit.
-const DRAIN_LIMIT: Duration = Duration::from_secs(20);
-const KILL_LIMIT: Duration = Duration::from_secs(5);
+/// Time allowed at shutdown for all nodes to drain. `KILL_TIMEOUT` is the further wait for killed nodes to exit.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reason why a command was rejected or failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error("there is no node '{asked}'; known nodes: {known}")]
-    NoSuchNode { asked: String, known: String },
+pub(super) enum FleetError {
+    #[error("there is no node '{name}'; known nodes: {known}")]
+    NoSuchNode { name: String, known: String },
     #[error("node '{0}' is not running: start it with 'restart'")]
-    Ended(String),
+    NotRunning(String),
     #[error("node '{0}' already exists: choose another name, or use 'restart'")]
     Exists(String),
     #[error("{0}")]
@@ -44,12 +44,12 @@ pub(super) enum Refusal {
     NotStarted { node: String, reason: String },
 }
 
-impl Refusal {
+impl FleetError {
     /// The standard error code for this error.
     pub(super) fn code(&self) -> &'static str {
         match self {
             Self::NoSuchNode { .. } => "not_found",
-            Self::Ended(_) | Self::Exists(_) | Self::BadName(_) | Self::Full => "bad_request",
+            Self::NotRunning(_) | Self::Exists(_) | Self::BadName(_) | Self::Full => "bad_request",
             Self::NotStarted { .. } => "internal",
         }
     }
@@ -57,46 +57,56 @@ impl Refusal {
 
 /// All nodes, including those that have exited.
 pub(super) struct Fleet {
-    pub(super) members: Vec<Member>,
+    pub(super) members: Vec<DevNode>,
     zones: usize,
     http_from: u16,
-    recipe: Recipe,
+    recipe: LaunchConfig,
     logs: PathBuf,
-    http: Http,
-    told: mpsc::Sender<NodeEvent>,
+    http: NodeHttpClient,
+    event_sender: mpsc::Sender<NodeEvent>,
     events: mpsc::Receiver<NodeEvent>,
-    keeper: Keeper,
+    keeper: CleanupProcess,
 }
 
 /// Settings shared by all nodes.
-pub(super) struct Ground {
-    pub(super) recipe: Recipe,
+pub(super) struct FleetConfig {
+    pub(super) recipe: LaunchConfig,
     pub(super) zones: usize,
     pub(super) http_from: u16,
     pub(super) logs: PathBuf,
 }
 
 impl Fleet {
-    pub(super) fn new(ground: Ground, keeper: Keeper) -> Self {
-        let Ground { recipe, zones, http_from, logs } = ground;
-        let (told, events) = mpsc::channel(EVENTS_MAX);
-        Self { members: Vec::new(), zones, http_from, recipe, logs, http: Http::new(LOOK_LIMIT), told, events, keeper }
+    pub(super) fn new(config: FleetConfig, keeper: CleanupProcess) -> Self {
+        let FleetConfig { recipe, zones, http_from, logs } = config;
+        let (event_sender, events) = mpsc::channel(EVENTS_MAX);
+        Self {
+            members: Vec::new(),
+            zones,
+            http_from,
+            recipe,
+            logs,
+            http: NodeHttpClient::new(POLL_TIMEOUT),
+            event_sender,
+            events,
+            keeper,
+        }
     }
 
     /// Starts a new node. Returns its index and an event line.
-    pub(super) fn add(&mut self, name: Option<String>) -> Result<(usize, String), Refusal> {
+    pub(super) fn add(&mut self, name: Option<String>) -> Result<(usize, String), FleetError> {
         if self.members.len() >= MEMBERS_MAX {
-            return Err(Refusal::Full);
+            return Err(FleetError::Full);
         }
         let name = name.unwrap_or_else(|| self.next_name());
-        NodeName::new(&name).map_err(|error| Refusal::BadName(error.to_string()))?;
+        NodeName::new(&name).map_err(|error| FleetError::BadName(error.to_string()))?;
         if self.members.iter().any(|member| member.name == name) {
-            return Err(Refusal::Exists(name));
+            return Err(FleetError::Exists(name));
         }
         let log = self.logs.join(format!("{name}.log"));
-        self.members.push(Member::new(name, self.next_zone(), self.next_port(), log));
+        self.members.push(DevNode::new(name, self.next_zone(), self.next_port(), log));
         let at = self.members.len() - 1;
-        let begun = self.begin(at);
+        let begun = self.spawn_node(at);
         if begun.is_err() {
             self.members.pop();
         }
@@ -104,73 +114,78 @@ impl Fleet {
     }
 
     /// Sends SIGTERM, which drains the node, and SIGCONT in case it is frozen.
-    pub(super) fn stop(&mut self, at: usize) -> Result<String, Refusal> {
+    pub(super) fn stop(&mut self, at: usize) -> Result<String, FleetError> {
         self.signal(at, &[Signal::TERM, Signal::CONT])?;
         let member = &mut self.members[at];
-        member.ends(true);
+        member.on_stop_requested(true);
         Ok(format!("{} stopping (SIGTERM): handing off its partitions", member.name))
     }
 
     /// Sends SIGKILL.
-    pub(super) fn kill(&mut self, at: usize) -> Result<String, Refusal> {
+    pub(super) fn kill(&mut self, at: usize) -> Result<String, FleetError> {
         self.signal(at, &[Signal::KILL])?;
         let member = &mut self.members[at];
-        member.ends(false);
+        member.on_stop_requested(false);
         Ok(format!("{} killed (kill -9): other nodes take over when its lease expires", member.name))
     }
 
     /// Starts the node again, stopping it first if it is running.
-    pub(super) fn restart(&mut self, at: usize) -> Result<String, Refusal> {
+    pub(super) fn restart(&mut self, at: usize) -> Result<String, FleetError> {
         if self.members[at].process.is_none() {
-            return self.begin(at);
+            return self.spawn_node(at);
         }
         let line = self.stop(at)?;
-        self.members[at].again = true;
+        self.members[at].restart_pending = true;
         Ok(line)
     }
 
     /// Sends SIGSTOP.
-    pub(super) fn freeze(&mut self, at: usize) -> Result<String, Refusal> {
+    pub(super) fn freeze(&mut self, at: usize) -> Result<String, FleetError> {
         self.signal(at, &[Signal::STOP])?;
         let member = &mut self.members[at];
-        member.state = State::Frozen;
+        member.state = DevNodeState::Frozen;
         Ok(format!("{} frozen (SIGSTOP)", member.name))
     }
 
     /// Sends SIGCONT.
-    pub(super) fn thaw(&mut self, at: usize) -> Result<String, Refusal> {
+    pub(super) fn thaw(&mut self, at: usize) -> Result<String, FleetError> {
         self.signal(at, &[Signal::CONT])?;
         let member = &mut self.members[at];
-        if member.state == State::Frozen {
+        if member.state == DevNodeState::Frozen {
             // The next successful poll sets the actual state.
-            member.state = State::Silent;
+            member.state = DevNodeState::Unresponsive;
         }
         Ok(format!("{} thawed (SIGCONT)", member.name))
     }
 
-    pub(super) fn find(&self, name: &str) -> Result<usize, Refusal> {
+    pub(super) fn find(&self, name: &str) -> Result<usize, FleetError> {
         self.members.iter().position(|member| member.name == name).ok_or_else(|| {
             let known: Vec<&str> = self.members.iter().map(|member| member.name.as_str()).collect();
-            Refusal::NoSuchNode { asked: name.to_owned(), known: known.join(", ") }
+            FleetError::NoSuchNode { name: name.to_owned(), known: known.join(", ") }
         })
     }
 
-    fn signal(&self, at: usize, signals: &[Signal]) -> Result<(), Refusal> {
+    fn signal(&self, at: usize, signals: &[Signal]) -> Result<(), FleetError> {
         let member = &self.members[at];
-        let process = member.process.as_ref().ok_or_else(|| Refusal::Ended(member.name.clone()))?;
+        let process = member.process.as_ref().ok_or_else(|| FleetError::NotRunning(member.name.clone()))?;
         signals.iter().for_each(|signal| process.signal(*signal));
         Ok(())
     }
 
-    fn begin(&mut self, at: usize) -> Result<String, Refusal> {
+    fn spawn_node(&mut self, at: usize) -> Result<String, FleetError> {
         let member = &mut self.members[at];
-        member.life += 1;
-        let teller = Teller { node: member.name.clone(), life: member.life, events: self.told.clone() };
-        let process = Process::spawn(&self.recipe, &member.zone, member.port, &member.log, self.http.clone(), teller);
+        member.incarnation += 1;
+        let sender = NodeEventSender {
+            node: member.name.clone(),
+            incarnation: member.incarnation,
+            events: self.event_sender.clone(),
+        };
         let process =
-            process.map_err(|error| Refusal::NotStarted { node: member.name.clone(), reason: error.to_string() })?;
+            DevNodeProcess::spawn(&self.recipe, &member.zone, member.port, &member.log, self.http.clone(), sender);
+        let process =
+            process.map_err(|error| FleetError::NotStarted { node: member.name.clone(), reason: error.to_string() })?;
         self.keeper.node(process.pid);
-        Ok(member.begin(process, BootClock.now()))
+        Ok(member.on_started(process, BootClock.now()))
     }
 
     /// Returns the next node event. Cancel-safe.
@@ -179,52 +194,53 @@ impl Fleet {
     }
 
     /// Applies an event and returns lines describing it. Events from a node's earlier processes are ignored.
-    pub(super) fn hear(&mut self, event: NodeEvent) -> Vec<String> {
-        let Some(at) = self.members.iter().position(|m| m.name == event.node && m.life == event.life) else {
+    pub(super) fn handle_event(&mut self, event: NodeEvent) -> Vec<String> {
+        let Some(at) = self.members.iter().position(|m| m.name == event.node && m.incarnation == event.incarnation)
+        else {
             return Vec::new();
         };
         let member = &mut self.members[at];
-        if let (What::Ended(_), Some(process)) = (&event.what, &member.process) {
+        if let (NodeEventKind::Exited(_), Some(process)) = (&event.kind, &member.process) {
             self.keeper.ended(process.pid);
         }
         let log = member.log.clone();
         let mut lines: Vec<String> =
-            member.hear(event.what, || logs::last_line(&log), BootClock.now()).into_iter().collect();
-        if member.process.is_none() && member.again {
-            member.again = false;
-            lines.push(self.begin(at).unwrap_or_else(|refusal| refusal.to_string()));
+            member.handle_event(event.kind, || logs::last_line(&log), BootClock.now()).into_iter().collect();
+        if member.process.is_none() && member.restart_pending {
+            member.restart_pending = false;
+            lines.push(self.spawn_node(at).unwrap_or_else(|refusal| refusal.to_string()));
         }
         lines
     }
 
     /// Whether any process still runs.
-    pub(super) fn any_runs(&self) -> bool {
+    pub(super) fn any_running(&self) -> bool {
         self.members.iter().any(|member| member.process.is_some())
     }
 
     /// Drains all nodes, then kills any that remain after the timeout or once `hurry` completes. Passes event lines to
     /// `say`.
-    pub(super) async fn end(&mut self, hurry: impl Future<Output = ()>, mut say: impl FnMut(String)) {
+    pub(super) async fn shut_down(&mut self, hurry: impl Future<Output = ()>, mut report: impl FnMut(String)) {
         for at in 0..self.members.len() {
-            self.members[at].again = false;
+            self.members[at].restart_pending = false;
             let _ = self.stop(at);
         }
         tokio::select! {
-            _ = tokio::time::timeout(DRAIN_LIMIT, self.until_all_ended(&mut say)) => {}
+            _ = tokio::time::timeout(DRAIN_TIMEOUT, self.until_all_ended(&mut report)) => {}
             () = hurry => {}
         }
         for at in 0..self.members.len() {
             if self.kill(at).is_ok() {
-                say(format!("{} did not drain in time and was killed", self.members[at].name));
+                report(format!("{} did not drain in time and was killed", self.members[at].name));
             }
         }
-        let _ = tokio::time::timeout(KILL_LIMIT, self.until_all_ended(&mut say)).await;
+        let _ = tokio::time::timeout(KILL_TIMEOUT, self.until_all_ended(&mut report)).await;
     }
 
-    async fn until_all_ended(&mut self, say: &mut impl FnMut(String)) {
-        while self.any_runs() {
+    async fn until_all_ended(&mut self, report: &mut impl FnMut(String)) {
+        while self.any_running() {
             let Some(event) = self.next().await else { return };
-            self.hear(event).into_iter().for_each(&mut *say);
+            self.handle_event(event).into_iter().for_each(&mut *report);
         }
     }
 
@@ -236,7 +252,7 @@ impl Fleet {
     /// The first zone with the fewest running nodes.
     fn next_zone(&self) -> String {
         let mut count: BTreeMap<String, usize> = zone_names(self.zones).map(|zone| (zone, 0)).collect();
-        for member in self.members.iter().filter(|member| !matches!(member.state, State::Ended(_))) {
+        for member in self.members.iter().filter(|member| !matches!(member.state, DevNodeState::Ended(_))) {
             *count.entry(member.zone.clone()).or_default() += 1;
         }
         count.into_iter().min_by_key(|(_, nodes)| *nodes).map(|(zone, _)| zone).unwrap_or_default()

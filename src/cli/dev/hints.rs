@@ -9,7 +9,7 @@ pub(super) const UNOPTIMISED: &str = "note: this is an unoptimised build, severa
 pub(in crate::cli) const BUILD_NOTICE: Option<&str> = if cfg!(debug_assertions) { Some(UNOPTIMISED) } else { None };
 
 /// Values to substitute into the commands.
-pub(super) struct Where<'a> {
+pub(super) struct HintContext<'a> {
     pub(super) ring: &'a str,
     pub(super) nats: &'a str,
     /// Path by which this program was invoked.
@@ -27,10 +27,10 @@ const ENTRY: &str = r#"{"key":"user:1","value":"Alice"}"#;
 const COMMAND_COLUMNS: usize = 38;
 
 /// Returns the suggested commands, or none if no node's address is known yet.
-pub(super) fn lines(at: &Where<'_>) -> Vec<String> {
+pub(super) fn lines(at: &HintContext<'_>) -> Vec<String> {
     let Some((first, _)) = at.nodes.first() else { return Vec::new() };
     let port = |n: usize| at.nodes[n.min(at.nodes.len() - 1)].1.port();
-    let (ring, ask) = (at.ring, flags(at));
+    let (ring, ring_flags) = (at.ring, flags(at));
     let server = if is_default(at.nats) { String::new() } else { format!(" -s {}", at.nats) };
     let program = quoted(at.program);
     let explained = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");
@@ -38,14 +38,14 @@ pub(super) fn lines(at: &Where<'_>) -> Vec<String> {
         format!("curl localhost:{}/set -H 'content-type: application/json' -d '{ENTRY}'", port(0)),
         explained(format!("curl 'localhost:{}/get?key=user:1'", port(1)), "read from any node"),
         explained(format!("curl 'localhost:{}/owner?key=user:1'", port(2)), "find the key's owner"),
-        explained(format!("{program} status{ask}"), "check the ring's health"),
+        explained(format!("{program} status{ring_flags}"), "check the ring's health"),
     ];
     if let Some(nats) = at.nats_cli {
         lines.push(format!("{nats}{server} req {ring}.get '{{\"key\":\"user:1\"}}'"));
         lines.push(format!("{nats}{server} micro ls"));
     }
-    lines.push(explained(format!("{program} dev kill {first}{ask}"), "crash a node and watch the failover"));
-    lines.push(explained(format!("{program} dev add{ask}"), "add a node; see 'dev --help' for more"));
+    lines.push(explained(format!("{program} dev kill {first}{ring_flags}"), "crash a node and watch the failover"));
+    lines.push(explained(format!("{program} dev add{ring_flags}"), "add a node; see 'dev --help' for more"));
     lines
 }
 
@@ -56,7 +56,7 @@ fn quoted(path: &str) -> String {
 }
 
 /// Flags that a second terminal needs to reach this ring.
-fn flags(at: &Where<'_>) -> String {
+fn flags(at: &HintContext<'_>) -> String {
     let nats = if is_default(at.nats) { String::new() } else { format!(" --nats {}", at.nats) };
     let ring = if at.ring == DEFAULT_RING { String::new() } else { format!(" --platform {}", at.ring) };
     nats + &ring
@@ -77,30 +77,36 @@ mod tests {
     }
 
     #[test]
-    fn where_everything_is_as_by_default_nothing_more_is_to_be_typed() {
+    fn default_settings_need_no_flags() {
         let nodes = nodes();
         let nats = "nats://127.0.0.1:4222";
-        let lines =
-            lines(&Where { ring: "cache-platform", nats, program: "nats-ring", nats_cli: Some("nats"), nodes: &nodes });
+        let lines = lines(&HintContext {
+            ring: "cache-platform",
+            nats,
+            program: "nats-ring",
+            nats_cli: Some("nats"),
+            nodes: &nodes,
+        });
         assert!(lines[1].starts_with("curl 'localhost:8082/get?key=user:1' "), "{lines:#?}");
         assert!(lines[4].starts_with("nats req cache-platform.get "), "{lines:#?}");
         assert!(lines[6].starts_with("nats-ring dev kill node-1  "), "{lines:#?}");
     }
 
     #[test]
-    fn another_server_and_another_ring_are_named() {
+    fn non_default_server_and_ring_are_passed_as_flags() {
         let nodes = nodes();
         let nats = "nats://127.0.0.1:4322";
-        let lines = lines(&Where { ring: "r", nats, program: "x/nats-ring", nats_cli: Some("nats"), nodes: &nodes });
+        let lines =
+            lines(&HintContext { ring: "r", nats, program: "x/nats-ring", nats_cli: Some("nats"), nodes: &nodes });
         assert!(lines[5].starts_with("nats -s nats://127.0.0.1:4322 micro"), "{lines:#?}");
         assert!(lines[6].starts_with("x/nats-ring dev kill node-1 --nats nats://127.0.0.1:4322 --platform r "));
-        assert!(super::lines(&Where { ring: "r", nats, program: "", nats_cli: None, nodes: &[] }).is_empty());
+        assert!(super::lines(&HintContext { ring: "r", nats, program: "", nats_cli: None, nodes: &[] }).is_empty());
     }
 
     #[test]
     fn only_commands_that_can_run_are_suggested() {
         let (nats, program) = ("nats://127.0.0.1:4222", "my build/nats-ring");
-        let lines = lines(&Where { ring: "cache-platform", nats, program, nats_cli: None, nodes: &nodes() });
+        let lines = lines(&HintContext { ring: "cache-platform", nats, program, nats_cli: None, nodes: &nodes() });
         assert_eq!(lines.len(), 6, "{lines:#?}");
         let can_run = |line: &String| line.starts_with("curl ") || line.starts_with("'my build/nats-ring' ");
         assert!(lines.iter().all(can_run), "{lines:#?}");

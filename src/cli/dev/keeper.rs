@@ -19,18 +19,18 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use crate::cli::exit::Failure;
 use crate::types::{BootClock, Clock};
 
-/// Time allowed for processes to exit after SIGTERM; `KILL_LIMIT` is the same for SIGKILL. Both waits must be bounded:
-/// if nothing reaps orphans, as in some containers, they appear alive indefinitely.
-const TERM_LIMIT: Duration = Duration::from_secs(4);
-const KILL_LIMIT: Duration = Duration::from_millis(500);
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+/// Time allowed for processes to exit after SIGTERM; `KILL_TIMEOUT` is the same for SIGKILL. Both waits must be
+/// bounded: if nothing reaps orphans, as in some containers, they appear alive indefinitely.
+const TERM_TIMEOUT: Duration = Duration::from_secs(4);
+const KILL_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Handle to the cleanup process, held by `dev`.
-pub(super) struct Keeper {
+pub(super) struct CleanupProcess {
     process: Child,
 }
 
-impl Keeper {
+impl CleanupProcess {
     /// Starts the helper in its own process group, so that Ctrl-C does not reach it.
     pub(super) fn start(program: &Path) -> Result<Self, Failure> {
         let mut command = Command::new(program);
@@ -41,33 +41,33 @@ impl Keeper {
     }
 
     pub(super) fn node(&mut self, pid: u32) {
-        self.tell(&format!("node {pid}"));
+        self.send(&format!("node {pid}"));
     }
 
     pub(super) fn server(&mut self, pid: u32) {
-        self.tell(&format!("server {pid}"));
+        self.send(&format!("server {pid}"));
     }
 
     pub(super) fn ended(&mut self, pid: u32) {
-        self.tell(&format!("ended {pid}"));
+        self.send(&format!("ended {pid}"));
     }
 
     pub(super) fn folder(&mut self, path: &Path) {
-        self.tell(&format!("folder {}", path.display()));
+        self.send(&format!("folder {}", path.display()));
     }
 
     /// Write errors are ignored: `dev` normally stops its processes itself, and the helper is only a fallback.
-    fn tell(&mut self, line: &str) {
+    fn send(&mut self, line: &str) {
         if let Some(pipe) = &mut self.process.stdin {
             let _ = writeln!(pipe, "{line}");
         }
     }
 }
 
-impl Drop for Keeper {
+impl Drop for CleanupProcess {
     /// Reports that no cleanup is needed, and waits for the helper to exit.
     fn drop(&mut self) {
-        self.tell("done");
+        self.send("done");
         drop(self.process.stdin.take());
         let _ = self.process.wait();
     }
@@ -75,15 +75,15 @@ impl Drop for Keeper {
 
 /// Resources registered with the helper.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Kept {
+struct CleanupState {
     nodes: BTreeSet<i32>,
     servers: BTreeSet<i32>,
     folder: Option<PathBuf>,
     done: bool,
 }
 
-impl Kept {
-    fn hear(&mut self, line: &str) {
+impl CleanupState {
+    fn apply(&mut self, line: &str) {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match (word, rest.parse::<i32>()) {
             ("node", Ok(pid)) => drop(self.nodes.insert(pid)),
@@ -100,39 +100,39 @@ impl Kept {
 }
 
 /// Entry point of the helper: reads stdin until it closes, then cleans up unless `done` was received.
-pub(super) fn keep() {
-    let mut kept = Kept::default();
+pub(super) fn run() {
+    let mut state = CleanupState::default();
     for line in io::stdin().lock().lines().map_while(Result::ok) {
-        kept.hear(&line);
+        state.apply(&line);
     }
-    if kept.done {
+    if state.done {
         return;
     }
-    end(&kept.nodes);
-    end(&kept.servers);
-    if let Some(folder) = kept.folder {
+    terminate(&state.nodes);
+    terminate(&state.servers);
+    if let Some(folder) = state.folder {
         let _ = fs::remove_dir_all(folder);
     }
 }
 
 /// Sends SIGTERM first, so that nodes leave a ring on a shared NATS cleanly, then SIGKILL after the timeout.
-fn end(pids: &BTreeSet<i32>) {
-    for (signal, limit) in [(Signal::TERM, TERM_LIMIT), (Signal::KILL, KILL_LIMIT)] {
+fn terminate(pids: &BTreeSet<i32>) {
+    for (signal, limit) in [(Signal::TERM, TERM_TIMEOUT), (Signal::KILL, KILL_TIMEOUT)] {
         for pid in pids.iter().filter_map(|pid| Pid::from_raw(*pid)) {
             let _ = kill_process(pid, signal);
             // A stopped process does not handle SIGTERM until it is resumed.
             let _ = kill_process(pid, Signal::CONT);
         }
         let begin = BootClock.now();
-        while pids.iter().any(|pid| lives(*pid)) && BootClock.now().since(begin) < limit {
+        while pids.iter().any(|pid| is_alive(*pid)) && BootClock.now().since(begin) < limit {
             // Blocking is fine: the helper has no async runtime.
             #[allow(clippy::disallowed_methods)]
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-fn lives(pid: i32) -> bool {
+fn is_alive(pid: i32) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid).is_ok())
 }
 
@@ -141,14 +141,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_ended_is_forgotten_and_a_folder_may_have_spaces() {
-        let mut kept = Kept::default();
+    fn exited_processes_are_removed_and_paths_may_contain_spaces() {
+        let mut state = CleanupState::default();
         for line in ["node 12", "node 13", "server 14", "folder /tmp/a b", "ended 12", "ended 99", "nonsense"] {
-            kept.hear(line);
+            state.apply(line);
         }
-        let expected = Kept { nodes: [13].into(), servers: [14].into(), folder: Some("/tmp/a b".into()), done: false };
-        assert_eq!(kept, expected);
-        kept.hear("done");
-        assert!(kept.done);
+        let expected =
+            CleanupState { nodes: [13].into(), servers: [14].into(), folder: Some("/tmp/a b".into()), done: false };
+        assert_eq!(state, expected);
+        state.apply("done");
+        assert!(state.done);
     }
 }

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_line_that_says_something_is_found_and_an_absent_file_is_told() {
+    fn last_line_skips_blank_lines_and_reports_a_missing_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("node.log");
         assert!(last_line(&file).contains("is empty"));

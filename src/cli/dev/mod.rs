@@ -34,9 +34,9 @@ use std::future::Future;
 
 use clap::Parser;
 
-use args::{AskArgs, DevCommand};
+use args::{ControlArgs, DevCommand};
 pub(super) use args::{DemoArgs, DevArgs};
-use command::{Command, Verb};
+use command::{ControlCommand, NodeOperation};
 pub(super) use hints::BUILD_NOTICE;
 
 use super::exit::Failure;
@@ -48,21 +48,21 @@ pub(super) fn dev(args: DevArgs) -> Result<(), Failure> {
     match args.command {
         None => block_on(run::run(args.run)),
         Some(DevCommand::Keeper) => {
-            keeper::keep();
+            keeper::run();
             Ok(())
         }
-        Some(DevCommand::Add { name, how }) => ask(&Command::Add(name), &how),
-        Some(DevCommand::Stop(one)) => ask(&Command::Do(Verb::Stop, one.node), &one.how),
-        Some(DevCommand::Kill(one)) => ask(&Command::Do(Verb::Kill, one.node), &one.how),
-        Some(DevCommand::Restart(one)) => ask(&Command::Do(Verb::Restart, one.node), &one.how),
-        Some(DevCommand::Freeze(one)) => ask(&Command::Do(Verb::Freeze, one.node), &one.how),
-        Some(DevCommand::Thaw(one)) => ask(&Command::Do(Verb::Thaw, one.node), &one.how),
-        Some(DevCommand::Status(how)) => ask(&Command::Status, &how),
+        Some(DevCommand::Add { name, how }) => send_command(&ControlCommand::Add(name), &how),
+        Some(DevCommand::Stop(one)) => send_command(&ControlCommand::Do(NodeOperation::Stop, one.node), &one.how),
+        Some(DevCommand::Kill(one)) => send_command(&ControlCommand::Do(NodeOperation::Kill, one.node), &one.how),
+        Some(DevCommand::Restart(one)) => send_command(&ControlCommand::Do(NodeOperation::Restart, one.node), &one.how),
+        Some(DevCommand::Freeze(one)) => send_command(&ControlCommand::Do(NodeOperation::Freeze, one.node), &one.how),
+        Some(DevCommand::Thaw(one)) => send_command(&ControlCommand::Do(NodeOperation::Thaw, one.node), &one.how),
+        Some(DevCommand::Status(how)) => send_command(&ControlCommand::Status, &how),
     }
 }
 
-fn ask(command: &Command, how: &AskArgs) -> Result<(), Failure> {
-    block_on(control::ask(command, how, &mut std::io::stdout()))
+fn send_command(command: &ControlCommand, how: &ControlArgs) -> Result<(), Failure> {
+    block_on(control::send_command(command, how, &mut std::io::stdout()))
 }
 
 /// One thread is enough, because the nodes are separate processes.

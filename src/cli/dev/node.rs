@@ -18,11 +18,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::logs;
 use super::reading::{self, Reading};
-use crate::cli::http_client::Http;
+use crate::cli::http_client::NodeHttpClient;
 
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How often the log is read until it contains the listening address.
-const ADDRESS_EVERY: Duration = Duration::from_millis(30);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// Maximum number of queued signals.
 const SIGNALS_MAX: usize = 16;
 
@@ -30,73 +30,74 @@ const SIGNALS_MAX: usize = 16;
 #[derive(Debug)]
 pub(super) struct NodeEvent {
     pub(super) node: String,
-    pub(super) life: u64,
-    pub(super) what: What,
+    pub(super) incarnation: u64,
+    pub(super) kind: NodeEventKind,
 }
 
 #[derive(Debug)]
-pub(super) enum What {
-    Listens(SocketAddr),
-    Seen(Box<Result<Reading, String>>),
-    Ended(Option<ExitStatus>),
+pub(super) enum NodeEventKind {
+    Listening(SocketAddr),
+    Polled(Box<Result<Reading, String>>),
+    Exited(Option<ExitStatus>),
 }
 
 /// How to start a node.
 #[derive(Debug, Clone)]
-pub(super) struct Recipe {
+pub(super) struct LaunchConfig {
     pub(super) program: PathBuf,
     pub(super) nats: String,
     pub(super) ring: String,
     /// Environment variables to remove.
-    pub(super) forget: Vec<OsString>,
+    pub(super) env_to_remove: Vec<OsString>,
     pub(super) flags: Vec<String>,
 }
 
 /// A running node process. Dropping it kills the process.
-pub(super) struct Process {
+pub(super) struct DevNodeProcess {
     pub(super) pid: u32,
     signals: mpsc::Sender<Signal>,
     _owner: AbortOnDropHandle<()>,
-    _looks: AbortOnDropHandle<()>,
+    _poller: AbortOnDropHandle<()>,
 }
 
 /// Sends events, tagged with the node's name and incarnation.
 #[derive(Clone)]
-pub(super) struct Teller {
+pub(super) struct NodeEventSender {
     pub(super) node: String,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) events: mpsc::Sender<NodeEvent>,
 }
 
-impl Teller {
-    async fn tell(&self, what: What) {
+impl NodeEventSender {
+    async fn send(&self, what: NodeEventKind) {
         // The receiver is dropped at shutdown.
-        let _ = self.events.send(NodeEvent { node: self.node.clone(), life: self.life, what }).await;
+        let _ =
+            self.events.send(NodeEvent { node: self.node.clone(), incarnation: self.incarnation, kind: what }).await;
     }
 }
 
-impl Process {
+impl DevNodeProcess {
     /// Starts a node. If `port` is 0, the node picks a free port, which is then read from its log.
     pub(super) fn spawn(
-        recipe: &Recipe,
+        recipe: &LaunchConfig,
         zone: &str,
         port: u16,
         log: &Path,
-        http: Http,
-        teller: Teller,
+        http: NodeHttpClient,
+        sender: NodeEventSender,
     ) -> std::io::Result<Self> {
         let from = logs::length(log);
-        let mut child = command(recipe, &teller.node, zone, port, log)?.spawn()?;
+        let mut child = command(recipe, &sender.node, zone, port, log)?.spawn()?;
         let pid = child.id().unwrap_or_default();
         let (signals, mut wanted) = mpsc::channel(SIGNALS_MAX);
-        let told = teller.clone();
+        let exit_sender = sender.clone();
         let owner = tokio::spawn(async move {
-            let status = until_ended(&mut child, pid, &mut wanted).await;
-            told.tell(What::Ended(status)).await;
+            let status = wait_for_exit(&mut child, pid, &mut wanted).await;
+            exit_sender.send(NodeEventKind::Exited(status)).await;
         });
         let known = (port != 0).then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        let looks = tokio::spawn(follow(http, known, log.to_owned(), from, teller));
-        Ok(Self { pid, signals, _owner: AbortOnDropHandle::new(owner), _looks: AbortOnDropHandle::new(looks) })
+        let poller = tokio::spawn(poll_node(http, known, log.to_owned(), from, sender));
+        Ok(Self { pid, signals, _owner: AbortOnDropHandle::new(owner), _poller: AbortOnDropHandle::new(poller) })
     }
 
     /// Sends a signal, unless the process has exited.
@@ -106,12 +107,12 @@ impl Process {
     }
 }
 
-fn command(recipe: &Recipe, node: &str, zone: &str, port: u16, log: &Path) -> std::io::Result<Command> {
+fn command(recipe: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path) -> std::io::Result<Command> {
     let output = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(&recipe.program);
     command.args(["serve", "--node", node, "--zone", zone, "--http", &format!(":{port}")]);
     command.args(["--nats", &recipe.nats, "--platform", &recipe.ring]).args(&recipe.flags);
-    for variable in &recipe.forget {
+    for variable in &recipe.env_to_remove {
         command.env_remove(variable);
     }
     // Disable the supervisor, so that signals reach the node process itself.
@@ -126,7 +127,7 @@ fn command(recipe: &Recipe, node: &str, zone: &str, port: u16, log: &Path) -> st
     Ok(command)
 }
 
-async fn until_ended(child: &mut Child, pid: u32, wanted: &mut mpsc::Receiver<Signal>) -> Option<ExitStatus> {
+async fn wait_for_exit(child: &mut Child, pid: u32, wanted: &mut mpsc::Receiver<Signal>) -> Option<ExitStatus> {
     let process = Pid::from_raw(pid.cast_signed());
     loop {
         tokio::select! {
@@ -141,18 +142,18 @@ async fn until_ended(child: &mut Child, pid: u32, wanted: &mut mpsc::Receiver<Si
 }
 
 /// Determines the node's HTTP address, then polls it until aborted.
-async fn follow(http: Http, known: Option<SocketAddr>, log: PathBuf, from: u64, teller: Teller) {
+async fn poll_node(http: NodeHttpClient, known: Option<SocketAddr>, log: PathBuf, from: u64, sender: NodeEventSender) {
     let address = loop {
         if let Some(address) = known.or_else(|| logs::listening_address(&logs::since(&log, from))) {
             break address;
         }
-        sleep(ADDRESS_EVERY).await;
+        sleep(ADDRESS_POLL_INTERVAL).await;
     };
-    teller.tell(What::Listens(address)).await;
-    let mut looks = interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    sender.send(NodeEventKind::Listening(address)).await;
+    let mut ticks = interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
-        teller.tell(What::Seen(Box::new(reading::take(&http, address).await))).await;
+        ticks.tick().await;
+        sender.send(NodeEventKind::Polled(Box::new(reading::poll(&http, address).await))).await;
     }
 }

@@ -5,7 +5,7 @@ use std::str;
 
 use serde::Deserialize;
 
-use crate::cli::http_client::{Answer, Http};
+use crate::cli::http_client::{HttpResponse, NodeHttpClient};
 use crate::rpc::status::{LearnerStatus, Suspended, Waits};
 
 /// Result of polling one node.
@@ -15,8 +15,8 @@ pub(super) struct Reading {
     pub(super) not_ready: Option<String>,
     /// `joining`, `active`, `suspended`, `draining`, `left`.
     pub(super) phase: String,
-    pub(super) partitions: Vec<PartitionSeen>,
-    pub(super) moves: Vec<MoveSeen>,
+    pub(super) partitions: Vec<PolledPartition>,
+    pub(super) moves: Vec<PolledMove>,
     /// Present only while the node is suspended.
     pub(super) suspended: Option<Suspended>,
     /// Requests executed or rejected since the node started.
@@ -25,7 +25,7 @@ pub(super) struct Reading {
 
 /// One partition, as that node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub(super) struct PartitionSeen {
+pub(super) struct PolledPartition {
     pub(super) owner: Option<String>,
     pub(super) epoch: u64,
     pub(super) state: String,
@@ -38,49 +38,49 @@ pub(super) struct PartitionSeen {
 
 /// An outgoing handoff in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-pub(super) struct MoveSeen {
+pub(super) struct PolledMove {
     pub(super) partition: u32,
     pub(super) to: String,
 }
 
 #[derive(Deserialize)]
-struct Stats {
-    node: NodePart,
-    ring: RingPart,
+struct PolledStats {
+    node: PolledNodeStats,
+    ring: PolledRingStats,
 }
 
 #[derive(Deserialize)]
-struct NodePart {
+struct PolledNodeStats {
     phase: String,
     not_ready: Option<String>,
     suspended: Option<Suspended>,
 }
 
 #[derive(Deserialize)]
-struct RingPart {
-    moves: Vec<MoveSeen>,
+struct PolledRingStats {
+    moves: Vec<PolledMove>,
 }
 
 #[derive(Deserialize)]
-struct Ring {
-    partitions: Vec<PartitionSeen>,
+struct PolledRing {
+    partitions: Vec<PolledPartition>,
 }
 
 /// Polls a node once.
-pub(super) async fn take(http: &Http, node: SocketAddr) -> Result<Reading, String> {
-    let Stats { node: about, ring } = parse(&http.get(node, "/stats").await?)?;
-    let Ring { partitions } = parse(&http.get(node, "/ring").await?)?;
+pub(super) async fn poll(http: &NodeHttpClient, node: SocketAddr) -> Result<Reading, String> {
+    let PolledStats { node: about, ring } = parse(&http.get(node, "/stats").await?)?;
+    let PolledRing { partitions } = parse(&http.get(node, "/ring").await?)?;
     let metrics = http.get(node, "/metrics").await?;
     let requests = str::from_utf8(&metrics.body).map_or(0, count_requests);
-    let NodePart { phase, not_ready, suspended } = about;
+    let PolledNodeStats { phase, not_ready, suspended } = about;
     Ok(Reading { not_ready, phase, partitions, moves: ring.moves, suspended, requests })
 }
 
-fn parse<'a, T: Deserialize<'a>>(answer: &'a Answer) -> Result<T, String> {
-    if answer.status != 200 {
-        return Err(format!("HTTP {}", answer.status));
+fn parse<'a, T: Deserialize<'a>>(response: &'a HttpResponse) -> Result<T, String> {
+    if response.status != 200 {
+        return Err(format!("HTTP {}", response.status));
     }
-    serde_json::from_slice(&answer.body).map_err(|error| error.to_string())
+    serde_json::from_slice(&response.body).map_err(|error| error.to_string())
 }
 
 /// Sums the request counters over all operations and outcomes.
@@ -102,11 +102,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_used_of_an_answer_is_ignored_and_an_error_is_told() {
+    fn unknown_fields_are_ignored_and_http_errors_are_reported() {
         let body =
             r#"{"version":3,"partitions":[{"partition":0,"owner":null,"epoch":0,"state":"unowned"}],"nodes":[]}"#;
-        let ring: Ring = parse(&Answer { status: 200, body: body.into() }).unwrap();
-        assert_eq!(ring.partitions, [PartitionSeen { state: "unowned".into(), ..PartitionSeen::default() }]);
-        assert_eq!(parse::<Ring>(&Answer { status: 503, body: body.into() }).err(), Some("HTTP 503".to_owned()));
+        let ring: PolledRing = parse(&HttpResponse { status: 200, body: body.into() }).unwrap();
+        assert_eq!(ring.partitions, [PolledPartition { state: "unowned".into(), ..PolledPartition::default() }]);
+        assert_eq!(
+            parse::<PolledRing>(&HttpResponse { status: 503, body: body.into() }).err(),
+            Some("HTTP 503".to_owned())
+        );
     }
 }

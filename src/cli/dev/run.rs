@@ -1,7 +1,7 @@
 //! Startup, main loop and shutdown of `nats-ring dev`.
 //!
-//! The loop (`Dev::live`) handles signals, key presses, control requests and node events. It shows the live view, or
-//! prints one line per event.
+//! The loop (`Dev::event_loop`) handles signals, key presses, control requests and node events. It shows the live view,
+//! or prints one line per event.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,20 +10,20 @@ use serde_json::Value;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::args::RunArgs;
-use super::base::{Base, find_server, print};
-use super::board::{Board, Readings};
-use super::command::{self, Command, Verb};
-use super::control::{self, Asked, Control};
-use super::fleet::{Fleet, Ground, Refusal};
+use super::base::{DevWorkspace, find_server, print};
+use super::board::{Readings, RingBoard};
+use super::command::{self, ControlCommand, NodeOperation};
+use super::control::{self, Control, ControlRequest};
+use super::fleet::{Fleet, FleetConfig, FleetError};
 use super::hints;
-use super::keeper::Keeper;
-use super::member::State;
-use super::node::{NodeEvent, Recipe};
-use super::pending::{Pending, Until};
-use super::screen::{Action, Screen};
-use super::server::{Server, is_free};
-use super::status::{self, Whole};
-use super::view::Picture;
+use super::keeper::CleanupProcess;
+use super::member::DevNodeState;
+use super::node::{LaunchConfig, NodeEvent};
+use super::pending::{PendingCommand, Until};
+use super::screen::{KeyAction, Screen};
+use super::server::{PrivateServer, is_free};
+use super::status::{self, DevStatus};
+use super::view::ViewState;
 use crate::cli::exit::{Code, Failure};
 use crate::cli::signals::Signals;
 use crate::connect::{ConnectOptions, Connection};
@@ -32,7 +32,7 @@ use crate::types::{BootClock, Clock, Time};
 /// How often the view is redrawn and deadlines are checked.
 const TICK: Duration = Duration::from_millis(200);
 /// Time allowed for the initial nodes to become ready and serve all partitions.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of commands awaiting a response.
 const PENDING_MAX: usize = 64;
 const ZONES_DEFAULT: u16 = 3;
@@ -43,24 +43,24 @@ struct Dev {
     nats: String,
     logs: String,
     fleet: Fleet,
-    board: Board,
+    board: RingBoard,
     control: Control,
-    server: Option<Server>,
+    server: Option<PrivateServer>,
     screen: Option<Screen>,
-    pending: Vec<Pending>,
+    pending: Vec<PendingCommand>,
     started: Time,
     running: bool,
     selected: usize,
-    wants_try: bool,
+    show_hints: bool,
 }
 
 /// Runs `dev` until the user stops it or a fatal error occurs.
 pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
-    let plain = args.plain || !Screen::is_possible();
+    let plain = args.plain || !Screen::is_available();
     let nodes = args.nodes;
     check_ports(&args)?;
-    let (base, keeper) = Base::open(args.logs.clone())?;
+    let (base, keeper) = DevWorkspace::open(args.logs.clone())?;
     let mut dev = tokio::select! {
         dev = prepare(&args, &base, keeper) => dev?,
         _ = signals.next() => return Ok(()),
@@ -72,10 +72,10 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     }
     let ended = dev.start_nodes(nodes);
     let ended = match ended {
-        Ok(()) => dev.live(&mut signals).await,
+        Ok(()) => dev.event_loop(&mut signals).await,
         Err(failure) => Err(failure),
     };
-    dev.end(&mut signals).await;
+    dev.shut_down(&mut signals).await;
     if base.keeps_logs {
         print(&format!("ring stopped; logs are in {}", base.logs.display()));
     } else {
@@ -94,7 +94,7 @@ fn check_ports(args: &RunArgs) -> Result<(), Failure> {
     Err(Failure::new(Code::Http, message))
 }
 
-async fn prepare(args: &RunArgs, base: &Base, mut keeper: Keeper) -> Result<Dev, Failure> {
+async fn prepare(args: &RunArgs, base: &DevWorkspace, mut keeper: CleanupProcess) -> Result<Dev, Failure> {
     let flags = args.flags();
     if let Some(flag) = flags.iter().find(|flag| flag.starts_with("--http-")) {
         let message =
@@ -107,8 +107,8 @@ async fn prepare(args: &RunArgs, base: &Base, mut keeper: Keeper) -> Result<Dev,
     } else {
         let (found, port) = find_server(args.nats_port).await?;
         if port != args.nats_port {
-            let asked = args.nats_port;
-            print(&format!("port {asked} is in use; starting NATS on port {port} instead"));
+            let requested = args.nats_port;
+            print(&format!("port {requested} is in use; starting NATS on port {port} instead"));
         }
         let server = base.start_server(&found, port, &mut keeper).await?;
         print(&format!("NATS {} on {} (pid {}, {})", found.version, server.url, server.pid, found.program.display()));
@@ -117,17 +117,22 @@ async fn prepare(args: &RunArgs, base: &Base, mut keeper: Keeper) -> Result<Dev,
     };
     let nats = options.servers_without_users();
     let control = Control::open(Connection::open(&options).await?, &ring).await?;
-    let forget = Base::forget(server.is_some());
-    let recipe =
-        Recipe { program: base.program.clone(), nats: options.servers.join(","), ring: ring.clone(), forget, flags };
+    let env_to_remove = DevWorkspace::env_to_remove(server.is_some());
+    let recipe = LaunchConfig {
+        program: base.program.clone(),
+        nats: options.servers.join(","),
+        ring: ring.clone(),
+        env_to_remove,
+        flags,
+    };
     let zones = args.zones.unwrap_or_else(|| args.nodes.min(ZONES_DEFAULT));
-    let ground = Ground { recipe, zones: zones.into(), http_from: args.http_from, logs: base.logs.clone() };
+    let config = FleetConfig { recipe, zones: zones.into(), http_from: args.http_from, logs: base.logs.clone() };
     Ok(Dev {
         ring,
         nats,
         logs: base.logs.display().to_string(),
-        fleet: Fleet::new(ground, keeper),
-        board: Board::default(),
+        fleet: Fleet::new(config, keeper),
+        board: RingBoard::default(),
         control,
         server,
         screen: None,
@@ -135,41 +140,41 @@ async fn prepare(args: &RunArgs, base: &Base, mut keeper: Keeper) -> Result<Dev,
         started: BootClock.now(),
         running: false,
         selected: 0,
-        wants_try: false,
+        show_hints: false,
     })
 }
 
 impl Dev {
-    fn up(&self) -> Duration {
+    fn uptime(&self) -> Duration {
         BootClock.now().since(self.started)
     }
 
-    fn say(&mut self, text: String) {
+    fn log(&mut self, text: String) {
         if self.screen.is_none() {
-            print(&format!("{:>7.1} s  {text}", self.up().as_secs_f64()));
+            print(&format!("{:>7.1} s  {text}", self.uptime().as_secs_f64()));
         }
-        self.board.note(self.up(), text);
+        self.board.record_event(self.uptime(), text);
     }
 
     fn start_nodes(&mut self, count: u16) -> Result<(), Failure> {
         for _ in 0..count {
             let (_, line) =
                 self.fleet.add(None).map_err(|refusal| Failure::new(Code::Internal, refusal.to_string()))?;
-            self.say(line);
+            self.log(line);
         }
         Ok(())
     }
 
-    async fn live(&mut self, signals: &mut Signals) -> Result<(), Failure> {
+    async fn event_loop(&mut self, signals: &mut Signals) -> Result<(), Failure> {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = signals.next() => return Ok(()),
-                Some(event) = self.fleet.next() => self.hear(event),
-                asked = self.control.next() => self.asked(asked).await,
+                Some(event) = self.fleet.next() => self.handle_event(event),
+                request = self.control.next() => self.handle_request(request).await,
                 action = next_action(&mut self.screen) => {
-                    if action == Action::Quit {
+                    if action == KeyAction::Quit {
                         return Ok(());
                     }
                     self.act(action);
@@ -179,17 +184,18 @@ impl Dev {
                 _ = ticks.tick() => self.draw()?,
             }
             self.check_start()?;
-            self.settle().await;
+            self.complete_pending().await;
         }
     }
 
-    fn hear(&mut self, event: NodeEvent) {
-        let mut lines = self.fleet.hear(event);
+    fn handle_event(&mut self, event: NodeEvent) {
+        let mut lines = self.fleet.handle_event(event);
         let members = self.fleet.members.iter();
-        let runs = members.filter(|m| m.process.is_some() && !matches!(m.state, State::Frozen | State::Silent));
+        let runs = members
+            .filter(|m| m.process.is_some() && !matches!(m.state, DevNodeState::Frozen | DevNodeState::Unresponsive));
         let readings: Readings<'_> = runs.map(|member| (member.name.as_str(), member.reading.as_ref())).collect();
-        lines.extend(self.board.look(&readings, BootClock.now()));
-        lines.into_iter().for_each(|line| self.say(line));
+        lines.extend(self.board.update(&readings, BootClock.now()));
+        lines.into_iter().for_each(|line| self.log(line));
     }
 
     /// Tracks startup: fails if a node exits unexpectedly, or time runs out, before all nodes are first ready.
@@ -202,19 +208,19 @@ impl Dev {
             let why = failed.state.detail().unwrap_or_default();
             return Err(Failure::new(Code::Internal, format!("{} did not start ({why})", failed.name)));
         }
-        if members.iter().all(|member| member.state == State::Ready) && self.board.is_complete() {
+        if members.iter().all(|member| member.state == DevNodeState::Ready) && self.board.is_complete() {
             self.running = true;
-            self.tell_what_to_try();
-        } else if self.up() > START_LIMIT {
-            let states: Vec<String> = members.iter().map(|m| format!("{} {}", m.name, m.state.word())).collect();
+            self.print_hints();
+        } else if self.uptime() > START_TIMEOUT {
+            let states: Vec<String> = members.iter().map(|m| format!("{} {}", m.name, m.state.label())).collect();
             let message =
-                format!("the ring was not ready within {START_LIMIT:?}: {}; see {}", states.join(", "), self.logs);
+                format!("the ring was not ready within {START_TIMEOUT:?}: {}; see {}", states.join(", "), self.logs);
             return Err(Failure::new(Code::Internal, message));
         }
         Ok(())
     }
 
-    fn tell_what_to_try(&mut self) {
+    fn print_hints(&mut self) {
         if self.screen.is_some() {
             return;
         }
@@ -228,47 +234,56 @@ impl Dev {
     }
 
     fn hints(&self) -> Vec<String> {
-        let address = |m: &super::member::Member| m.process.as_ref().and(m.address);
+        let address = |m: &super::member::DevNode| m.process.as_ref().and(m.address);
         let nodes: Vec<(&str, SocketAddr)> =
             self.fleet.members.iter().filter_map(|m| Some((m.name.as_str(), address(m)?))).collect();
         let nats_cli = find_nats_cli();
         let program = std::env::args().next().unwrap_or_else(|| "nats-ring".to_owned());
-        hints::lines(&hints::Where { ring: &self.ring, nats: &self.nats, program: &program, nats_cli, nodes: &nodes })
+        hints::lines(&hints::HintContext {
+            ring: &self.ring,
+            nats: &self.nats,
+            program: &program,
+            nats_cli,
+            nodes: &nodes,
+        })
     }
 
     fn draw(&mut self) -> Result<(), Failure> {
-        let (up, to_try) = (self.up(), self.hints());
+        let (up, to_try) = (self.uptime(), self.hints());
         let Some(screen) = &mut self.screen else { return Ok(()) };
         let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, up.as_secs_f64());
-        let picture = Picture {
+        let picture = ViewState {
             title,
             notice: hints::BUILD_NOTICE,
             members: &self.fleet.members,
             board: &self.board,
             selected: self.selected,
-            wants_try: self.wants_try,
-            to_try: &to_try,
+            show_hints: self.show_hints,
+            hints: &to_try,
         };
         screen.draw(&picture).map_err(|error| Failure::internal("cannot draw the live view", error))
     }
 
-    fn act(&mut self, action: Action) {
+    fn act(&mut self, action: KeyAction) {
         let count = self.fleet.members.len();
         let command = match action {
-            Action::Up => return self.selected = self.selected.saturating_sub(1),
-            Action::Down => return self.selected = (self.selected + 1).min(count.saturating_sub(1)),
-            Action::Select(at) => return self.selected = if at < count { at } else { self.selected },
-            Action::ToggleTry => return self.wants_try = !self.wants_try,
-            Action::Quit | Action::Redraw => return,
-            Action::Add => Command::Add(None),
-            Action::Do(verb) => Command::Do(verb, self.selected_name()),
-            Action::FreezeOrThaw => {
-                let frozen = self.fleet.members.get(self.selected).is_some_and(|m| m.state == State::Frozen);
-                Command::Do(if frozen { Verb::Thaw } else { Verb::Freeze }, self.selected_name())
+            KeyAction::Up => return self.selected = self.selected.saturating_sub(1),
+            KeyAction::Down => return self.selected = (self.selected + 1).min(count.saturating_sub(1)),
+            KeyAction::Select(at) => return self.selected = if at < count { at } else { self.selected },
+            KeyAction::ToggleHints => return self.show_hints = !self.show_hints,
+            KeyAction::Quit | KeyAction::Redraw => return,
+            KeyAction::Add => ControlCommand::Add(None),
+            KeyAction::Do(verb) => ControlCommand::Do(verb, self.selected_name()),
+            KeyAction::FreezeOrThaw => {
+                let frozen = self.fleet.members.get(self.selected).is_some_and(|m| m.state == DevNodeState::Frozen);
+                ControlCommand::Do(
+                    if frozen { NodeOperation::Thaw } else { NodeOperation::Freeze },
+                    self.selected_name(),
+                )
             }
         };
-        if let Err(refusal) = self.begin(command, None) {
-            self.say(refusal.to_string());
+        if let Err(refusal) = self.execute(command, None) {
+            self.log(refusal.to_string());
         }
     }
 
@@ -276,47 +291,47 @@ impl Dev {
         self.fleet.members.get(self.selected).map_or_else(String::new, |member| member.name.clone())
     }
 
-    async fn asked(&mut self, asked: Asked) {
-        let Asked { command, reply } = asked;
-        let answer = match command {
-            Err(reason) => command::failed("bad_request", &reason),
-            Ok(Command::Status) => self.status(),
+    async fn handle_request(&mut self, asked: ControlRequest) {
+        let ControlRequest { command, reply } = asked;
+        let response = match command {
+            Err(reason) => command::error_response("bad_request", &reason),
+            Ok(ControlCommand::Status) => self.status(),
             Ok(_) if self.pending.len() >= PENDING_MAX => {
-                command::failed("overloaded", "too many commands are pending; not executed: retry later")
+                command::error_response("overloaded", "too many commands are pending; not executed: retry later")
             }
-            Ok(command) => match self.begin(command, reply.clone()) {
+            Ok(command) => match self.execute(command, reply.clone()) {
                 Ok(()) => return,
-                Err(refusal) => command::failed(refusal.code(), &refusal.to_string()),
+                Err(refusal) => command::error_response(refusal.code(), &refusal.to_string()),
             },
         };
-        self.control.answer(reply, &answer).await;
+        self.control.respond(reply, &response).await;
     }
 
     /// Executes a command and, if it has a reply subject, queues it for a response once it takes effect.
-    fn begin(&mut self, command: Command, reply: Option<String>) -> Result<(), Refusal> {
+    fn execute(&mut self, command: ControlCommand, reply: Option<String>) -> Result<(), FleetError> {
         let (at, line, until) = match command {
-            Command::Status => return Ok(()),
-            Command::Add(name) => {
+            ControlCommand::Status => return Ok(()),
+            ControlCommand::Add(name) => {
                 let (at, line) = self.fleet.add(name)?;
                 (at, line, Until::Ready)
             }
-            Command::Do(verb, node) => {
+            ControlCommand::Do(verb, node) => {
                 let at = self.fleet.find(&node)?;
                 let (line, until) = match verb {
-                    Verb::Stop => (self.fleet.stop(at)?, Until::Ended),
-                    Verb::Kill => (self.fleet.kill(at)?, Until::Ended),
-                    Verb::Restart => (self.fleet.restart(at)?, Until::Ready),
-                    Verb::Freeze => (self.fleet.freeze(at)?, Until::Now),
-                    Verb::Thaw => (self.fleet.thaw(at)?, Until::Now),
+                    NodeOperation::Stop => (self.fleet.stop(at)?, Until::Ended),
+                    NodeOperation::Kill => (self.fleet.kill(at)?, Until::Ended),
+                    NodeOperation::Restart => (self.fleet.restart(at)?, Until::Ready),
+                    NodeOperation::Freeze => (self.fleet.freeze(at)?, Until::Now),
+                    NodeOperation::Thaw => (self.fleet.thaw(at)?, Until::Now),
                 };
                 (at, line, until)
             }
         };
         let member = &self.fleet.members[at];
         // A restart completes with the next incarnation, not the one that is still stopping.
-        let life = member.life + u64::from(member.again);
-        let pending = Pending { reply, node: member.name.clone(), life, until, since: BootClock.now() };
-        self.say(line);
+        let incarnation = member.incarnation + u64::from(member.restart_pending);
+        let pending = PendingCommand { reply, node: member.name.clone(), incarnation, until, since: BootClock.now() };
+        self.log(line);
         if pending.reply.is_some() {
             self.pending.push(pending);
         }
@@ -324,12 +339,12 @@ impl Dev {
     }
 
     /// Responds to the pending commands that have succeeded, failed or timed out.
-    async fn settle(&mut self) {
+    async fn complete_pending(&mut self) {
         let now = BootClock.now();
         let mut open = Vec::new();
         for pending in std::mem::take(&mut self.pending) {
             match pending.outcome(&self.fleet.members, now) {
-                Some(answer) => self.control.answer(pending.reply, &answer).await,
+                Some(response) => self.control.respond(pending.reply, &response).await,
                 None => open.push(pending),
             }
         }
@@ -338,14 +353,14 @@ impl Dev {
 
     fn status(&self) -> Value {
         let members = &self.fleet.members;
-        status::json(&Whole { ring: &self.ring, nats: &self.nats, up: self.up(), members, board: &self.board })
+        status::json(&DevStatus { ring: &self.ring, nats: &self.nats, up: self.uptime(), members, board: &self.board })
     }
 
     /// Drains the nodes, then stops NATS. A further signal kills the nodes without waiting for the drain.
-    async fn end(mut self, signals: &mut Signals) {
+    async fn shut_down(mut self, signals: &mut Signals) {
         // Restore the terminal first, so that the remaining output stays visible.
         drop(self.screen.take());
-        if self.fleet.any_runs() {
+        if self.fleet.any_running() {
             print("draining and stopping the nodes …");
         }
         let started = self.started;
@@ -353,9 +368,9 @@ impl Dev {
         let hurry = async {
             signals.next().await;
         };
-        self.fleet.end(hurry, say).await;
+        self.fleet.shut_down(hurry, say).await;
         if let Some(server) = self.server.take() {
-            server.end().await;
+            server.stop().await;
         }
     }
 }
@@ -370,14 +385,14 @@ fn find_nats_cli() -> Option<&'static str> {
     std::path::Path::new(INSTALLED).is_file().then_some(INSTALLED)
 }
 
-async fn next_action(screen: &mut Option<Screen>) -> Action {
+async fn next_action(screen: &mut Option<Screen>) -> KeyAction {
     match screen {
         Some(screen) => screen.next().await,
         None => std::future::pending().await,
     }
 }
 
-async fn server_ended(server: &mut Option<Server>) -> String {
+async fn server_ended(server: &mut Option<PrivateServer>) -> String {
     match server {
         Some(server) => server.ended().await,
         None => std::future::pending().await,

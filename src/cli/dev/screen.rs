@@ -1,4 +1,4 @@
-//! Terminal handling for the live view: takes over the terminal, restores it on drop, and maps keys to [`Action`]s.
+//! Terminal handling for the live view: takes over the terminal, restores it on drop, and maps keys to [`KeyAction`]s.
 
 use std::io::{self, IsTerminal};
 
@@ -6,21 +6,21 @@ use crossterm::event::{Event, EventStream, KeyCode, KeyEvent, KeyEventKind, KeyM
 use futures::StreamExt;
 use ratatui::DefaultTerminal;
 
-use super::command::Verb;
-use super::view::{self, Picture};
+use super::command::NodeOperation;
+use super::view::{self, ViewState};
 
 /// The action bound to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum KeyAction {
     Up,
     Down,
     /// Selects a node by its index in the list.
     Select(usize),
     Add,
     /// Applies to the selected node.
-    Do(Verb),
+    Do(NodeOperation),
     FreezeOrThaw,
-    ToggleTry,
+    ToggleHints,
     Quit,
     /// A resize or an unbound key.
     Redraw,
@@ -34,7 +34,7 @@ pub(super) struct Screen {
 
 impl Screen {
     /// Whether there is a terminal to draw on and to read keys from.
-    pub(super) fn is_possible() -> bool {
+    pub(super) fn is_available() -> bool {
         let dumb = std::env::var("TERM").is_ok_and(|term| term == "dumb");
         io::stdout().is_terminal() && io::stdin().is_terminal() && !dumb
     }
@@ -44,17 +44,17 @@ impl Screen {
         Ok(Self { terminal: ratatui::try_init()?, events: EventStream::new() })
     }
 
-    pub(super) fn draw(&mut self, picture: &Picture<'_>) -> io::Result<()> {
+    pub(super) fn draw(&mut self, picture: &ViewState<'_>) -> io::Result<()> {
         self.terminal.draw(|frame| view::draw(frame, picture)).map(drop)
     }
 
     /// Waits for the next input event. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Action {
+    pub(super) async fn next(&mut self) -> KeyAction {
         match self.events.next().await {
             Some(Ok(Event::Key(key))) => action(key),
-            Some(Ok(_)) => Action::Redraw,
+            Some(Ok(_)) => KeyAction::Redraw,
             // Without keyboard input, the user could not quit.
-            Some(Err(_)) | None => Action::Quit,
+            Some(Err(_)) | None => KeyAction::Quit,
         }
     }
 }
@@ -65,25 +65,25 @@ impl Drop for Screen {
     }
 }
 
-fn action(key: KeyEvent) -> Action {
+fn action(key: KeyEvent) -> KeyAction {
     if key.kind == KeyEventKind::Release {
-        return Action::Redraw;
+        return KeyAction::Redraw;
     }
     let control = key.modifiers.contains(KeyModifiers::CONTROL);
     match key.code {
-        KeyCode::Char('c' | 'd') if control => Action::Quit,
-        _ if control => Action::Redraw,
-        KeyCode::Char('q') => Action::Quit,
-        KeyCode::Up => Action::Up,
-        KeyCode::Down => Action::Down,
-        KeyCode::Char('a') => Action::Add,
-        KeyCode::Char('s') => Action::Do(Verb::Stop),
-        KeyCode::Char('k') => Action::Do(Verb::Kill),
-        KeyCode::Char('r') => Action::Do(Verb::Restart),
-        KeyCode::Char('f') => Action::FreezeOrThaw,
-        KeyCode::Char('t' | '?' | 'h') => Action::ToggleTry,
-        KeyCode::Char(digit @ '1'..='9') => Action::Select(digit as usize - '1' as usize),
-        _ => Action::Redraw,
+        KeyCode::Char('c' | 'd') if control => KeyAction::Quit,
+        _ if control => KeyAction::Redraw,
+        KeyCode::Char('q') => KeyAction::Quit,
+        KeyCode::Up => KeyAction::Up,
+        KeyCode::Down => KeyAction::Down,
+        KeyCode::Char('a') => KeyAction::Add,
+        KeyCode::Char('s') => KeyAction::Do(NodeOperation::Stop),
+        KeyCode::Char('k') => KeyAction::Do(NodeOperation::Kill),
+        KeyCode::Char('r') => KeyAction::Do(NodeOperation::Restart),
+        KeyCode::Char('f') => KeyAction::FreezeOrThaw,
+        KeyCode::Char('t' | '?' | 'h') => KeyAction::ToggleHints,
+        KeyCode::Char(digit @ '1'..='9') => KeyAction::Select(digit as usize - '1' as usize),
+        _ => KeyAction::Redraw,
     }
 }
 
@@ -92,13 +92,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_mean_what_the_view_says_and_control_c_ends() {
+    fn keys_map_to_actions_and_ctrl_c_quits() {
         let plain = |code| action(KeyEvent::new(code, KeyModifiers::NONE));
-        assert_eq!(plain(KeyCode::Char('k')), Action::Do(Verb::Kill));
-        assert_eq!(plain(KeyCode::Char('3')), Action::Select(2));
-        assert_eq!(plain(KeyCode::Char('q')), Action::Quit);
-        assert_eq!(plain(KeyCode::Char('x')), Action::Redraw);
-        assert_eq!(action(KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL)), Action::Quit);
-        assert_eq!(action(KeyEvent::new(KeyCode::Char('k'), KeyModifiers::CONTROL)), Action::Redraw);
+        assert_eq!(plain(KeyCode::Char('k')), KeyAction::Do(NodeOperation::Kill));
+        assert_eq!(plain(KeyCode::Char('3')), KeyAction::Select(2));
+        assert_eq!(plain(KeyCode::Char('q')), KeyAction::Quit);
+        assert_eq!(plain(KeyCode::Char('x')), KeyAction::Redraw);
+        assert_eq!(action(KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL)), KeyAction::Quit);
+        assert_eq!(action(KeyEvent::new(KeyCode::Char('k'), KeyModifiers::CONTROL)), KeyAction::Redraw);
     }
 }

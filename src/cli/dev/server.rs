@@ -26,20 +26,20 @@ const INSTALLER: &str = "nats/install.sh";
 const GO_FOLDER: &str = "go/bin";
 /// Distance between candidate ports.
 const PORT_STEP: u16 = 100;
-const VERSION_LIMIT: Duration = Duration::from_secs(10);
-const READY_LIMIT: Duration = Duration::from_secs(20);
-const END_LIMIT: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A `nats-server` binary of a supported version.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct ServerBinary {
     pub(super) program: PathBuf,
     pub(super) version: String,
 }
 
 /// A running server.
-pub(super) struct Server {
+pub(super) struct PrivateServer {
     child: Child,
     pub(super) pid: u32,
     pub(super) url: String,
@@ -47,12 +47,12 @@ pub(super) struct Server {
 }
 
 /// Returns the binary named by `NATS_SERVER`, or else the first supported one in PATH, `nats/.bin` or `~/go/bin`.
-pub(super) async fn find() -> Result<Found, Failure> {
-    let mut refused = String::new();
+pub(super) async fn find() -> Result<ServerBinary, Failure> {
+    let mut rejected = String::new();
     for program in candidates() {
         match version(&program).await {
-            Ok(version) => return Ok(Found { program, version }),
-            Err(reason) => drop(write!(refused, " ({}: {reason})", program.display())),
+            Ok(version) => return Ok(ServerBinary { program, version }),
+            Err(reason) => drop(write!(rejected, " ({}: {reason})", program.display())),
         }
     }
     // In a checkout, the install script is the simplest option.
@@ -64,7 +64,7 @@ pub(super) async fn find() -> Result<Found, Failure> {
             .to_owned()
     };
     let message = format!(
-        "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALLED}{refused}: {how}; or set {VARIABLE} to its \
+        "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALLED}{rejected}: {how}; or set {VARIABLE} to its \
          path, or use an existing server with --nats"
     );
     Err(Failure::new(Code::Nats, message))
@@ -82,28 +82,28 @@ fn candidates() -> Vec<PathBuf> {
 
 /// Returns the binary's version, or the reason why it is unusable.
 async fn version(program: &Path) -> Result<String, String> {
-    let asked = Command::new(program).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
-    let said = timeout(VERSION_LIMIT, asked).await.map_err(|_| "--version timed out".to_owned())?;
-    let said = said.map_err(|error| error.to_string())?;
-    let text = String::from_utf8_lossy(&said.stdout).into_owned();
+    let run = Command::new(program).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = timeout(VERSION_TIMEOUT, run).await.map_err(|_| "--version timed out".to_owned())?;
+    let output = output.map_err(|error| error.to_string())?;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = parse_version(&text).ok_or_else(|| format!("unexpected --version output '{}'", text.trim()))?;
     check_version(version).map_err(|error| error.to_string())?;
     Ok(version.to_owned())
 }
 
 /// `nats-server: v2.15.1` → `2.15.1`.
-fn parse_version(said: &str) -> Option<&str> {
-    let version = said.trim().rsplit(' ').next()?.trim_start_matches('v');
+fn parse_version(output: &str) -> Option<&str> {
+    let version = output.trim().rsplit(' ').next()?.trim_start_matches('v');
     version.starts_with(|c: char| c.is_ascii_digit()).then_some(version)
 }
 
 /// Returns the first free port among `asked`, `asked + 100`, `asked + 200` and so on. Port 0 is returned unchanged, for
 /// the server to pick one.
-pub(super) fn choose_port(asked: u16) -> Result<u16, Failure> {
-    let mut candidates = (0..).map_while(|step: u16| asked.checked_add(step.checked_mul(PORT_STEP)?));
+pub(super) fn choose_port(requested: u16) -> Result<u16, Failure> {
+    let mut candidates = (0..).map_while(|step: u16| requested.checked_add(step.checked_mul(PORT_STEP)?));
     candidates.find(|port| *port == 0 || is_free(*port)).ok_or_else(|| {
         let message = format!(
-            "no free port for NATS: tried {asked} and higher ports in steps of {PORT_STEP}; choose one with --nats-port"
+            "no free port for NATS: tried {requested} and higher ports in steps of {PORT_STEP}; choose one with --nats-port"
         );
         Failure::new(Code::Nats, message)
     })
@@ -124,9 +124,9 @@ fn configuration(port: u16, store: &Path) -> String {
     )
 }
 
-impl Server {
+impl PrivateServer {
     /// Spawns the server without waiting for it, so that its PID can be registered with the `Keeper` first.
-    pub(super) fn spawn(found: &Found, port: u16, folder: &Path, log: PathBuf) -> Result<Self, Failure> {
+    pub(super) fn spawn(found: &ServerBinary, port: u16, folder: &Path, log: PathBuf) -> Result<Self, Failure> {
         let fail = |error: std::io::Error| Failure::internal("cannot start nats-server", error);
         let file = folder.join("nats.conf");
         fs::write(&file, configuration(port, &folder.join("jetstream"))).map_err(fail)?;
@@ -148,19 +148,19 @@ impl Server {
                 if let (Some(port), true) = (listening_port(&text), text.contains("Server is ready")) {
                     return port;
                 }
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
-            ended = self.child.wait() => Err(Failure::new(Code::Nats, self.epitaph(&ended))),
-            port = timeout(READY_LIMIT, ready) => match port {
+            ended = self.child.wait() => Err(Failure::new(Code::Nats, self.describe_exit(&ended))),
+            port = timeout(READY_TIMEOUT, ready) => match port {
                 Ok(port) => {
                     self.url = format!("nats://127.0.0.1:{port}");
                     Ok(())
                 }
                 Err(_) => {
                     let last = logs::last_line(&log);
-                    Err(Failure::new(Code::Nats, format!("nats-server was not ready within {READY_LIMIT:?}: {last}")))
+                    Err(Failure::new(Code::Nats, format!("nats-server was not ready within {READY_TIMEOUT:?}: {last}")))
                 }
             },
         }
@@ -169,20 +169,20 @@ impl Server {
     /// Waits for the server to exit unexpectedly, and describes the exit.
     pub(super) async fn ended(&mut self) -> String {
         let ended = self.child.wait().await;
-        self.epitaph(&ended)
+        self.describe_exit(&ended)
     }
 
-    fn epitaph(&self, ended: &std::io::Result<ExitStatus>) -> String {
+    fn describe_exit(&self, ended: &std::io::Result<ExitStatus>) -> String {
         let how = ended.as_ref().map_or_else(ToString::to_string, ToString::to_string);
         format!("nats-server exited ({how}): {}", logs::last_line(&self.log))
     }
 
     /// Sends SIGTERM, then SIGKILL after a timeout.
-    pub(super) async fn end(mut self) {
+    pub(super) async fn stop(mut self) {
         if let Some(pid) = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process(pid, Signal::TERM);
         }
-        if timeout(END_LIMIT, self.child.wait()).await.is_err() {
+        if timeout(STOP_TIMEOUT, self.child.wait()).await.is_err() {
             let _ = self.child.kill().await;
         }
     }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_passed_over_and_none_asked_for_is_left_to_the_server() {
+    fn used_port_is_skipped_and_port_zero_is_kept() {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = taken.local_addr().unwrap().port();
         if let Ok(chosen) = choose_port(port) {

@@ -6,38 +6,38 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::super::told;
-use super::board::Board;
-use super::member::Member;
+use super::board::RingBoard;
+use super::member::DevNode;
 
 /// Number of recent events included.
 const EVENTS_SHOWN: usize = 10;
 /// Maximum number of replica syncs listed individually.
-const COPIES_SHOWN: usize = 8;
+const SYNCS_SHOWN: usize = 8;
 
 /// State of `dev` from which the response is built.
-pub(super) struct Whole<'a> {
+pub(super) struct DevStatus<'a> {
     pub(super) ring: &'a str,
     pub(super) nats: &'a str,
     pub(super) up: Duration,
-    pub(super) members: &'a [Member],
-    pub(super) board: &'a Board,
+    pub(super) members: &'a [DevNode],
+    pub(super) board: &'a RingBoard,
 }
 
 /// Builds the `status` response.
-pub(super) fn json(whole: &Whole<'_>) -> Value {
-    let board = whole.board;
-    let nodes: Vec<Value> = whole.members.iter().map(|member| node(member, board)).collect();
+pub(super) fn json(status: &DevStatus<'_>) -> Value {
+    let board = status.board;
+    let nodes: Vec<Value> = status.members.iter().map(|member| node(member, board)).collect();
     let skipped = board.events.len().saturating_sub(EVENTS_SHOWN);
-    let event = |e: &super::board::Happened| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
+    let event = |e: &super::board::BoardEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
     json!({
-        "ring": whole.ring,
-        "nats": whole.nats,
+        "ring": status.ring,
+        "nats": status.nats,
         "pid": std::process::id(),
-        "uptime_seconds": rounded(whole.up.as_secs_f64()),
+        "uptime_seconds": rounded(status.up.as_secs_f64()),
         "nodes": nodes,
         "partitions": { "total": board.cells.len(), "served": board.served() },
         "moves": board.moves,
-        "copies_under_way": board.copies,
+        "copies_under_way": board.syncs,
         "waiting": board.waiting.waiting,
         "lines": lines(board),
         "events": board.events.iter().skip(skipped).map(event).collect::<Vec<_>>(),
@@ -45,14 +45,14 @@ pub(super) fn json(whole: &Whole<'_>) -> Value {
 }
 
 /// Human-readable lines about replica syncs and waiting partitions.
-fn lines(board: &Board) -> Vec<String> {
-    let together = told::copies_together(&board.copies).map(|text| format!("replica syncs: {text}"));
-    let copies = told::copy_lines(&board.copies, COPIES_SHOWN).into_iter().map(|line| format!("  {line}"));
-    together.into_iter().chain(copies).chain(told::waiting_lines(&board.waiting)).collect()
+fn lines(board: &RingBoard) -> Vec<String> {
+    let summary = told::sync_summary(&board.syncs).map(|text| format!("replica syncs: {text}"));
+    let copies = told::sync_lines(&board.syncs, SYNCS_SHOWN).into_iter().map(|line| format!("  {line}"));
+    summary.into_iter().chain(copies).chain(told::waiting_lines(&board.waiting)).collect()
 }
 
-fn node(member: &Member, board: &Board) -> Value {
-    let (state, detail) = member.shown();
+fn node(member: &DevNode, board: &RingBoard) -> Value {
+    let (state, detail) = member.display_state();
     json!({
         "node": member.name,
         "zone": member.zone,
@@ -60,7 +60,7 @@ fn node(member: &Member, board: &Board) -> Value {
         "detail": detail,
         "http": member.address.map(|address| format!("http://{address}")),
         "pid": member.process.as_ref().map(|process| process.pid),
-        "partitions": board.held(&member.name),
+        "partitions": board.owned_count(&member.name),
         "requests_per_second": rounded(member.rate),
         "log": member.log.display().to_string(),
     })
@@ -71,39 +71,46 @@ fn rounded(number: f64) -> f64 {
 }
 
 /// Renders a response: a table for `status`, otherwise its message and duration.
-pub(super) fn text(answer: &Value) -> String {
-    match answer["nodes"].as_array() {
-        Some(nodes) => table(answer, nodes),
-        None => format!("{} ({:.1} s)\n", said(&answer["message"]), answer["seconds"].as_f64().unwrap_or(0.0)),
+pub(super) fn text(response: &Value) -> String {
+    match response["nodes"].as_array() {
+        Some(nodes) => table(response, nodes),
+        None => {
+            format!("{} ({:.1} s)\n", display_value(&response["message"]), response["seconds"].as_f64().unwrap_or(0.0))
+        }
     }
 }
 
-fn table(answer: &Value, nodes: &[Value]) -> String {
-    let mut out = format!("ring {} on {}\n", said(&answer["ring"]), said(&answer["nats"]));
+fn table(response: &Value, nodes: &[Value]) -> String {
+    let mut out = format!("ring {} on {}\n", display_value(&response["ring"]), display_value(&response["nats"]));
     let _ = writeln!(
         out,
         "{:<12} {:<5} {:<10} {:<23} {:>8} {:>10} {:>7}",
         "node", "zone", "state", "http", "pid", "partitions", "req/s"
     );
     for node in nodes {
-        let of = |field: &str| said(&node[field]);
+        let of = |field: &str| display_value(&node[field]);
         let _ = write!(out, "{:<12} {:<5} {:<10} {:<23} ", of("node"), of("zone"), of("state"), of("http"));
         let _ = write!(out, "{:>8} {:>10} {:>7}", of("pid"), of("partitions"), of("requests_per_second"));
         let detail = of("detail");
         let _ = if detail == "-" { writeln!(out) } else { writeln!(out, "  {detail}") };
     }
-    let partitions = &answer["partitions"];
-    let _ = writeln!(out, "{} of {} partitions served", said(&partitions["served"]), said(&partitions["total"]));
-    for line in answer["lines"].as_array().into_iter().flatten() {
-        let _ = writeln!(out, "{}", said(line));
+    let partitions = &response["partitions"];
+    let _ = writeln!(
+        out,
+        "{} of {} partitions served",
+        display_value(&partitions["served"]),
+        display_value(&partitions["total"])
+    );
+    for line in response["lines"].as_array().into_iter().flatten() {
+        let _ = writeln!(out, "{}", display_value(line));
     }
-    for event in answer["events"].as_array().into_iter().flatten() {
-        let _ = writeln!(out, "{:>8.1} s  {}", event["seconds"].as_f64().unwrap_or(0.0), said(&event["text"]));
+    for event in response["events"].as_array().into_iter().flatten() {
+        let _ = writeln!(out, "{:>8.1} s  {}", event["seconds"].as_f64().unwrap_or(0.0), display_value(&event["text"]));
     }
     out
 }
 
-fn said(value: &Value) -> String {
+fn display_value(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
         Value::String(text) => text.clone(),
@@ -117,10 +124,10 @@ mod tests {
 
     #[test]
     fn a_status_is_a_table_and_anything_else_one_line() {
-        let board = Board::default();
-        let mut member = Member::new("node-1".to_owned(), "a".to_owned(), 8081, "node-1.log".into());
-        member.state = super::super::member::State::Ended("exit code 5: taken".to_owned());
-        let whole = Whole { ring: "r", nats: "nats://x:1", up: Duration::ZERO, members: &[member], board: &board };
+        let board = RingBoard::default();
+        let mut member = DevNode::new("node-1".to_owned(), "a".to_owned(), 8081, "node-1.log".into());
+        member.state = super::super::member::DevNodeState::Ended("exit code 5: taken".to_owned());
+        let whole = DevStatus { ring: "r", nats: "nats://x:1", up: Duration::ZERO, members: &[member], board: &board };
         let text = text(&json(&whole));
         assert!(text.starts_with("ring r on nats://x:1\nnode "), "{text}");
         assert!(text.contains("ended") && text.contains("exit code 5: taken"), "{text}");

@@ -1,4 +1,4 @@
-//! Renders a [`Picture`] as the live view: nodes, partitions coloured by owner, moves and events. Does no I/O.
+//! Renders a [`ViewState`] as the live view: nodes, partitions coloured by owner, moves and events. Does no I/O.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -7,8 +7,8 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Borders, Cell as TableCell, Paragraph, Row, Table, Wrap};
 
 use super::super::told;
-use super::board::{Board, Cell};
-use super::member::{Member, State};
+use super::board::{PartitionCell, RingBoard};
+use super::member::{DevNode, DevNodeState};
 
 /// Node colours, reused cyclically.
 const COLOURS: [Color; 10] = [
@@ -35,19 +35,19 @@ const EVENT_LINES_MIN: u16 = 8;
 const KEYS: &str = " ↑↓ 1-9 node · a add · s stop · k kill · r restart · f freeze · t try · q quit";
 
 /// State to render in one frame.
-pub(super) struct Picture<'a> {
+pub(super) struct ViewState<'a> {
     pub(super) title: String,
     /// A warning below the title.
     pub(super) notice: Option<&'a str>,
-    pub(super) members: &'a [Member],
-    pub(super) board: &'a Board,
+    pub(super) members: &'a [DevNode],
+    pub(super) board: &'a RingBoard,
     pub(super) selected: usize,
     /// Whether to show only the hints.
-    pub(super) wants_try: bool,
-    pub(super) to_try: &'a [String],
+    pub(super) show_hints: bool,
+    pub(super) hints: &'a [String],
 }
 
-pub(super) fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
+pub(super) fn draw(frame: &mut Frame<'_>, picture: &ViewState<'_>) {
     let node_lines = to_u16(picture.members.len()).saturating_add(3);
     let cell_lines = to_u16(rows_of(&picture.board.cells)).saturating_add(2);
     let notice_lines = wrapped(picture.notice.unwrap_or_default(), frame.area().width.into());
@@ -62,8 +62,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
     let [title, notice, nodes, partitions, rest, keys] = Layout::vertical(parts).areas(frame.area());
     frame.render_widget(Line::from(picture.title.as_str()).bold(), title);
     frame.render_widget(Paragraph::new(notice_lines.join("\n")).fg(Color::Yellow), notice);
-    if picture.wants_try {
-        draw_try(frame, nodes.union(rest), picture);
+    if picture.show_hints {
+        draw_hints(frame, nodes.union(rest), picture);
     } else {
         draw_nodes(frame, nodes, picture);
         draw_partitions(frame, partitions, picture);
@@ -96,12 +96,12 @@ fn colour(at: usize) -> Color {
     COLOURS[at % COLOURS.len()]
 }
 
-fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
-    let held: Vec<usize> = picture.members.iter().map(|member| picture.board.held(&member.name)).collect();
-    let most = held.iter().copied().max().unwrap_or(0).max(1);
+fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
+    let owned: Vec<usize> = picture.members.iter().map(|member| picture.board.owned_count(&member.name)).collect();
+    let most = owned.iter().copied().max().unwrap_or(0).max(1);
     let header = Row::new(["", "#", "node", "zone", "state", "http", "pid", "partitions", "req/s"]).fg(Color::DarkGray);
-    let rows = picture.members.iter().zip(&held).enumerate();
-    let rows = rows.map(|(at, (member, held))| node_row(at, member, (*held, most), at == picture.selected));
+    let rows = picture.members.iter().zip(&owned).enumerate();
+    let rows = rows.map(|(at, (member, owned))| node_row(at, member, (*owned, most), at == picture.selected));
     let widths = [
         Constraint::Length(1),
         Constraint::Length(2),
@@ -116,25 +116,25 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     frame.render_widget(Table::new(rows, widths).header(header).block(framed(" nodes ")), area);
 }
 
-/// `held` is this node's partition count and `most` the highest count, which scales the bar.
-fn node_row(at: usize, member: &Member, (held, most): (usize, usize), selected: bool) -> Row<'_> {
+/// `owned_count` is this node's partition count and `most` the highest count, which scales the bar.
+fn node_row(at: usize, member: &DevNode, (owned, most): (usize, usize), selected: bool) -> Row<'_> {
     let tone = match member.state {
-        State::Ready => Color::Green,
-        State::Starting | State::Draining | State::NotReady(_) => Color::Yellow,
-        State::Frozen => Color::LightBlue,
-        State::Silent | State::Ended(_) => Color::Red,
+        DevNodeState::Ready => Color::Green,
+        DevNodeState::Starting | DevNodeState::Draining | DevNodeState::NotReady(_) => Color::Yellow,
+        DevNodeState::Frozen => Color::LightBlue,
+        DevNodeState::Unresponsive | DevNodeState::Ended(_) => Color::Red,
     };
     let http = member.address.map_or_else(String::new, |address| format!(":{}", address.port()));
     let pid = member.process.as_ref().map_or_else(String::new, |process| process.pid.to_string());
-    let bar = "█".repeat((held * BAR_COLUMNS).div_ceil(most));
-    let share = Line::from(vec![Span::raw(format!("{held:>4} ")), Span::raw(bar).fg(colour(at))]);
+    let bar = "█".repeat((owned * BAR_COLUMNS).div_ceil(most));
+    let share = Line::from(vec![Span::raw(format!("{owned:>4} ")), Span::raw(bar).fg(colour(at))]);
     let rate = if member.process.is_some() { format!("{:.0}", member.rate) } else { String::new() };
     let cells = [
         TableCell::from(if selected { "▸" } else { " " }),
         TableCell::from((at + 1).to_string()).style(colour(at)),
         TableCell::from(member.name.as_str()),
         TableCell::from(member.zone.as_str()),
-        TableCell::from(member.shown().0).style(tone),
+        TableCell::from(member.display_state().0).style(tone),
         TableCell::from(http),
         TableCell::from(pid),
         TableCell::from(share),
@@ -143,15 +143,15 @@ fn node_row(at: usize, member: &Member, (held, most): (usize, usize), selected: 
     Row::new(cells).style(if selected { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() })
 }
 
-fn per_row(cells: &[Cell]) -> usize {
+fn per_row(cells: &[PartitionCell]) -> usize {
     CELLS_PER_ROW.max(cells.len().div_ceil(CELL_ROWS_MAX))
 }
 
-fn rows_of(cells: &[Cell]) -> usize {
+fn rows_of(cells: &[PartitionCell]) -> usize {
     cells.len().div_ceil(per_row(cells)).max(1)
 }
 
-fn draw_partitions(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
+fn draw_partitions(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
     let cells = &picture.board.cells;
     let (total, served) = (cells.len(), picture.board.served());
     let title = match (total, total - served) {
@@ -171,13 +171,13 @@ fn draw_partitions(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
     }
 }
 
-fn picture_lines<'a>(picture: &Picture<'a>, numbered: bool) -> Vec<Line<'a>> {
+fn picture_lines<'a>(picture: &ViewState<'a>, numbered: bool) -> Vec<Line<'a>> {
     let cells = &picture.board.cells;
     if cells.is_empty() {
         return vec![Line::from(" waiting for the first node").fg(Color::DarkGray)];
     }
     let row = per_row(cells);
-    let line = |(at, part): (usize, &[Cell])| {
+    let line = |(at, part): (usize, &[PartitionCell])| {
         let label = Span::raw(format!("{:>4} ", at * row)).fg(Color::DarkGray);
         let cells = part.iter().map(|cell| cell_span(picture.members, cell, numbered));
         Line::from_iter(std::iter::once(label).chain(cells))
@@ -186,7 +186,7 @@ fn picture_lines<'a>(picture: &Picture<'a>, numbered: bool) -> Vec<Line<'a>> {
 }
 
 /// The owner's number on its colour, or `·` if the partition is not served, or `>` if it is moving.
-fn cell_span(members: &[Member], cell: &Cell, numbered: bool) -> Span<'static> {
+fn cell_span(members: &[DevNode], cell: &PartitionCell, numbered: bool) -> Span<'static> {
     let owner = members.iter().position(|member| Some(&member.name) == cell.owner.as_ref());
     let number = owner.map_or_else(|| "?".to_owned(), |at| (at + 1).to_string());
     let sign = if !cell.served {
@@ -202,40 +202,40 @@ fn cell_span(members: &[Member], cell: &Cell, numbered: bool) -> Span<'static> {
     Span::styled(text, style)
 }
 
-fn move_lines(picture: &Picture<'_>, height: u16) -> Vec<Line<'static>> {
+fn move_lines(picture: &ViewState<'_>, height: u16) -> Vec<Line<'static>> {
     let moves = &picture.board.moves;
     let room = usize::from(height).saturating_sub(1).max(1);
     let mut lines = vec![Line::from(format!("moves in progress: {}", moves.len())).fg(Color::DarkGray)];
-    let copies = &picture.board.copies;
+    let copies = &picture.board.syncs;
     // Leave half the space for replica syncs, if there are any.
     let moves_shown = if copies.learners > 0 { room / 2 } else { room };
     lines.extend(moves.iter().take(moves_shown).map(|text| Line::from(text.clone())));
-    if let Some(text) = told::copies_together(copies) {
+    if let Some(text) = told::sync_summary(copies) {
         lines.push(Line::from(format!("replica syncs: {text}")).fg(Color::DarkGray));
         let room = usize::from(height).saturating_sub(lines.len() + 1);
-        lines.extend(told::copy_lines(copies, room).into_iter().map(Line::from));
+        lines.extend(told::sync_lines(copies, room).into_iter().map(Line::from));
     }
     lines
 }
 
 /// Draws the events, with the hints below them if both fit.
-fn draw_rest(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
+fn draw_rest(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
     // Wrapping at word boundaries can take one extra row.
     let rows = |line: &String| match line.chars().count().div_ceil(usize::from(area.width).max(1)) {
         broken @ 2.. => broken + 1,
         _ => 1,
     };
-    let try_lines = to_u16(picture.to_try.iter().map(rows).sum::<usize>()).saturating_add(1);
-    if picture.to_try.is_empty() || area.height < try_lines.saturating_add(EVENT_LINES_MIN) {
+    let hint_lines = to_u16(picture.hints.iter().map(rows).sum::<usize>()).saturating_add(1);
+    if picture.hints.is_empty() || area.height < hint_lines.saturating_add(EVENT_LINES_MIN) {
         return draw_events(frame, area, picture);
     }
-    let [events, to_try] = Layout::vertical([Constraint::Min(0), Constraint::Length(try_lines)]).areas(area);
+    let [events, hints] = Layout::vertical([Constraint::Min(0), Constraint::Length(hint_lines)]).areas(area);
     draw_events(frame, events, picture);
-    draw_try(frame, to_try, picture);
+    draw_hints(frame, hints, picture);
 }
 
 /// Draws the most recent events, newest last.
-fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
+fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
     let events = &picture.board.events;
     let waiting = told::waiting_lines(&picture.board.waiting);
     let room = usize::from(area.height.saturating_sub(2)).saturating_sub(waiting.len());
@@ -248,8 +248,8 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
 }
 
 /// Draws the hints without side borders, so that they can be copied.
-fn draw_try(frame: &mut Frame<'_>, area: Rect, picture: &Picture<'_>) {
-    let lines: Vec<Line<'_>> = picture.to_try.iter().map(|line| Line::from(line.as_str())).collect();
+fn draw_hints(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
+    let lines: Vec<Line<'_>> = picture.hints.iter().map(|line| Line::from(line.as_str())).collect();
     let block = framed(" try in another terminal, in this directory ").borders(Borders::TOP);
     frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(block), area);
 }
@@ -265,17 +265,17 @@ mod tests {
     use ratatui::buffer::Buffer;
 
     use super::super::hints::UNOPTIMISED;
-    use super::super::reading::{MoveSeen, PartitionSeen, Reading};
+    use super::super::reading::{PolledMove, PolledPartition, Reading};
     use super::*;
     use crate::types::Time;
 
     const WIDTH: u16 = 80;
     const HEIGHT: u16 = 24;
 
-    fn members(names: &[&str]) -> Vec<Member> {
+    fn members(names: &[&str]) -> Vec<DevNode> {
         let member = |name: &&str| {
-            let mut member = Member::new((*name).to_owned(), "a".to_owned(), 0, name.into());
-            member.state = State::Ready;
+            let mut member = DevNode::new((*name).to_owned(), "a".to_owned(), 0, name.into());
+            member.state = DevNodeState::Ready;
             member.address = Some(([127, 0, 0, 1], 8081).into());
             member
         };
@@ -283,27 +283,27 @@ mod tests {
     }
 
     /// A board with `count` partitions assigned round-robin to `nodes`, of which only `running` are up.
-    fn board(count: usize, nodes: &[&str], running: &[&str]) -> Board {
-        let seen = |at: usize| PartitionSeen {
+    fn board(count: usize, nodes: &[&str], running: &[&str]) -> RingBoard {
+        let seen = |at: usize| PolledPartition {
             owner: Some(nodes[at % nodes.len()].to_owned()),
             epoch: 1,
             state: if at == 0 { "moving" } else { "serving" }.to_owned(),
-            ..PartitionSeen::default()
+            ..PolledPartition::default()
         };
-        let moves = vec![MoveSeen { partition: 0, to: "node-2".to_owned() }];
+        let moves = vec![PolledMove { partition: 0, to: "node-2".to_owned() }];
         let partitions = (0..count).map(seen).collect();
         let reading = Reading { phase: "active".to_owned(), partitions, moves, ..Reading::default() };
-        let mut board = Board::default();
-        let said: BTreeMap<_, _> =
+        let mut board = RingBoard::default();
+        let readings: BTreeMap<_, _> =
             running.iter().map(|node| (*node, (*node == running[0]).then_some(&reading))).collect();
-        board.look(&said, Time::ZERO);
+        board.update(&readings, Time::ZERO);
         board
     }
 
-    fn drawn(members: &[Member], board: &Board, to_try: &[String], wants_try: bool, height: u16) -> Buffer {
+    fn drawn(members: &[DevNode], board: &RingBoard, hints: &[String], show_hints: bool, height: u16) -> Buffer {
         let mut terminal = Terminal::new(TestBackend::new(WIDTH, height)).unwrap();
         let title = "nats-ring dev".to_owned();
-        let picture = Picture { title, notice: None, members, board, selected: 1, wants_try, to_try };
+        let picture = ViewState { title, notice: None, members, board, selected: 1, show_hints, hints };
         terminal.draw(|frame| draw(frame, &picture)).unwrap();
         terminal.backend().buffer().clone()
     }
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_rows_with_what_they_hold_and_the_selected_one_is_marked() {
+    fn node_rows_show_partition_counts_and_the_selection() {
         let names = ["node-1", "node-2"];
         let buffer = drawn(&members(&names), &board(64, &names, &names), &[], false, HEIGHT);
         assert!(line_with(&buffer, "node-1").contains("ready      :8081            32 ████████████████ "));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_picture_has_sixteen_partitions_a_row_coloured_by_owner_and_says_what_moves() {
+    fn map_has_sixteen_partitions_per_row_coloured_by_owner_and_shows_moves() {
         let names = ["node-1", "node-2"];
         let buffer = drawn(&members(&names), &board(64, &names, &names), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, all served ");
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_serves_is_a_dot_and_counted_in_red() {
+    fn unserved_partitions_are_dots_and_are_counted() {
         let names = ["node-1", "node-2"];
         let buffer = drawn(&members(&names), &board(64, &names, &["node-1"]), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, 32 not served ");
@@ -357,20 +357,20 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_events_are_shown_and_what_to_try_beside_or_instead_of_them() {
+    fn hints_are_shown_below_or_instead_of_the_latest_events() {
         let names = ["node-1", "node-2"];
         let (members, mut board) = (members(&names), board(64, &names, &names));
-        (0..50).for_each(|n| board.note(Duration::from_secs(n), format!("event {n}.")));
+        (0..50).for_each(|n| board.record_event(Duration::from_secs(n), format!("event {n}.")));
         let long = format!("curl {} end", "x".repeat(100));
-        let to_try = ["curl localhost:8081/ring".to_owned(), long];
-        let small = drawn(&members, &board, &to_try, false, HEIGHT);
+        let hints = ["curl localhost:8081/ring".to_owned(), long];
+        let small = drawn(&members, &board, &hints, false, HEIGHT);
         assert!(line_with(&small, "event 49.").starts_with("│    49.0 s  event 49."));
         assert!(!lines(&small).join("").contains("event 1."));
-        let instead = drawn(&members, &board, &to_try, true, 20);
+        let instead = drawn(&members, &board, &hints, true, 20);
         line_with(&instead, "curl localhost:8081/ring");
         assert!(line_with(&instead, "x end").starts_with('x'), "a long line goes on in the next");
         assert!(!lines(&instead).join("").contains("event 49."));
-        let tall = drawn(&members, &board, &to_try, false, 40);
+        let tall = drawn(&members, &board, &hints, false, 40);
         line_with(&tall, "event 49.");
         line_with(&tall, "curl localhost:8081/ring");
         line_with(&tall, "x end");
@@ -378,10 +378,10 @@ mod tests {
 
     #[test]
     fn the_build_notice_is_shown_in_full_below_the_title() {
-        let (title, board) = ("nats-ring dev".to_owned(), Board::default());
+        let (title, board) = ("nats-ring dev".to_owned(), RingBoard::default());
         let notice = Some(UNOPTIMISED);
         let picture =
-            Picture { title, notice, members: &[], board: &board, selected: 0, wants_try: false, to_try: &[] };
+            ViewState { title, notice, members: &[], board: &board, selected: 0, show_hints: false, hints: &[] };
         for width in [40, WIDTH, 200] {
             let mut terminal = Terminal::new(TestBackend::new(width, HEIGHT)).unwrap();
             terminal.draw(|frame| draw(frame, &picture)).unwrap();
@@ -393,9 +393,9 @@ mod tests {
     }
 
     #[test]
-    fn a_tiny_terminal_and_no_node_at_all_are_no_reason_to_fail() {
+    fn renders_on_a_tiny_terminal_without_nodes() {
         for height in [1, 5, 10] {
-            drawn(&[], &Board::default(), &[], false, height);
+            drawn(&[], &RingBoard::default(), &[], false, height);
         }
     }
 }

@@ -15,8 +15,8 @@ use crate::config::{StoreConfig, StoreMode};
 use crate::rpc::{Bus, Message};
 use crate::types::{NodeName, RingName};
 
-const TELL_EVERY: Duration = Duration::from_secs(60);
-const SUBSCRIBE_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const BROADCAST_INTERVAL: Duration = Duration::from_secs(60);
+const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(5);
 /// Enough for a hundred nodes starting at once.
 const UNREAD_MAX: usize = 1024;
 /// Maximum number of nodes remembered, more than any ring has. The map is cleared when it is full.
@@ -24,16 +24,16 @@ const KNOWN_MAX: usize = 4096;
 
 /// A node's broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Told {
+struct StoreAnnouncement {
     node: NodeName,
-    stores: Stores,
+    stores: StoreFingerprints,
 }
 
 /// For each key prefix, a hash of the lookup and the write mode. The database URL is excluded, because it may differ
 /// between nodes.
-type Stores = BTreeMap<String, u64>;
+type StoreFingerprints = BTreeMap<String, u64>;
 
-fn stores(of: &[StoreConfig]) -> Stores {
+fn fingerprints(of: &[StoreConfig]) -> StoreFingerprints {
     let summary = |store: &StoreConfig| {
         let mode = match store.mode {
             StoreMode::Read => "read",
@@ -46,60 +46,60 @@ fn stores(of: &[StoreConfig]) -> Stores {
 }
 
 /// The first prefix whose settings differ between two nodes.
-fn difference<'a>(here: &'a Stores, there: &'a Stores) -> Option<&'a str> {
+fn difference<'a>(here: &'a StoreFingerprints, there: &'a StoreFingerprints) -> Option<&'a str> {
     let prefixes = here.keys().chain(there.keys());
     prefixes.map(String::as_str).find(|prefix| here.get(*prefix) != there.get(*prefix))
 }
 
 /// Broadcasts this node's fingerprints and compares those of other nodes. Never returns.
-pub(in crate::cli) async fn keep_comparing(
+pub(in crate::cli) async fn check_agreement(
     bus: Arc<dyn Bus>,
     ring: RingName,
     node: NodeName,
     configured: Vec<StoreConfig>,
 ) {
-    let (subject, own) = (format!("{ring}.node.stores"), Told { node, stores: stores(&configured) });
+    let (subject, own) = (format!("{ring}.node.stores"), StoreAnnouncement { node, stores: fingerprints(&configured) });
     // Plain data with string keys: serialising it cannot fail.
     let message = Message {
         subject: subject.clone(),
         payload: serde_json::to_vec(&own).unwrap_or_default().into(),
         ..Message::default()
     };
-    let mut known: BTreeMap<NodeName, Stores> = BTreeMap::new();
+    let mut known: BTreeMap<NodeName, StoreFingerprints> = BTreeMap::new();
     loop {
         if let Ok(mut others) = bus.subscribe(&subject, None, UNREAD_MAX).await {
-            let mut every = tokio::time::interval(TELL_EVERY);
+            let mut every = tokio::time::interval(BROADCAST_INTERVAL);
             loop {
-                let told = tokio::select! {
+                let received = tokio::select! {
                     _ = every.tick() => None,
-                    told = others.next() => match told {
-                        Some(told) => Some(told),
+                    received = others.next() => match received {
+                        Some(received) => Some(received),
                         None => break,
                     },
                 };
-                let Some(told) = told else {
+                let Some(received) = received else {
                     // Best effort: the broadcast repeats periodically.
                     let _ = bus.publish(message.clone()).await;
                     continue;
                 };
-                let Ok(told) = serde_json::from_slice::<Told>(&told.payload) else { continue };
+                let Ok(received) = serde_json::from_slice::<StoreAnnouncement>(&received.payload) else { continue };
                 if known.len() >= KNOWN_MAX {
                     known.clear();
                 }
-                if told.node != own.node
-                    && known.insert(told.node.clone(), told.stores.clone()).as_ref() != Some(&told.stores)
+                if received.node != own.node
+                    && known.insert(received.node.clone(), received.stores.clone()).as_ref() != Some(&received.stores)
                 {
-                    report(&own.stores, &told);
+                    report(&own.stores, &received);
                     // Reply at once, because the other node may have just started and missed earlier broadcasts.
                     let _ = bus.publish(message.clone()).await;
                 }
             }
         }
-        tokio::time::sleep(SUBSCRIBE_AGAIN_AFTER).await;
+        tokio::time::sleep(RESUBSCRIBE_DELAY).await;
     }
 }
 
-fn report(here: &Stores, there: &Told) {
+fn report(here: &StoreFingerprints, there: &StoreAnnouncement) {
     if let Some(prefix) = difference(here, &there.stores) {
         tracing::warn!(
             other = %there.node,
@@ -115,9 +115,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_that_one_of_two_has_not_or_has_otherwise_is_a_difference() {
-        let stores =
-            |pairs: &[(&str, u64)]| pairs.iter().map(|(prefix, of)| ((*prefix).to_owned(), *of)).collect::<Stores>();
+    fn missing_or_changed_prefix_is_a_difference() {
+        let stores = |pairs: &[(&str, u64)]| {
+            pairs.iter().map(|(prefix, of)| ((*prefix).to_owned(), *of)).collect::<StoreFingerprints>()
+        };
         let here = stores(&[("a:", 1), ("b:", 2)]);
         assert_eq!(difference(&here, &here), None);
         assert_eq!(difference(&here, &stores(&[("a:", 1)])), Some("b:"));

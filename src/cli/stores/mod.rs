@@ -12,7 +12,7 @@ use super::exit::{Code, Failure};
 use crate::cache::{BackingStore, CacheClient, ContentType};
 use crate::config::{Lookup, StoreConfig, StoreMode};
 use crate::sql::{CheckError, Database, DatabaseError, RowLoader, RowWriter, Rows};
-pub(super) use agreement::keep_comparing;
+pub(super) use agreement::check_agreement;
 
 /// Timeout for checking a database's table or query at startup.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,16 +25,16 @@ pub(super) struct NamedStore {
 }
 
 impl NamedStore {
-    fn wrong(&self, error: &DatabaseError) -> Failure {
+    fn unusable(&self, error: &DatabaseError) -> Failure {
         not_usable(&self.prefix, error)
     }
 
     fn loader(&self) -> Result<RowLoader, Failure> {
-        self.database.load(&self.rows).map_err(|error| self.wrong(&error))
+        self.database.load(&self.rows).map_err(|error| self.unusable(&error))
     }
 
     pub(super) fn writer(&self) -> Result<RowWriter, Failure> {
-        self.database.write(&self.rows).map_err(|error| self.wrong(&error))
+        self.database.write(&self.rows).map_err(|error| self.unusable(&error))
     }
 }
 
@@ -43,7 +43,7 @@ fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> Failure {
 }
 
 /// Resolves a store's settings into a database handle and a row mapping.
-pub(super) fn place(store: &StoreConfig) -> Result<NamedStore, Failure> {
+pub(super) fn resolve(store: &StoreConfig) -> Result<NamedStore, Failure> {
     let prefix = store.prefix.clone();
     let database = Database::at(&store.url, store.connections).map_err(|error| not_usable(&prefix, error))?;
     let rows = match &store.lookup {
@@ -60,13 +60,13 @@ pub(super) fn place(store: &StoreConfig) -> Result<NamedStore, Failure> {
 
 /// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
 pub(super) async fn open(stores: &[StoreConfig]) -> Result<Vec<BackingStore>, Failure> {
-    try_join_all(stores.iter().map(one)).await
+    try_join_all(stores.iter().map(open_one)).await
 }
 
-async fn one(store: &StoreConfig) -> Result<BackingStore, Failure> {
-    let place = place(store)?;
-    let loader = place.loader()?;
-    let writer = if store.mode == StoreMode::Read { None } else { Some(place.writer()?) };
+async fn open_one(store: &StoreConfig) -> Result<BackingStore, Failure> {
+    let resolved = resolve(store)?;
+    let loader = resolved.loader()?;
+    let writer = if store.mode == StoreMode::Read { None } else { Some(resolved.writer()?) };
     let checked = async {
         loader.check().await?;
         match &writer {
@@ -74,7 +74,7 @@ async fn one(store: &StoreConfig) -> Result<BackingStore, Failure> {
             None => Ok(()),
         }
     };
-    let NamedStore { database, prefix, .. } = &place;
+    let NamedStore { database, prefix, .. } = &resolved;
     match tokio::time::timeout(CHECK_TIMEOUT, checked).await {
         Ok(Ok(())) => tracing::info!(%database, prefix, "cache misses are loaded from this database"),
         Ok(Err(CheckError::Wrong(reason))) => return Err(not_usable(prefix, format!("{database} reports: {reason}"))),
@@ -101,9 +101,9 @@ async fn one(store: &StoreConfig) -> Result<BackingStore, Failure> {
 
 /// Evicts entries when their database sends a change notification, until the returned handles are dropped.
 pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<AbortOnDropHandle<()>>, Failure> {
-    let told = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
-    let listening = told.map(|(store, channel)| {
-        let NamedStore { database, prefix, .. } = place(store)?;
+    let channels = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
+    let listening = channels.map(|(store, channel)| {
+        let NamedStore { database, prefix, .. } = resolve(store)?;
         Ok(AbortOnDropHandle::new(tokio::spawn(database.keep_evicting(channel, prefix, cache.clone()))))
     });
     listening.collect()

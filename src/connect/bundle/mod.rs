@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::link::is_connected;
-use super::waiting::{Answerer, InboxError, WaitingRequest, WaitingRequests};
+use super::waiting::{ExpectedResponder, InboxError, WaitingRequest, WaitingRequests};
 use crate::types::{panics, within};
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, Peers, Queued, SendQueue, Support};
@@ -41,7 +41,7 @@ pub(crate) struct Outbound {
 type SingleMessage = (Outbound, oneshot::Sender<Result<(), InboxError>>);
 
 /// How a request is sent.
-pub(super) enum Carriage<'a> {
+pub(super) enum SendMode<'a> {
     /// Already queued in a bundle.
     Bundled(WaitingRequest<'a>),
     WithOffer,
@@ -80,19 +80,19 @@ impl Bundler {
         Self { outgoing, wake }
     }
 
-    pub(super) fn request(&self, subject: &str, payload: &[u8]) -> Carriage<'_> {
+    pub(super) fn request(&self, subject: &str, payload: &[u8]) -> SendMode<'_> {
         let BundleSender { statistics, waiting, peers, .. } = &*self.outgoing;
         let support = locked(peers).support(subject, statistics.connects.load(Ordering::Relaxed));
         let add = |bundle: &mut Bundle| {
             let token = bundle.next_token(|| waiting.reserve(FRAMES_MAX));
             bundle.add(token, payload);
-            Carriage::Bundled(waiting.add(token, Answerer::Listener))
+            SendMode::Bundled(waiting.add(token, ExpectedResponder::Listener))
         };
         match support {
-            Support::Accepted => self.queue(subject, payload.len(), add).unwrap_or(Carriage::Single),
+            Support::Accepted => self.queue(subject, payload.len(), add).unwrap_or(SendMode::Single),
             // Back off exponentially, because the server logs every acceptance that permissions deny.
-            Support::Unknown(requests) if requests.is_power_of_two() => Carriage::WithOffer,
-            Support::Unknown(_) => Carriage::Single,
+            Support::Unknown(requests) if requests.is_power_of_two() => SendMode::WithOffer,
+            Support::Unknown(_) => SendMode::Single,
         }
     }
 
@@ -102,7 +102,7 @@ impl Bundler {
 
     /// Called when a bundled response is overdue. The node may have lost permission to send bundles, so it must accept
     /// a new offer.
-    pub(super) fn doubt(&self, subject: &str) {
+    pub(super) fn reset_support(&self, subject: &str) {
         locked(&self.outgoing.peers).forget(subject);
     }
 
@@ -119,7 +119,7 @@ impl Bundler {
     }
 
     /// Queues the response in a bundle if its request arrived in one. Returns false if the caller must send it singly.
-    pub(crate) fn answer(&self, subject: &str, payload: &[u8]) -> bool {
+    pub(crate) fn queue_response(&self, subject: &str, payload: &[u8]) -> bool {
         let Some((inbox, ReplyTo::Bundled(token))) = ReplyTo::of(subject) else { return false };
         self.queue(inbox, payload.len(), |bundle| bundle.add(token, payload)).is_some()
     }
@@ -136,17 +136,17 @@ impl Bundler {
     ///
     /// Without `patience`, waits until it is known whether the message was sent, which takes at most twice
     /// [`SEND_TIMEOUT`].
-    pub(crate) async fn send_single(&self, message: Outbound, patience: Option<Duration>) -> Result<(), InboxError> {
+    pub(crate) async fn send_single(&self, message: Outbound, timeout: Option<Duration>) -> Result<(), InboxError> {
         if !self.outgoing.has_unsent.load(Ordering::Acquire) {
-            return self.outgoing.send(message, patience.unwrap_or(SEND_TIMEOUT)).await;
+            return self.outgoing.send(message, timeout.unwrap_or(SEND_TIMEOUT)).await;
         }
-        let (tell, sent) = oneshot::channel();
+        let (result_sender, sent) = oneshot::channel();
         {
             let mut queue = locked(&self.outgoing.queue);
-            queue.0.push(Queued::Single((message, tell)));
+            queue.0.push(Queued::Single((message, result_sender)));
             self.wake_sender();
         }
-        let sent = within(patience.unwrap_or(Duration::MAX), sent).await;
+        let sent = within(timeout.unwrap_or(Duration::MAX), sent).await;
         sent.and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }
 
@@ -174,7 +174,7 @@ impl BundleSender {
                 let left = SEND_TIMEOUT.saturating_sub(began.elapsed());
                 match queued {
                     Queued::Bundle(bundle) => self.send_bundle(bundle, left).await,
-                    Queued::Single((message, tell)) => _ = tell.send(self.send(message, left).await),
+                    Queued::Single((message, result_sender)) => _ = result_sender.send(self.send(message, left).await),
                 }
             }
         }
@@ -190,7 +190,7 @@ impl BundleSender {
         let tokens = bundle.tokens();
         let (subject, reply) = match &tokens {
             Some(tokens) => (bundle.to, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
-            None => (ReplyTo::Answers.at(&bundle.to), None),
+            None => (ReplyTo::Responses.at(&bundle.to), None),
         };
         let message = Outbound { subject: subject.into(), reply, headers: None, payload: bundle.bytes.into() };
         if let Err(error) = self.send(message, limit).await {
@@ -212,6 +212,6 @@ impl BundleSender {
                 (Some(reply), Some(map)) => client.publish_with_reply_and_headers(subject, reply, map, payload).await,
             }
         };
-        InboxError::of_sending(within(limit, pin!(publish)).await)
+        InboxError::from_publish(within(limit, pin!(publish)).await)
     }
 }

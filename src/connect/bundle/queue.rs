@@ -12,7 +12,7 @@ pub(in crate::connect) const FRAMES_MAX: u64 = 64;
 /// For larger payloads, the copy costs more than bundling saves.
 const PAYLOAD_MAX_BYTES: usize = 4 * 1024;
 const BUNDLE_MAX_BYTES: usize = 32 * 1024;
-const BUNDLE_USUAL_BYTES: usize = 1024;
+const BUNDLE_INITIAL_CAPACITY: usize = 1024;
 /// Queue length beyond which no bundle is added. Further messages are sent singly, behind the queued ones.
 const BUNDLES_MAX: usize = 64;
 /// Maximum number of subjects remembered. Each incarnation of a node has two.
@@ -70,7 +70,7 @@ impl<S> SendQueue<S> {
             Some((at, Queued::Bundle(last))) if last.frames < FRAMES_MAX && last.bytes.len() <= room => at,
             _ if self.0.len() >= BUNDLES_MAX => return None,
             _ => {
-                let bytes = Vec::with_capacity(BUNDLE_USUAL_BYTES);
+                let bytes = Vec::with_capacity(BUNDLE_INITIAL_CAPACITY);
                 self.0.push(Queued::Bundle(Bundle { to: to.to_owned(), first_token: None, frames: 0, bytes }));
                 self.0.len() - 1
             }
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bundles_stay_within_what_the_server_takes_and_the_queue_within_its_bound() {
+    fn bundles_fit_max_payload_and_the_queue_is_bounded() {
         let mut queue = SendQueue::<()>(Vec::new());
         assert!(queue.bundle_for("a", 989, 1000).is_none());
         while let Some(bundle) = queue.bundle_for("a", 488, 1000) {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acceptance_counts_for_a_subject_that_was_asked_until_the_connection_is_made_anew() {
+    fn acceptance_requires_a_prior_request_and_lasts_until_reconnect() {
         let mut peers = Peers::default();
         peers.accepted("a");
         assert_eq!(peers.support("a", 0), Support::Unknown(1));

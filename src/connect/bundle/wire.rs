@@ -22,7 +22,7 @@ pub(in crate::connect) enum ReplyTo {
     /// A request that arrived in a bundle. Its response may be bundled too.
     Bundled(u64),
     /// Destination of response bundles.
-    Answers,
+    Responses,
 }
 
 impl ReplyTo {
@@ -35,7 +35,7 @@ impl ReplyTo {
             ("offer-", Ok(token)) => Self::Offer(token),
             ("bundle-", Ok(token)) => Self::Bundle(token),
             ("bundled-", Ok(token)) => Self::Bundled(token),
-            _ if last == "answers" => Self::Answers,
+            _ if last == "answers" => Self::Responses,
             _ => return None,
         };
         Some((inbox, reply_to))
@@ -47,7 +47,7 @@ impl ReplyTo {
             Self::Offer(token) => ("offer-", token),
             Self::Bundle(token) => ("bundle-", token),
             Self::Bundled(token) => ("bundled-", token),
-            Self::Answers => return [inbox, "answers"].concat(),
+            Self::Responses => return [inbox, "answers"].concat(),
         };
         [inbox, kind, itoa::Buffer::new().format(token)].concat()
     }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_and_subjects_stay_as_released() {
+    fn wire_format_is_stable() {
         let mut bundle = Vec::new();
         add_frame(&mut bundle, 258, b"hi");
         assert_eq!(bundle, b"\x02\x01\0\0\0\0\0\0\x02\0\0\0hi");
@@ -83,7 +83,7 @@ mod tests {
             (ReplyTo::Offer(7), "in.x.offer-7"),
             (ReplyTo::Bundle(7), "in.x.bundle-7"),
             (ReplyTo::Bundled(7), "in.x.bundled-7"),
-            (ReplyTo::Answers, "in.x.answers"),
+            (ReplyTo::Responses, "in.x.answers"),
         ] {
             assert_eq!((&*reply_to.at("in.x."), ReplyTo::of(subject)), (subject, Some(("in.x.", reply_to))));
         }

@@ -14,12 +14,12 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::login::{Login, connect_line};
-use super::protocol::{self, ServerSays};
+use super::protocol::{self, ServerOp};
 use super::send;
 use crate::connect::{ConnectOptions, Connection};
 
 /// Timeout for querying the NATS client's server pool.
-const POOL_LIMIT: Duration = Duration::from_secs(1);
+const POOL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Attempts per address to reach the wanted server, because one address may lead to several servers.
 const ROUNDS: usize = 8;
 
@@ -35,15 +35,15 @@ pub(super) struct Dialled {
     /// Bytes received after the handshake.
     pub(super) read: BytesMut,
     /// ID of the data connection's server at dial time. The listener reconnects if it changes.
-    pub(super) beside: String,
+    pub(super) data_server_id: String,
 }
 
 /// Settings that apply to all servers.
-pub(super) struct Terms<'a> {
+pub(super) struct DialSettings<'a> {
     pub(super) options: &'a ConnectOptions,
     pub(super) login: &'a Login,
     /// The configured addresses. If any requires TLS, it is required for all servers, including discovered ones.
-    pub(super) given: &'a [ServerAddr],
+    pub(super) configured: &'a [ServerAddr],
 }
 
 /// ID of the server that the data connection is connected to.
@@ -55,21 +55,24 @@ pub(super) fn server_of(data: &Connection) -> String {
 ///
 /// # Errors
 /// Returns the last error if no server accepts the connection.
-pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled, String> {
-    let known = timeout(POOL_LIMIT, data.client().server_pool()).await;
+pub(super) async fn dial(data: &Connection, terms: &DialSettings<'_>) -> Result<Dialled, String> {
+    let known = timeout(POOL_TIMEOUT, data.client().server_pool()).await;
     let known = known.ok().and_then(Result::ok).map(|pool| pool.into_iter().map(|server| server.addr).collect());
-    let addresses: Vec<ServerAddr> = known.unwrap_or_else(|| terms.given.to_vec());
-    let beside = server_of(data);
+    let addresses: Vec<ServerAddr> = known.unwrap_or_else(|| terms.configured.to_vec());
+    let data_server_id = server_of(data);
     let mut reason = "no server address is known".to_owned();
     for round in 0..=ROUNDS {
-        let wanted = (round < ROUNDS).then_some(beside.as_str());
+        let wanted = (round < ROUNDS).then_some(data_server_id.as_str());
         // Dial concurrently, because many servers discovered long ago may be gone.
-        let greeted =
-            addresses.iter().map(|address| timeout(terms.options.connection_timeout, greet(address, terms, wanted)));
+        let greeted = addresses
+            .iter()
+            .map(|address| timeout(terms.options.connection_timeout, handshake(address, terms, wanted)));
         let mut greeted: FuturesUnordered<_> = greeted.collect();
-        while let Some(answer) = greeted.next().await {
-            match answer {
-                Ok(Ok(Some((wire, read)))) => return Ok(Dialled { wire, read, beside: beside.clone() }),
+        while let Some(result) = greeted.next().await {
+            match result {
+                Ok(Ok(Some((wire, read)))) => {
+                    return Ok(Dialled { wire, read, data_server_id: data_server_id.clone() });
+                }
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => reason = error,
                 Err(_) => "timed out waiting for the server's INFO".clone_into(&mut reason),
@@ -80,9 +83,9 @@ pub(super) async fn dial(data: &Connection, terms: &Terms<'_>) -> Result<Dialled
 }
 
 /// Connects and performs the handshake. Returns `None` if the server is not the wanted one.
-async fn greet(
+async fn handshake(
     address: &ServerAddr,
-    terms: &Terms<'_>,
+    terms: &DialSettings<'_>,
     wanted: Option<&str>,
 ) -> Result<Option<(Wire, BytesMut)>, String> {
     let options = terms.options;
@@ -93,13 +96,14 @@ async fn greet(
         wire = encrypted(wire, address, options).await?;
     }
     let server = match next(&mut wire, &mut read).await? {
-        ServerSays::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
-        said => return Err(format!("expected INFO from the server, got {said:?}")),
+        ServerOp::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
+        op => return Err(format!("expected INFO from the server, got {op:?}")),
     };
     if wanted.is_some_and(|wanted| wanted != server.server_id) {
         return Ok(None);
     }
-    let encrypt = server.tls_required || options.tls.is_demanded() || terms.given.iter().any(ServerAddr::tls_required);
+    let encrypt =
+        server.tls_required || options.tls.is_required() || terms.configured.iter().any(ServerAddr::tls_required);
     if encrypt && !options.tls.first {
         wire = encrypted(wire, address, options).await?;
     }
@@ -107,8 +111,8 @@ async fn greet(
     send(&mut wire, format!("{hello}PING\r\n").as_bytes()).await?;
     loop {
         match next(&mut wire, &mut read).await? {
-            ServerSays::Pong => return Ok(Some((wire, read))),
-            ServerSays::Error(reason) => return Err(reason),
+            ServerOp::Pong => return Ok(Some((wire, read))),
+            ServerOp::Error(reason) => return Err(reason),
             _ => {}
         }
     }
@@ -116,15 +120,15 @@ async fn greet(
 
 async fn encrypted(wire: Wire, address: &ServerAddr, options: &ConnectOptions) -> Result<Wire, String> {
     let name = ServerName::try_from(address.host().to_owned()).map_err(|error| error.to_string())?;
-    let connector = TlsConnector::from(Arc::new(options.tls.read_here()?));
+    let connector = TlsConnector::from(Arc::new(options.tls.load_client_config()?));
     let wire = connector.connect(name, wire).await.map_err(|error| error.to_string())?;
     Ok(Box::new(wire))
 }
 
-async fn next(wire: &mut Wire, read: &mut BytesMut) -> Result<ServerSays, String> {
+async fn next(wire: &mut Wire, read: &mut BytesMut) -> Result<ServerOp, String> {
     loop {
-        if let Some(said) = protocol::next(read)? {
-            return Ok(said);
+        if let Some(op) = protocol::next(read)? {
+            return Ok(op);
         }
         match wire.read_buf(read).await {
             Ok(0) => return Err("the server closed the connection".to_owned()),

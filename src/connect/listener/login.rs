@@ -28,14 +28,14 @@ impl Login {
     ///
     /// # Errors
     /// Fails if the file is unreadable or lacks a JWT or seed.
-    pub(super) fn read(who: Credentials) -> Result<Self, String> {
+    pub(super) fn read(credentials: Credentials) -> Result<Self, String> {
         #[cfg(feature = "nkeys")]
-        if let Credentials::CredsFile(file) = &who {
+        if let Credentials::CredsFile(file) = &credentials {
             let text = text_file::read(file)?;
             let (jwt, seed) = jwt_and_seed(&text).ok_or("the file does not contain a JWT and a seed")?;
             return Ok(Self::Jwt { jwt: jwt.to_owned(), seed: seed.to_owned() });
         }
-        Ok(Self::Known(who))
+        Ok(Self::Known(credentials))
     }
 }
 
@@ -43,19 +43,19 @@ impl Login {
 ///
 /// # Errors
 /// Fails if the credentials are invalid or unsupported.
-pub(super) fn connect_line(name: &str, who: &Login, nonce: &str, encrypted: bool) -> Result<String, String> {
+pub(super) fn connect_line(name: &str, login: &Login, nonce: &str, encrypted: bool) -> Result<String, String> {
     let mut hello = json!({
         "verbose": false, "pedantic": false, "tls_required": encrypted, "name": name, "lang": "rust",
         "version": env!("CARGO_PKG_VERSION"), "protocol": PROTOCOL, "echo": true, "headers": true, "no_responders": true,
     });
-    for (field, value) in proof(who, nonce)? {
+    for (field, value) in auth_fields(login, nonce)? {
         hello[field] = Value::String(value);
     }
     Ok(format!("CONNECT {hello}\r\n"))
 }
 
 /// The authentication fields of `CONNECT`.
-fn proof(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
+fn auth_fields(who: &Login, nonce: &str) -> Result<Vec<(&'static str, String)>, String> {
     #[cfg(not(feature = "nkeys"))]
     let _ = nonce;
     #[cfg_attr(not(feature = "nkeys"), allow(clippy::infallible_destructuring_match))]
@@ -106,25 +106,28 @@ mod tests {
     }
 
     #[test]
-    fn a_user_with_any_password_and_a_token_are_said_as_they_are() {
+    fn password_and_token_are_sent_unchanged() {
         let user = Credentials::UserPassword { user: "me".to_owned(), password: "p\"s\r\n".to_owned() };
-        let said = hello(&user);
-        assert_eq!((&said["user"], &said["pass"], &said["headers"]), (&json!("me"), &json!("p\"s\r\n"), &json!(true)));
+        let fields = hello(&user);
+        assert_eq!(
+            (&fields["user"], &fields["pass"], &fields["headers"]),
+            (&json!("me"), &json!("p\"s\r\n"), &json!(true))
+        );
         assert_eq!(hello(&Credentials::Token("t".to_owned()))["auth_token"], "t");
         assert!(hello(&Credentials::None).get("user").is_none());
     }
 
     #[cfg(feature = "nkeys")]
     #[test]
-    fn what_the_server_sent_is_signed_by_the_seed_of_an_nkey_and_of_a_creds_file() {
+    fn nonce_is_signed_with_nkey_and_creds_seeds() {
         let pair = nkeys::KeyPair::new_user();
         let seed = pair.seed().unwrap();
-        let is_signed = |said: &Value| {
-            let signature = BASE64_URL_SAFE_NO_PAD.decode(said["sig"].as_str().unwrap()).unwrap();
+        let is_signed = |fields: &Value| {
+            let signature = BASE64_URL_SAFE_NO_PAD.decode(fields["sig"].as_str().unwrap()).unwrap();
             pair.verify(b"nonce", &signature).is_ok()
         };
-        let said = hello(&Credentials::NkeySeed(seed.clone()));
-        assert!(said["nkey"] == pair.public_key() && is_signed(&said));
+        let fields = hello(&Credentials::NkeySeed(seed.clone()));
+        assert!(fields["nkey"] == pair.public_key() && is_signed(&fields));
 
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("user.creds");
@@ -133,7 +136,7 @@ mod tests {
              -----BEGIN USER NKEY SEED-----\r\n{seed}\r\n------END USER NKEY SEED------\r\n"
         );
         std::fs::write(&file, text).unwrap();
-        let said = hello(&Credentials::CredsFile(file));
-        assert!(said["jwt"] == "eyJ0.e30.x_-" && is_signed(&said));
+        let fields = hello(&Credentials::CredsFile(file));
+        assert!(fields["jwt"] == "eyJ0.e30.x_-" && is_signed(&fields));
     }
 }

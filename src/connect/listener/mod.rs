@@ -26,18 +26,18 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{ConnectOptions, Connection, options};
 use crate::types::{BootClock, Clock, Throttle};
-use dial::{Dialled, Terms, Wire};
-use interests::Interests;
+use dial::{DialSettings, Dialled, Wire};
+use interests::ListenerSubscriptions;
 use login::Login;
-pub(crate) use protocol::Arrived;
-use protocol::ServerSays;
+pub(crate) use protocol::RawMessage;
+use protocol::ServerOp;
 
 /// Buffer space reserved before each read.
 const READ_BYTES: usize = 64 * 1024;
 /// Timeout for one write to the server.
-const WRITE_LIMIT: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
-const UNANSWERED_MAX: usize = 3;
+const PENDING_PINGS_MAX: usize = 3;
 /// Minimum interval between warnings.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
@@ -45,28 +45,28 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// clone and subscription are dropped.
 #[derive(Clone)]
 pub(crate) struct Listener {
-    shared: Arc<Shared>,
+    shared: Arc<ListenerShared>,
     task: Arc<OnceLock<AbortOnDropHandle<()>>>,
 }
 
-struct Shared {
+struct ListenerShared {
     options: ConnectOptions,
     data: Connection,
-    interests: Mutex<Interests>,
+    subscriptions: Mutex<ListenerSubscriptions>,
     /// Signalled when there are bytes to send.
     unsent: Notify,
     dropped: AtomicU64,
     /// Whether the last dial failed while the data connection was up.
-    is_refused: AtomicBool,
+    is_rejected: AtomicBool,
     reports: Throttle,
-    refusals: Throttle,
+    server_errors: Throttle,
 }
 
 /// The messages of one subscription. Dropping it unsubscribes.
-pub(crate) struct Heard {
+pub(crate) struct ListenerSubscription {
     listener: Listener,
     number: u64,
-    from: mpsc::Receiver<Arrived>,
+    from: mpsc::Receiver<RawMessage>,
 }
 
 impl std::fmt::Debug for Listener {
@@ -77,26 +77,35 @@ impl std::fmt::Debug for Listener {
 
 impl Listener {
     /// Creates a listener that follows `data`. `options` must be those of `data`.
-    pub(super) fn beside(data: Connection, options: ConnectOptions) -> Self {
+    pub(super) fn new(data: Connection, options: ConnectOptions) -> Self {
         let (interests, unsent, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
         let [reports, refusals] = [(); 2].map(|()| Throttle::new(REPORT_EVERY));
         let is_refused = AtomicBool::new(false);
-        let shared = Arc::new(Shared { options, data, interests, unsent, dropped, is_refused, reports, refusals });
+        let shared = Arc::new(ListenerShared {
+            options,
+            data,
+            subscriptions: interests,
+            unsent,
+            dropped,
+            is_rejected: is_refused,
+            reports,
+            server_errors: refusals,
+        });
         Self { shared, task: Arc::default() }
     }
 
-    /// Subscribes, buffering at most `capacity` unread messages. The subscription is active once [`Self::in_force`]
+    /// Subscribes, buffering at most `capacity` unread messages. The subscription is active once [`Self::flush`]
     /// returns.
-    pub(crate) fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Heard {
+    pub(crate) fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> ListenerSubscription {
         self.task.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(run(Arc::clone(&self.shared)))));
         let (number, from) = self.shared.change(|interests| interests.add(subject, queue, capacity));
-        Heard { listener: self.clone(), number, from }
+        ListenerSubscription { listener: self.clone(), number, from }
     }
 
     /// Waits until the server has registered all earlier subscriptions.
-    pub(crate) async fn in_force(&self) {
+    pub(crate) async fn flush(&self) {
         let (waiting, in_force) = oneshot::channel();
-        self.shared.change(|interests| interests.tell_in_force(waiting));
+        self.shared.change(|interests| interests.flush(waiting));
         // Cannot fail: `self` keeps the sender alive.
         let _ = in_force.await;
     }
@@ -104,19 +113,19 @@ impl Listener {
     /// Queues a message. Returns false if the listener is disconnected, its buffer is full, or the subject or headers
     /// are invalid.
     pub(crate) fn publish(&self, subject: &str, headers: &[(String, String)], payload: &[u8]) -> bool {
-        let head = protocol::publishing(subject, headers, payload.len());
-        let is_taken = head.is_some_and(|head| self.shared.interests().publish(&head, payload));
+        let head = protocol::encode_publish_head(subject, headers, payload.len());
+        let is_taken = head.is_some_and(|head| self.shared.subscriptions().publish(&head, payload));
         self.shared.unsent.notify_one();
         is_taken
     }
 
     /// Whether no server accepted the last connection attempt, in which case callers should not wait for the listener.
-    pub(crate) fn is_refused(&self) -> bool {
-        self.shared.is_refused.load(Ordering::Relaxed)
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.shared.is_rejected.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_connected(&self) -> bool {
-        self.shared.interests().is_connected()
+        self.shared.subscriptions().is_connected()
     }
 
     /// Messages dropped so far because their readers were too slow.
@@ -125,9 +134,9 @@ impl Listener {
     }
 }
 
-impl Heard {
+impl ListenerSubscription {
     /// The next message; `None` once the subscription has ended.
-    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Arrived>> {
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<RawMessage>> {
         self.from.poll_recv(cx)
     }
 
@@ -137,38 +146,38 @@ impl Heard {
     }
 }
 
-impl Drop for Heard {
+impl Drop for ListenerSubscription {
     fn drop(&mut self) {
         self.listener.shared.change(|interests| interests.remove(self.number));
     }
 }
 
-impl Shared {
-    fn interests(&self) -> MutexGuard<'_, Interests> {
-        self.interests.lock().unwrap_or_else(PoisonError::into_inner)
+impl ListenerShared {
+    fn subscriptions(&self) -> MutexGuard<'_, ListenerSubscriptions> {
+        self.subscriptions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Interests) -> T) -> T {
-        let changed = change(&mut self.interests());
+    fn change<T>(&self, change: impl FnOnce(&mut ListenerSubscriptions) -> T) -> T {
+        let changed = change(&mut self.subscriptions());
         self.unsent.notify_one();
         changed
     }
 
     /// Logs a server error, such as a denied subscription. Other subscriptions are unaffected.
-    fn refused(&self, error: &str) {
-        if let Some(held_back) = self.refusals.pass(BootClock.now()) {
+    fn log_server_error(&self, error: &str) {
+        if let Some(held_back) = self.server_errors.pass(BootClock.now()) {
             tracing::warn!(connection = self.options.name, error, held_back, "NATS reported an error");
         }
     }
 
     /// `login` caches the credentials across attempts.
     async fn dial(&self, login: &mut Option<Login>) -> Result<Dialled, String> {
-        let (given, who) = self.options.login().map_err(|error| error.to_string())?;
+        let (given, credentials) = self.options.login().map_err(|error| error.to_string())?;
         let login = match login {
             Some(login) => login,
-            None => login.insert(Login::read(who)?),
+            None => login.insert(Login::read(credentials)?),
         };
-        dial::dial(&self.data, &Terms { options: &self.options, login, given: &given }).await
+        dial::dial(&self.data, &DialSettings { options: &self.options, login, configured: &given }).await
     }
 
     fn report(&self, reason: &str) {
@@ -180,7 +189,7 @@ impl Shared {
 }
 
 /// Keeps the listener connected for as long as the data connection is up.
-async fn run(shared: Arc<Shared>) {
+async fn run(shared: Arc<ListenerShared>) {
     let mut data = shared.data.connected();
     let (mut attempt, mut login) = (0, None);
     loop {
@@ -188,13 +197,13 @@ async fn run(shared: Arc<Shared>) {
             return;
         }
         let dialled = shared.dial(&mut login).await;
-        shared.is_refused.store(dialled.is_err() && shared.data.is_connected(), Ordering::Relaxed);
+        shared.is_rejected.store(dialled.is_err() && shared.data.is_connected(), Ordering::Relaxed);
         match dialled {
             Ok(dialled) => {
                 let began = Instant::now();
-                shared.interests().connected();
+                shared.subscriptions().connected();
                 let ended = listen(&shared, dialled).await;
-                shared.interests().disconnected();
+                shared.subscriptions().disconnected();
                 tracing::debug!(connection = shared.options.name, ended, "listener connection closed");
                 // Back off if the server closes the connection soon after accepting it.
                 attempt = if began.elapsed() > shared.options.reconnect_delay_max { 0 } else { attempt + 1 };
@@ -211,16 +220,16 @@ async fn run(shared: Arc<Shared>) {
 }
 
 /// Serves one connection until it fails or must be replaced. Returns the reason.
-async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled) -> String {
+async fn listen(shared: &ListenerShared, Dialled { mut wire, mut read, data_server_id: beside }: Dialled) -> String {
     let mut data = shared.data.connected();
-    let mut questions = tokio::time::interval(shared.options.ping_interval);
+    let mut keepalives = tokio::time::interval(shared.options.ping_interval);
     // After this process is paused, a burst of ticks would give the server no time to respond.
-    questions.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        if let Err(reason) = take_in(shared, &mut read) {
+        if let Err(reason) = process_input(shared, &mut read) {
             return reason;
         }
-        let unsent = shared.interests().take_unsent();
+        let unsent = shared.subscriptions().take_unsent();
         if !unsent.is_empty()
             && let Err(reason) = send(&mut wire, &unsent).await
         {
@@ -231,16 +240,16 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled
             got = wire.read_buf(&mut read) => match got {
                 Ok(0) => return "the server closed the connection".to_owned(),
                 // Any received data shows that the server is alive.
-                Ok(_) => questions.reset(),
+                Ok(_) => keepalives.reset(),
                 Err(error) => return error.to_string(),
             },
             () = shared.unsent.notified() => {}
-            _ = questions.tick() => {
-                let mut interests = shared.interests();
-                if interests.unanswered() >= UNANSWERED_MAX {
+            _ = keepalives.tick() => {
+                let mut interests = shared.subscriptions();
+                if interests.pending_keepalives() >= PENDING_PINGS_MAX {
                     return "the server is not responding".to_owned();
                 }
-                interests.ask_for_life();
+                interests.send_keepalive();
             }
             changed = data.changed() => {
                 if changed.is_err() || !*data.borrow_and_update() || dial::server_of(&shared.data) != beside {
@@ -252,19 +261,19 @@ async fn listen(shared: &Shared, Dialled { mut wire, mut read, beside }: Dialled
 }
 
 /// Handles all complete protocol operations in `read`.
-fn take_in(shared: &Shared, read: &mut BytesMut) -> Result<(), String> {
-    while let Some(said) = protocol::next(read)? {
-        match said {
-            ServerSays::Message(number, message) => {
-                if !shared.interests().deliver(number, message) {
+fn process_input(shared: &ListenerShared, read: &mut BytesMut) -> Result<(), String> {
+    while let Some(op) = protocol::next(read)? {
+        match op {
+            ServerOp::Message(number, message) => {
+                if !shared.subscriptions().deliver(number, message) {
                     shared.dropped.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            ServerSays::Ping => shared.interests().say("PONG\r\n"),
-            ServerSays::Pong => shared.interests().returned(),
-            ServerSays::Error(error) => shared.refused(&error),
+            ServerOp::Ping => shared.subscriptions().queue_line("PONG\r\n"),
+            ServerOp::Pong => shared.subscriptions().on_pong(),
+            ServerOp::Error(error) => shared.log_server_error(&error),
             // Cluster changes are tracked by the data connection.
-            ServerSays::Info(_) | ServerSays::Ok => {}
+            ServerOp::Info(_) | ServerOp::Ok => {}
         }
     }
     Ok(())
@@ -275,7 +284,7 @@ async fn send(wire: &mut Wire, bytes: &[u8]) -> Result<(), String> {
         wire.write_all(bytes).await?;
         wire.flush().await
     };
-    match timeout(WRITE_LIMIT, sent).await {
+    match timeout(WRITE_TIMEOUT, sent).await {
         Ok(sent) => sent.map_err(|error| error.to_string()),
         Err(_) => Err("timed out writing to the server".to_owned()),
     }

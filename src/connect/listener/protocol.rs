@@ -15,7 +15,7 @@ const WORDS_MAX: usize = 6;
 
 /// A protocol operation sent by the server.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ServerSays {
+pub(super) enum ServerOp {
     /// Server information, as JSON.
     Info(Bytes),
     Ping,
@@ -24,12 +24,12 @@ pub(super) enum ServerSays {
     /// The text of an `-ERR`.
     Error(String),
     /// A message for the subscription with this ID.
-    Message(u64, Arrived),
+    Message(u64, RawMessage),
 }
 
 /// A received message. The subject, reply subject and headers may contain any bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Arrived {
+pub(crate) struct RawMessage {
     pub(crate) subject: Bytes,
     pub(crate) reply: Option<Bytes>,
     /// The whole header block, including its version line. Empty if there are no headers.
@@ -41,7 +41,7 @@ pub(crate) struct Arrived {
 ///
 /// # Errors
 /// Fails on a protocol violation, after which the connection is unusable.
-pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerSays>, String> {
+pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerOp>, String> {
     let Some(end) = memchr::memmem::find(read, LINE_END) else {
         return if read.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
     };
@@ -53,17 +53,17 @@ pub(super) fn next(read: &mut BytesMut) -> Result<Option<ServerSays>, String> {
     let word = line.split(|byte| *byte == b' ').next().unwrap_or_default();
     let rest = line.slice((word.len() + 1).min(end)..);
     Ok(Some(match word {
-        b"INFO" => ServerSays::Info(rest),
-        b"PING" => ServerSays::Ping,
-        b"PONG" => ServerSays::Pong,
-        b"+OK" => ServerSays::Ok,
-        b"-ERR" => ServerSays::Error(String::from_utf8_lossy(&rest).trim_matches(['\'', ' ']).to_owned()),
+        b"INFO" => ServerOp::Info(rest),
+        b"PING" => ServerOp::Ping,
+        b"PONG" => ServerOp::Pong,
+        b"+OK" => ServerOp::Ok,
+        b"-ERR" => ServerOp::Error(String::from_utf8_lossy(&rest).trim_matches(['\'', ' ']).to_owned()),
         _ => return Err(format!("unknown NATS protocol operation '{}'", word.escape_ascii())),
     }))
 }
 
 /// The parsed control line of a message.
-struct Head {
+struct MessageLine {
     subject: Range<usize>,
     subscription: u64,
     reply: Option<Range<usize>>,
@@ -72,7 +72,7 @@ struct Head {
     bytes: usize,
 }
 
-impl Head {
+impl MessageLine {
     /// `MSG <subject> <number> [reply] <bytes>`, or `HMSG <subject> <number> [reply] <bytes of headers> <bytes>`.
     fn read(line: &[u8], with_headers: bool) -> Option<Self> {
         let (words, count) = words(line)?;
@@ -108,8 +108,8 @@ fn words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
     Some((words, count))
 }
 
-fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option<ServerSays>, String> {
-    let Some(head) = Head::read(&read[..end], with_headers) else {
+fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option<ServerOp>, String> {
+    let Some(head) = MessageLine::read(&read[..end], with_headers) else {
         return Err(format!("cannot parse protocol line '{}'", read[..end].escape_ascii()));
     };
     let start = end + LINE_END.len();
@@ -121,18 +121,18 @@ fn message(read: &mut BytesMut, end: usize, with_headers: bool) -> Result<Option
     }
     let all = read.split_to(whole).freeze();
     let payload_at = start + head.header_bytes;
-    let arrived = Arrived {
+    let arrived = RawMessage {
         subject: all.slice(head.subject),
         reply: head.reply.map(|reply| all.slice(reply)),
         headers: all.slice(start..payload_at),
         payload: all.slice(payload_at..start + head.bytes),
     };
-    Ok(Some(ServerSays::Message(head.subscription, arrived)))
+    Ok(Some(ServerOp::Message(head.subscription, arrived)))
 }
 
 /// Encodes everything before the payload of a `PUB` or `HPUB`. Returns `None` if the subject or a header would break
 /// the framing.
-pub(super) fn publishing(subject: &str, headers: &[(String, String)], payload_bytes: usize) -> Option<String> {
+pub(super) fn encode_publish_head(subject: &str, headers: &[(String, String)], payload_bytes: usize) -> Option<String> {
     let breaks = |text: &str| text.contains(['\r', '\n']);
     if subject.is_empty()
         || subject.contains(char::is_whitespace)
@@ -156,20 +156,20 @@ mod tests {
     use super::*;
 
     /// Parses input that arrives in these pieces.
-    fn read(pieces: &[&[u8]]) -> Result<Vec<ServerSays>, String> {
-        let (mut buffer, mut said) = (BytesMut::new(), Vec::new());
+    fn read(pieces: &[&[u8]]) -> Result<Vec<ServerOp>, String> {
+        let (mut buffer, mut ops) = (BytesMut::new(), Vec::new());
         for piece in pieces {
             buffer.extend_from_slice(piece);
             while let Some(next) = next(&mut buffer)? {
-                said.push(next);
+                ops.push(next);
             }
         }
-        Ok(said)
+        Ok(ops)
     }
 
     /// Encodes a message as a server would.
-    fn written(subscription: u64, message: &Arrived) -> Vec<u8> {
-        let Arrived { subject, reply, headers, payload } = message;
+    fn written(subscription: u64, message: &RawMessage) -> Vec<u8> {
+        let RawMessage { subject, reply, headers, payload } = message;
         let mut line = if headers.is_empty() { b"MSG ".to_vec() } else { b"HMSG ".to_vec() };
         line.extend_from_slice(subject);
         line.extend(format!(" {subscription} ").into_bytes());
@@ -182,15 +182,15 @@ mod tests {
     }
 
     #[test]
-    fn everything_a_server_says_is_read_in_order() {
-        let said = read(&[b"INFO {\"a\": 1}\r\nPING\r\n+OK\r\nPONG\r\n-ERR 'Slow Consumer'\r\nPI"]).unwrap();
-        let info = ServerSays::Info(Bytes::from_static(b"{\"a\": 1}"));
-        let error = ServerSays::Error("Slow Consumer".to_owned());
-        assert_eq!(said, [info, ServerSays::Ping, ServerSays::Ok, ServerSays::Pong, error]);
+    fn server_operations_are_parsed_in_order() {
+        let ops = read(&[b"INFO {\"a\": 1}\r\nPING\r\n+OK\r\nPONG\r\n-ERR 'Slow Consumer'\r\nPI"]).unwrap();
+        let info = ServerOp::Info(Bytes::from_static(b"{\"a\": 1}"));
+        let error = ServerOp::Error("Slow Consumer".to_owned());
+        assert_eq!(ops, [info, ServerOp::Ping, ServerOp::Ok, ServerOp::Pong, error]);
     }
 
     #[test]
-    fn what_is_not_nats_is_refused_and_no_size_makes_it_take_more_than_a_message_may_have() {
+    fn invalid_and_oversized_input_is_rejected() {
         for garbage in
             ["HTTP/1.1 400 Bad Request\r\n", "MSG a 1\r\n", "MSG a x 1\r\n", "MSG a 1 r s 1\r\n", "MSG a 1 -1\r\n"]
         {
@@ -216,16 +216,16 @@ mod tests {
             sent in prop::collection::vec((any::<u64>(), word(), prop::option::of(word()), bytes(), bytes()), 1..5),
             cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6),
         ) {
-            let messages: Vec<(u64, Arrived)> = sent
+            let messages: Vec<(u64, RawMessage)> = sent
                 .into_iter()
-                .map(|(number, subject, reply, headers, payload)| (number, Arrived { subject, reply, headers, payload }))
+                .map(|(number, subject, reply, headers, payload)| (number, RawMessage { subject, reply, headers, payload }))
                 .collect();
             let all: Vec<u8> = messages.iter().flat_map(|(number, message)| written(*number, message)).collect();
             let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(all.len())).chain([0, all.len()]).collect();
             cuts.sort_unstable();
             let pieces: Vec<&[u8]> = cuts.windows(2).map(|cut| &all[cut[0]..cut[1]]).collect();
-            let expected: Vec<ServerSays> =
-                messages.into_iter().map(|(number, message)| ServerSays::Message(number, message)).collect();
+            let expected: Vec<ServerOp> =
+                messages.into_iter().map(|(number, message)| ServerOp::Message(number, message)).collect();
             prop_assert_eq!(read(&pieces), Ok(expected));
         }
 

@@ -6,9 +6,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use super::super::{Entry, Position, Revision, WatchItem, WatchScope, WatchStream};
-use super::{MemStore, State, hits};
+use super::{MemStore, MemStoreState, hits};
 
-impl State {
+impl MemStoreState {
     fn watch_gap(&mut self) -> bool {
         let gap = hits(&mut self.rng, self.faults.watch_gap);
         self.fired.watch_gap += u64::from(gap);
@@ -25,20 +25,21 @@ impl State {
 /// Starts a watch.
 pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> WatchStream {
     let state = store.state();
-    let (life, floors) = (state.life, state.floors.len());
+    let (incarnation, floors) = (state.incarnation, state.rollbacks.len());
     drop(state);
-    let cuts = store.cuts();
-    let follower = Follower { store, scope, life, floors, cuts, at: None, position, again: None, ended: false };
+    let cuts = store.disconnects();
+    let follower =
+        MemWatch { store, scope, incarnation, floors, cuts, at: None, position, duplicate: None, ended: false };
     Box::pin(futures::stream::unfold(follower, |mut follower| async move {
         follower.next().await.map(|item| (item, follower))
     }))
 }
 
 /// The cursor of one watch.
-struct Follower {
+struct MemWatch {
     store: MemStore,
     scope: WatchScope,
-    life: u64,
+    incarnation: u64,
     floors: usize,
     /// The connection's disconnect count at the last poll.
     cuts: u64,
@@ -46,11 +47,11 @@ struct Follower {
     at: Option<Revision>,
     /// The highest revision that the reader has seen on any watch, used to detect a rollback.
     position: Position,
-    again: Option<Entry>,
+    duplicate: Option<Entry>,
     ended: bool,
 }
 
-impl Follower {
+impl MemWatch {
     async fn next(&mut self) -> Option<WatchItem> {
         let shared = Arc::clone(&self.store.shared);
         while !self.ended {
@@ -65,7 +66,7 @@ impl Follower {
     }
 
     fn step(&mut self) -> Option<WatchItem> {
-        let cuts = self.store.cuts();
+        let cuts = self.store.disconnects();
         if std::mem::replace(&mut self.cuts, cuts) != cuts {
             self.at = None;
         }
@@ -74,14 +75,14 @@ impl Follower {
         }
         let store = self.store.clone();
         let mut state = store.state();
-        if state.held {
+        if state.watches_paused {
             return None;
         }
         if let Some(reason) = self.reset(&state) {
             self.ended = true;
             return Some(WatchItem::Reset(reason.to_string()));
         }
-        if let Some(entry) = self.again.take() {
+        if let Some(entry) = self.duplicate.take() {
             return Some(WatchItem::Change(entry));
         }
         let Some(at) = self.at else { return Some(self.snapshot(&state)) };
@@ -94,38 +95,38 @@ impl Follower {
             self.at = None;
             return Some(WatchItem::Gap("changes were missed".to_owned()));
         }
-        self.stand_at(change.revision);
-        self.again = state.watch_repeat().then(|| change.clone());
+        self.advance_to(change.revision);
+        self.duplicate = state.watch_repeat().then(|| change.clone());
         Some(WatchItem::Change(change))
     }
 
     /// Returns a reason if the store was recreated or rolled back.
-    fn reset(&mut self, state: &State) -> Option<String> {
-        if state.life != self.life {
-            return Some(format!("life {}, before {}", state.life, self.life));
+    fn reset(&mut self, state: &MemStoreState) -> Option<String> {
+        if state.incarnation != self.incarnation {
+            return Some(format!("life {}, before {}", state.incarnation, self.incarnation));
         }
-        let floor = state.floors.get(self.floors..)?.iter().min().copied();
-        self.floors = state.floors.len();
+        let floor = state.rollbacks.get(self.floors..)?.iter().min().copied();
+        self.floors = state.rollbacks.len();
         let end = floor.map_or(state.last, |floor| floor.min(state.last));
         self.at = self.at.map(|at| at.min(end));
         (end < self.position.get()).then(|| format!("rolled back to revision {}", end.0))
     }
 
-    fn stand_at(&mut self, revision: Revision) {
+    fn advance_to(&mut self, revision: Revision) {
         self.at = Some(revision);
         self.position.saw(revision);
     }
 
-    fn snapshot(&mut self, state: &State) -> WatchItem {
-        self.stand_at(state.last);
+    fn snapshot(&mut self, state: &MemStoreState) -> WatchItem {
+        self.advance_to(state.last);
         let live = state.by_revision.values().filter_map(|key| state.entries.get(key));
-        let in_scope = live.filter(|entry| entry.value.is_some() && self.scope.has(&entry.key));
+        let in_scope = live.filter(|entry| entry.value.is_some() && self.scope.contains(&entry.key));
         WatchItem::Snapshot(in_scope.cloned().collect())
     }
 
-    fn change_after(&self, at: Revision, state: &State) -> Option<Entry> {
+    fn change_after(&self, at: Revision, state: &MemStoreState) -> Option<Entry> {
         let mut later = state.by_revision.range(Revision(at.0 + 1)..);
-        let (_, key) = later.find(|(_, key)| self.scope.has(key))?;
+        let (_, key) = later.find(|(_, key)| self.scope.contains(key))?;
         state.entries.get(key).cloned()
     }
 }

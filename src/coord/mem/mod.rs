@@ -60,79 +60,79 @@ pub struct WatchesFired {
 /// An in-memory store. Clones share one connection; [`MemStore::connect`] opens another.
 #[derive(Debug, Clone)]
 pub struct MemStore {
-    shared: Arc<Shared>,
-    connection: Arc<Connection>,
+    shared: Arc<MemStoreShared>,
+    connection: Arc<MemStoreConnection>,
 }
 
 #[derive(Debug)]
-struct Connection {
+struct MemStoreConnection {
     up: AtomicBool,
     /// Number of disconnects. Lets a watch that was not polled meanwhile, as in a paused process, detect one.
-    cuts: AtomicU64,
+    disconnects: AtomicU64,
 }
 
-impl Connection {
+impl MemStoreConnection {
     fn new() -> Arc<Self> {
-        Arc::new(Self { up: AtomicBool::new(true), cuts: AtomicU64::new(0) })
+        Arc::new(Self { up: AtomicBool::new(true), disconnects: AtomicU64::new(0) })
     }
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
+struct MemStoreShared {
+    state: Mutex<MemStoreState>,
     /// Wakes the watches after any change. A `tokio::sync::watch` would wake its receivers in random order.
     changed: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    life: u64,
+struct MemStoreState {
+    incarnation: u64,
     last: Revision,
     entries: BTreeMap<String, Entry>,
     by_revision: BTreeMap<Revision, String>,
     undo: VecDeque<(Revision, String, Option<Entry>)>,
     /// The target revision of each rollback.
-    floors: Vec<Revision>,
-    late: Vec<(String, Revision, Bytes)>,
+    rollbacks: Vec<Revision>,
+    late_writes: Vec<(String, Revision, Bytes)>,
     script: VecDeque<Option<Fault>>,
     faults: Faults,
     fired: WatchesFired,
     rng: SmallRng,
-    held: bool,
+    watches_paused: bool,
 }
 
 impl MemStore {
     /// Creates an empty store whose random faults derive from `seed`.
     pub fn new(seed: u64) -> Self {
-        let state = State {
-            life: 1,
+        let state = MemStoreState {
+            incarnation: 1,
             last: Revision::NONE,
             entries: BTreeMap::new(),
             by_revision: BTreeMap::new(),
             undo: VecDeque::new(),
-            floors: Vec::new(),
-            late: Vec::new(),
+            rollbacks: Vec::new(),
+            late_writes: Vec::new(),
             script: VecDeque::new(),
             faults: Faults::default(),
             fired: WatchesFired::default(),
             rng: SmallRng::seed_from_u64(seed),
-            held: false,
+            watches_paused: false,
         };
-        let shared = Shared { state: Mutex::new(state), changed: Notify::new() };
-        Self { shared: Arc::new(shared), connection: Connection::new() }
+        let shared = MemStoreShared { state: Mutex::new(state), changed: Notify::new() };
+        Self { shared: Arc::new(shared), connection: MemStoreConnection::new() }
     }
 
     /// Another connection to the same store.
     #[must_use]
     pub fn connect(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared), connection: Connection::new() }
+        Self { shared: Arc::clone(&self.shared), connection: MemStoreConnection::new() }
     }
 
     /// Disconnects or reconnects this connection. While it is disconnected, writes fail as not sent and watches stall.
     /// The watches resume with a new snapshot.
     pub fn set_connected(&self, connected: bool) {
         let was = self.connection.up.swap(connected, Ordering::SeqCst);
-        self.connection.cuts.fetch_add(u64::from(was && !connected), Ordering::SeqCst);
+        self.connection.disconnects.fetch_add(u64::from(was && !connected), Ordering::SeqCst);
         self.wake();
     }
 
@@ -155,7 +155,7 @@ impl MemStore {
     /// Attempts all in-flight writes ([`Fault::TimeoutLate`]) and returns how many succeeded.
     pub fn apply_late(&self) -> usize {
         let mut state = self.state();
-        let late = std::mem::take(&mut state.late);
+        let late = std::mem::take(&mut state.late_writes);
         let landed = late.into_iter().filter(|(key, expected, value)| state.cas(key, *expected, value).is_ok()).count();
         drop(state);
         self.wake();
@@ -164,7 +164,7 @@ impl MemStore {
 
     /// Pauses or resumes delivery on all watches.
     pub fn hold_watches(&self, held: bool) {
-        self.state().held = held;
+        self.state().watches_paused = held;
         self.wake();
     }
 
@@ -177,12 +177,12 @@ impl MemStore {
     /// Deletes the store and creates it again, empty.
     pub fn reset(&self) {
         let mut state = self.state();
-        state.life += 1;
+        state.incarnation += 1;
         state.last = Revision::NONE;
         state.entries.clear();
         state.by_revision.clear();
         state.undo.clear();
-        state.late.clear();
+        state.late_writes.clear();
         drop(state);
         self.wake();
     }
@@ -195,7 +195,7 @@ impl MemStore {
             state.restore(before, key, entry);
         }
         let floor = state.last;
-        state.floors.push(floor);
+        state.rollbacks.push(floor);
         drop(state);
         self.wake();
     }
@@ -205,7 +205,7 @@ impl MemStore {
         self.state().entries.get(key).and_then(|entry| entry.value.clone())
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, MemStoreState> {
         self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -217,12 +217,12 @@ impl MemStore {
         self.connection.up.load(Ordering::SeqCst)
     }
 
-    fn cuts(&self) -> u64 {
-        self.connection.cuts.load(Ordering::SeqCst)
+    fn disconnects(&self) -> u64 {
+        self.connection.disconnects.load(Ordering::SeqCst)
     }
 }
 
-impl State {
+impl MemStoreState {
     fn live_revision(&self, key: &str) -> Revision {
         self.entries.get(key).map_or(Revision::NONE, |entry| entry.revision)
     }
@@ -230,7 +230,7 @@ impl State {
     fn cas(&mut self, key: &str, expected: Revision, value: &Bytes) -> Result<Revision, CasError> {
         let deleted = self.entries.get(key).is_some_and(|entry| entry.value.is_none());
         let creates_over_marker = expected == Revision::NONE && deleted;
-        if self.live_revision(key) != expected && !creates_over_marker && compares(key) {
+        if self.live_revision(key) != expected && !creates_over_marker && checks_revision(key) {
             return Err(CasError::Conflict);
         }
         Ok(self.write(key, Some(value.clone())))
@@ -274,7 +274,7 @@ impl State {
         }
     }
 
-    fn fault(&mut self) -> Option<Fault> {
+    fn next_fault(&mut self) -> Option<Fault> {
         if let Some(decided) = self.script.pop_front() {
             return decided;
         }
@@ -284,7 +284,7 @@ impl State {
 }
 
 /// Whether a revision mismatch rejects a write of this key. False only if a test has disabled the guard.
-fn compares(key: &str) -> bool {
+fn checks_revision(key: &str) -> bool {
     guard::holds(match key.split('.').next() {
         Some("own") => Guard::ClaimRevision,
         Some("lease") => Guard::LeaseRevision,
@@ -305,7 +305,7 @@ impl Store for MemStore {
         }
         let lost = || CasError::Unknown(format!("no acknowledgement within {timeout:?}"));
         let mut state = self.state();
-        let outcome = match state.fault() {
+        let outcome = match state.next_fault() {
             None => state.cas(key, expected, &value),
             Some(Fault::Conflict) => Err(CasError::Conflict),
             Some(Fault::NotSent) => Err(CasError::NotSent("not connected".to_owned())),
@@ -316,7 +316,7 @@ impl Store for MemStore {
                 Err(lost())
             }
             Some(Fault::TimeoutLate) => {
-                state.late.push((key.to_owned(), expected, value));
+                state.late_writes.push((key.to_owned(), expected, value));
                 Err(lost())
             }
         };
@@ -352,7 +352,7 @@ impl Store for MemStore {
             return Err(StoreError("not connected".to_owned()));
         }
         let state = self.state();
-        Ok(StoreIdentity(format!("life {}, meta {}", state.life, state.live_revision(&Key::Meta.text()).0)))
+        Ok(StoreIdentity(format!("life {}, meta {}", state.incarnation, state.live_revision(&Key::Meta.text()).0)))
     }
 }
 

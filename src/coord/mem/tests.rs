@@ -52,7 +52,7 @@ async fn the_same_seed_gives_the_same_faults() {
 }
 
 #[tokio::test]
-async fn a_rollback_is_a_gap_for_who_saw_more_and_nothing_for_who_did_not() {
+async fn a_rollback_resets_only_watches_that_saw_a_lost_write() {
     let store = MemStore::new(1);
     put(&store, "own.1", 0).await.unwrap();
     let mut early = store.watch(WatchScope::Ring).await.unwrap();
@@ -70,7 +70,7 @@ async fn a_rollback_is_a_gap_for_who_saw_more_and_nothing_for_who_did_not() {
 
 /// When a node's coordinator changes, it may open a new lease watch after the rollback.
 #[tokio::test]
-async fn a_rollback_is_noticed_by_any_watch_of_a_reader_that_saw_more_by_another() {
+async fn a_rollback_resets_all_watches_that_share_a_position() {
     let store = MemStore::new(1);
     let position = Position::default();
     let mut ring = store.watch_from(WatchScope::Ring, position.clone()).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_rollback_is_noticed_by_any_watch_of_a_reader_that_saw_more_by_another
 }
 
 #[tokio::test]
-async fn a_watch_cut_off_goes_on_with_a_snapshot_and_a_held_one_with_the_changes() {
+async fn a_watch_resumes_with_a_snapshot_after_a_disconnect_and_with_changes_after_a_pause() {
     let store = MemStore::new(1);
     let other = store.connect();
     let mut watch = other.watch(WatchScope::Ring).await.unwrap();
@@ -110,7 +110,7 @@ async fn a_watch_cut_off_goes_on_with_a_snapshot_and_a_held_one_with_the_changes
 
 /// Models a process that was paused for the whole of a disconnect.
 #[tokio::test]
-async fn a_watch_that_nobody_asked_while_it_was_cut_off_goes_on_with_a_snapshot_too() {
+async fn a_watch_not_polled_during_a_disconnect_resumes_with_a_snapshot() {
     let store = MemStore::new(1);
     let other = store.connect();
     let mut watch = other.watch(WatchScope::Ring).await.unwrap();
@@ -137,7 +137,7 @@ async fn watch_faults_repeat_changes_or_put_a_snapshot_in_their_place() {
 }
 
 #[tokio::test]
-async fn a_watch_knows_that_the_store_went_back_while_it_was_cut_off() {
+async fn a_watch_detects_a_rollback_that_happened_while_disconnected() {
     let store = MemStore::new(1);
     let cut = store.connect();
     put(&store, "own.1", 0).await.unwrap();

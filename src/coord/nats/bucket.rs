@@ -22,7 +22,7 @@ const CLUSTER_REPLICAS: usize = 3;
 const BYTES_IF_LIMITED: i64 = 8 * 1024 * 1024;
 /// How long to wait for a cluster to form and elect a leader.
 const CLUSTER_WAIT_MAX: Duration = Duration::from_secs(15);
-const RETRY_EVERY: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The name of a ring's bucket, as used with `nats kv`.
 pub fn bucket_name(ring: &RingName) -> String {
@@ -30,9 +30,9 @@ pub fn bucket_name(ring: &RingName) -> String {
 }
 
 /// Distinguishes retryable errors from permanent ones.
-enum Failure {
-    Passing(String),
-    Final(String),
+enum BucketError {
+    Transient(String),
+    Permanent(String),
 }
 
 /// Finds the bucket or creates it.
@@ -42,10 +42,10 @@ pub(super) async fn open(
     bucket: &str,
     replicas: Option<usize>,
 ) -> Result<kv::Store, StoreError> {
-    let opened = patiently(connection, bucket, || async {
+    let opened = with_retries(connection, bucket, || async {
         let info = find_or_create(jetstream, bucket, replicas).await?;
-        refuse_forgetting(bucket, &info)?;
-        handle(jetstream, bucket).await.map(|store| (info, store))
+        reject_lossy_retention(bucket, &info)?;
+        open_existing(jetstream, bucket).await.map(|store| (info, store))
     });
     let (info, store) = opened.await?;
     warn_of_settings(bucket, &info);
@@ -58,9 +58,9 @@ pub(super) async fn find_existing(
     jetstream: &Context,
     bucket: &str,
 ) -> Result<Option<kv::Store>, StoreError> {
-    let found = patiently(connection, bucket, || async {
+    let found = with_retries(connection, bucket, || async {
         match find(jetstream, bucket).await? {
-            Some(_) => handle(jetstream, bucket).await.map(Some),
+            Some(_) => open_existing(jetstream, bucket).await.map(Some),
             None => Ok(None),
         }
     });
@@ -68,46 +68,50 @@ pub(super) async fn find_existing(
 }
 
 /// Opens an existing bucket. A lagging cluster server may not know it yet, which is a transient error.
-async fn handle(jetstream: &Context, bucket: &str) -> Result<kv::Store, Failure> {
+async fn open_existing(jetstream: &Context, bucket: &str) -> Result<kv::Store, BucketError> {
     jetstream.get_key_value(bucket).await.map_err(|error| {
         let reason = format!("bucket '{bucket}': {error}");
         match error.kind() {
-            KeyValueErrorKind::GetBucket => Failure::Passing(reason),
-            _ => Failure::Final(reason),
+            KeyValueErrorKind::GetBucket => BucketError::Transient(reason),
+            _ => BucketError::Permanent(reason),
         }
     })
 }
 
 /// Retries `attempt` until it succeeds, fails permanently, or the connection's wait time is over.
-async fn patiently<T, F>(connection: &Connection, bucket: &str, attempt: impl Fn() -> F) -> Result<T, StoreError>
+async fn with_retries<T, F>(connection: &Connection, bucket: &str, attempt: impl Fn() -> F) -> Result<T, StoreError>
 where
-    F: Future<Output = Result<T, Failure>>,
+    F: Future<Output = Result<T, BucketError>>,
 {
     let deadline = Instant::now() + connection.wait().min(CLUSTER_WAIT_MAX);
     loop {
         match attempt().await {
             Ok(found) => return Ok(found),
-            Err(Failure::Final(reason)) => return Err(StoreError(reason)),
-            Err(Failure::Passing(reason)) if Instant::now() >= deadline => return Err(StoreError(reason)),
-            Err(Failure::Passing(reason)) => tracing::debug!(bucket, reason, "bucket is not available yet"),
+            Err(BucketError::Permanent(reason)) => return Err(StoreError(reason)),
+            Err(BucketError::Transient(reason)) if Instant::now() >= deadline => return Err(StoreError(reason)),
+            Err(BucketError::Transient(reason)) => tracing::debug!(bucket, reason, "bucket is not available yet"),
         }
-        tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_EVERY)).await;
+        tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_INTERVAL)).await;
     }
 }
 
-async fn find_or_create(jetstream: &Context, bucket: &str, asked: Option<usize>) -> Result<Info, Failure> {
+async fn find_or_create(
+    jetstream: &Context,
+    bucket: &str,
+    requested_replicas: Option<usize>,
+) -> Result<Info, BucketError> {
     if let Some(info) = find(jetstream, bucket).await? {
         return Ok(info);
     }
-    let replicas = asked.unwrap_or(CLUSTER_REPLICAS);
+    let replicas = requested_replicas.unwrap_or(CLUSTER_REPLICAS);
     let mut wanted = config(bucket, replicas);
     let mut created = jetstream.create_stream(wanted.clone()).await;
-    if refused_with(&created, ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
+    if rejected_with(&created, ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
         wanted.max_bytes = BYTES_IF_LIMITED;
         created = jetstream.create_stream(wanted.clone()).await;
     }
     // Detect a standalone server by this error, because its `INFO` may be sent too early to be reliable.
-    if asked.is_none() && refused_with(&created, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED) {
+    if requested_replicas.is_none() && rejected_with(&created, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED) {
         wanted.num_replicas = 1;
         created = jetstream.create_stream(wanted).await;
     }
@@ -115,34 +119,34 @@ async fn find_or_create(jetstream: &Context, bucket: &str, asked: Option<usize>)
         Ok(stream) => return Ok(stream.cached_info().clone()),
         Err(error) => error,
     };
-    let CreateStreamErrorKind::JetStream(answer) = error.kind() else {
-        return Err(Failure::Passing(format!("bucket '{bucket}' was not created: {error}")));
+    let CreateStreamErrorKind::JetStream(server_error) = error.kind() else {
+        return Err(BucketError::Transient(format!("bucket '{bucket}' was not created: {error}")));
     };
-    match answer.error_code() {
+    match server_error.error_code() {
         // Another node created it first with different settings, which take precedence.
-        ErrorCode::STREAM_NAME_EXIST => {
-            find(jetstream, bucket).await?.ok_or_else(|| Failure::Passing(format!("bucket '{bucket}': {answer}")))
-        }
-        ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED => Err(Failure::Passing(format!(
+        ErrorCode::STREAM_NAME_EXIST => find(jetstream, bucket)
+            .await?
+            .ok_or_else(|| BucketError::Transient(format!("bucket '{bucket}': {server_error}"))),
+        ErrorCode::CLUSTER_NO_PEERS | ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED => Err(BucketError::Transient(format!(
             "bucket '{bucket}' needs {replicas} replicas but the JetStream cluster has fewer servers ready: start \
-             {replicas} servers, or lower --kv-replicas ({answer})"
+             {replicas} servers, or lower --kv-replicas ({server_error})"
         ))),
-        ErrorCode::CLUSTER_NOT_AVAILABLE => Err(Failure::Passing(format!("bucket '{bucket}': {answer}"))),
-        _ => Err(Failure::Final(format!("bucket '{bucket}' was not created: {answer}"))),
+        ErrorCode::CLUSTER_NOT_AVAILABLE => Err(BucketError::Transient(format!("bucket '{bucket}': {server_error}"))),
+        _ => Err(BucketError::Permanent(format!("bucket '{bucket}' was not created: {server_error}"))),
     }
 }
 
-fn refused_with<T>(created: &Result<T, CreateStreamError>, code: ErrorCode) -> bool {
+fn rejected_with<T>(created: &Result<T, CreateStreamError>, code: ErrorCode) -> bool {
     let kind = created.as_ref().err().map(CreateStreamError::kind);
     matches!(kind, Some(CreateStreamErrorKind::JetStream(answer)) if answer.error_code() == code)
 }
 
-async fn find(jetstream: &Context, bucket: &str) -> Result<Option<Info>, Failure> {
+async fn find(jetstream: &Context, bucket: &str) -> Result<Option<Info>, BucketError> {
     match jetstream.get_stream(stream_name(bucket)).await {
         Ok(stream) => Ok(Some(stream.cached_info().clone())),
         Err(error) => match error.kind() {
             GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
-            _ => Err(Failure::Passing(format!("bucket '{bucket}': {error}"))),
+            _ => Err(BucketError::Transient(format!("bucket '{bucket}': {error}"))),
         },
     }
 }
@@ -174,10 +178,10 @@ fn config(bucket: &str, replicas: usize) -> Config {
 
 /// Rejects a bucket that expires or discards records. A claim is not rewritten while its owner stays, and a removed
 /// claim looks like one that never existed, so another node would become a second owner.
-fn refuse_forgetting(bucket: &str, info: &Info) -> Result<(), Failure> {
+fn reject_lossy_retention(bucket: &str, info: &Info) -> Result<(), BucketError> {
     let config = &info.config;
     if config.retention != RetentionPolicy::Limits {
-        return Err(Failure::Final(format!(
+        return Err(BucketError::Permanent(format!(
             "bucket '{bucket}' has retention {:?}, so the server would remove records once they are read; delete the \
              bucket and a node will recreate it: nats kv del {bucket}",
             config.retention
@@ -190,7 +194,7 @@ fn refuse_forgetting(bucket: &str, info: &Info) -> Result<(), Failure> {
         _ => return Ok(()),
     };
     let stream = stream_name(bucket);
-    Err(Failure::Final(format!(
+    Err(BucketError::Permanent(format!(
         "bucket '{bucket}' has {setting}, so the server could remove the claim of a running owner and a partition \
          could get two owners; run: nats stream edit {stream} --max-age=0 --max-bytes=-1 --max-msgs=-1"
     )))

@@ -4,7 +4,7 @@
 //! message, and a hundred of those keep a server from ever catching up.
 //!
 //! The client's ordered consumer takes ten seconds to notice that it was deleted, so these consumers use their own
-//! heartbeat interval. Recovery is left to the `watch` module. Start at `Source::open`.
+//! heartbeat interval. Recovery is left to the `watch` module. Start at `FeedSource::open`.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -24,8 +24,8 @@ use tokio::time::Instant;
 
 use super::super::{Entry, Revision, WatchScope};
 use super::leader;
-use super::listing::Listing;
-use super::threats::Threats;
+use super::listing::FeedListing;
+use super::threats::BucketWarnings;
 use crate::connect::Connection;
 
 /// The server deletes a consumer that has had no subscriber for this long.
@@ -36,7 +36,7 @@ const SINGLE_LEASES_MAX: usize = 4;
 
 /// The parameters needed to open a feed.
 #[derive(Clone)]
-pub(super) struct Source {
+pub(super) struct FeedSource {
     pub(super) connection: Connection,
     pub(super) jetstream: Context,
     pub(super) stream: String,
@@ -46,7 +46,7 @@ pub(super) struct Source {
     /// Non-overlapping key filters. They may match keys outside the scope.
     pub(super) filters: Vec<String>,
     pub(super) idle_heartbeat: Duration,
-    pub(super) threats: Threats,
+    pub(super) threats: BucketWarnings,
     /// Whether the ring has many members, as last seen by the watch that covers them.
     pub(super) is_large: Arc<AtomicBool>,
 }
@@ -57,19 +57,19 @@ pub(super) enum OpenError {
     /// The bucket no longer exists.
     Gone,
     /// Any error worth retrying.
-    Passing(String),
+    Transient(String),
 }
 
 /// A feed that has delivered its initial state.
-pub(super) struct Opened {
-    pub(super) feed: Feed,
+pub(super) struct OpenedFeed {
+    pub(super) feed: KvFeed,
     pub(super) idle_heartbeat: Duration,
     /// When the stream was created.
     pub(super) created: String,
     /// The stream's last revision just before the feed began.
     pub(super) head: Revision,
     /// The last write of every key in scope, delete markers included.
-    pub(super) state: Listing,
+    pub(super) state: FeedListing,
 }
 
 /// One write.
@@ -80,32 +80,32 @@ pub(super) struct Delivery {
 }
 
 /// What a feed yields.
-pub(super) enum Event {
+pub(super) enum FeedEvent {
     Delivery(Delivery),
     /// Nothing new and nothing missed. Carries the server's revision as of its previous heartbeat.
     Heartbeat(Revision),
 }
 
 /// Delivery progress of one consumer.
-struct Heard {
+struct ConsumerProgress {
     name: String,
     /// Consumer sequence of the last message received.
     delivered: u64,
-    at: Instant,
+    last_received_at: Instant,
 }
 
 /// A newly created consumer and its subscription.
-struct Made {
+struct CreatedConsumer {
     messages: Subscriber,
     info: consumer::Info,
 }
 
 /// A set of ordered consumers, deleted on drop on a best-effort basis.
-pub(super) struct Feed {
+pub(super) struct KvFeed {
     jetstream: Context,
     connection: Connection,
     messages: SelectAll<BoxStream<'static, (usize, Message)>>,
-    consumers: Vec<Heard>,
+    consumers: Vec<ConsumerProgress>,
     stream: String,
     scope: WatchScope,
     prefix_bytes: usize,
@@ -126,37 +126,37 @@ pub(super) fn filters(scope: &WatchScope) -> Vec<String> {
     }
 }
 
-impl Source {
+impl FeedSource {
     /// Creates new consumers and reads the whole state. A consumer that is silent for `silence_max` counts as lost.
-    pub(super) async fn open(&self, silence_max: Duration) -> Result<Opened, OpenError> {
+    pub(super) async fn open(&self, silence_max: Duration) -> Result<OpenedFeed, OpenError> {
         if !self.connection.is_connected() {
-            return Err(OpenError::Passing("not connected".to_owned()));
+            return Err(OpenError::Transient("not connected".to_owned()));
         }
         let stream = self.jetstream.get_stream(&self.stream).await.map_err(|error| match error.kind() {
             GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => {
                 OpenError::Gone
             }
-            _ => OpenError::Passing(error.to_string()),
+            _ => OpenError::Transient(error.to_string()),
         })?;
         let info = stream.cached_info();
-        self.threats.look_at(&self.connection.server_version(), info);
-        if let Some(doubt) = leader::doubt(info.cluster.as_ref()) {
-            return Err(OpenError::Passing(doubt));
+        self.threats.check(&self.connection.server_version(), info);
+        if let Some(doubt) = leader::unreliable_reason(info.cluster.as_ref()) {
+            return Err(OpenError::Transient(doubt));
         }
         let (created, head) = (info.created.to_string(), Revision(info.state.last_sequence));
         let counted = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
         let made = try_join_all(self.filters.iter().map(|filter| self.create_consumer(filter)));
         let (counted, made) = try_join(counted, made).await?;
         let server = |cluster: Option<&ClusterInfo>| cluster.and_then(|cluster| cluster.leader.clone());
-        let at_leader = |made: &Made| server(info.cluster.as_ref()) == server(made.info.cluster.as_ref());
+        let at_leader = |made: &CreatedConsumer| server(info.cluster.as_ref()) == server(made.info.cluster.as_ref());
         let expected = made
             .iter()
             .zip(counted)
             .map(|(made, keys)| (keys.max(made.info.num_pending), at_leader(made).then_some(head)));
-        let mut state = Listing::new(self.filters.iter().cloned().zip(expected), head);
+        let mut state = FeedListing::new(self.filters.iter().cloned().zip(expected), head);
         let mut feed = self.feed(made, silence_max);
-        feed.list(&mut state).await.map_err(OpenError::Passing)?;
-        Ok(Opened { feed, idle_heartbeat: self.idle_heartbeat, created, head, state })
+        feed.list(&mut state).await.map_err(OpenError::Transient)?;
+        Ok(OpenedFeed { feed, idle_heartbeat: self.idle_heartbeat, created, head, state })
     }
 
     /// Asks the stream for its key count. A new consumer's own count omits keys being rewritten at that moment, about
@@ -170,17 +170,17 @@ impl Source {
         let page = serde_json::json!({ "subjects_filter": format!("{}{filter}", self.prefix), "offset": i32::MAX });
         match self.jetstream.request(format!("STREAM.INFO.{}", self.stream), &page).await {
             Ok(Response::Ok(Subjects { total })) => Ok(total),
-            Ok(Response::Err { error }) => Err(OpenError::Passing(error.to_string())),
-            Err(error) => Err(OpenError::Passing(error.to_string())),
+            Ok(Response::Err { error }) => Err(OpenError::Transient(error.to_string())),
+            Err(error) => Err(OpenError::Transient(error.to_string())),
         }
     }
 
-    async fn create_consumer(&self, filter: &str) -> Result<Made, OpenError> {
+    async fn create_consumer(&self, filter: &str) -> Result<CreatedConsumer, OpenError> {
         let client = self.connection.client();
-        let passing = |error: String| OpenError::Passing(error);
+        let transient = |error: String| OpenError::Transient(error);
         let deliver_subject = client.new_inbox();
         // Subscribe first, so that the server sees the subscription before it delivers.
-        let messages = client.subscribe(deliver_subject.clone()).await.map_err(|error| passing(error.to_string()))?;
+        let messages = client.subscribe(deliver_subject.clone()).await.map_err(|error| transient(error.to_string()))?;
         let config = push::Config {
             deliver_subject,
             deliver_policy: DeliverPolicy::LastPerSubject,
@@ -193,18 +193,22 @@ impl Source {
             ..push::Config::default()
         };
         let consumer = self.jetstream.create_consumer_on_stream(config, &self.stream).await;
-        let consumer = consumer.map_err(|error| passing(error.to_string()))?;
-        Ok(Made { messages, info: consumer.cached_info().clone() })
+        let consumer = consumer.map_err(|error| transient(error.to_string()))?;
+        Ok(CreatedConsumer { messages, info: consumer.cached_info().clone() })
     }
 
-    fn feed(&self, made: Vec<Made>, silence_max: Duration) -> Feed {
+    fn feed(&self, created: Vec<CreatedConsumer>, silence_max: Duration) -> KvFeed {
         let mut messages = SelectAll::new();
-        let mut consumers = Vec::with_capacity(made.len());
-        for (number, made) in made.into_iter().enumerate() {
-            messages.push(made.messages.map(move |message| (number, message)).boxed());
-            consumers.push(Heard { name: made.info.name, delivered: 0, at: Instant::now() });
+        let mut consumers = Vec::with_capacity(created.len());
+        for (number, created) in created.into_iter().enumerate() {
+            messages.push(created.messages.map(move |message| (number, message)).boxed());
+            consumers.push(ConsumerProgress {
+                name: created.info.name,
+                delivered: 0,
+                last_received_at: Instant::now(),
+            });
         }
-        Feed {
+        KvFeed {
             jetstream: self.jetstream.clone(),
             connection: self.connection.clone(),
             messages,
@@ -217,52 +221,52 @@ impl Source {
     }
 }
 
-impl Feed {
-    async fn list(&mut self, state: &mut Listing) -> Result<(), String> {
+impl KvFeed {
+    async fn list(&mut self, state: &mut FeedListing) -> Result<(), String> {
         while !state.is_complete(Instant::now()) {
-            match self.next_of().await? {
+            match self.next_with_consumer().await? {
                 // The server sends a heartbeat only when it has nothing else to send.
-                (consumer, Event::Heartbeat(_)) => state.is_over(consumer),
-                (consumer, Event::Delivery(delivery)) => state.add(consumer, delivery, Instant::now()),
+                (consumer, FeedEvent::Heartbeat(_)) => state.mark_complete(consumer),
+                (consumer, FeedEvent::Delivery(delivery)) => state.add(consumer, delivery, Instant::now()),
             }
         }
-        state.retain(|key| self.scope.has(key));
+        state.retain(|key| self.scope.contains(key));
         Ok(())
     }
 
     /// Returns the next write or heartbeat, or an error if anything was missed. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Event, String> {
+    pub(super) async fn next(&mut self) -> Result<FeedEvent, String> {
         loop {
-            match self.next_of().await?.1 {
-                Event::Delivery(delivery) if !self.scope.has(&delivery.entry.key) => {}
+            match self.next_with_consumer().await?.1 {
+                FeedEvent::Delivery(delivery) if !self.scope.contains(&delivery.entry.key) => {}
                 event => return Ok(event),
             }
         }
     }
 
     /// Returns the next event, in scope or not, with the index of its consumer.
-    async fn next_of(&mut self) -> Result<(usize, Event), String> {
-        let heard = self.consumers.iter().map(|consumer| consumer.at).min();
-        let deadline = heard.unwrap_or_else(Instant::now) + self.silence_max;
+    async fn next_with_consumer(&mut self) -> Result<(usize, FeedEvent), String> {
+        let oldest_received_at = self.consumers.iter().map(|consumer| consumer.last_received_at).min();
+        let deadline = oldest_received_at.unwrap_or_else(Instant::now) + self.silence_max;
         let (number, message) = tokio::time::timeout_at(deadline, self.messages.next())
             .await
             .map_err(|_| format!("no heartbeat for {:?}", self.silence_max))?
             .ok_or_else(|| "connection closed".to_owned())?;
-        self.consumers[number].at = Instant::now();
+        self.consumers[number].last_received_at = Instant::now();
         let event = match message.status {
-            None => self.delivery(number, message).map(Event::Delivery),
+            None => self.delivery(number, message).map(FeedEvent::Delivery),
             Some(StatusCode::IDLE_HEARTBEAT) => self.heartbeat(number, &message),
             Some(status) => Err(format!("{status} {}", message.description.unwrap_or_default())),
         };
         event.map(|event| (number, event))
     }
 
-    fn heartbeat(&self, consumer: usize, message: &Message) -> Result<Event, String> {
+    fn heartbeat(&self, consumer: usize, message: &Message) -> Result<FeedEvent, String> {
         let number = |name: HeaderName| message.headers.as_ref()?.get_last(name)?.as_str().parse::<u64>().ok();
         let delivered = self.consumers[consumer].delivered;
         match number(NATS_LAST_CONSUMER) {
             Some(sent) if sent != delivered => Err(format!("only {delivered} of {sent} messages arrived")),
-            _ => Ok(Event::Heartbeat(number(NATS_LAST_STREAM).map_or(Revision(u64::MAX), Revision))),
+            _ => Ok(FeedEvent::Heartbeat(number(NATS_LAST_STREAM).map_or(Revision(u64::MAX), Revision))),
         }
     }
 
@@ -283,7 +287,7 @@ impl Feed {
     }
 }
 
-impl Drop for Feed {
+impl Drop for KvFeed {
     fn drop(&mut self) {
         // If they cannot be deleted here, the server deletes the consumers after `INACTIVE_THRESHOLD`.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };

@@ -24,15 +24,15 @@ use crate::types::RingName;
 /// Size limit of the stream: a few hundred thousand entries.
 const BYTES_MAX: i64 = 64 * 1024 * 1024;
 /// Limit per entry type, so that frequent samples and rejections do not push out rare events.
-const OF_A_TYPE_MAX: i64 = 20_000;
+const ENTRIES_PER_TYPE_MAX: i64 = 20_000;
 /// Default number of replicas on a JetStream cluster.
 const CLUSTER_REPLICAS: usize = 3;
 /// Entries read at once.
 const BATCH: usize = 500;
 /// The server deletes a reader's consumer after this much inactivity.
-const READER_FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
+const READER_INACTIVE_THRESHOLD: Duration = Duration::from_secs(10);
 /// Timeout for deleting a consumer. A user without that permission gets no response.
-const CLOSE_LIMIT: Duration = Duration::from_millis(250);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A handle to the journal stream, which may not exist yet.
 #[derive(Clone)]
@@ -71,7 +71,7 @@ pub(crate) enum JournalStart {
 }
 
 impl JournalStream {
-    pub(crate) fn of(connection: &Connection, ring: &RingName) -> Self {
+    pub(crate) fn new(connection: &Connection, ring: &RingName) -> Self {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
         let replicas = if connection.is_clustered() { CLUSTER_REPLICAS } else { 1 };
         Self { jetstream, connection: connection.clone(), ring: ring.clone(), replicas }
@@ -96,28 +96,28 @@ impl JournalStream {
 
     /// Creates the stream with retention time `keep`. An existing stream is left unchanged.
     pub(crate) async fn ensure(&self, keep: Duration) -> Result<(), StoreError> {
-        let made = match self.make(keep, self.replicas).await {
+        let created = match self.create(keep, self.replicas).await {
             // There may be fewer servers than replicas, or only one even though it reports a cluster name.
             Err(error) if self.replicas > 1 && lacks_servers(&error) => {
                 tracing::warn!(
                     %error, stream = self.name(),
                     "creating the journal stream with one replica; add more with 'nats stream edit --replicas'"
                 );
-                self.make(keep, 1).await
+                self.create(keep, 1).await
             }
-            made => made,
+            created => created,
         };
-        made.map_err(|error| StoreError(format!("stream '{}': {error}", self.name())))
+        created.map_err(|error| StoreError(format!("stream '{}': {error}", self.name())))
     }
 
-    async fn make(&self, keep: Duration, num_replicas: usize) -> Result<(), CreateStreamError> {
+    async fn create(&self, keep: Duration, num_replicas: usize) -> Result<(), CreateStreamError> {
         let config = Config {
             name: self.name(),
             description: Some(format!("event journal of ring '{}'", self.ring)),
             subjects: vec![self.subject(">")],
             max_age: keep,
             max_bytes: BYTES_MAX,
-            max_messages_per_subject: OF_A_TYPE_MAX,
+            max_messages_per_subject: ENTRIES_PER_TYPE_MAX,
             discard: DiscardPolicy::Old,
             storage: StorageType::File,
             num_replicas,
@@ -161,7 +161,7 @@ impl JournalStream {
         let from = pull::Config {
             deliver_policy,
             ack_policy: AckPolicy::None,
-            inactive_threshold: READER_FORGOTTEN_AFTER,
+            inactive_threshold: READER_INACTIVE_THRESHOLD,
             filter_subject: self.subject(types),
             memory_storage: true,
             num_replicas: 1,
@@ -209,7 +209,7 @@ impl StreamReader {
     pub(crate) async fn close(self) {
         let info = self.consumer.cached_info();
         let _ = tokio::time::timeout(
-            CLOSE_LIMIT,
+            CLOSE_TIMEOUT,
             self.jetstream.delete_consumer_from_stream(&info.name, &info.stream_name),
         )
         .await;

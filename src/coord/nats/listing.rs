@@ -16,14 +16,14 @@ use super::feed::Delivery;
 const LATE_KEYS_WAIT: Duration = Duration::from_millis(250);
 
 /// The last write of each key.
-pub(super) struct Listing {
+pub(super) struct FeedListing {
     found: HashMap<String, Delivery>,
-    parts: Vec<Part>,
+    parts: Vec<FilterProgress>,
     head: Revision,
 }
 
 /// Progress of one consumer.
-struct Part {
+struct FilterProgress {
     filter: String,
     /// Number of initial keys not yet received.
     missing: u64,
@@ -33,20 +33,20 @@ struct Part {
     /// When the first write newer than `head` arrived.
     late_since: Option<Instant>,
     /// No key is missing, or the missing ones were purged.
-    whole: bool,
+    complete: bool,
 }
 
-impl Listing {
+impl FeedListing {
     /// Takes each filter with its key count and, if its consumer is on the leader, the stream's last revision. `head`
     /// is the last revision before the consumers were created.
     pub(super) fn new(parts: impl Iterator<Item = (String, (u64, Option<Revision>))>, head: Revision) -> Self {
-        let part = |(filter, (missing, leader_at))| Part {
+        let part = |(filter, (missing, leader_at))| FilterProgress {
             filter,
             missing,
             last: Revision::NONE,
             leader_at,
             late_since: None,
-            whole: missing == 0,
+            complete: missing == 0,
         };
         Self { found: HashMap::new(), parts: parts.map(part).collect(), head }
     }
@@ -59,18 +59,18 @@ impl Listing {
         }
         if self.found.insert(delivery.entry.key.clone(), delivery).is_none() {
             part.missing = part.missing.saturating_sub(1);
-            part.whole |= part.missing == 0;
+            part.complete |= part.missing == 0;
         }
     }
 
     /// Records that a consumer has nothing more to deliver for now.
-    pub(super) fn is_over(&mut self, consumer: usize) {
-        self.parts[consumer].whole = true;
+    pub(super) fn mark_complete(&mut self, consumer: usize) {
+        self.parts[consumer].complete = true;
     }
 
     pub(super) fn is_complete(&self, now: Instant) -> bool {
-        let waited = |part: &Part| part.late_since.is_some_and(|since| now - since >= LATE_KEYS_WAIT);
-        self.parts.iter().all(|part| part.whole || waited(part))
+        let waited = |part: &FilterProgress| part.late_since.is_some_and(|since| now - since >= LATE_KEYS_WAIT);
+        self.parts.iter().all(|part| part.complete || waited(part))
     }
 
     pub(super) fn retain(&mut self, wanted: impl Fn(&str) -> bool) {
@@ -87,7 +87,7 @@ impl Listing {
 
     /// The revision up to which the absence of `key` proves that it was removed.
     pub(super) fn reached(&self, key: &str) -> Revision {
-        let part = self.parts.iter().find(|part| part.whole && matches(&part.filter, key));
+        let part = self.parts.iter().find(|part| part.complete && matches(&part.filter, key));
         part.map_or(Revision::NONE, |part| part.leader_at.unwrap_or(part.last))
     }
 
@@ -113,41 +113,41 @@ mod tests {
     use super::super::super::Entry;
     use super::*;
 
-    fn told(key: &str, revision: u64) -> Delivery {
+    fn delivery(key: &str, revision: u64) -> Delivery {
         let entry = Entry { key: key.to_owned(), value: None, revision: Revision(revision) };
         Delivery { entry, published_nanos: 0 }
     }
 
-    fn listing(keys: u64) -> Listing {
+    fn listing(keys: u64) -> FeedListing {
         let part = ("own.*".to_owned(), (keys, Some(Revision(9))));
-        Listing::new(std::iter::once(part), Revision(9))
+        FeedListing::new(std::iter::once(part), Revision(9))
     }
 
     #[test]
-    fn a_key_that_is_rewritten_while_others_are_told_is_waited_for() {
+    fn a_key_rewritten_during_the_listing_is_awaited() {
         let (mut listing, now) = (listing(3), Instant::now());
         for (key, revision) in [("own.1", 3), ("own.2", 8), ("own.2", 10), ("own.2", 11)] {
-            listing.add(0, told(key, revision), now);
+            listing.add(0, delivery(key, revision), now);
             assert!(!listing.is_complete(now), "own.3 is missing after {key} at {revision}");
         }
         assert_eq!(listing.reached("own.3"), Revision::NONE, "nothing is proved yet");
-        listing.add(0, told("own.3", 12), now);
+        listing.add(0, delivery("own.3", 12), now);
         assert!(listing.is_complete(now));
         assert_eq!((listing.reached("own.7"), listing.reached("lease.7")), (Revision(9), Revision::NONE));
     }
 
     #[test]
-    fn a_key_that_never_comes_is_given_up_and_counts_as_removed_only_once_nothing_else_is_told() {
+    fn a_missing_key_times_out_and_counts_as_removed_only_once_the_consumer_is_idle() {
         let (mut listing, now) = (listing(2), Instant::now());
-        listing.add(0, told("own.1", 10), now);
+        listing.add(0, delivery("own.1", 10), now);
         assert!(!listing.is_complete(now) && listing.is_complete(now + LATE_KEYS_WAIT));
         assert_eq!(listing.reached("own.2"), Revision::NONE);
-        listing.is_over(0);
+        listing.mark_complete(0);
         assert_eq!(listing.reached("own.2"), Revision(9));
     }
 
     #[test]
-    fn words_are_compared_as_by_the_server() {
+    fn filters_match_like_nats_subjects() {
         let cases = [("own.*", "own.1"), ("*", "meta"), ("lease.a", "lease.a")];
         assert!(cases.iter().all(|(filter, key)| matches(filter, key)));
         let cases = [("own.*", "own"), ("*", "own.1"), ("lease.a", "lease.b"), ("own.*", "own.1.2")];

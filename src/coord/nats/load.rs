@@ -12,14 +12,14 @@ const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// Maximum number of times that the heartbeat timeout doubles.
 const DOUBLINGS_MAX: u32 = 3;
 /// A feed that lasts this long resets the backoff.
-const CALM: Duration = Duration::from_secs(30);
+const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// Base delay after a failed open or a repeated loss. Doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Recent failures of one watch.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct WatchBackoff {
     idle_heartbeat: Duration,
     /// Feeds lost in quick succession.
     losses: u32,
@@ -28,7 +28,7 @@ pub(super) struct Patience {
     opened_at: Option<Instant>,
 }
 
-impl Patience {
+impl WatchBackoff {
     pub(super) fn new(idle_heartbeat: Duration) -> Self {
         Self { idle_heartbeat, losses: 0, failures: 0, opened_at: None }
     }
@@ -44,7 +44,7 @@ impl Patience {
 
     /// Records a lost feed and returns the delay before reopening, which is zero for the first loss.
     pub(super) fn lost(&mut self, now: Instant) -> Duration {
-        if self.opened_at.is_some_and(|opened_at| now - opened_at >= CALM) {
+        if self.opened_at.is_some_and(|opened_at| now - opened_at >= STABLE_AFTER) {
             self.losses = 0;
         }
         self.losses += 1;
@@ -52,7 +52,7 @@ impl Patience {
     }
 
     /// Records a failed open and returns the delay before retrying.
-    pub(super) fn not_opened(&mut self) -> Duration {
+    pub(super) fn open_failed(&mut self) -> Duration {
         self.failures += 1;
         pause(self.failures)
     }
@@ -68,8 +68,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_loss_shortly_after_the_last_makes_it_wait_longer_and_a_calm_one_does_not() {
-        let (mut patience, began) = (Patience::new(Duration::from_millis(500)), Instant::now());
+    fn repeated_losses_back_off_and_a_stable_feed_resets_the_backoff() {
+        let (mut patience, began) = (WatchBackoff::new(Duration::from_millis(500)), Instant::now());
         let mut lose_after = |from: Instant, span: Duration| {
             patience.opened(from);
             (patience.lost(from + span), patience.silence_max())
@@ -82,6 +82,6 @@ mod tests {
             last = lose_after(began, Duration::from_secs(1)).1;
         }
         assert_eq!(last, Duration::from_secs(12));
-        assert_eq!(lose_after(began, CALM), (Duration::ZERO, Duration::from_secs(3)));
+        assert_eq!(lose_after(began, STABLE_AFTER), (Duration::ZERO, Duration::from_secs(3)));
     }
 }

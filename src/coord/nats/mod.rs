@@ -42,7 +42,7 @@ use super::{
     AnsweringStream, CasError, Entry, Key, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,
     WatchStream,
 };
-use crate::connect::{Answerer, Connection, InboxError, loses_keys};
+use crate::connect::{Connection, ExpectedResponder, InboxError, loses_keys};
 use crate::types::RingName;
 
 pub use bucket::bucket_name;
@@ -55,7 +55,7 @@ pub(crate) async fn answering_stream(
     subjects: &[String],
 ) -> Result<Option<AnsweringStream>, StoreError> {
     let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
-    streams::answering(connection, &jetstream, subjects).await
+    streams::find_capturing(connection, &jetstream, subjects).await
 }
 
 /// Timeout for one JetStream API request.
@@ -72,7 +72,7 @@ pub struct NatsStore {
     /// reload the ring.
     for_node: bool,
     tuning: WatchTuning,
-    threats: threats::Threats,
+    threats: threats::BucketWarnings,
     is_large: Arc<AtomicBool>,
 }
 
@@ -85,7 +85,8 @@ impl NatsStore {
     pub async fn open(connection: &Connection, ring: &RingName, replicas: Option<usize>) -> Result<Self, StoreError> {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
-        let (connection, tuning, threats) = (connection.clone(), WatchTuning::default(), threats::Threats::default());
+        let (connection, tuning, threats) =
+            (connection.clone(), WatchTuning::default(), threats::BucketWarnings::default());
         Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, threats, is_large: Arc::default() })
     }
 
@@ -103,7 +104,7 @@ impl NatsStore {
             replicas: None,
             for_node: false,
             tuning: WatchTuning::default(),
-            threats: threats::Threats::default(),
+            threats: threats::BucketWarnings::default(),
             is_large: Arc::default(),
         };
         Ok(bucket.map(store))
@@ -116,8 +117,8 @@ impl NatsStore {
         self
     }
 
-    fn source(&self, scope: WatchScope, filters: Vec<String>) -> feed::Source {
-        feed::Source {
+    fn source(&self, scope: WatchScope, filters: Vec<String>) -> feed::FeedSource {
+        feed::FeedSource {
             connection: self.connection.clone(),
             jetstream: self.jetstream.clone(),
             stream: self.bucket.stream_name.clone(),
@@ -144,16 +145,16 @@ impl NatsStore {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, expected.0.to_string());
         let (inbox, subject) = (self.connection.inbox(), self.subject(key).into());
-        match inbox.request(Answerer::Server, subject, Some(headers), value, timeout).await {
+        match inbox.request(ExpectedResponder::Server, subject, Some(headers), value, timeout).await {
             Ok(message) => {
-                let answer = read(&message.payload)?;
-                if let Response::Err { error } = &answer {
-                    self.threats.refused(&self.bucket.stream_name, error.error_code());
+                let response = decode_ack(&message.payload)?;
+                if let Response::Err { error } = &response {
+                    self.threats.on_rejected_write(&self.bucket.stream_name, error.error_code());
                 }
-                if is_settled(&answer) {
-                    self.connection.inbox().was_answered();
+                if is_authoritative(&response) {
+                    self.connection.inbox().record_response();
                 }
-                acknowledged(answer)
+                cas_outcome(response)
             }
             Err(InboxError::Disconnected) => Err(CasError::NotSent("not connected to NATS".to_owned())),
             Err(InboxError::NotSent(reason)) => Err(CasError::NotSent(reason)),
@@ -198,15 +199,15 @@ impl NatsStore {
     }
 }
 
-fn read(payload: &[u8]) -> Result<Response<PublishAck>, CasError> {
+fn decode_ack(payload: &[u8]) -> Result<Response<PublishAck>, CasError> {
     serde_json::from_slice(payload)
         .map_err(|error| CasError::Unknown(format!("cannot decode the acknowledgement: {error}")))
 }
 
 /// Whether the response reflects the cluster's agreed state. It does not if the server has no leader, or if another
 /// write of the key is still being committed, which an isolated leader reports for every write after the first.
-fn is_settled(answer: &Response<PublishAck>) -> bool {
-    match answer {
+fn is_authoritative(response: &Response<PublishAck>) -> bool {
+    match response {
         Response::Ok(_) => true,
         Response::Err { error } => {
             error.code() < 500 && error.error_code() != ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT
@@ -215,8 +216,8 @@ fn is_settled(answer: &Response<PublishAck>) -> bool {
 }
 
 /// Maps a publish response to the outcome of the write.
-fn acknowledged(answer: Response<PublishAck>) -> Result<Revision, CasError> {
-    let error = match answer {
+fn cas_outcome(response: Response<PublishAck>) -> Result<Revision, CasError> {
+    let error = match response {
         Response::Ok(ack) => return Ok(Revision(ack.sequence)),
         Response::Err { error } => error,
     };
@@ -308,7 +309,7 @@ impl Store for NatsStore {
         let stream = self.jetstream.get_stream(&self.bucket.stream_name).await;
         let stream = stream.map_err(|error| StoreError(format!("bucket '{}': {error}", self.bucket.name)))?;
         let info = stream.cached_info();
-        if let Some(doubt) = leader::doubt(info.cluster.as_ref()) {
+        if let Some(doubt) = leader::unreliable_reason(info.cluster.as_ref()) {
             return Err(StoreError(format!("bucket '{}': {doubt}", self.bucket.name)));
         }
         let meta = if self.for_node { self.meta_written().await? } else { None };
@@ -323,7 +324,7 @@ impl Store for NatsStore {
     }
 
     async fn answering_stream(&self, subjects: &[String]) -> Result<Option<AnsweringStream>, StoreError> {
-        streams::answering(&self.connection, &self.jetstream, subjects).await
+        streams::find_capturing(&self.connection, &self.jetstream, subjects).await
     }
 
     async fn ensure(&self) -> Result<(), StoreError> {
@@ -338,38 +339,38 @@ mod tests {
     fn error(code: u16, err_code: u16) -> Response<PublishAck> {
         let json = serde_json::json!({"stream": "KV_x", "seq": 0,
             "error": {"code": code, "err_code": err_code, "description": "said by the server"}});
-        read(json.to_string().as_bytes()).unwrap()
+        decode_ack(json.to_string().as_bytes()).unwrap()
     }
 
-    fn answer(code: u16, err_code: u16) -> Result<Revision, CasError> {
-        acknowledged(error(code, err_code))
+    fn outcome(code: u16, err_code: u16) -> Result<Revision, CasError> {
+        cas_outcome(error(code, err_code))
     }
 
     #[test]
-    fn what_a_server_says_without_the_others_does_not_settle_a_write() {
-        assert!(!is_settled(&error(503, 10008)), "no leader");
-        assert!(!is_settled(&error(400, 10164)), "another write is being agreed on");
-        assert!(is_settled(&error(400, 10071)), "another write was there");
-        assert!(is_settled(&read(br#"{"stream":"KV_x","seq":7}"#).unwrap()));
+    fn a_response_without_consensus_is_not_authoritative() {
+        assert!(!is_authoritative(&error(503, 10008)), "no leader");
+        assert!(!is_authoritative(&error(400, 10164)), "another write is being agreed on");
+        assert!(is_authoritative(&error(400, 10071)), "another write was there");
+        assert!(is_authoritative(&decode_ack(br#"{"stream":"KV_x","seq":7}"#).unwrap()));
     }
 
     #[test]
     fn both_error_codes_of_a_wrong_revision_are_conflicts() {
-        assert_eq!(answer(400, 10071), Err(CasError::Conflict));
-        assert_eq!(answer(400, 10164), Err(CasError::Conflict));
+        assert_eq!(outcome(400, 10071), Err(CasError::Conflict));
+        assert_eq!(outcome(400, 10164), Err(CasError::Conflict));
     }
 
     #[test]
-    fn what_the_server_cannot_tell_is_unknown_and_what_it_rejects_is_refused() {
-        assert!(matches!(answer(503, 10008), Err(CasError::Unknown(_))));
-        assert!(matches!(answer(500, 10000), Err(CasError::Unknown(_))));
-        assert!(matches!(answer(400, 10054), Err(CasError::Refused(_))));
-        assert!(matches!(answer(429, 10167), Err(CasError::NotSent(_))), "it may be tried again");
-        assert!(matches!(read(b"{}"), Err(CasError::Unknown(_))));
+    fn error_codes_map_to_unknown_refused_or_not_sent() {
+        assert!(matches!(outcome(503, 10008), Err(CasError::Unknown(_))));
+        assert!(matches!(outcome(500, 10000), Err(CasError::Unknown(_))));
+        assert!(matches!(outcome(400, 10054), Err(CasError::Refused(_))));
+        assert!(matches!(outcome(429, 10167), Err(CasError::NotSent(_))), "it may be tried again");
+        assert!(matches!(decode_ack(b"{}"), Err(CasError::Unknown(_))));
     }
 
     #[test]
     fn an_acknowledgement_carries_the_revision() {
-        assert_eq!(read(br#"{"stream":"KV_x","seq":7}"#).and_then(acknowledged), Ok(Revision(7)));
+        assert_eq!(decode_ack(br#"{"stream":"KV_x","seq":7}"#).and_then(cas_outcome), Ok(Revision(7)));
     }
 }

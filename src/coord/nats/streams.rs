@@ -21,25 +21,25 @@ struct StreamNames {
     streams: Option<Vec<String>>,
 }
 
-pub(super) async fn answering(
+pub(super) async fn find_capturing(
     connection: &Connection,
     jetstream: &Context,
     subjects: &[String],
 ) -> Result<Option<AnsweringStream>, StoreError> {
     let Some((ring, _)) = subjects.first().and_then(|subject| subject.split_once('.')) else { return Ok(None) };
-    let question = NamesRequest { subject: format!("{ring}.>") };
-    let named: Response<StreamNames> = tokio::select! {
+    let request = NamesRequest { subject: format!("{ring}.>") };
+    let response: Response<StreamNames> = tokio::select! {
         // Check the permission first and do not resend a denied request, because the server and the log report each
         // violation.
         biased;
-        () = connection.forbids(NAMES) => {
+        () = connection.wait_for_denial(NAMES) => {
             return Err(StoreError(format!("this NATS user is not permitted to list streams ($JS.API.{NAMES})")));
         }
-        named = jetstream.request(NAMES, &question) => {
-            named.map_err(|error| StoreError(format!("cannot list streams for '{}': {error}", question.subject)))?
+        response = jetstream.request(NAMES, &request) => {
+            response.map_err(|error| StoreError(format!("cannot list streams for '{}': {error}", request.subject)))?
         }
     };
-    let Response::Ok(StreamNames { streams }) = named else { return Ok(None) };
+    let Response::Ok(StreamNames { streams }) = response else { return Ok(None) };
     for name in streams.into_iter().flatten() {
         // A stream that this user may not inspect is reported later, when it replies to a request.
         let Ok(stream) = jetstream.get_stream(&name).await else { continue };
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_overlap_where_a_subject_has_both() {
+    fn patterns_overlap_if_a_subject_matches_both() {
         for (one, other) in
             [("a.>", "a.get"), ("*.get", "a.get"), ("a.get", "a.get"), (">", "a.key.>"), ("a.*.x", "a.key.>")]
         {

@@ -12,44 +12,50 @@ use async_nats::jetstream::stream::Info;
 use crate::connect::loses_keys;
 use crate::types::{BootClock, Clock, Throttle};
 
-const SAID_EVERY: Duration = Duration::from_secs(600);
-const REFUSED_EVERY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Usage, as a percentage of a limit, at which to warn.
-const PERCENT_MAX: u64 = 80;
+const WARN_AT_PERCENT: u64 = 80;
 
 /// Log throttles, shared between clones.
 #[derive(Debug, Clone)]
-pub(super) struct Threats {
-    shortage: Arc<Throttle>,
-    loss: Arc<Throttle>,
-    refused: Arc<Throttle>,
+pub(super) struct BucketWarnings {
+    nearly_full: Arc<Throttle>,
+    key_loss: Arc<Throttle>,
+    rejected: Arc<Throttle>,
 }
 
-impl Default for Threats {
+impl Default for BucketWarnings {
     fn default() -> Self {
-        let said = || Arc::new(Throttle::new(SAID_EVERY));
-        Self { shortage: said(), loss: said(), refused: Arc::new(Throttle::new(REFUSED_EVERY)) }
+        let throttle = || Arc::new(Throttle::new(WARNING_INTERVAL));
+        Self {
+            nearly_full: throttle(),
+            key_loss: throttle(),
+            rejected: Arc::new(Throttle::new(REJECTION_LOG_INTERVAL)),
+        }
     }
 }
 
-impl Threats {
-    pub(super) fn look_at(&self, server_version: &str, stream: &Info) {
-        if let Some(warning) = loses_keys(server_version).filter(|_| self.loss.pass(BootClock.now()).is_some()) {
+impl BucketWarnings {
+    pub(super) fn check(&self, server_version: &str, stream: &Info) {
+        if let Some(warning) = loses_keys(server_version).filter(|_| self.key_loss.pass(BootClock.now()).is_some()) {
             tracing::warn!("{warning}");
         }
         let limits = (stream.config.max_bytes, stream.config.max_messages);
-        let Some(warning) = shortage(&stream.config.name, limits, (stream.state.bytes, stream.state.messages)) else {
+        let Some(warning) =
+            nearly_full_warning(&stream.config.name, limits, (stream.state.bytes, stream.state.messages))
+        else {
             return;
         };
-        if self.shortage.pass(BootClock.now()).is_some() {
+        if self.nearly_full.pass(BootClock.now()).is_some() {
             tracing::warn!("{warning}");
         }
     }
 
     /// Logs an error if a write was rejected for lack of space.
-    pub(super) fn refused(&self, stream: &str, code: ErrorCode) {
-        if is_full(code) && self.refused.pass(BootClock.now()).is_some() {
-            tracing::error!("{}", full(stream));
+    pub(super) fn on_rejected_write(&self, stream: &str, code: ErrorCode) {
+        if is_full(code) && self.rejected.pass(BootClock.now()).is_some() {
+            tracing::error!("{}", bucket_full_message(stream));
         }
     }
 }
@@ -64,26 +70,26 @@ fn is_full(code: ErrorCode) -> bool {
     .contains(&code)
 }
 
-fn full(stream: &str) -> String {
+fn bucket_full_message(stream: &str) -> String {
     format!(
         "the ring's bucket is full, so no node can renew its lease: raise the stream's limit ({}) or the account's \
          limit, or free disk space on the server",
-        more_bytes(stream)
+        raise_limit_command(stream)
     )
 }
 
 /// The command that raises the size limit. `nats stream edit` accepts a bucket's stream only interactively.
-fn more_bytes(stream: &str) -> String {
+fn raise_limit_command(stream: &str) -> String {
     format!("nats kv edit {} --max-bucket-size=64MiB", stream.trim_start_matches("KV_"))
 }
 
-fn shortage(stream: &str, limits: (i64, i64), holds: (u64, u64)) -> Option<String> {
+fn nearly_full_warning(stream: &str, limits: (i64, i64), holds: (u64, u64)) -> Option<String> {
     let near = |limit: i64, holds: u64| {
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;
-        (holds.saturating_mul(100) >= limit.saturating_mul(PERCENT_MAX)).then_some(limit)
+        (holds.saturating_mul(100) >= limit.saturating_mul(WARN_AT_PERCENT)).then_some(limit)
     };
     let (what, holds, limit, command) = match (near(limits.0, holds.0), near(limits.1, holds.1)) {
-        (Some(limit), _) => ("bytes", holds.0, limit, more_bytes(stream)),
+        (Some(limit), _) => ("bytes", holds.0, limit, raise_limit_command(stream)),
         (None, Some(limit)) => ("records", holds.1, limit, format!("nats stream edit {stream} --max-msgs=-1")),
         (None, None) => return None,
     };
@@ -98,15 +104,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_is_told_of_once_four_fifths_of_it_are_taken() {
-        let near = |limits, holds| shortage("KV_ring-x", limits, holds).is_some();
+    fn a_bucket_warns_at_80_percent_of_a_limit() {
+        let near = |limits, holds| nearly_full_warning("KV_ring-x", limits, holds).is_some();
         assert!(!near((-1, -1), (u64::MAX, u64::MAX)) && !near((1000, 100), (799, 79)));
         assert!(near((1000, -1), (800, 1)) && near((-1, 100), (1, 80)));
-        assert!(shortage("KV_ring-x", (1000, -1), (900, 1)).unwrap().contains("has 900 bytes and its limit is 1000"));
+        assert!(
+            nearly_full_warning("KV_ring-x", (1000, -1), (900, 1))
+                .unwrap()
+                .contains("has 900 bytes and its limit is 1000")
+        );
     }
 
     #[test]
-    fn what_a_server_without_room_says_is_told_apart_from_other_refusals() {
+    fn out_of_space_errors_are_distinguished_from_other_rejections() {
         assert!(is_full(ErrorCode::STREAM_STORE_FAILED) && !is_full(ErrorCode::STREAM_WRONG_LAST_SEQUENCE));
     }
 }

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::super::{Entry, Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
-use super::feed::{Delivery, Event, Feed, OpenError, Opened, Source};
-use super::load::Patience;
+use super::feed::{Delivery, FeedEvent, FeedSource, KvFeed, OpenError, OpenedFeed};
+use super::load::WatchBackoff;
 
 /// Capacity of the channel to the reader. The feed blocks when it is full.
 const ITEMS_MAX: usize = 256;
@@ -31,11 +31,11 @@ const HEARTBEATS_BEHIND_MAX: u32 = 3;
 /// The key that distinguishes incarnations of a bucket.
 const META: &str = "meta";
 /// Keys per relist interval. A scope with more keys is relisted proportionally less often.
-const LISTED_KEYS: usize = 256;
-/// From this many members, relists and the ring watch's heartbeats slow down by `RARER_WHERE_LARGE`, since they are
+const KEYS_PER_RELIST_INTERVAL: usize = 256;
+/// From this many members, relists and the ring watch's heartbeats slow down by `LARGE_RING_SLOWDOWN`, since they are
 /// most of an idle ring's server load. Lease feeds, and feeds opened after a loss, keep the normal heartbeat.
-const LARGE_FROM_MEMBERS: usize = 64;
-const RARER_WHERE_LARGE: u32 = 3;
+const LARGE_RING_MEMBERS: usize = 64;
+const LARGE_RING_SLOWDOWN: u32 = 3;
 /// Delay before rechecking a suspected rollback.
 const SUSPICION_PAUSE: Duration = Duration::from_millis(400);
 
@@ -56,10 +56,10 @@ impl Default for WatchTuning {
     }
 }
 
-type Opening = BoxFuture<'static, Result<Opened, OpenError>>;
+type PendingOpen = BoxFuture<'static, Result<OpenedFeed, OpenError>>;
 
-struct Watch {
-    source: Source,
+struct KvWatch {
+    source: FeedSource,
     tuning: WatchTuning,
     items: mpsc::Sender<WatchItem>,
     created: String,
@@ -70,21 +70,25 @@ struct Watch {
     opening_from: Revision,
     /// Heartbeat interval of the current feed.
     idle_heartbeat: Duration,
-    pace: Pace,
-    patience: Patience,
+    lag: LagTracker,
+    backoff: WatchBackoff,
     suspicions: u32,
 }
 
 /// The reader was dropped or the store was reset, so the watch ends.
-struct Ended;
+struct WatchEnded;
 
 /// Opens the first feed, then continues in a task that ends when the stream is dropped.
-pub(super) async fn start(source: Source, tuning: WatchTuning, position: Position) -> Result<WatchStream, StoreError> {
-    let (opening_from, patience) = (position.get(), Patience::new(tuning.idle_heartbeat));
+pub(super) async fn start(
+    source: FeedSource,
+    tuning: WatchTuning,
+    position: Position,
+) -> Result<WatchStream, StoreError> {
+    let (opening_from, patience) = (position.get(), WatchBackoff::new(tuning.idle_heartbeat));
     let opened = open(&source, patience.silence_max()).await;
-    let opened = opened.map_err(|error| StoreError(format!("watch of '{}': {}", source.stream, text(&error))))?;
+    let opened = opened.map_err(|error| StoreError(format!("watch of '{}': {}", source.stream, describe(&error))))?;
     let (items, reader) = mpsc::channel(ITEMS_MAX);
-    let watch = Watch {
+    let watch = KvWatch {
         source,
         tuning,
         items,
@@ -93,8 +97,8 @@ pub(super) async fn start(source: Source, tuning: WatchTuning, position: Positio
         position,
         opening_from,
         idle_heartbeat: opened.idle_heartbeat,
-        pace: Pace::default(),
-        patience,
+        lag: LagTracker::default(),
+        backoff: patience,
         suspicions: 0,
     };
     // Dropping the stream closes the channel, which ends the task.
@@ -105,46 +109,46 @@ pub(super) async fn start(source: Source, tuning: WatchTuning, position: Positio
     )))
 }
 
-async fn open(source: &Source, silence_max: Duration) -> Result<Opened, OpenError> {
+async fn open(source: &FeedSource, silence_max: Duration) -> Result<OpenedFeed, OpenError> {
     let opened = tokio::time::timeout(OPEN_TIMEOUT, source.open(silence_max)).await;
     opened.unwrap_or_else(|_| {
-        Err(OpenError::Passing(format!("the initial records did not all arrive within {OPEN_TIMEOUT:?}")))
+        Err(OpenError::Transient(format!("the initial records did not all arrive within {OPEN_TIMEOUT:?}")))
     })
 }
 
-fn text(error: &OpenError) -> String {
+fn describe(error: &OpenError) -> String {
     match error {
         OpenError::Gone => "the bucket does not exist".to_owned(),
-        OpenError::Passing(reason) => reason.clone(),
+        OpenError::Transient(reason) => reason.clone(),
     }
 }
 
-impl Watch {
-    async fn run(mut self, first: Opened) {
+impl KvWatch {
+    async fn run(mut self, first: OpenedFeed) {
         let mut connected = self.source.connection.connected();
         connected.mark_unchanged();
         let mut feed = None;
-        let mut opening: Option<Opening> = Some(futures::future::ready(Ok(first)).boxed());
+        let mut opening: Option<PendingOpen> = Some(futures::future::ready(Ok(first)).boxed());
         let mut relist_at = self.next_relist();
         loop {
             tokio::select! {
                 () = self.items.closed() => return,
-                event = next(&mut feed) => match self.take(event).await {
-                    Err(Ended) => return,
+                event = next(&mut feed) => match self.handle_event(event).await {
+                    Err(WatchEnded) => return,
                     Ok(None) => {}
                     Ok(Some(reason)) => {
                         feed = None;
                         if self.send(WatchItem::Gap(reason)).await.is_err() { return }
-                        let pause = self.patience.lost(Instant::now());
+                        let pause = self.backoff.lost(Instant::now());
                         opening = Some(self.open(pause));
                     }
                 },
                 opened = finished(&mut opening) => {
                     opening = None;
-                    match self.settle(opened).await {
-                        Err(Ended) => return,
-                        Ok(Settled::Adopted(new)) => feed = Some(*new),
-                        Ok(Settled::Again(pause)) => opening = Some(self.open(pause)),
+                    match self.finish_open(opened).await {
+                        Err(WatchEnded) => return,
+                        Ok(OpenOutcome::Adopted(new)) => feed = Some(*new),
+                        Ok(OpenOutcome::RetryAfter(pause)) => opening = Some(self.open(pause)),
                     }
                     relist_at = self.next_relist();
                 }
@@ -155,37 +159,37 @@ impl Watch {
                     }
                 }
                 () = tokio::time::sleep_until(relist_at), if opening.is_none() => {
-                    let rarer = if self.source.scope == WatchScope::Ring { self.rarer() } else { 1 };
-                    opening = Some(self.open_with(Duration::ZERO, rarer));
+                    let slowdown = if self.source.scope == WatchScope::Ring { self.slowdown() } else { 1 };
+                    opening = Some(self.open_with(Duration::ZERO, slowdown));
                 }
             }
         }
     }
 
-    fn rarer(&self) -> u32 {
+    fn slowdown(&self) -> u32 {
         if self.source.scope == WatchScope::Ring {
             let members = self.seen.keys().filter(|key| key.starts_with("member.")).count();
-            self.source.is_large.store(members >= LARGE_FROM_MEMBERS, Ordering::Relaxed);
+            self.source.is_large.store(members >= LARGE_RING_MEMBERS, Ordering::Relaxed);
         }
-        if self.source.is_large.load(Ordering::Relaxed) { RARER_WHERE_LARGE } else { 1 }
+        if self.source.is_large.load(Ordering::Relaxed) { LARGE_RING_SLOWDOWN } else { 1 }
     }
 
     fn next_relist(&self) -> Instant {
         // Limit the total listing load of all nodes. Missed messages are detected by other means, and the relist is
         // only a safety net.
-        let times = self.seen.len().div_ceil(LISTED_KEYS).max(1) * self.rarer() as usize;
+        let times = self.seen.len().div_ceil(KEYS_PER_RELIST_INTERVAL).max(1) * self.slowdown() as usize;
         // Jitter keeps the nodes of a ring from relisting in step.
         let jitter = rand::random_range(1.0..=1.25);
         Instant::now() + self.tuning.relist_every.mul_f64(jitter * f64::from(u32::try_from(times).unwrap_or(u32::MAX)))
     }
 
     /// Handles a feed event. Returns a reason if the feed must be replaced.
-    async fn take(&mut self, event: Result<Event, String>) -> Result<Option<String>, Ended> {
+    async fn handle_event(&mut self, event: Result<FeedEvent, String>) -> Result<Option<String>, WatchEnded> {
         match event {
-            Ok(Event::Delivery(delivery)) => self.forward(delivery).await.map(|()| None),
-            Ok(Event::Heartbeat(at)) => {
+            Ok(FeedEvent::Delivery(delivery)) => self.forward(delivery).await.map(|()| None),
+            Ok(FeedEvent::Heartbeat(at)) => {
                 let (now, patience) = (Instant::now(), self.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
-                let due = self.pace.due((now, self.position.get()), patience).filter(|due| at < *due);
+                let due = self.lag.due((now, self.position.get()), patience).filter(|due| at < *due);
                 let behind = |due: Revision| {
                     format!(
                         "the server for this watch is lagging: it is at revision {}, but {} was written long ago",
@@ -198,14 +202,14 @@ impl Watch {
         }
     }
 
-    fn open(&mut self, pause: Duration) -> Opening {
+    fn open(&mut self, pause: Duration) -> PendingOpen {
         self.open_with(pause, 1)
     }
 
-    fn open_with(&mut self, pause: Duration, rarer: u32) -> Opening {
+    fn open_with(&mut self, pause: Duration, slowdown: u32) -> PendingOpen {
         self.opening_from = self.position.get();
-        let source = Source { idle_heartbeat: self.source.idle_heartbeat * rarer, ..self.source.clone() };
-        let silence_max = self.patience.silence_max() * rarer;
+        let source = FeedSource { idle_heartbeat: self.source.idle_heartbeat * slowdown, ..self.source.clone() };
+        let silence_max = self.backoff.silence_max() * slowdown;
         async move {
             tokio::time::sleep(pause).await;
             open(&source, silence_max).await
@@ -214,39 +218,39 @@ impl Watch {
     }
 
     /// Adopts the new feed, schedules a retry, or ends the watch.
-    async fn settle(&mut self, opened: Result<Opened, OpenError>) -> Result<Settled, Ended> {
+    async fn finish_open(&mut self, opened: Result<OpenedFeed, OpenError>) -> Result<OpenOutcome, WatchEnded> {
         let reset = match opened {
-            Ok(opened) if self.is_another_age(&opened) && !self.seen.contains_key(META) => {
+            Ok(opened) if self.creation_time_changed(&opened) && !self.seen.contains_key(META) => {
                 // The caller checks the bucket's identity before it opens the next watch.
                 self.send(WatchItem::Gap("the stream's creation time changed".to_owned())).await?;
-                return Err(Ended);
+                return Err(WatchEnded);
             }
-            Ok(opened) => match self.reset_found_by(&opened) {
+            Ok(opened) => match self.detect_reset(&opened) {
                 None => {
-                    self.patience.opened(Instant::now());
+                    self.backoff.opened(Instant::now());
                     self.suspicions = 0;
-                    return self.adopt(opened).await.map(|feed| Settled::Adopted(Box::new(feed)));
+                    return self.adopt(opened).await.map(|feed| OpenOutcome::Adopted(Box::new(feed)));
                 }
                 Some(reason) => reason,
             },
             Err(OpenError::Gone) => "the bucket no longer exists".to_owned(),
-            Err(OpenError::Passing(reason)) => {
+            Err(OpenError::Transient(reason)) => {
                 tracing::debug!(reason, stream = self.source.stream, "watch not opened yet");
-                return Ok(Settled::Again(self.patience.not_opened()));
+                return Ok(OpenOutcome::RetryAfter(self.backoff.open_failed()));
             }
         };
         self.suspicions += 1;
         tracing::debug!(reset, suspicions = self.suspicions, "the ring's metadata may have been rolled back");
         if self.suspicions < SUSPICIONS_MAX {
-            return Ok(Settled::Again(SUSPICION_PAUSE));
+            return Ok(OpenOutcome::RetryAfter(SUSPICION_PAUSE));
         }
         self.send(WatchItem::Reset(reset)).await?;
-        Err(Ended)
+        Err(WatchEnded)
     }
 
     /// Returns a reason if the new feed shows that the store was recreated or rolled back.
-    fn reset_found_by(&mut self, opened: &Opened) -> Option<String> {
-        if self.is_another_age(opened) && !self.has_same_meta(opened) {
+    fn detect_reset(&mut self, opened: &OpenedFeed) -> Option<String> {
+        if self.creation_time_changed(opened) && !self.has_same_meta(opened) {
             // A lagging server cannot explain this, so no confirmation is needed.
             self.suspicions = SUSPICIONS_MAX;
             return Some(format!(
@@ -276,26 +280,26 @@ impl Watch {
 
     /// Does not prove a new bucket: several server versions lose the creation time if the stream is edited between two
     /// restarts.
-    fn is_another_age(&self, opened: &Opened) -> bool {
+    fn creation_time_changed(&self, opened: &OpenedFeed) -> bool {
         opened.created != self.created
     }
 
     /// `meta` is never deleted, and its revision and timestamp identify a write uniquely.
-    fn has_same_meta(&self, opened: &Opened) -> bool {
+    fn has_same_meta(&self, opened: &OpenedFeed) -> bool {
         let found = opened.state.get(META).map(|found| (found.entry.revision, found.published_nanos));
         let seen = self.seen.get(META);
         found.is_some() && found == seen.map(|(entry, nanos)| (entry.revision, *nanos))
     }
 
     /// Yields the feed's state as one snapshot, merged with any newer writes already seen.
-    async fn adopt(&mut self, opened: Opened) -> Result<Feed, Ended> {
-        (self.pace, self.created) = (Pace::default(), opened.created);
+    async fn adopt(&mut self, opened: OpenedFeed) -> Result<KvFeed, WatchEnded> {
+        (self.lag, self.created) = (LagTracker::default(), opened.created);
         self.idle_heartbeat = opened.idle_heartbeat;
         self.position.saw(opened.head);
         let found = &opened.state;
         // A known key that the new feed lacks was removed, unless it is newer than the feed has reached.
         self.seen.retain(|key, (entry, _)| found.get(key).is_some() || entry.revision > found.reached(key));
-        opened.state.into_deliveries().for_each(|found| self.note(found));
+        opened.state.into_deliveries().for_each(|found| self.record(found));
         let exists = |(entry, _): &&(Entry, i128)| entry.value.is_some();
         let mut entries: Vec<_> = self.seen.values().filter(exists).map(|(entry, _)| entry.clone()).collect();
         entries.sort_by_key(|entry| entry.revision);
@@ -304,17 +308,17 @@ impl Watch {
     }
 
     /// Yields a change, unless it or a later change of its key was already yielded.
-    async fn forward(&mut self, delivery: Delivery) -> Result<(), Ended> {
+    async fn forward(&mut self, delivery: Delivery) -> Result<(), WatchEnded> {
         let seen = self.seen.get(&delivery.entry.key);
         if seen.is_some_and(|(seen, _)| seen.revision >= delivery.entry.revision) {
             return Ok(());
         }
         let entry = delivery.entry.clone();
-        self.note(delivery);
+        self.record(delivery);
         self.send(WatchItem::Change(entry)).await
     }
 
-    fn note(&mut self, Delivery { entry, published_nanos, .. }: Delivery) {
+    fn record(&mut self, Delivery { entry, published_nanos, .. }: Delivery) {
         self.position.saw(entry.revision);
         let known = self.seen.get(&entry.key).is_some_and(|(seen, _)| seen.revision >= entry.revision);
         if !known {
@@ -322,17 +326,17 @@ impl Watch {
         }
     }
 
-    async fn send(&self, item: WatchItem) -> Result<(), Ended> {
-        self.items.send(item).await.map_err(|_| Ended)
+    async fn send(&self, item: WatchItem) -> Result<(), WatchEnded> {
+        self.items.send(item).await.map_err(|_| WatchEnded)
     }
 }
 
 /// The highest known revision at each recent heartbeat, used to detect that the feed's server is lagging.
 #[derive(Debug, Default)]
-struct Pace(VecDeque<(Instant, Revision)>);
+struct LagTracker(VecDeque<(Instant, Revision)>);
 
-impl Pace {
-    /// Records the current revision, and returns one at least `patience` old, which the server must have reached.
+impl LagTracker {
+    /// Records the current revision, and returns one at least `backoff` old, which the server must have reached.
     fn due(&mut self, written: (Instant, Revision), patience: Duration) -> Option<Revision> {
         self.0.push_back(written);
         let (_, due) = *self.0.front().filter(|(then, _)| written.0 - *then >= patience)?;
@@ -341,13 +345,13 @@ impl Pace {
     }
 }
 
-enum Settled {
-    Adopted(Box<Feed>),
-    Again(Duration),
+enum OpenOutcome {
+    Adopted(Box<KvFeed>),
+    RetryAfter(Duration),
 }
 
 /// The feed's next event. Never resolves if there is no feed.
-async fn next(feed: &mut Option<Feed>) -> Result<Event, String> {
+async fn next(feed: &mut Option<KvFeed>) -> Result<FeedEvent, String> {
     match feed {
         Some(feed) => feed.next().await,
         None => std::future::pending().await,
@@ -355,7 +359,7 @@ async fn next(feed: &mut Option<Feed>) -> Result<Event, String> {
 }
 
 /// The result of the pending open. Never resolves if there is none.
-async fn finished(opening: &mut Option<Opening>) -> Result<Opened, OpenError> {
+async fn finished(opening: &mut Option<PendingOpen>) -> Result<OpenedFeed, OpenError> {
     match opening {
         Some(opening) => opening.await,
         None => std::future::pending().await,
@@ -367,8 +371,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_must_have_what_was_written_three_heartbeats_ago_and_a_reader_that_stood_still_asks_no_more() {
-        let (mut pace, began) = (Pace::default(), Instant::now());
+    async fn the_due_revision_is_three_heartbeats_old_even_after_a_reader_stall() {
+        let (mut pace, began) = (LagTracker::default(), Instant::now());
         let mut due = |ms: u64, written: u64| {
             let written = (began + Duration::from_millis(ms), Revision(written));
             pace.due(written, Duration::from_millis(1500)).map(|due| due.0)

@@ -2,21 +2,21 @@
 //!
 //! Log sizes are reported after each change. Under pressure, the logs retained for offline nodes are dropped first,
 //! oldest first, so that a node that never returns cannot take memory from live ones. Owners that are far ahead of
-//! their followers are also flagged, so that their writes wait. Start at `weigh`.
+//! their followers are also flagged, so that their writes wait. Start at `update`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::led::{Kept, Led};
+use super::led::{LeaderHandle, LogUsage};
 use crate::service::Service;
 use crate::types::{PartitionId, Time};
 
 /// Owners are far ahead once followers lack more than 1/N of the memory budget, since the followers must store those
 /// writes too.
-const AHEAD_PART: usize = 2;
+const FAR_AHEAD_DIVISOR: usize = 2;
 
-struct Held {
-    led: Weak<Led>,
+struct OfflineRetention {
+    leader: Weak<LeaderHandle>,
     /// When the first awaited node is given up. The oldest retention has the earliest deadline.
     until: Time,
     bytes: usize,
@@ -24,99 +24,103 @@ struct Held {
 
 /// Per-partition sizes with running totals, because the totals are read on every turn of every partition.
 #[derive(Default)]
-struct All {
-    absent: BTreeMap<PartitionId, Held>,
-    absent_bytes: usize,
+struct LogBudgetUsage {
+    offline: BTreeMap<PartitionId, OfflineRetention>,
+    offline_bytes: usize,
     /// Log bytes per partition, and how many of them followers lack.
     logs: BTreeMap<PartitionId, (usize, usize)>,
     logs_bytes: usize,
     lacking_bytes: usize,
 }
 
-impl All {
-    fn insert(&mut self, partition: PartitionId, held: Held) {
-        self.absent_bytes += held.bytes;
-        if let Some(before) = self.absent.insert(partition, held) {
-            self.absent_bytes -= before.bytes;
+impl LogBudgetUsage {
+    fn insert(&mut self, partition: PartitionId, held: OfflineRetention) {
+        self.offline_bytes += held.bytes;
+        if let Some(before) = self.offline.insert(partition, held) {
+            self.offline_bytes -= before.bytes;
         }
     }
 
-    fn remove(&mut self, partition: PartitionId) -> Option<Held> {
-        let held = self.absent.remove(&partition)?;
-        self.absent_bytes -= held.bytes;
+    fn remove(&mut self, partition: PartitionId) -> Option<OfflineRetention> {
+        let held = self.offline.remove(&partition)?;
+        self.offline_bytes -= held.bytes;
         Some(held)
     }
 
     /// Records a partition's total log size, including the part for offline nodes, and how much of it followers lack.
-    fn log(&mut self, partition: PartitionId, bytes: usize, lacking_bytes: usize) {
+    fn set_log_size(&mut self, partition: PartitionId, bytes: usize, lacking_bytes: usize) {
         let before = self.logs.insert(partition, (bytes, lacking_bytes)).unwrap_or_default();
         self.logs_bytes = self.logs_bytes + bytes - before.0;
         self.lacking_bytes = self.lacking_bytes + lacking_bytes - before.1;
     }
 
     /// Log bytes retained for live nodes.
-    fn living_bytes(&self) -> usize {
-        self.logs_bytes.saturating_sub(self.absent_bytes)
+    fn live_bytes(&self) -> usize {
+        self.logs_bytes.saturating_sub(self.offline_bytes)
     }
 }
 
 /// The node-wide memory budget for replication logs. See the [module](self).
-pub(super) struct Absent {
+pub(super) struct LogBudget {
     max_bytes: usize,
-    held: Mutex<All>,
+    usage: Mutex<LogBudgetUsage>,
 }
 
-impl Absent {
+impl LogBudget {
     /// `max_bytes` caps the log retained for offline nodes, however much memory the service leaves.
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, held: Mutex::default() }
+        Self { max_bytes, usage: Mutex::default() }
     }
 
     /// Updates the log size of an owned partition and enforces the budget.
-    pub(super) fn weigh(&self, led: &Arc<Led>, service: &dyn Service) {
-        let Kept { log_bytes, lacking_bytes, absent } = led.kept();
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        held.log(led.partition(), log_bytes, lacking_bytes);
+    pub(super) fn update(&self, leader: &Arc<LeaderHandle>, service: &dyn Service) {
+        let LogUsage { log_bytes, lacking_bytes, absent } = leader.log_usage();
+        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        usage.set_log_size(leader.partition(), log_bytes, lacking_bytes);
         match absent {
-            Some((until, bytes)) => held.insert(led.partition(), Held { led: Arc::downgrade(led), until, bytes }),
-            None => _ = held.remove(led.partition()),
+            Some((until, bytes)) => {
+                usage.insert(leader.partition(), OfflineRetention { leader: Arc::downgrade(leader), until, bytes })
+            }
+            None => _ = usage.remove(leader.partition()),
         }
-        let living_bytes = held.living_bytes();
-        let left = service.share_memory(held.logs_bytes as u64).map(|left| usize::try_from(left).unwrap_or(usize::MAX));
-        led.set_far_ahead(left.is_some_and(|left| held.lacking_bytes > left / AHEAD_PART));
-        let max_bytes = left.map_or(self.max_bytes, |left| self.max_bytes.min(left.saturating_sub(living_bytes)));
-        let mut beyond = Vec::new();
-        while held.absent_bytes > max_bytes {
-            let longest = held.absent.iter().filter(|(_, held)| held.bytes > 0).min_by_key(|(_, held)| held.until);
+        let live_bytes = usage.live_bytes();
+        let left =
+            service.share_memory(usage.logs_bytes as u64).map(|left| usize::try_from(left).unwrap_or(usize::MAX));
+        leader.set_far_ahead(left.is_some_and(|left| usage.lacking_bytes > left / FAR_AHEAD_DIVISOR));
+        let max_bytes = left.map_or(self.max_bytes, |left| self.max_bytes.min(left.saturating_sub(live_bytes)));
+        let mut evicted = Vec::new();
+        while usage.offline_bytes > max_bytes {
+            let longest =
+                usage.offline.iter().filter(|(_, usage)| usage.bytes > 0).min_by_key(|(_, usage)| usage.until);
             let Some(partition) = longest.map(|(partition, _)| *partition) else { break };
-            let Some(gone) = held.remove(partition) else { break };
-            let (log_bytes, lacking_bytes) = held.logs.get(&partition).copied().unwrap_or_default();
-            held.log(partition, log_bytes.saturating_sub(gone.bytes), lacking_bytes);
-            beyond.push((partition, gone));
+            let Some(gone) = usage.remove(partition) else { break };
+            let (log_bytes, lacking_bytes) = usage.logs.get(&partition).copied().unwrap_or_default();
+            usage.set_log_size(partition, log_bytes.saturating_sub(gone.bytes), lacking_bytes);
+            evicted.push((partition, gone));
         }
-        drop(held);
-        for (partition, Held { led, bytes, .. }) in beyond {
+        drop(usage);
+        for (partition, OfflineRetention { leader, bytes, .. }) in evicted {
             tracing::info!(
                 %partition, bytes,
                 "the replication log retained for offline nodes exceeded its limit and was dropped; they will need a \
                  full sync"
             );
-            if let Some(led) = led.upgrade() {
-                led.forget_absent();
+            if let Some(leader) = leader.upgrade() {
+                leader.forget_absent();
             }
         }
     }
 
     /// Records the memory that a follower replica uses in addition to the service's data.
-    pub(super) fn follows(&self, partition: PartitionId, bytes: usize) {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).log(partition, bytes, 0);
+    pub(super) fn set_follower_bytes(&self, partition: PartitionId, bytes: usize) {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner).set_log_size(partition, bytes, 0);
     }
 
     /// Removes a partition that this node no longer owns.
-    pub(super) fn end(&self, partition: PartitionId) {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        held.remove(partition);
-        held.log(partition, 0, 0);
+    pub(super) fn remove(&self, partition: PartitionId) {
+        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        usage.remove(partition);
+        usage.set_log_size(partition, 0, 0);
     }
 }
 
@@ -139,10 +143,10 @@ mod tests {
     const ALL_BYTES: usize = WRITES as usize * WRITE_BYTES;
 
     /// A service that leaves this many bytes to the ring.
-    struct Leaves(u64);
+    struct FixedBudgetService(u64);
 
     #[async_trait::async_trait]
-    impl Service for Leaves {
+    impl Service for FixedBudgetService {
         async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
             Ok(())
         }
@@ -161,7 +165,7 @@ mod tests {
     }
 
     /// A leader with a megabyte of writes that its former owner, which may return, has missed.
-    fn led(partition: u16, begun_ms: u64) -> Arc<Led> {
+    fn leader_handle(partition: u16, begun_ms: u64) -> Arc<LeaderHandle> {
         let epoch = Epoch::new(2);
         let bounds = Bounds {
             batch_max_bytes: BATCH_BYTES,
@@ -187,34 +191,34 @@ mod tests {
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
         let gate = Gate::closed(Arc::new(ManualClock::default()));
-        let led = Led::new(Grant::new(PartitionId::new(partition), token, Validity::new(gate)), leader);
-        led.turn(Time::ZERO + Duration::from_millis(begun_ms));
+        let led = LeaderHandle::new(Grant::new(PartitionId::new(partition), token, Validity::new(gate)), leader);
+        led.step(Time::ZERO + Duration::from_millis(begun_ms));
         led
     }
 
     #[test]
-    fn what_was_kept_for_longest_gives_way_to_what_the_service_needs_and_owners_hear_how_far_ahead_they_are() {
-        let absent = Absent::new(usize::MAX);
-        let (older, newer) = (led(1, 0), led(2, 5));
-        let kept = |led: &Led| led.kept().log_bytes > ALL_BYTES;
-        let enough = Leaves(3 * ALL_BYTES as u64);
-        absent.weigh(&older, &enough);
-        absent.weigh(&newer, &enough);
+    fn the_oldest_offline_log_is_dropped_first_and_owners_far_ahead_are_flagged() {
+        let budget = LogBudget::new(usize::MAX);
+        let (older, newer) = (leader_handle(1, 0), leader_handle(2, 5));
+        let kept = |led: &LeaderHandle| led.log_usage().log_bytes > ALL_BYTES;
+        let enough = FixedBudgetService(3 * ALL_BYTES as u64);
+        budget.update(&older, &enough);
+        budget.update(&newer, &enough);
         assert!(kept(&older) && kept(&newer));
-        absent.weigh(&newer, &Leaves(ALL_BYTES as u64 * 3 / 2));
+        budget.update(&newer, &FixedBudgetService(ALL_BYTES as u64 * 3 / 2));
         assert!(!kept(&older) && kept(&newer));
         // A follower replica uses up the budget.
-        absent.follows(PartitionId::new(3), ALL_BYTES);
-        absent.weigh(&newer, &Leaves(ALL_BYTES as u64 * 3 / 2));
+        budget.set_follower_bytes(PartitionId::new(3), ALL_BYTES);
+        budget.update(&newer, &FixedBudgetService(ALL_BYTES as u64 * 3 / 2));
         assert!(!kept(&newer) && !newer.is_far_ahead());
         // Add a live member that lacks the whole log.
-        let behind = led(4, 0);
+        let behind = leader_handle(4, 0);
         let node =
             NodeId { node: NodeName::new("behind").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };
         behind.set_survivors(std::iter::once(node).collect());
-        absent.weigh(&behind, &Leaves(ALL_BYTES as u64 * 3 / 2));
+        budget.update(&behind, &FixedBudgetService(ALL_BYTES as u64 * 3 / 2));
         assert!(behind.is_far_ahead() && kept(&behind), "what lives keeps what it needs");
-        absent.weigh(&behind, &Leaves(ALL_BYTES as u64 * 3));
+        budget.update(&behind, &FixedBudgetService(ALL_BYTES as u64 * 3));
         assert!(!behind.is_far_ahead());
     }
 }

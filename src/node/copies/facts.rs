@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::types::{Consistency, NodeName};
 
 #[derive(Debug, Default)]
-pub(in crate::node) struct Facts {
+pub(in crate::node) struct RingFacts {
     /// A member that runs an earlier release, if any.
     outdated: Mutex<Option<NodeName>>,
     /// In milliseconds; 0 means no default TTL.
@@ -17,16 +17,16 @@ pub(in crate::node) struct Facts {
     consistency: Mutex<Consistency>,
 }
 
-impl Facts {
+impl RingFacts {
     pub(in crate::node) fn set(
         &self,
         outdated: Option<NodeName>,
         (default_ttl, is_sliding): (Option<Duration>, bool),
-        usual: Consistency,
+        default_consistency: Consistency,
     ) {
         // A sliding TTL is marked by a tag that members on an earlier release would reject.
         self.is_sliding.store(is_sliding && outdated.is_none(), Ordering::Relaxed);
-        *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = usual;
+        *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = default_consistency;
         *self.outdated.lock().unwrap_or_else(PoisonError::into_inner) = outdated;
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl.store(ttl_ms, Ordering::Relaxed);

@@ -1,14 +1,14 @@
 //! Snapshot files, which carry replicas from a drained node to its next process.
 //!
-//! Each replica in [`Kept`] is written to a temporary file, synced and renamed. The next start reads, verifies and
-//! removes the files. A file that is corrupt or belongs to another ring is rejected, and the replica needs a full sync.
-//! Start at `Place::write_all` and `Place::read_all`.
+//! Each replica in [`RetainedReplicas`] is written to a temporary file, synced and renamed. The next start reads,
+//! verifies and removes the files. A file that is corrupt or belongs to another ring is rejected, and the replica needs
+//! a full sync. Start at `SnapshotDir::write_all` and `SnapshotDir::read_all`.
 //!
 //! # Format 1
 //!
-//! `NRCP`, `1`; a length (4 bytes) and the postcard-encoded [`Head`] followed by [`LeftBy`], which earlier releases
-//! ignore and do not write; the length and bytes of each chunk; a zero length; the XXH3-64 of everything before.
-//! Numbers are little-endian.
+//! `NRCP`, `1`; a length (4 bytes) and the postcard-encoded [`SnapshotHeader`] followed by [`SnapshotOrigin`], which
+//! earlier releases ignore and do not write; the length and bytes of each chunk; a zero length; the XXH3-64 of
+//! everything before. Numbers are little-endian.
 //!
 //! A file's age is measured with this machine's clocks only: the boot clock within one boot, and otherwise the wall
 //! clock.
@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::Kept;
-use super::disk_log::{Mark, unfinished};
+use super::RetainedReplicas;
+use super::disk_log::{WalPosition, temp_file_prefix};
 use super::folder::FolderContent;
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
@@ -40,7 +40,7 @@ const KEPT_BYTES_MAX: u64 = 4_000_000_000;
 const KEEPING_LIMIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Head {
+struct SnapshotHeader {
     ring: Uuid,
     generation: Generation,
     partition: PartitionId,
@@ -54,28 +54,28 @@ struct Head {
 
 /// The writer of a snapshot, and the time of writing on the boot clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct LeftBy {
+struct SnapshotOrigin {
     /// The last incarnation of the process. The next process resumes its replicas.
-    life: Uuid,
+    incarnation: Uuid,
     /// Boot ID, or empty if the platform has none.
     boot: String,
     since_boot_ms: u64,
 }
 
 /// The replication state stored with a snapshot.
-pub(super) struct Copy {
+pub(super) struct SnapshotMeta {
     pub(super) promised: Epoch,
     pub(super) at: Version,
     /// For a checkpoint, the log position from which to replay.
-    pub(super) since: Option<Mark>,
+    pub(super) since: Option<WalPosition>,
 }
 
 /// A replica loaded from a snapshot.
-pub(super) struct Read {
+pub(super) struct LoadedSnapshot {
     pub(super) follower: Follower,
     /// The incarnation that wrote the file.
-    pub(super) life: Option<Uuid>,
-    pub(super) since: Option<Mark>,
+    pub(super) incarnation: Option<Uuid>,
+    pub(super) since: Option<WalPosition>,
 }
 
 /// An error reading or writing a snapshot.
@@ -90,9 +90,9 @@ pub(super) enum FileError {
     #[error("the file belongs to another ring, or to an earlier generation of this ring")]
     Foreign,
     #[error("the file is corrupt or belongs to another service: {0}")]
-    Refused(crate::service::BoxError),
+    Rejected(crate::service::BoxError),
     #[error("the snapshot exceeds the limit of {KEPT_BYTES_MAX} bytes or {KEEPING_LIMIT:?}")]
-    Beyond,
+    LimitExceeded,
 }
 
 /// A reader or writer that hashes the bytes passing through it.
@@ -140,21 +140,21 @@ impl<T: io::Read> Hashed<T> {
 }
 
 /// A node's data directory, with the context needed to read and write its snapshots.
-pub(super) struct Place<'a> {
+pub(super) struct SnapshotDir<'a> {
     /// The incarnation recorded as the writer.
-    pub(super) life: Uuid,
+    pub(super) incarnation: Uuid,
     pub(super) folder: &'a Path,
     pub(super) parts: &'a NodeParts,
     pub(super) shape: &'a RingShape,
 }
 
-impl Place<'_> {
+impl SnapshotDir<'_> {
     pub(super) fn file(&self, partition: PartitionId) -> PathBuf {
         self.folder.join(format!("{}.{}.{partition}.copy", self.parts.ring, self.parts.node))
     }
 
     /// Writes a checkpoint, without a size or time limit. Concurrent writes are covered by the log.
-    pub(super) fn write_base(&self, partition: PartitionId, copy: Copy) -> Result<u64, FileError> {
+    pub(super) fn write_checkpoint(&self, partition: PartitionId, copy: SnapshotMeta) -> Result<u64, FileError> {
         let path = self.folder.join(format!("{}.{}.{partition}.base", self.parts.ring, self.parts.node));
         let never = Time::from_nanos(u64::MAX);
         self.write(partition, &copy, &path, (u64::MAX, never))
@@ -163,15 +163,15 @@ impl Place<'_> {
     fn write(
         &self,
         partition: PartitionId,
-        copy: &Copy,
+        copy: &SnapshotMeta,
         path: &Path,
         (room, until): (u64, Time),
     ) -> Result<u64, FileError> {
-        let Copy { promised, at, since } = *copy;
+        let SnapshotMeta { promised, at, since } = *copy;
         let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(0) };
         let RingShape { nonce: ring, generation, .. } = *self.shape;
-        let head = Head { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
-        let source = LeftBy { life: self.life, boot: boot_id(), since_boot_ms: since_boot_ms() };
+        let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
+        let source = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms: since_boot_ms() };
         let written = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&source, head));
         let written = written.and_then(|head| match since {
             Some(since) => postcard::to_extend(&since, head),
@@ -179,16 +179,16 @@ impl Place<'_> {
         });
         let head = written.map_err(|_| FileError::Damaged("cannot encode the header"))?;
         // A temporary file is readable only by this user, which matters because entries are stored unencrypted.
-        let begins = unfinished(&format!("{}.{}", self.parts.ring, self.parts.node));
+        let begins = temp_file_prefix(&format!("{}.{}", self.parts.ring, self.parts.node));
         let mut file = tempfile::Builder::new().prefix(&begins).tempfile_in(self.folder)?;
         let mut out = Hashed::new(BufWriter::new(file.as_file_mut()));
         out.put(&MAGIC)?;
         out.put_sized(&head)?;
         for chunk in chunks {
-            let chunk = chunk.map_err(FileError::Refused)?;
+            let chunk = chunk.map_err(FileError::Rejected)?;
             out.put_sized(&chunk)?;
             if out.bytes > room || self.parts.clock.now() > until {
-                return Err(FileError::Beyond);
+                return Err(FileError::LimitExceeded);
             }
         }
         out.put_sized(&[])?;
@@ -201,12 +201,12 @@ impl Place<'_> {
         Ok(bytes)
     }
 
-    pub(super) fn write_all(&self, kept: &Kept) {
+    pub(super) fn write_all(&self, kept: &RetainedReplicas) {
         let begun = self.parts.clock.now();
         let (until, mut bytes, mut copies) = (begun + KEEPING_LIMIT, 0, 0_usize);
         for (partition, follower) in &kept.followers {
             let Some(at) = follower.at() else { continue };
-            let copy = Copy { promised: follower.promised(), at, since: None };
+            let copy = SnapshotMeta { promised: follower.promised(), at, since: None };
             let bounds = (KEPT_BYTES_MAX.saturating_sub(bytes), until);
             match self.write(*partition, &copy, &self.file(*partition), bounds) {
                 Ok(0) => {}
@@ -223,7 +223,7 @@ impl Place<'_> {
         tracing::info!(copies, bytes, ?took, folder = %self.folder.display(), "saved replicas to disk");
     }
 
-    pub(super) fn read(&self, file: File, partition: PartitionId, bounds: Bounds) -> Result<Read, FileError> {
+    pub(super) fn read(&self, file: File, partition: PartitionId, bounds: Bounds) -> Result<LoadedSnapshot, FileError> {
         let mut from = Hashed::new(BufReader::new(file));
         match from.take(MAGIC.len())?[..] {
             ref magic if *magic == MAGIC => {}
@@ -231,22 +231,22 @@ impl Place<'_> {
             _ => return Err(FileError::Damaged("not a snapshot file")),
         }
         let bytes = from.take_sized()?;
-        let (head, more): (Head, _) =
+        let (head, more): (SnapshotHeader, _) =
             postcard::take_from_bytes(&bytes).map_err(|_| FileError::Damaged("cannot decode the header"))?;
-        let source = postcard::take_from_bytes::<LeftBy>(more).ok();
+        let source = postcard::take_from_bytes::<SnapshotOrigin>(more).ok();
         let since = source.as_ref().and_then(|(_, more)| postcard::from_bytes(more).ok());
         let source = source.map(|(source, _)| source);
         if (head.ring, head.partition) != (self.shape.nonce, partition) || head.generation > self.shape.generation {
             return Err(FileError::Foreign);
         }
-        let (service, away) = (&*self.parts.service, time_away(&head, source.as_ref()));
+        let (service, away) = (&*self.parts.service, snapshot_age(&head, source.as_ref()));
         service.clear(partition);
         loop {
             let chunk = from.take_sized()?;
             if chunk.is_empty() {
                 break;
             }
-            service.copy_chunk(partition, Bytes::from(chunk), away).map_err(FileError::Refused)?;
+            service.copy_chunk(partition, Bytes::from(chunk), away).map_err(FileError::Rejected)?;
         }
         let (found, mut written) = (from.hash.digest().to_le_bytes(), [0; 8]);
         from.inner.read_exact(&mut written).map_err(|_| FileError::Damaged("unexpected end of file"))?;
@@ -254,7 +254,7 @@ impl Place<'_> {
             return Err(FileError::Damaged("checksum mismatch"));
         }
         let follower = Follower::kept(head.promised, head.at, bounds);
-        Ok(Read { follower, life: source.map(|source| source.life), since })
+        Ok(LoadedSnapshot { follower, incarnation: source.map(|source| source.incarnation), since })
     }
 
     pub(super) fn read_all(&self, bounds: Bounds) -> FolderContent {
@@ -263,7 +263,7 @@ impl Place<'_> {
             let path = self.file(partition);
             let Ok(file) = File::open(&path) else { continue };
             match self.read(file, partition, bounds) {
-                Ok(Read { follower, life: by, .. }) => {
+                Ok(LoadedSnapshot { follower, incarnation: by, .. }) => {
                     life = by.or(life);
                     kept.insert(partition, follower);
                 }
@@ -280,12 +280,12 @@ impl Place<'_> {
                 tracing::warn!(%error, file = %path.display(), "cannot remove a snapshot file");
             }
         }
-        FolderContent { kept, refused, life, ..FolderContent::default() }
+        FolderContent { kept, rejected: refused, incarnation: life, ..FolderContent::default() }
     }
 }
 
 /// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
-fn time_away(head: &Head, source: Option<&LeftBy>) -> Duration {
+fn snapshot_age(head: &SnapshotHeader, source: Option<&SnapshotOrigin>) -> Duration {
     let boot = boot_id();
     let same_start = source.filter(|source| !boot.is_empty() && source.boot == boot);
     Duration::from_millis(match same_start {

@@ -7,19 +7,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use uuid::Uuid;
 
-use super::disk_log::{DiskLog, Mark, remove_unfinished, replay};
-use super::files::Place;
-use super::freshness::{Freshness, LastLife};
-use super::{Kept, bounds, discard};
+use super::disk_log::{Wal, WalPosition, remove_unfinished, replay};
+use super::files::SnapshotDir;
+use super::freshness::{Freshness, PreviousIncarnation};
+use super::{RetainedReplicas, bounds, discard};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::Follower;
 use crate::types::PartitionId;
 
 /// The current persistence error, reported as an alert. Clones share the value.
 #[derive(Debug, Clone, Default)]
-pub(in crate::node) struct KeepTrouble(Arc<Mutex<Option<String>>>);
+pub(in crate::node) struct PersistenceAlert(Arc<Mutex<Option<String>>>);
 
-impl KeepTrouble {
+impl PersistenceAlert {
     pub(in crate::node) fn get(&self) -> Option<String> {
         self.reason().clone()
     }
@@ -38,35 +38,35 @@ impl KeepTrouble {
 }
 
 /// Options for opening the data directory.
-pub(in crate::node) struct Opening {
+pub(in crate::node) struct DataDirOptions {
     /// Whether to enable the write-ahead log.
     pub(in crate::node) logs: bool,
-    pub(in crate::node) last: LastLife,
-    pub(in crate::node) trouble: KeepTrouble,
+    pub(in crate::node) last: PreviousIncarnation,
+    pub(in crate::node) trouble: PersistenceAlert,
 }
 
 /// The data recovered from the directory.
 #[derive(Default)]
 pub(super) struct FolderContent {
     /// End of the readable part of the last log.
-    pub(super) ended: Option<Mark>,
+    pub(super) ended: Option<WalPosition>,
     pub(super) kept: BTreeMap<PartitionId, Follower>,
     /// Partitions that may have been partly loaded and must be discarded.
-    pub(super) refused: Vec<PartitionId>,
+    pub(super) rejected: Vec<PartitionId>,
     /// The incarnation that wrote the files.
-    pub(super) life: Option<Uuid>,
+    pub(super) incarnation: Option<Uuid>,
     /// That incarnation's last recorded lease renewal count.
-    pub(super) beat: Option<u64>,
+    pub(super) heartbeat: Option<u64>,
     pub(super) freshness: Freshness,
 }
 
 impl FolderContent {
     /// Checks the content's freshness against the last lease, and rejects all replicas if it is outdated.
-    fn judged(mut self, last: &LastLife, folder: &Path) -> Self {
+    fn check_freshness(mut self, last: &PreviousIncarnation, folder: &Path) -> Self {
         let (copies, folder) = (self.kept.len(), folder.display());
-        let life = self.life.or_else(|| last.drained().filter(|_| copies > 0));
-        self.freshness = self.freshness.max(life.map(|life| last.freshness(life, self.beat)).unwrap_or_default());
-        self.life = life.filter(|_| self.freshness == Freshness::Complete);
+        let life = self.incarnation.or_else(|| last.drained().filter(|_| copies > 0));
+        self.freshness = self.freshness.max(life.map(|life| last.freshness(life, self.heartbeat)).unwrap_or_default());
+        self.incarnation = life.filter(|_| self.freshness == Freshness::Complete);
         match self.freshness {
             Freshness::Complete if copies == 0 => {}
             Freshness::Complete => tracing::info!(copies, %folder, "loaded replicas from disk"),
@@ -83,7 +83,7 @@ impl FolderContent {
                     "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
                      corrupt, or this node kept running after they were saved"
                 );
-                self.refused.extend(std::mem::take(&mut self.kept).into_keys());
+                self.rejected.extend(std::mem::take(&mut self.kept).into_keys());
                 self.ended = None;
             }
         }
@@ -92,31 +92,36 @@ impl FolderContent {
 }
 
 /// Recovers from the write-ahead log if there is one, and otherwise from the snapshots saved by a drain.
-fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (FolderContent, Option<DiskLog>) {
-    let Place { parts, folder, shape, .. } = *place;
+fn open_data_dir(
+    place: &SnapshotDir<'_>,
+    DataDirOptions { logs, last, trouble }: &DataDirOptions,
+) -> (FolderContent, Option<Wal>) {
+    let SnapshotDir { parts, folder, shape, .. } = *place;
     let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
-    let has_log = *logs || DiskLog::is_there(parts, folder);
+    let has_log = *logs || Wal::exists(parts, folder);
     if !has_log {
         prepare(place, trouble);
     }
     // Without the lock, leave the log alone: another process may be writing to it.
-    let Some(disk_log) = has_log.then(|| DiskLog::open(parts, folder, trouble)).flatten() else {
-        return (place.read_all(bounds).judged(last, folder), None);
+    let Some(disk_log) = has_log.then(|| Wal::open(parts, folder, trouble)).flatten() else {
+        return (place.read_all(bounds).check_freshness(last, folder), None);
     };
-    let found = match replay(place, bounds, disk_log.stamp()).map(|found| found.judged(last, folder)) {
+    let found = match replay(place, bounds, disk_log.stamp()).map(|found| found.check_freshness(last, folder)) {
         // A release without write-ahead logs may have run since, and saved snapshots.
         Some(outdated) if outdated.freshness == Freshness::Outdated => {
             disk_log.remove();
-            let mut found = place.read_all(bounds).judged(last, folder);
-            found.refused.extend(outdated.refused.into_iter().filter(|partition| !found.kept.contains_key(partition)));
+            let mut found = place.read_all(bounds).check_freshness(last, folder);
+            found
+                .rejected
+                .extend(outdated.rejected.into_iter().filter(|partition| !found.kept.contains_key(partition)));
             found
         }
         Some(found) => {
             shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(place.file(partition)));
-            disk_log.goes_on_with(found.kept.keys().copied().collect(), found.ended);
+            disk_log.resume_from(found.kept.keys().copied().collect(), found.ended);
             found
         }
-        None => place.read_all(bounds).judged(last, folder),
+        None => place.read_all(bounds).check_freshness(last, folder),
     };
     // With logging disabled, the files would be stale by the next start.
     if !logs {
@@ -126,7 +131,7 @@ fn take_over(place: &Place<'_>, Opening { logs, last, trouble }: &Opening) -> (F
 }
 
 /// Checks that the directory is writable now, rather than failing during the drain.
-fn prepare(Place { parts, folder, .. }: &Place<'_>, trouble: &KeepTrouble) {
+fn prepare(SnapshotDir { parts, folder, .. }: &SnapshotDir<'_>, trouble: &PersistenceAlert) {
     remove_unfinished(folder, &format!("{}.{}", parts.ring, parts.node));
     if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)) {
         tracing::error!(
@@ -138,12 +143,17 @@ fn prepare(Place { parts, folder, .. }: &Place<'_>, trouble: &KeepTrouble) {
 }
 
 /// Saves the replicas for the next process, if persistence is enabled.
-pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kept: Kept, life: Uuid) {
+pub(in crate::node) async fn save(
+    parts: &Arc<NodeParts>,
+    shape: &RingShape,
+    kept: RetainedReplicas,
+    incarnation: Uuid,
+) {
     let Some(folder) = parts.returning.keep.clone() else { return };
     let (parts, shape) = (Arc::clone(parts), shape.clone());
     let process = parts.process.clone();
     let work = move || match std::fs::create_dir_all(&folder) {
-        Ok(()) => Place { life, folder: &folder, parts: &parts, shape: &shape }.write_all(&kept),
+        Ok(()) => SnapshotDir { incarnation, folder: &folder, parts: &parts, shape: &shape }.write_all(&kept),
         Err(error) => tracing::warn!(
             %error, folder = %folder.display(),
             "failed to save replicas to disk; none will be available after a restart"
@@ -158,24 +168,27 @@ pub(in crate::node) async fn save(parts: &Arc<NodeParts>, shape: &RingShape, kep
 pub(in crate::node) async fn load(
     parts: &Arc<NodeParts>,
     shape: &RingShape,
-    opening: Opening,
-) -> (Kept, Option<DiskLog>) {
+    opening: DataDirOptions,
+) -> (RetainedReplicas, Option<Wal>) {
     let Some(folder) = parts.returning.keep.clone().filter(|_| parts.service.replicates()) else {
-        return (Kept::default(), None);
+        return (RetainedReplicas::default(), None);
     };
     let (own_parts, own_shape) = (Arc::clone(parts), shape.clone());
     let work = move || {
-        take_over(&Place { life: Uuid::nil(), folder: &folder, parts: &own_parts, shape: &own_shape }, &opening)
+        open_data_dir(
+            &SnapshotDir { incarnation: Uuid::nil(), folder: &folder, parts: &own_parts, shape: &own_shape },
+            &opening,
+        )
     };
     match parts.process.run_blocking(work).await {
-        Ok((FolderContent { kept, refused, life, .. }, disk_log)) => {
+        Ok((FolderContent { kept, rejected: refused, incarnation: life, .. }, disk_log)) => {
             discard(&*parts.service, refused).await;
-            (Kept::new(shape, kept).left_by(life), disk_log)
+            (RetainedReplicas::new(shape, kept).saved_by(life), disk_log)
         }
         Err(error) => {
             tracing::error!(%error, "loading replicas from disk did not complete: they need a full sync");
             discard(&*parts.service, shape.partitions.ids().collect()).await;
-            (Kept::default(), None)
+            (RetainedReplicas::default(), None)
         }
     }
 }

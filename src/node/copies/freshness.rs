@@ -10,7 +10,7 @@ use crate::coord::{Lease, LeaseState};
 const COMPLETE_WITHIN: Duration = Duration::from_secs(2);
 const OUTDATED_AFTER: Duration = Duration::from_secs(15);
 /// Heartbeats that may go unrecorded: one in flight, and one that releases the lease.
-const UNNOTED_BEATS: u64 = 2;
+const UNRECORDED_HEARTBEATS: u64 = 2;
 
 /// How far the files can be trusted, ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,24 +26,26 @@ pub(super) enum Freshness {
 
 /// Information about this node's previous process.
 #[derive(Debug, Default)]
-pub(in crate::node) struct LastLife {
+pub(in crate::node) struct PreviousIncarnation {
     /// Its lease, as read from the store.
     pub(in crate::node) lease: Option<Lease>,
     /// Its start number, as read from the data directory.
     pub(in crate::node) start: Option<u64>,
 }
 
-impl LastLife {
+impl PreviousIncarnation {
     /// Rates the files written by the given incarnation, whose last recorded heartbeat, if any, is also given.
-    pub(super) fn freshness(&self, life: Uuid, beat: Option<u64>) -> Freshness {
+    pub(super) fn freshness(&self, incarnation: Uuid, heartbeat: Option<u64>) -> Freshness {
         let Some(lease) = &self.lease else { return Freshness::Complete };
-        if lease.incarnation.id != life {
+        if lease.incarnation.id != incarnation {
             // An older lease means that the store was rolled back. A newer incarnation that never renewed its lease may
             // have ended before writing anything.
             let ran_since = self.start.is_some_and(|start| start < lease.incarnation.start) && lease.beat > 0;
             return if ran_since { Freshness::Outdated } else { Freshness::Complete };
         }
-        match beat.map_or(Duration::ZERO, |beat| lease.held_since(beat.saturating_add(UNNOTED_BEATS))) {
+        match heartbeat
+            .map_or(Duration::ZERO, |heartbeat| lease.held_since(heartbeat.saturating_add(UNRECORDED_HEARTBEATS)))
+        {
             lag if lag <= COMPLETE_WITHIN => Freshness::Complete,
             lag if lag <= OUTDATED_AFTER => Freshness::Incomplete,
             _ => Freshness::Outdated,
@@ -64,11 +66,11 @@ mod tests {
     use crate::types::Incarnation;
 
     #[test]
-    fn files_count_for_less_the_longer_their_node_lived_on_without_them() {
+    fn freshness_falls_the_longer_the_node_outlived_its_files() {
         let of = |(start, beat), noted| {
             let incarnation = Incarnation { start, id: Uuid::from_u128(start.into()) };
             let lease = Lease { incarnation, state: LeaseState::Evicted, beat, lease_ms: 3000, resumed: None };
-            LastLife { lease: Some(lease), start: Some(5) }.freshness(Uuid::from_u128(5), noted)
+            PreviousIncarnation { lease: Some(lease), start: Some(5) }.freshness(Uuid::from_u128(5), noted)
         };
         let same_life = [50, 106, 107, 132, 133].map(|beat| of((5, beat), Some(100)));
         assert_eq!(same_life, [Complete, Complete, Incomplete, Incomplete, Outdated]);

@@ -12,9 +12,9 @@ use tokio::sync::Notify;
 use crate::types::Time;
 
 /// Maximum time a write lingers.
-const GATHER_FOR: Duration = Duration::from_millis(10);
+const MAX_LINGER: Duration = Duration::from_millis(10);
 /// A batch of this size is sent without further delay.
-pub(super) const ENOUGH_BYTES: usize = 16 * 1024;
+pub(super) const FULL_BATCH_BYTES: usize = 16 * 1024;
 /// A node counts as busy from 2,500 writes per second.
 const WINDOW: Duration = Duration::from_millis(100);
 const BUSY_WRITES: u64 = 250;
@@ -46,38 +46,38 @@ impl WriteRate {
 
 /// Counts the requests waiting for the replicas of one partition.
 #[derive(Default)]
-pub(super) struct Urgency {
+pub(super) struct ReplicaWaiters {
     waiting: AtomicUsize,
-    begins: Notify,
+    waiter_added: Notify,
 }
 
 /// Disables lingering while held.
-pub(super) struct Urging<'a>(&'a Urgency);
+pub(super) struct WaiterGuard<'a>(&'a ReplicaWaiters);
 
-impl Urgency {
-    pub(super) fn urge(&self) -> Urging<'_> {
+impl ReplicaWaiters {
+    pub(super) fn register(&self) -> WaiterGuard<'_> {
         self.waiting.fetch_add(1, Ordering::SeqCst);
-        self.begins.notify_waiters();
-        Urging(self)
+        self.waiter_added.notify_waiters();
+        WaiterGuard(self)
     }
 
-    pub(super) fn is_urged(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 
     /// Waits until the linger period ends or a waiter registers. Periods are aligned across partitions so that their
     /// messages share bundles.
-    pub(super) async fn gather(&self, now: Time) {
-        let left = GATHER_FOR - Duration::from_nanos(now.as_nanos() % GATHER_FOR.as_nanos() as u64);
+    pub(super) async fn linger(&self, now: Time) {
+        let left = MAX_LINGER - Duration::from_nanos(now.as_nanos() % MAX_LINGER.as_nanos() as u64);
         // Created before the check, so that a waiter registering just after it is not missed.
-        let urged = self.begins.notified();
-        if !self.is_urged() {
+        let urged = self.waiter_added.notified();
+        if !self.has_waiters() {
             let _ = tokio::time::timeout(left, urged).await;
         }
     }
 }
 
-impl Drop for Urging<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, Ordering::SeqCst);
     }

@@ -6,12 +6,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-pub(super) struct Growing<T> {
+pub(super) struct Watermark<T> {
     value: Mutex<T>,
     changed: Notify,
 }
 
-impl<T: Copy + PartialEq> Growing<T> {
+impl<T: Copy + PartialEq> Watermark<T> {
     pub(super) fn new(value: T) -> Self {
         Self { value: Mutex::new(value), changed: Notify::new() }
     }
@@ -28,12 +28,12 @@ impl<T: Copy + PartialEq> Growing<T> {
     }
 
     /// Returns the first observed value that satisfies the predicate.
-    pub(super) async fn wait_for(&self, is_so: impl Fn(&T) -> bool) -> T {
+    pub(super) async fn wait_for(&self, predicate: impl Fn(&T) -> bool) -> T {
         loop {
             // Created before the check, so that a change just after it is not missed.
             let changed = self.changed.notified();
             let value = *self.value();
-            if is_so(&value) {
+            if predicate(&value) {
                 return value;
             }
             changed.await;
@@ -48,9 +48,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_waited_first_goes_on_first() {
+    async fn waiters_wake_in_fifo_order() {
         for _ in 0..10 {
-            let (growing, order) = (Arc::new(Growing::new(0)), Arc::new(Mutex::new(Vec::new())));
+            let (growing, order) = (Arc::new(Watermark::new(0)), Arc::new(Mutex::new(Vec::new())));
             let waiting: Vec<_> = (0..20)
                 .map(|n| {
                     let (growing, order) = (Arc::clone(&growing), Arc::clone(&order));

@@ -1,7 +1,7 @@
 //! Shares the pure `Leader` of an owned partition between the service and the replication task.
 //!
-//! The service appends writes and waits for commits through `LedLog`. The replication task calls `Led::turn` and
-//! `Led::came`.
+//! The service appends writes and waits for commits through `LeaderChangeLog`. The replication task calls
+//! `LeaderHandle::step` and `LeaderHandle::came`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,11 +14,11 @@ use futures::future::BoxFuture;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::disk_log::DiskLog;
-use super::facts::Facts;
-use super::gather::{ENOUGH_BYTES, Urgency};
-use super::growing::Growing;
-use super::progress::{Copied, Shortage};
+use super::disk_log::Wal;
+use super::facts::RingFacts;
+use super::gather::{FULL_BATCH_BYTES, ReplicaWaiters};
+use super::growing::Watermark;
+use super::progress::{FullSyncProgress, MemoryShortage};
 use super::traces::WriteTraces;
 use crate::replica::{Ask, Change, Confirmed, Due, Failure, Leader, Members, Progress, Report, Send, Told};
 use crate::ring::{CopySet, OpId};
@@ -26,15 +26,15 @@ use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time, Version};
 
 /// The result of a message sent to a follower.
-pub(super) struct Outcome {
+pub(super) struct SendOutcome {
     pub(super) to: NodeId,
     pub(super) number: u64,
-    pub(super) came: Came,
+    pub(super) result: SendResult,
 }
 
-pub(super) enum Came {
-    Answer(Result<Told, Failure>),
-    Copied(Result<(), Failure>),
+pub(super) enum SendResult {
+    Response(Result<Told, Failure>),
+    FullSync(Result<(), Failure>),
 }
 
 /// The work for one step of the replication task.
@@ -51,7 +51,7 @@ pub(super) struct DriveStep {
 
 /// Memory used by a partition's replication log.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Kept {
+pub(super) struct LogUsage {
     /// Total size.
     pub(super) log_bytes: usize,
     /// Size of the writes that some replica still lacks.
@@ -60,7 +60,7 @@ pub(super) struct Kept {
     pub(super) absent: Option<(Time, usize)>,
 }
 
-struct Inside {
+struct LeaderState {
     /// `None` once ownership has ended.
     leader: Option<Leader>,
     /// Replica counts that a new request may rely on. During a set change, those of the smaller set.
@@ -79,44 +79,44 @@ struct Inside {
 }
 
 /// Shared handle to a partition that this node owns.
-pub(in crate::node) struct Led {
+pub(in crate::node) struct LeaderHandle {
     /// The grant without its change log, for the service's snapshots.
     pub(super) grant: Grant,
-    inside: Mutex<Inside>,
+    state: Mutex<LeaderState>,
     /// Wakes the replication task.
     pub(super) woken: Notify,
     /// The committed version. Waiters must also watch `ended`.
-    committed: Growing<Version>,
+    committed: Watermark<Version>,
     /// The latest confirmation by all members.
-    confirmed: Growing<Confirmed>,
+    confirmed: Watermark<Confirmed>,
     pub(super) ended: CancellationToken,
     /// Progress of the current or last full sync to each learner.
-    copied: Mutex<BTreeMap<NodeId, Copied>>,
+    full_syncs: Mutex<BTreeMap<NodeId, FullSyncProgress>>,
     /// The error that made further replication impossible.
     broken: OnceLock<String>,
     /// Whether unreplicated writes use too much memory.
     is_far_ahead: AtomicBool,
     /// Receives each write before it is acknowledged.
-    disk_log: OnceLock<Arc<DiskLog>>,
-    facts: OnceLock<Arc<Facts>>,
+    wal: OnceLock<Arc<Wal>>,
+    facts: OnceLock<Arc<RingFacts>>,
     pub(super) traces: WriteTraces,
-    pub(super) urgency: Urgency,
+    pub(super) waiters: ReplicaWaiters,
 }
 
-impl fmt::Debug for Led {
+impl fmt::Debug for LeaderHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Led")
+        f.debug_struct("LeaderHandle")
             .field("partition", &self.partition())
             .field("epoch", &self.epoch())
             .finish_non_exhaustive()
     }
 }
 
-impl Led {
+impl LeaderHandle {
     pub(super) fn new(grant: Grant, leader: Leader) -> Arc<Self> {
         Arc::new(Self {
             grant,
-            inside: Mutex::new(Inside {
+            state: Mutex::new(LeaderState {
                 leader: Some(leader),
                 copies: Copies::ONE,
                 settled: Copies::ONE.in_sync,
@@ -126,26 +126,26 @@ impl Led {
                 writes: 0,
             }),
             woken: Notify::new(),
-            committed: Growing::new(Version::default()),
-            confirmed: Growing::new(Confirmed::default()),
+            committed: Watermark::new(Version::default()),
+            confirmed: Watermark::new(Confirmed::default()),
             ended: CancellationToken::new(),
-            copied: Mutex::default(),
+            full_syncs: Mutex::default(),
             broken: OnceLock::new(),
             is_far_ahead: AtomicBool::new(false),
-            disk_log: OnceLock::new(),
+            wal: OnceLock::new(),
             facts: OnceLock::new(),
             traces: WriteTraces::default(),
-            urgency: Urgency::default(),
+            waiters: ReplicaWaiters::default(),
         })
     }
 
-    pub(super) fn go_by(&self, facts: Arc<Facts>) {
+    pub(super) fn set_facts(&self, facts: Arc<RingFacts>) {
         let _ = self.facts.set(facts);
     }
 
     /// Must be called before the first write.
-    pub(super) fn write_down_in(&self, disk_log: Arc<DiskLog>) {
-        let _ = self.disk_log.set(disk_log);
+    pub(super) fn set_wal(&self, wal: Arc<Wal>) {
+        let _ = self.wal.set(wal);
     }
 
     pub(in crate::node) fn partition(&self) -> PartitionId {
@@ -156,14 +156,14 @@ impl Led {
         self.grant.epoch()
     }
 
-    fn inside(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, LeaderState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Ends ownership and returns the leader, or `None` if it had already ended.
     pub(super) fn end(&self) -> Option<Leader> {
         self.ended.cancel();
-        self.inside().leader.take()
+        self.state().leader.take()
     }
 
     /// Sets the partition's replica set.
@@ -185,7 +185,7 @@ impl Led {
     }
 
     fn set_members(&self, op: Option<OpId>, members: &Members, copies: Copies) {
-        let mut held = self.inside();
+        let mut held = self.state();
         let inside = &mut *held;
         let before = std::mem::replace(&mut inside.set, op);
         (inside.copies, inside.settled) = (copies, 1 + members.in_sync.len());
@@ -206,9 +206,9 @@ impl Led {
     }
 
     /// Returns the work that is due, or `None` once ownership has ended.
-    pub(super) fn turn(&self, now: Time) -> Option<DriveStep> {
-        let mut inside = self.inside();
-        let Inside { leader, set, to_confirm, reported, writes, .. } = &mut *inside;
+    pub(super) fn step(&self, now: Time) -> Option<DriveStep> {
+        let mut inside = self.state();
+        let LeaderState { leader, set, to_confirm, reported, writes, .. } = &mut *inside;
         let leader = leader.as_mut()?;
         let due = leader.due(now);
         let missed = due.iter().filter(|due| !leader.is_member(&due.to)).map(|due| written_bytes(&due.send));
@@ -224,106 +224,106 @@ impl Led {
         Some(turn)
     }
 
-    pub(super) fn came(&self, now: Time, Outcome { to, number, came }: Outcome) {
-        let mut inside = self.inside();
+    pub(super) fn on_outcome(&self, now: Time, SendOutcome { to, number, result: came }: SendOutcome) {
+        let mut inside = self.state();
         let Some(leader) = inside.leader.as_mut() else { return };
         match came {
-            Came::Answer(answer) => leader.told(now, &to, number, answer),
-            Came::Copied(result) => leader.copied(now, &to, number, result),
+            SendResult::Response(answer) => leader.told(now, &to, number, answer),
+            SendResult::FullSync(result) => leader.copied(now, &to, number, result),
         }
         self.publish(&inside);
     }
 
-    fn publish(&self, inside: &Inside) {
+    fn publish(&self, inside: &LeaderState) {
         if let Some(leader) = &inside.leader {
             self.committed.set(leader.committed());
             self.confirmed.set(leader.confirmed());
         }
     }
 
-    pub(super) fn copy_begins(&self, to: &NodeId, stream: u64) -> Option<Version> {
-        self.inside().leader.as_mut()?.copy_begins(to, stream)
+    pub(super) fn begin_full_sync(&self, to: &NodeId, stream: u64) -> Option<Version> {
+        self.state().leader.as_mut()?.copy_begins(to, stream)
     }
 
-    pub(super) fn copy_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
-        self.inside().leader.as_ref()?.copy_tail(to, stream)
+    pub(super) fn full_sync_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
+        self.state().leader.as_ref()?.copy_tail(to, stream)
     }
 
     /// See [`Leader::outpaced`].
     pub(super) fn outpaced(&self, to: &NodeId, stream: u64) -> Option<usize> {
-        self.inside().leader.as_ref()?.outpaced(to, stream)
+        self.state().leader.as_ref()?.outpaced(to, stream)
     }
 
     /// Starts tracking a full sync, replacing any earlier one to a node of that name.
-    pub(super) fn copying_begins(&self, to: &NodeId, copied: Copied) {
-        let mut copies = self.made();
+    pub(super) fn track_full_sync(&self, to: &NodeId, copied: FullSyncProgress) {
+        let mut copies = self.full_syncs();
         copies.retain(|id, _| id.node != to.node);
         copies.insert(to.clone(), copied);
     }
 
     /// Records acknowledged full-sync bytes.
-    pub(super) fn copied_bytes(&self, to: &NodeId, now: Time, bytes: usize) -> Option<Copied> {
-        let mut copies = self.made();
+    pub(super) fn record_synced_bytes(&self, to: &NodeId, now: Time, bytes: usize) -> Option<FullSyncProgress> {
+        let mut copies = self.full_syncs();
         let copied = copies.get_mut(to)?;
         copied.acknowledged(now, bytes);
         Some(*copied)
     }
 
     /// Records that a full sync has completed.
-    pub(super) fn copied_all(&self, to: &NodeId, now: Time, short: Option<Shortage>) {
-        if let Some(copied) = self.made().get_mut(to) {
-            copied.ends(now, short);
+    pub(super) fn finish_full_sync(&self, to: &NodeId, now: Time, short: Option<MemoryShortage>) {
+        if let Some(copied) = self.full_syncs().get_mut(to) {
+            copied.finish(now, short);
         }
     }
 
     /// Progress of the last full sync to this incarnation.
-    pub(super) fn copied(&self, to: &NodeId) -> Option<Copied> {
-        self.made().get(to).copied()
+    pub(super) fn full_sync_progress(&self, to: &NodeId) -> Option<FullSyncProgress> {
+        self.full_syncs().get(to).copied()
     }
 
     /// Progress of the last full sync to the node with this name.
-    pub(super) fn copied_to(&self, to: &NodeName) -> Option<Copied> {
-        self.made().iter().find(|(id, _)| id.node == *to).map(|(_, copied)| *copied)
+    pub(super) fn full_sync_progress_by_name(&self, to: &NodeName) -> Option<FullSyncProgress> {
+        self.full_syncs().iter().find(|(id, _)| id.node == *to).map(|(_, copied)| *copied)
     }
 
     /// The current followers and learners that evicted entries during their full sync.
-    pub(super) fn short(&self) -> Vec<(NodeName, Copied)> {
-        if self.made().values().all(|copied| copied.short.is_none()) {
+    pub(super) fn memory_shortages(&self) -> Vec<(NodeName, FullSyncProgress)> {
+        if self.full_syncs().values().all(|copied| copied.shortage.is_none()) {
             return Vec::new();
         }
         let followers: BTreeSet<NodeId> = self.progress().into_iter().map(|follower| follower.node).collect();
-        let made = self.made();
-        let short = made.iter().filter(|(id, copied)| copied.short.is_some() && followers.contains(id));
+        let made = self.full_syncs();
+        let short = made.iter().filter(|(id, copied)| copied.shortage.is_some() && followers.contains(id));
         short.map(|(id, copied)| (id.node.clone(), *copied)).collect()
     }
 
-    fn made(&self) -> MutexGuard<'_, BTreeMap<NodeId, Copied>> {
-        self.copied.lock().unwrap_or_else(PoisonError::into_inner)
+    fn full_syncs(&self) -> MutexGuard<'_, BTreeMap<NodeId, FullSyncProgress>> {
+        self.full_syncs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the next message may linger: no request is waiting, all replicas are in sync, and the batch is still
     /// small.
-    pub(super) fn may_gather(&self) -> bool {
-        !self.urgency.is_urged()
+    pub(super) fn may_linger(&self) -> bool {
+        !self.waiters.has_waiters()
             && self
-                .inside()
+                .state()
                 .leader
                 .as_ref()
-                .is_some_and(|leader| leader.has_only_in_sync() && leader.lacking_bytes() < ENOUGH_BYTES)
+                .is_some_and(|leader| leader.has_only_in_sync() && leader.lacking_bytes() < FULL_BATCH_BYTES)
     }
 
-    pub(super) fn kept(&self) -> Kept {
-        let of = |leader: &Leader| Kept {
+    pub(super) fn log_usage(&self) -> LogUsage {
+        let of = |leader: &Leader| LogUsage {
             log_bytes: leader.memory_bytes(),
             lacking_bytes: leader.lacking_bytes(),
             absent: leader.kept_for_absent(),
         };
-        self.inside().leader.as_ref().map(of).unwrap_or_default()
+        self.state().leader.as_ref().map(of).unwrap_or_default()
     }
 
     /// Sets whether unreplicated writes use too much memory.
-    pub(super) fn set_far_ahead(&self, is_so: bool) {
-        self.is_far_ahead.store(is_so, Ordering::Relaxed);
+    pub(super) fn set_far_ahead(&self, is_far_ahead: bool) {
+        self.is_far_ahead.store(is_far_ahead, Ordering::Relaxed);
     }
 
     pub(super) fn is_far_ahead(&self) -> bool {
@@ -331,7 +331,7 @@ impl Led {
     }
 
     pub(super) fn forget_absent(&self) {
-        if let Some(leader) = &mut self.inside().leader {
+        if let Some(leader) = &mut self.state().leader {
             leader.forget_absent();
         }
     }
@@ -343,11 +343,11 @@ impl Led {
 
     /// Version of the last write, or `None` once ownership has ended.
     pub(in crate::node) fn tail(&self) -> Option<Version> {
-        self.inside().leader.as_ref().map(Leader::tail)
+        self.state().leader.as_ref().map(Leader::tail)
     }
 
     pub(super) fn progress(&self) -> Vec<Progress> {
-        self.inside().leader.as_ref().map(Leader::progress).unwrap_or_default()
+        self.state().leader.as_ref().map(Leader::progress).unwrap_or_default()
     }
 
     /// Whether the node is neither a member of the in-sync set nor a learner.
@@ -355,36 +355,36 @@ impl Led {
         !self.progress().iter().any(|follower| follower.node == *node)
     }
 
-    pub(super) fn answer(&self, ask: &Ask) -> Option<Told> {
-        self.inside().leader.as_ref().map(|leader| leader.answer(ask))
+    pub(super) fn respond(&self, ask: &Ask) -> Option<Told> {
+        self.state().leader.as_ref().map(|leader| leader.answer(ask))
     }
 
     /// Waits until all members have every write so far. Fails if ownership ends first.
     pub(in crate::node) async fn settled(&self) -> Result<Version, NotCommitted> {
         let tail = self.tail().ok_or(NotCommitted)?;
-        self.reaches(tail).await.map(|()| tail)
+        self.wait_committed(tail).await.map(|()| tail)
     }
 
     /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
     /// still wait for them.
-    fn reached(&self) -> Copies {
-        let inside = self.inside();
+    fn committed_replicas(&self) -> Copies {
+        let inside = self.state();
         Copies { in_sync: inside.settled, ..inside.copies }
     }
 
-    async fn reaches(&self, version: Version) -> Result<(), NotCommitted> {
-        let _urging = self.urgency.urge();
+    async fn wait_committed(&self, version: Version) -> Result<(), NotCommitted> {
+        let _waiter = self.waiters.register();
         let reached = self.committed.wait_for(|upto| *upto >= version);
         self.ended.run_until_cancelled(reached).await.map(|_| ()).ok_or(NotCommitted)
     }
 
     /// Takes a confirmation ticket immediately, and returns a future for its result.
     fn confirm(self: Arc<Self>) -> BoxFuture<'static, Result<(), NotCommitted>> {
-        let ticket = self.inside().leader.as_mut().and_then(Leader::ticket);
+        let ticket = self.state().leader.as_mut().and_then(Leader::ticket);
         self.woken.notify_one();
         async move {
             let ticket = ticket.ok_or(NotCommitted)?;
-            let _urging = self.urgency.urge();
+            let _waiter = self.waiters.register();
             let answered = self.confirmed.wait_for(|confirmed| confirmed.covers(ticket) || confirmed.is_replaced());
             let answered = self.ended.run_until_cancelled(answered).await;
             answered.filter(|answer| answer.covers(ticket)).map(|_| ()).ok_or(NotCommitted)
@@ -400,17 +400,17 @@ fn written_bytes(send: &Send) -> u64 {
     }
 }
 
-/// The service's view of a [`Led`].
+/// The service's view of a [`LeaderHandle`].
 #[derive(Debug)]
-pub(in crate::node) struct LedLog(pub(in crate::node) Arc<Led>);
+pub(in crate::node) struct LeaderChangeLog(pub(in crate::node) Arc<LeaderHandle>);
 
-impl ChangeLog for LedLog {
+impl ChangeLog for LeaderChangeLog {
     fn append(&self, change: Change) {
         self.0.traces.note(change.version);
-        let mut inside = self.0.inside();
+        let mut inside = self.0.state();
         // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
         let Some(leader) = &mut inside.leader else { return };
-        let disk_log = self.0.disk_log.get().map(|disk_log| (disk_log, change.clone()));
+        let disk_log = self.0.wal.get().map(|disk_log| (disk_log, change.clone()));
         if let Err(error) = leader.append(change) {
             // A gap would propagate to every replica, so stop leading.
             let _ = self.0.broken.set(format!("partition {}: {error}", self.0.partition()));
@@ -423,19 +423,19 @@ impl ChangeLog for LedLog {
         self.0.woken.notify_one();
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
         if let Some((disk_log, change)) = disk_log {
-            disk_log.changes(self.0.partition(), &[change]);
+            disk_log.log_changes(self.0.partition(), &[change]);
         }
     }
 
     fn copies(&self) -> Copies {
-        self.0.inside().copies
+        self.0.state().copies
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>> {
         let led = Arc::clone(&self.0);
         async move {
-            led.reaches(version).await?;
-            Ok(led.reached())
+            led.wait_committed(version).await?;
+            Ok(led.committed_replicas())
         }
         .boxed()
     }

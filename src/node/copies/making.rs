@@ -1,7 +1,7 @@
 //! Full sync: streams the service's snapshot to a replica, with a window of unacknowledged chunks.
 //!
 //! A full sync survives a broken connection: an unacknowledged message is retried once the peer responds again, and the
-//! snapshot continues from there. It fails if it is cancelled, is rejected, or stalls. Start at `copy`.
+//! snapshot continues from there. It fails if it is cancelled, is rejected, or stalls. Start at `full_sync`.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
@@ -10,61 +10,64 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 
-use super::drive::Tools;
-use super::led::Led;
-use super::progress::Copied;
-use super::wire::Heard;
-use crate::node::hooks::{caught, caught_now};
+use super::drive::ReplicationContext;
+use super::led::LeaderHandle;
+use super::progress::FullSyncProgress;
+use super::wire::WireResponse;
+use crate::node::hooks::{catch_panic, catch_panic_sync};
 use crate::replica::{Ask, CHUNK_WINDOW, Failure, Told};
 use crate::ring::{Event, SNAPSHOT_FAILED};
 use crate::types::{NodeId, Throttle, Time, Version};
 
 /// Upper bound on the message overhead of a chunk.
-const AROUND_CHUNK_BYTES: usize = 1024;
+const CHUNK_OVERHEAD_BYTES: usize = 1024;
 /// A full sync fails after this long without an acknowledgement.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// Backoff range for probing an unresponsive peer.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LAST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Interval between progress events.
-const TOLD_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-struct Making<'a> {
-    led: &'a Led,
-    tools: &'a Tools,
+struct FullSyncSender<'a> {
+    leader: &'a LeaderHandle,
+    context: &'a ReplicationContext,
     to: &'a NodeId,
     stream: u64,
     since: Version,
-    heard: Mutex<Time>,
-    told: Throttle,
+    last_ack: Mutex<Time>,
+    progress_throttle: Throttle,
 }
 
-impl Making<'_> {
+impl FullSyncSender<'_> {
     fn now(&self) -> Time {
-        self.tools.clock.now()
+        self.context.clock.now()
     }
 
     /// The owner's last version. Fails if the full sync was cancelled.
     fn tail(&self) -> Result<Version, Failure> {
-        self.led.copy_tail(self.to, self.stream).ok_or_else(|| match self.led.outpaced(self.to, self.stream) {
-            Some(bytes) => Failure::Told(Told::Refused(format!(
-                "more than {bytes} bytes were written to the partition during the full sync: raise --copy-rate or \
+        self.leader.full_sync_tail(self.to, self.stream).ok_or_else(|| {
+            match self.leader.outpaced(self.to, self.stream) {
+                Some(bytes) => Failure::Told(Told::Refused(format!(
+                    "more than {bytes} bytes were written to the partition during the full sync: raise --copy-rate or \
                  --copy-parallel, or reduce the write rate"
-            ))),
-            None => Failure::Timeout,
+                ))),
+                None => Failure::Timeout,
+            }
         })
     }
 
     fn begin(&self) -> Ask {
-        Ask::CopyBegin { epoch: self.led.epoch(), stream: self.stream, since: self.since }
+        Ask::CopyBegin { epoch: self.leader.epoch(), stream: self.stream, since: self.since }
     }
 
     /// Sends one request. Returns `None` if there was no response.
-    async fn ask(&self, ask: &Ask) -> Result<Option<Heard>, Failure> {
+    async fn request(&self, ask: &Ask) -> Result<Option<WireResponse>, Failure> {
         self.tail()?;
-        let tools = self.tools;
-        match tools.ask_within(self.led.partition(), self.to, (ask, Vec::new()), tools.part_timeout).await {
-            Ok(heard) => Ok(Some(heard)),
+        let tools = self.context;
+        match tools.request_with_timeout(self.leader.partition(), self.to, (ask, Vec::new()), tools.chunk_timeout).await
+        {
+            Ok(response) => Ok(Some(response)),
             Err(Failure::Timeout | Failure::NoResponders) => Ok(None),
             Err(failure) => Err(failure),
         }
@@ -72,50 +75,50 @@ impl Making<'_> {
 
     /// Sends a message until it gets a response; the receiver ignores duplicates. `part` is called for each attempt so
     /// that its age is current.
-    async fn send(&self, part: impl Fn() -> Ask) -> Result<Heard, Failure> {
+    async fn send(&self, part: impl Fn() -> Ask) -> Result<WireResponse, Failure> {
         let begun = self.now();
         loop {
-            if let Some(heard) = self.ask(&part()).await? {
-                *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = self.now();
-                return Ok(heard);
+            if let Some(response) = self.request(&part()).await? {
+                *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner) = self.now();
+                return Ok(response);
             }
-            self.wait_for_anybody(begun).await?;
+            self.wait_for_peer(begun).await?;
         }
     }
 
     /// Probes the peer with a duplicate `CopyBegin`, which is much cheaper than resending the chunk.
-    async fn wait_for_anybody(&self, begun: Time) -> Result<(), Failure> {
-        let mut pause = FIRST_PAUSE;
+    async fn wait_for_peer(&self, begun: Time) -> Result<(), Failure> {
+        let mut pause = MIN_BACKOFF;
         loop {
-            let heard = *self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-            if self.now().since(heard.max(begun)) >= STALLED_AFTER {
+            let last_ack = *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner);
+            if self.now().since(last_ack.max(begun)) >= STALLED_AFTER {
                 return Err(Failure::Timeout);
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LAST_PAUSE);
-            if let Some(heard) = self.ask(&self.begin()).await? {
-                return expect(heard.told);
+            pause = (pause * 2).min(MAX_BACKOFF);
+            if let Some(last_ack) = self.request(&self.begin()).await? {
+                return expect_accepted(last_ack.response);
             }
         }
     }
 
     async fn send_chunk(&self, number: u32, made: Time, body: Bytes) -> Result<(), Failure> {
-        let (epoch, stream) = (self.led.epoch(), self.stream);
+        let (epoch, stream) = (self.leader.epoch(), self.stream);
         let part = || Ask::chunk(epoch, stream, number, self.now().since(made), body.clone());
-        expect(self.send(part).await?.told)?;
-        let copied = self.led.copied_bytes(self.to, self.now(), body.len());
-        self.tools.copied_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
-        if let Some(copied) = copied.filter(|copied| copied.took() >= TOLD_EVERY)
-            && self.told.pass(self.now()).is_some()
+        expect_accepted(self.send(part).await?.response)?;
+        let copied = self.leader.record_synced_bytes(self.to, self.now(), body.len());
+        self.context.copied_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
+        if let Some(copied) = copied.filter(|copied| copied.elapsed() >= PROGRESS_INTERVAL)
+            && self.progress_throttle.pass(self.now()).is_some()
         {
-            self.tell_progress(copied);
+            self.emit_progress(copied);
         }
         Ok(())
     }
 
-    fn tell_progress(&self, copied: Copied) {
-        self.tools.events.emit(Event::CopyProgress {
-            partition: self.led.partition(),
+    fn emit_progress(&self, copied: FullSyncProgress) {
+        self.context.events.emit(Event::CopyProgress {
+            partition: self.leader.partition(),
             to: self.to.node.clone(),
             bytes: copied.bytes,
             of_bytes: copied.total_bytes(),
@@ -126,14 +129,14 @@ impl Making<'_> {
 
     /// Sends all chunks of the snapshot within the window, and returns their number.
     async fn send_all(&self) -> Result<u32, Failure> {
-        let tools = self.tools;
-        let max_bytes = tools.bus.max_payload().saturating_sub(AROUND_CHUNK_BYTES);
-        let chunks = tools.service.copy_snapshot(&self.led.grant, max_bytes).await.map_err(failed)?;
+        let tools = self.context;
+        let max_bytes = tools.bus.max_payload().saturating_sub(CHUNK_OVERHEAD_BYTES);
+        let chunks = tools.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(failed)?;
         let numbered = chunks.map_err(failed).boxed().zip(futures::stream::iter(0_u32..));
         let paced = numbered.then(|(chunk, number)| async move {
             let body = chunk?;
             let made = tools.clock.now();
-            tools.pace.take(body.len()).await;
+            tools.rate_limiter.take(body.len()).await;
             Ok::<_, Failure>((number, made, body))
         });
         let answered = paced.boxed().map_ok(|(number, made, body)| self.send_chunk(number, made, body));
@@ -142,53 +145,66 @@ impl Making<'_> {
     }
 
     async fn run(&self) -> Result<(), Failure> {
-        expect(self.send(|| self.begin()).await?.told)?;
+        expect_accepted(self.send(|| self.begin()).await?.response)?;
         let chunks = self.send_all().await?;
-        let (epoch, stream, until) = (self.led.epoch(), self.stream, self.tail()?);
+        let (epoch, stream, until) = (self.leader.epoch(), self.stream, self.tail()?);
         match self.send(|| Ask::CopyEnd { epoch, stream, chunks, until }).await? {
-            Heard { told: Told::At(_), short } => {
-                self.led.copied_all(self.to, self.now(), short);
+            WireResponse { response: Told::At(_), shortage: short } => {
+                self.leader.finish_full_sync(self.to, self.now(), short);
                 Ok(())
             }
-            Heard { told, .. } => Err(Failure::Told(told)),
+            WireResponse { response: told, .. } => Err(Failure::Told(told)),
         }
     }
 
-    fn tell_end(&self, result: &Result<(), Failure>) {
-        let Some(copied) = self.led.copied(self.to) else { return };
-        let (partition, to) = (self.led.partition(), self.to.node.clone());
-        let (bytes, took) = (copied.bytes, copied.took());
+    fn emit_result(&self, result: &Result<(), Failure>) {
+        let Some(copied) = self.leader.full_sync_progress(self.to) else { return };
+        let (partition, to) = (self.leader.partition(), self.to.node.clone());
+        let (bytes, took) = (copied.bytes, copied.elapsed());
         match result {
-            Ok(()) => self.tools.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
+            Ok(()) => self.context.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
             Err(failure) => {
                 let reason = reason(failure);
                 if reason.starts_with(SNAPSHOT_FAILED) {
                     let (partitions, reason) = (vec![partition], reason.clone());
-                    self.tools.events.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
+                    self.context.events.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
                 }
-                self.tools.events.emit(Event::CopyFailed { partition, to: to.clone(), bytes, reason });
+                self.context.events.emit(Event::CopyFailed { partition, to: to.clone(), bytes, reason });
             }
         }
-        if let Some(short) = copied.short {
+        if let Some(short) = copied.shortage {
             let (wanted_bytes, bound_bytes) = (copied.estimate().unwrap_or(bytes), short.bound_bytes);
             let evicted = short.evicted;
-            self.tools.events.emit(Event::CopyShort { partition, to, evicted, wanted_bytes, bound_bytes });
+            self.context.events.emit(Event::CopyShort { partition, to, evicted, wanted_bytes, bound_bytes });
         }
     }
 }
 
 /// Runs a full sync of the partition to `to`.
-pub(super) async fn copy(led: &Led, tools: &Tools, to: &NodeId, stream: u64) -> Result<(), Failure> {
-    let Ok(_permit) = tools.copying.acquire().await else { return Err(Failure::Timeout) };
-    let since = led.copy_begins(to, stream).ok_or(Failure::Timeout)?;
-    let (now, partition) = (tools.clock.now(), led.partition());
-    let of_bytes = caught_now(|| tools.service.held_bytes(partition)).unwrap_or_default();
-    led.copying_begins(to, Copied::begins(now, of_bytes, tools.pace.bytes_per_second));
-    tools.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes });
-    let making = Making { led, tools, to, stream, since, heard: Mutex::new(now), told: Throttle::new(TOLD_EVERY) };
+pub(super) async fn full_sync(
+    leader: &LeaderHandle,
+    context: &ReplicationContext,
+    to: &NodeId,
+    stream: u64,
+) -> Result<(), Failure> {
+    let Ok(_permit) = context.full_sync_permits.acquire().await else { return Err(Failure::Timeout) };
+    let since = leader.begin_full_sync(to, stream).ok_or(Failure::Timeout)?;
+    let (now, partition) = (context.clock.now(), leader.partition());
+    let of_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();
+    leader.track_full_sync(to, FullSyncProgress::new(now, of_bytes, context.rate_limiter.bytes_per_second));
+    context.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes });
+    let sender = FullSyncSender {
+        leader,
+        context,
+        to,
+        stream,
+        since,
+        last_ack: Mutex::new(now),
+        progress_throttle: Throttle::new(PROGRESS_INTERVAL),
+    };
     // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
-    let result = caught(making.run()).await.unwrap_or_else(|panic| Err(failed(panic.into())));
-    making.tell_end(&result);
+    let result = catch_panic(sender.run()).await.unwrap_or_else(|panic| Err(failed(panic.into())));
+    sender.emit_result(&result);
     result
 }
 
@@ -203,10 +219,10 @@ fn reason(failure: &Failure) -> String {
     }
 }
 
-fn expect(told: Told) -> Result<(), Failure> {
-    match told {
+fn expect_accepted(response: Told) -> Result<(), Failure> {
+    match response {
         Told::Accepted | Told::At(_) => Ok(()),
-        told => Err(Failure::Told(told)),
+        response => Err(Failure::Told(response)),
     }
 }
 

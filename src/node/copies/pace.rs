@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::types::{Clock, Time};
 
 /// A rate limiter without burst allowance.
-pub(super) struct Pace {
+pub(super) struct SyncRateLimiter {
     pub(super) bytes_per_second: u64,
     clock: Arc<dyn Clock>,
     free_at: Mutex<Time>,
 }
 
-impl Pace {
+impl SyncRateLimiter {
     pub(super) fn new(bytes_per_second: u64, clock: Arc<dyn Clock>) -> Self {
         Self { bytes_per_second: bytes_per_second.max(1), clock, free_at: Mutex::new(Time::ZERO) }
     }
@@ -40,9 +40,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     #[allow(clippy::disallowed_methods)] // The test measures the runtime's paused time.
-    async fn what_is_taken_together_comes_at_the_rate_and_what_was_not_used_is_not_saved_up() {
+    async fn rate_is_shared_and_unused_capacity_does_not_accumulate() {
         let clock = Arc::new(ManualClock::default());
-        let pace = Pace::new(1_000, clock.clone());
+        let pace = SyncRateLimiter::new(1_000, clock.clone());
         let begun = tokio::time::Instant::now();
         for _ in 0..3 {
             pace.take(500).await;

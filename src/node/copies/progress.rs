@@ -6,7 +6,7 @@ use crate::types::Time;
 
 /// A node evicted live entries during a full sync, so its memory limit is too small for its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(in crate::node) struct Shortage {
+pub(in crate::node) struct MemoryShortage {
     /// Number of entries evicted.
     pub(in crate::node) evicted: u64,
     /// The node's memory limit.
@@ -15,7 +15,7 @@ pub(in crate::node) struct Shortage {
 
 /// Progress of the current or last full sync to a node.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::node) struct Copied {
+pub(in crate::node) struct FullSyncProgress {
     begun: Time,
     last: Time,
     /// Acknowledged so far.
@@ -26,24 +26,24 @@ pub(in crate::node) struct Copied {
     max_bytes_per_second: u64,
     done: bool,
     /// Set if the receiver evicted entries.
-    pub(in crate::node) short: Option<Shortage>,
+    pub(in crate::node) shortage: Option<MemoryShortage>,
 }
 
-impl Copied {
-    pub(super) fn begins(now: Time, estimate: Option<u64>, max_bytes_per_second: u64) -> Self {
-        Self { begun: now, last: now, bytes: 0, estimate, max_bytes_per_second, done: false, short: None }
+impl FullSyncProgress {
+    pub(super) fn new(now: Time, estimate: Option<u64>, max_bytes_per_second: u64) -> Self {
+        Self { begun: now, last: now, bytes: 0, estimate, max_bytes_per_second, done: false, shortage: None }
     }
 
     pub(super) fn acknowledged(&mut self, now: Time, bytes: usize) {
         (self.last, self.bytes) = (now, self.bytes + bytes as u64);
     }
 
-    pub(super) fn ends(&mut self, now: Time, short: Option<Shortage>) {
-        (self.last, self.done, self.short) = (now, true, short);
+    pub(super) fn finish(&mut self, now: Time, short: Option<MemoryShortage>) {
+        (self.last, self.done, self.shortage) = (now, true, short);
     }
 
     /// Time from the start to the last acknowledgement or to completion.
-    pub(super) fn took(self) -> Duration {
+    pub(super) fn elapsed(self) -> Duration {
         self.last.since(self.begun)
     }
 
@@ -59,7 +59,7 @@ impl Copied {
 
     /// Average rate so far, or `None` if too little time has passed.
     pub(in crate::node) fn bytes_per_second(self) -> Option<u64> {
-        let seconds = self.took().as_secs_f64();
+        let seconds = self.elapsed().as_secs_f64();
         (seconds >= 0.001).then(|| ((self.bytes as f64 / seconds) as u64).min(self.max_bytes_per_second))
     }
 
@@ -76,12 +76,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_follows_from_the_rate_so_far_and_all_that_was_sent_is_all_there_was() {
+    fn remaining_time_follows_the_rate_and_total_is_exact_once_done() {
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let mut paced = Copied::begins(at(0), None, 100);
+        let mut paced = FullSyncProgress::new(at(0), None, 100);
         paced.acknowledged(at(1), 500);
         assert_eq!(paced.bytes_per_second(), Some(100));
-        let mut copied = Copied::begins(at(10), Some(1000), 500);
+        let mut copied = FullSyncProgress::new(at(10), Some(1000), 500);
         assert_eq!((copied.bytes_per_second(), copied.remaining()), (None, None));
         copied.acknowledged(at(12), 250);
         assert_eq!((copied.bytes_per_second(), copied.total_bytes()), (Some(125), Some(1000)));
@@ -92,7 +92,7 @@ mod tests {
             (Some(1200), Some(Duration::ZERO)),
             "it was an estimate"
         );
-        copied.ends(at(16), None);
-        assert_eq!((copied.total_bytes(), copied.took()), (Some(1200), Duration::from_secs(6)));
+        copied.finish(at(16), None);
+        assert_eq!((copied.total_bytes(), copied.elapsed()), (Some(1200), Duration::from_secs(6)));
     }
 }

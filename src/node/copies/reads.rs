@@ -11,24 +11,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Copies, Slot};
-use crate::node::hooks::caught_now;
+use super::{ReplicaManager, ReplicaSlot};
+use crate::node::hooks::catch_panic_sync;
 use crate::ring::Timing;
-use crate::rpc::{CopyAnswer, Holders, ReadCopies};
+use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaResponse};
 use crate::service::{Gate, Request, ServiceError};
 use crate::types::{ErrorCode, NodeId, PartitionId};
 
-pub(in crate::node) struct CopyReads {
-    copies: Arc<Copies>,
+pub(in crate::node) struct ReplicaReads {
+    copies: Arc<ReplicaManager>,
     gate: Arc<Gate>,
-    holders: Holders,
+    holders: InSyncLookup,
     lease: Duration,
     /// Time from sending a heartbeat until the gate closes.
     open_for: Duration,
 }
 
-impl CopyReads {
-    pub(in crate::node) fn new(copies: Arc<Copies>, gate: Arc<Gate>, timing: &Timing, holders: Holders) -> Arc<Self> {
+impl ReplicaReads {
+    pub(in crate::node) fn new(
+        copies: Arc<ReplicaManager>,
+        gate: Arc<Gate>,
+        timing: &Timing,
+        holders: InSyncLookup,
+    ) -> Arc<Self> {
         Arc::new(Self { copies, gate, holders, lease: timing.lease, open_for: timing.act() })
     }
 
@@ -40,36 +45,37 @@ impl CopyReads {
     }
 
     /// Maximum lag behind a live owner, or `None` if the replica is incomplete.
-    fn behind(&self, partition: PartitionId) -> Option<Duration> {
+    fn max_lag(&self, partition: PartitionId) -> Option<Duration> {
         let silent_after = self.copies.bounds.silent_after;
         match self.copies.slot(partition).as_deref() {
-            Some(Slot::Follows(follower)) if follower.is_sharp() => {
+            Some(ReplicaSlot::Follows(follower)) if follower.is_sharp() => {
                 Some(silent_after + follower.behind(self.copies.clock.now(), silent_after))
             }
             // This node owns the partition but has no lease.
-            Some(Slot::Leads(_)) => Some(Duration::ZERO),
+            Some(ReplicaSlot::Leads(_)) => Some(Duration::ZERO),
             _ => None,
         }
     }
 }
 
-impl ReadCopies for CopyReads {
+impl LocalReplicaReader for ReplicaReads {
     fn me(&self) -> &NodeId {
         &self.copies.me
     }
 
-    fn read(&self, partition: PartitionId, request: &Request) -> Result<CopyAnswer, ServiceError> {
-        let refused = |why: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {why}"));
-        let none = || refused("this node has no complete replica");
-        let behind = self.behind(partition).ok_or_else(none)?;
+    fn read(&self, partition: PartitionId, request: &Request) -> Result<ReplicaResponse, ServiceError> {
+        let unavailable =
+            |why: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {why}"));
+        let none = || unavailable("this node has no complete replica");
+        let behind = self.max_lag(partition).ok_or_else(none)?;
         if !(self.holders)(partition).contains(&self.copies.me) {
-            return Err(refused("this node's replica is not in sync"));
+            return Err(unavailable("this node's replica is not in sync"));
         }
-        let age = self.age(behind).ok_or_else(|| refused("this node has no lease"))?;
-        let usual = self.copies.facts.consistency();
-        let payload =
-            caught_now(|| self.copies.service.read_copy(partition, request, usual)).map_err(|why| refused(&why))??;
+        let age = self.age(behind).ok_or_else(|| unavailable("this node has no lease"))?;
+        let default_consistency = self.copies.facts.consistency();
+        let payload = catch_panic_sync(|| self.copies.service.read_copy(partition, request, default_consistency))
+            .map_err(|why| unavailable(&why))??;
         // If the replica was cleared meanwhile, the read may have seen a partial full sync.
-        if self.behind(partition).is_some() { Ok(CopyAnswer { payload, age }) } else { Err(none()) }
+        if self.max_lag(partition).is_some() { Ok(ReplicaResponse { payload, age }) } else { Err(none()) }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::{Copies, Heritage, Led, Slot};
+use super::{InitialState, LeaderHandle, ReplicaManager, ReplicaSlot};
 use crate::replica::{Ask, Told};
 use crate::service::Grant;
 use crate::types::{Epoch, NodeId, PartitionId, Version};
@@ -16,9 +16,9 @@ use crate::types::{Epoch, NodeId, PartitionId, Version};
 /// Number of attempts to reach each survivor.
 const TRIES: u32 = 2;
 /// Polling interval while the survivors catch up.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl Copies {
+impl ReplicaManager {
     /// Recovers the partition from its surviving replicas. Returns the new in-sync set, including this node.
     ///
     /// # Errors
@@ -30,25 +30,25 @@ impl Copies {
         // Promise first, so that no earlier owner can advance the local replica after its position is read.
         let mut own = self.promise(partition, epoch)?;
         let others: Vec<NodeId> = survivors.into_iter().filter(|node| *node != self.me).collect();
-        let asked = others.iter().map(|node| self.promised(partition, epoch, node));
-        let mut places: Vec<(Version, &NodeId)> =
-            join_all(asked).await.into_iter().zip(&others).filter_map(|(at, node)| Some((at?, node))).collect();
-        places.sort_by(|a, b| b.cmp(a));
-        for (at, node) in &places {
+        let promises = others.iter().map(|node| self.request_promise(partition, epoch, node));
+        let mut positions: Vec<(Version, &NodeId)> =
+            join_all(promises).await.into_iter().zip(&others).filter_map(|(at, node)| Some((at?, node))).collect();
+        positions.sort_by(|a, b| b.cmp(a));
+        for (at, node) in &positions {
             if *at <= own {
                 break;
             }
             own = self.fetch(partition, epoch, node, own).await?;
         }
         // A replica restored from disk may be further behind than any survivor's log reaches.
-        if let Some((_, node)) = places.first().filter(|(at, _)| *at > own && self.left().contains(&partition)) {
+        if let Some((_, node)) = positions.first().filter(|(at, _)| *at > own && self.restored().contains(&partition)) {
             return Err(format!("{node} has newer data for partition {partition} than this node's files"));
         }
-        let led = self.lead(grant, Heritage::Copy)?;
-        let in_sync: BTreeSet<NodeId> = places.into_iter().map(|(_, node)| node.clone()).collect();
+        let led = self.lead(grant, InitialState::Replica)?;
+        let in_sync: BTreeSet<NodeId> = positions.into_iter().map(|(_, node)| node.clone()).collect();
         led.set_survivors(in_sync);
-        let there = self.wait_for_all(&led, own).await;
-        Ok(std::iter::once(self.me.clone()).chain(there).collect())
+        let caught_up = self.wait_for_all(&led, own).await;
+        Ok(std::iter::once(self.me.clone()).chain(caught_up).collect())
     }
 
     fn promise(&self, partition: PartitionId, epoch: Epoch) -> Result<Version, String> {
@@ -57,18 +57,18 @@ impl Copies {
         match &mut *slot {
             // Promise even if the replica is unusable: this node holds the claim, and must no longer confirm an earlier
             // owner.
-            Slot::Follows(follower) => {
+            ReplicaSlot::Follows(follower) => {
                 let sharp = follower.is_sharp();
                 follower.promise(epoch).filter(|_| sharp).ok_or_else(none)
             }
-            Slot::Leads(led) => led.tail().ok_or_else(none),
+            ReplicaSlot::Leads(led) => led.tail().ok_or_else(none),
         }
     }
 
-    async fn promised(&self, partition: PartitionId, epoch: Epoch, node: &NodeId) -> Option<Version> {
+    async fn request_promise(&self, partition: PartitionId, epoch: Epoch, node: &NodeId) -> Option<Version> {
         for _ in 0..TRIES {
-            if let Ok(told) = self.tools.ask(partition, node, &Ask::Promise { epoch }).await {
-                return if let Told::Promised { at } = told { at } else { None };
+            if let Ok(response) = self.context.request(partition, node, &Ask::Promise { epoch }).await {
+                return if let Told::Promised { at } = response { at } else { None };
             }
         }
         None
@@ -82,10 +82,11 @@ impl Copies {
         node: &NodeId,
         mut own: Version,
     ) -> Result<Version, String> {
-        while let Ok(Told::Fetched(changes)) = self.tools.ask(partition, node, &Ask::Fetch { epoch, after: own }).await
+        while let Ok(Told::Fetched(changes)) =
+            self.context.request(partition, node, &Ask::Fetch { epoch, after: own }).await
         {
             let Some(mut slot) = self.slot(partition).filter(|_| !changes.is_empty()) else { break };
-            let Slot::Follows(follower) = &mut *slot else { break };
+            let ReplicaSlot::Follows(follower) = &mut *slot else { break };
             let apply = follower.fetched(own, changes);
             if let Err(error) = self.apply(partition, apply) {
                 follower.failed();
@@ -100,16 +101,16 @@ impl Copies {
     }
 
     /// Returns the followers that reach `tail` within the silence timeout.
-    async fn wait_for_all(&self, led: &Led, tail: Version) -> Vec<NodeId> {
+    async fn wait_for_all(&self, led: &LeaderHandle, tail: Version) -> Vec<NodeId> {
         let begun = self.clock.now();
         loop {
             let progress = led.progress();
-            let (there, not_yet): (Vec<_>, Vec<_>) =
+            let (caught_up, not_yet): (Vec<_>, Vec<_>) =
                 progress.into_iter().partition(|follower| follower.acknowledged.is_some_and(|at| at >= tail));
             if not_yet.is_empty() || self.clock.now().since(begun) >= self.bounds.silent_after {
-                return there.into_iter().map(|follower| follower.node).collect();
+                return caught_up.into_iter().map(|follower| follower.node).collect();
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

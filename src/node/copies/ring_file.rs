@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::disk_log::unfinished;
+use super::disk_log::temp_file_prefix;
 use crate::coord::{Meta, Revision};
 use crate::node::parts::NodeParts;
 use crate::ring::{Former, Remembered};
@@ -58,7 +58,8 @@ impl RingFile {
     /// Replaces the file atomically.
     pub(in crate::node) fn write(&self, path: &Path) -> io::Result<()> {
         let (folder, name) = path.parent().zip(path.file_stem()).ok_or(io::ErrorKind::InvalidInput)?;
-        let mut file = tempfile::Builder::new().prefix(&unfinished(&name.to_string_lossy())).tempfile_in(folder)?;
+        let mut file =
+            tempfile::Builder::new().prefix(&temp_file_prefix(&name.to_string_lossy())).tempfile_in(folder)?;
         file.write_all(&self.encode()?)?;
         file.as_file().sync_all()?;
         file.persist(path)?;
@@ -75,7 +76,7 @@ mod tests {
     const FORMAT_1: &[u8] = include_bytes!("../../../tests/vectors/format-1.ring");
 
     #[test]
-    fn a_file_of_format_1_is_read_whole_and_none_that_is_cut_or_changed_anywhere() {
+    fn format_1_round_trips_and_any_truncation_or_corruption_is_rejected() {
         assert_eq!(RingFile::decode(FORMAT_1).unwrap().encode().unwrap(), FORMAT_1);
         for at in 0..FORMAT_1.len() {
             let mut changed = FORMAT_1.to_vec();

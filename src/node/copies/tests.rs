@@ -4,8 +4,8 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use uuid::Uuid;
 
-use super::led::{Came, DriveStep, Outcome};
-use super::wire::seal_ask;
+use super::led::{DriveStep, SendOutcome, SendResult};
+use super::wire::encode_request;
 use super::*;
 use crate::cache::{CacheConfig, CacheService};
 use crate::replica::{Change, Due, Report, Send};
@@ -37,12 +37,12 @@ fn grant(epoch: u64) -> Grant {
 }
 
 /// An isolated node with no data.
-fn node(service: Arc<dyn Service>) -> Copies {
-    on_a_switch(service).0
+fn node(service: Arc<dyn Service>) -> ReplicaManager {
+    node_with_network(service).0
 }
 
 /// Like `node`, but also returns the network.
-fn on_a_switch(service: Arc<dyn Service>) -> (Copies, MemSwitch) {
+fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
     let switch = MemSwitch::new(1);
     let (inputs, _) = mpsc::channel(8);
     let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
@@ -51,36 +51,36 @@ fn on_a_switch(service: Arc<dyn Service>) -> (Copies, MemSwitch) {
     let supervisor = Supervisor::new(Process::real(), stop, clock.clone(), inputs.clone(), events.clone());
     let lease = Duration::from_secs(3);
     let bounds = bounds(&Timing::for_lease(lease), Duration::ZERO, MAX_PAYLOAD_BYTES, PartitionCount::DEFAULT);
-    let tools = Tools {
+    let tools = ReplicationContext {
         ring: RingName::new("ring").unwrap(),
         bus: Arc::new(switch.bus()),
         service: service.clone(),
         clock: clock.clone(),
         inputs,
         events,
-        answer_timeout: Duration::from_millis(10),
-        part_timeout: Duration::from_millis(10),
-        copying: Semaphore::new(1),
-        pace: Pace::new(u64::MAX, clock.clone()),
+        response_timeout: Duration::from_millis(10),
+        chunk_timeout: Duration::from_millis(10),
+        full_sync_permits: Semaphore::new(1),
+        rate_limiter: SyncRateLimiter::new(u64::MAX, clock.clone()),
         copied_bytes: AtomicU64::new(0),
         difference_bytes: AtomicU64::new(0),
         write_rate: Default::default(),
-        absent: Absent::new(0),
+        absent: LogBudget::new(0),
     };
-    let node = Copies {
+    let node = ReplicaManager {
         me: id("me"),
         clock,
         service,
         supervisor,
         bounds,
-        tools: Arc::new(tools),
-        slots: vec![Mutex::new(Slot::follows(Follower::new(Epoch::ZERO, bounds)))],
-        arriving: Mutex::default(),
-        holds_on: AtomicBool::new(false),
-        over: AtomicBool::new(false),
-        sets: Mutex::default(),
-        left: Mutex::default(),
-        disk_log: None,
+        context: Arc::new(tools),
+        slots: vec![Mutex::new(ReplicaSlot::follows(Follower::new(Epoch::ZERO, bounds)))],
+        evictions_at_sync_start: Mutex::default(),
+        retains_replicas: AtomicBool::new(false),
+        closed: AtomicBool::new(false),
+        pending_sets: Mutex::default(),
+        restored: Mutex::default(),
+        wal: None,
         facts: Arc::default(),
     };
     (node, switch)
@@ -88,10 +88,10 @@ fn on_a_switch(service: Arc<dyn Service>) -> (Copies, MemSwitch) {
 
 /// A stateless service that panics once in a chosen method.
 #[derive(Default)]
-struct Fragile(Mutex<Option<&'static str>>);
+struct PanickingService(Mutex<Option<&'static str>>);
 
-impl Fragile {
-    fn panicking_over(call: &'static str) -> Arc<Self> {
+impl PanickingService {
+    fn panicking_in(call: &'static str) -> Arc<Self> {
         Arc::new(Self(Mutex::new(Some(call))))
     }
 
@@ -103,7 +103,7 @@ impl Fragile {
 }
 
 #[async_trait::async_trait]
-impl Service for Fragile {
+impl Service for PanickingService {
     async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
         Ok(())
     }
@@ -144,48 +144,48 @@ fn append(epoch: u64, number: u64, prev: Version, changes: Vec<Change>) -> Ask {
 }
 
 /// Runs a full sync of an empty partition to `node`.
-fn copied(node: &Copies, epoch: u64, at: Version) {
+fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
     let (epoch, stream) = (Epoch::new(epoch), 1);
-    assert_eq!(node.told(PARTITION, Ask::CopyBegin { epoch, stream, since: at }), Told::Accepted);
-    assert_eq!(node.told(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 0, until: at }), Told::At(at));
+    assert_eq!(node.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: at }), Told::Accepted);
+    assert_eq!(node.respond(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 0, until: at }), Told::At(at));
 }
 
-fn at(node: &Copies) -> Option<Version> {
+fn at(node: &ReplicaManager) -> Option<Version> {
     match &*node.slot(PARTITION).unwrap() {
-        Slot::Follows(follower) => follower.at(),
-        Slot::Leads(led) => led.tail(),
+        ReplicaSlot::Follows(follower) => follower.at(),
+        ReplicaSlot::Leads(led) => led.tail(),
     }
 }
 
 #[tokio::test]
-async fn a_copy_that_its_owner_counts_on_is_not_dropped_by_an_order_from_before() {
-    let node = node(Arc::<Fragile>::default());
-    copied(&node, 1, v(1, 3));
+async fn stale_drop_does_not_remove_a_replica_the_owner_relies_on() {
+    let node = node(Arc::<PanickingService>::default());
+    full_sync_empty(&node, 1, v(1, 3));
     // A drop from an earlier plan arrives after the next owner has learnt the replica's position.
-    assert_eq!(node.told(PARTITION, append(2, 1, v(1, 3), Vec::new())), Told::At(v(1, 3)));
-    assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(2)), Unwanted::Ask { heard: 1 });
+    assert_eq!(node.respond(PARTITION, append(2, 1, v(1, 3), Vec::new())), Told::At(v(1, 3)));
+    assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::AskOwner { received: 1 });
     assert_eq!(at(&node), Some(v(1, 3)));
     // A replica that no current owner uses is dropped immediately, so the owner's next request finds it gone.
-    assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(3)), Unwanted::Drop);
-    let asked = node.told(PARTITION, append(3, 1, v(1, 3), Vec::new()));
+    assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(3)), DropDecision::Drop);
+    let asked = node.respond(PARTITION, append(3, 1, v(1, 3), Vec::new()));
     assert_eq!(asked, Told::Elsewhere { at: None });
 }
 
 #[tokio::test]
-async fn what_was_handed_over_is_committed_at_once_and_an_empty_copy_is_not_up_to_date() {
-    for heritage in [Heritage::Handed, Heritage::None] {
-        let node = node(Arc::<Fragile>::default());
+async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
+    for heritage in [InitialState::Transferred, InitialState::None] {
+        let node = node(Arc::<PanickingService>::default());
         let led = node.lead(&grant(3), heritage).unwrap();
         led.set_survivors(std::iter::once(id("other")).collect());
-        let Some(DriveStep { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
+        let Some(DriveStep { due, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
         let [Due { number, send: Send::Append(ask), .. }] = &due[..] else { panic!("{due:?}") };
         let epoch = Epoch::new(3);
         let mut kept = Follower::kept(Epoch::new(1), Version::default(), node.bounds);
         let (_, told) = kept.ask(Time::ZERO, ask.clone());
         assert_eq!(told, Told::Elsewhere { at: Some(Version::default()) }, "it has nothing of what was handed over");
-        let came = |told| Outcome { to: id("other"), number: *number, came: Came::Answer(Ok(told)) };
-        led.came(Time::ZERO, came(Told::At(Version { epoch, sequence: 0 })));
-        let led_log: Arc<dyn crate::service::ChangeLog> = Arc::new(LedLog(Arc::clone(&led)));
+        let came = |told| SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(told)) };
+        led.on_outcome(Time::ZERO, came(Told::At(Version { epoch, sequence: 0 })));
+        let led_log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
         // Transferred entries keep the versions of earlier owners.
         let committed = led_log.committed(v(2, 900)).now_or_never();
         assert!(committed.is_some_and(|copies| copies.is_ok()), "{heritage:?}");
@@ -195,103 +195,109 @@ async fn what_was_handed_over_is_committed_at_once_and_an_empty_copy_is_not_up_t
 }
 
 #[tokio::test]
-async fn an_ownership_that_begins_under_a_later_promise_leaves_copy_and_promise_as_they_are() {
-    let node = node(Arc::<Fragile>::default());
-    copied(&node, 5, v(5, 7));
-    for heritage in [Heritage::None, Heritage::Copy, Heritage::Handed] {
+async fn leading_at_a_stale_epoch_leaves_replica_and_promise_unchanged() {
+    let node = node(Arc::<PanickingService>::default());
+    full_sync_empty(&node, 5, v(5, 7));
+    for heritage in [InitialState::None, InitialState::Replica, InitialState::Transferred] {
         assert!(node.lead(&grant(4), heritage).is_err());
-        assert_eq!(node.told(PARTITION, append(4, 9, v(5, 7), Vec::new())), Told::Stale { promised: Epoch::new(5) });
+        assert_eq!(node.respond(PARTITION, append(4, 9, v(5, 7), Vec::new())), Told::Stale { promised: Epoch::new(5) });
         assert_eq!(at(&node), Some(v(5, 7)));
     }
 }
 
 #[tokio::test]
-async fn what_the_service_panics_over_is_never_acknowledged() {
+async fn request_is_not_acknowledged_if_the_service_panics() {
     let change = |sequence| Change { version: v(1, sequence), made: Time::ZERO, body: Bytes::new() };
-    let node_of = node(Fragile::panicking_over("copy_changes"));
-    copied(&node_of, 1, v(1, 0));
+    let node_of = node(PanickingService::panicking_in("copy_changes"));
+    full_sync_empty(&node_of, 1, v(1, 0));
     let writes = append(1, 2, v(1, 0), vec![change(1)]);
     for _ in 0..2 {
         assert_eq!(
-            node_of.told(PARTITION, writes.clone()),
+            node_of.respond(PARTITION, writes.clone()),
             Told::Elsewhere { at: None },
             "sent again, it is not there"
         );
     }
-    let node_of = node(Fragile::panicking_over("copy_chunk"));
+    let node_of = node(PanickingService::panicking_in("copy_chunk"));
     let (epoch, stream) = (Epoch::new(1), 1);
-    assert_eq!(node_of.told(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }), Told::Accepted);
+    assert_eq!(node_of.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }), Told::Accepted);
     let chunk = Ask::chunk(epoch, stream, 0, Duration::ZERO, Bytes::new());
-    assert_eq!(node_of.told(PARTITION, chunk), Told::Elsewhere { at: None });
+    assert_eq!(node_of.respond(PARTITION, chunk), Told::Elsewhere { at: None });
     assert!(matches!(
-        node_of.told(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 1, until: v(1, 0) }),
+        node_of.respond(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 1, until: v(1, 0) }),
         Told::Refused(_)
     ));
-    let node_of = node(Fragile::panicking_over("clear"));
-    assert_eq!(node_of.told(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }), Told::Elsewhere { at: None });
+    let node_of = node(PanickingService::panicking_in("clear"));
+    assert_eq!(
+        node_of.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }),
+        Told::Elsewhere { at: None }
+    );
 }
 
 #[tokio::test]
-async fn a_service_that_panics_over_what_the_ring_orders_holds_no_copy_then() {
-    let node_of = node(Fragile::panicking_over("follow"));
-    node_of.lead(&grant(2), Heritage::None).unwrap();
+async fn service_panic_during_a_role_change_leaves_no_replica() {
+    let node_of = node(PanickingService::panicking_in("follow"));
+    node_of.lead(&grant(2), InitialState::None).unwrap();
     node_of.follow(PARTITION, Epoch::new(3));
     assert_eq!(at(&node_of), None);
-    let node_of = node(Fragile::panicking_over("follow"));
-    node_of.lead(&grant(2), Heritage::None).unwrap();
-    assert!(node_of.lead(&grant(3), Heritage::Copy).is_err(), "it goes on with nothing");
+    let node_of = node(PanickingService::panicking_in("follow"));
+    node_of.lead(&grant(2), InitialState::None).unwrap();
+    assert!(node_of.lead(&grant(3), InitialState::Replica).is_err(), "it goes on with nothing");
     assert_eq!(at(&node_of), None);
-    let node_of = node(Fragile::panicking_over("clear"));
-    assert!(node_of.lead(&grant(2), Heritage::None).is_err_and(|why| why.contains("on purpose")));
+    let node_of = node(PanickingService::panicking_in("clear"));
+    assert!(node_of.lead(&grant(2), InitialState::None).is_err_and(|why| why.contains("on purpose")));
     assert_eq!(at(&node_of), None);
-    let service = Arc::<Fragile>::default();
+    let service = Arc::<PanickingService>::default();
     let node_of = node(service.clone());
-    copied(&node_of, 1, v(1, 0));
+    full_sync_empty(&node_of, 1, v(1, 0));
     *service.0.lock().unwrap() = Some("clear");
-    assert_eq!(node_of.drop_unwanted(PARTITION, Epoch::new(2)), Unwanted::Drop);
+    assert_eq!(node_of.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::Drop);
     assert_eq!(at(&node_of), None);
 }
 
 #[test]
-fn the_logs_of_all_partitions_have_a_bound_together() {
+fn total_log_size_is_bounded_for_any_partition_count() {
     for count in [1, 64, 4096] {
         let partitions = PartitionCount::new(count).unwrap();
         let of_each = bounds(&Timing::for_lease(Duration::from_secs(3)), Duration::ZERO, MAX_PAYLOAD_BYTES, partitions);
         let all = |bytes: usize| bytes * usize::from(count);
-        assert!(all(of_each.log_bytes) <= LOGS_BYTES && all(of_each.pinned_max_bytes) <= ALL_PINNED_BYTES, "{count}");
+        assert!(
+            all(of_each.log_bytes) <= ALL_LOG_BYTES && all(of_each.pinned_max_bytes) <= ALL_PINNED_BYTES,
+            "{count}"
+        );
     }
 }
 
 #[tokio::test]
-async fn an_owner_that_keeps_its_partition_after_a_switch_was_given_up_keeps_what_members_still_need() {
-    let node = node(Arc::<Fragile>::default());
-    let led = node.lead(&grant(1), Heritage::None).unwrap();
+async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
+    let node = node(Arc::<PanickingService>::default());
+    let led = node.lead(&grant(1), InitialState::None).unwrap();
     led.set_survivors(std::iter::once(id("other")).collect());
-    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LedLog(Arc::clone(&led)));
+    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
     for sequence in 1..=1000 {
         log.append(Change { version: v(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
     }
-    let led = node.lead(&grant(2), Heritage::Copy).unwrap();
+    let led = node.lead(&grant(2), InitialState::Replica).unwrap();
     led.set_survivors(std::iter::once(id("other")).collect());
-    let next = || led.turn(Time::ZERO).unwrap().due.pop().unwrap();
+    let next = || led.step(Time::ZERO).unwrap().due.pop().unwrap();
     let Due { to, number, .. } = next();
-    let behind = Came::Answer(Ok(Told::Elsewhere { at: Some(v(1, 100)) }));
-    led.came(Time::ZERO, Outcome { to, number, came: behind });
+    let behind = SendResult::Response(Ok(Told::Elsewhere { at: Some(v(1, 100)) }));
+    led.on_outcome(Time::ZERO, SendOutcome { to, number, result: behind });
     let due = next();
     let Send::Append(Ask::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
     assert_eq!((*prev, changes[0].version), (v(1, 100), v(1, 101)), "it goes on from where it is");
 }
 
 #[tokio::test]
-async fn what_an_owner_held_is_there_in_its_next_turn_though_on_own_failed_in_those_between() {
+async fn data_survives_epochs_in_which_on_own_failed() {
     let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: 1000, node: id("me").node };
     let cache = Arc::new(CacheService::new(config, Arc::new(ManualClock::default())));
     let node = node(cache.clone());
     let with_log = |epoch| {
-        let led = node.led(PARTITION, Epoch::new(epoch)).unwrap();
-        grant(epoch).with_log(Arc::new(LedLog(led)))
+        let led = node.leader(PARTITION, Epoch::new(epoch)).unwrap();
+        grant(epoch).with_log(Arc::new(LeaderChangeLog(led)))
     };
-    node.lead(&grant(1), Heritage::None).unwrap();
+    node.lead(&grant(1), InitialState::None).unwrap();
     let first = with_log(1);
     cache.on_own(std::slice::from_ref(&first)).await.unwrap();
     let (operation, key) = ("set".to_owned(), Bytes::from_static(b"k"));
@@ -300,7 +306,7 @@ async fn what_an_owner_held_is_there_in_its_next_turn_though_on_own_failed_in_th
     cache.handle(&first, set).await.unwrap();
     // A handoff is abandoned, then the only remaining member takes over the released partition. The cache is notified
     // of neither.
-    node.lead(&grant(2), Heritage::Copy).unwrap();
+    node.lead(&grant(2), InitialState::Replica).unwrap();
     for epoch in [3, 4] {
         assert_eq!(node.recover(&grant(epoch), vec![id("me")]).await, Ok(vec![id("me")]));
     }
@@ -310,34 +316,37 @@ async fn what_an_owner_held_is_there_in_its_next_turn_though_on_own_failed_in_th
 }
 
 #[tokio::test]
-async fn what_a_follower_missed_comes_in_messages_that_the_server_takes() {
+async fn catch_up_messages_fit_the_server_payload_limit() {
     for body_bytes in [0, 1000] {
-        let node = node(Arc::<Fragile>::default());
-        let led = node.lead(&grant(1), Heritage::None).unwrap();
+        let node = node(Arc::<PanickingService>::default());
+        let led = node.lead(&grant(1), InitialState::None).unwrap();
         led.set_survivors(std::iter::once(id("other")).collect());
-        let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LedLog(Arc::clone(&led)));
+        let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
         for sequence in 1..=1000 {
             log.append(Change { version: v(1, sequence), made: Time::ZERO, body: vec![0; body_bytes].into() });
         }
         let mut told = v(1, 100);
         while told != v(1, 1000) {
-            let Some(DriveStep { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
+            let Some(DriveStep { due, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
             let [Due { number, send: Send::Append(ask), .. }] = &due[..] else { panic!("{due:?}") };
-            let message = seal_ask(PARTITION, ask, Time::ZERO).unwrap();
+            let message = encode_request(PARTITION, ask, Time::ZERO).unwrap();
             assert!(message.len() < MAX_PAYLOAD_BYTES - 1024, "{} bytes with bodies of {body_bytes}", message.len());
             if let Ask::Append { changes, .. } = ask {
                 told = changes.last().map_or(told, |last| last.version);
             }
-            led.came(Time::ZERO, Outcome { to: id("other"), number: *number, came: Came::Answer(Ok(Told::At(told))) });
+            led.on_outcome(
+                Time::ZERO,
+                SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(Told::At(told))) },
+            );
         }
         led.end();
     }
 }
 
 #[tokio::test]
-async fn who_caught_up_did_so_as_a_learner_of_the_set_it_was_told_of_in() {
-    let node = node(Arc::<Fragile>::default());
-    let led = node.lead(&grant(1), Heritage::None).unwrap();
+async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
+    let node = node(Arc::<PanickingService>::default());
+    let led = node.lead(&grant(1), InitialState::None).unwrap();
     let other = id("other");
     let set = |learners: &[NodeId]| CopySet {
         in_sync: vec![id("me")],
@@ -348,22 +357,22 @@ async fn who_caught_up_did_so_as_a_learner_of_the_set_it_was_told_of_in() {
     };
     let (first, second, third) = (OpId(1), OpId(2), OpId(3));
     led.set(first, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(DriveStep { due, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
-    let came = Came::Answer(Ok(Told::At(v(1, 0))));
-    led.came(Time::ZERO, Outcome { to: other.clone(), number: due[0].number, came });
+    let Some(DriveStep { due, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
+    let came = SendResult::Response(Ok(Told::At(v(1, 0))));
+    led.on_outcome(Time::ZERO, SendOutcome { to: other.clone(), number: due[0].number, result: came });
     // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
     led.set(second, &set(&[]), &id("me"));
     led.set(third, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(DriveStep { reports, .. }) = led.turn(Time::ZERO) else { panic!("it leads") };
+    let Some(DriveStep { reports, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
     assert_eq!(reports, [(Report::CaughtUp(other), Some(first))]);
     led.end();
 }
 
 #[tokio::test]
-async fn what_began_before_the_set_is_to_be_smaller_is_answered_by_all_that_have_it() {
-    let node = node(Arc::<Fragile>::default());
-    let led = node.lead(&grant(1), Heritage::None).unwrap();
-    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LedLog(Arc::clone(&led)));
+async fn write_during_a_set_shrink_commits_on_both_sets() {
+    let node = node(Arc::<PanickingService>::default());
+    let led = node.lead(&grant(1), InitialState::None).unwrap();
+    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
     let all = |names: &[&str]| names.iter().map(|name| id(name)).collect::<Vec<_>>();
     let set = |op, in_sync: &[&str], pending: Option<&[&str]>| {
         let (in_sync, pending) = (all(in_sync), pending.map(all));
@@ -376,9 +385,9 @@ async fn what_began_before_the_set_is_to_be_smaller_is_answered_by_all_that_have
     set(2, &["me", "one", "two"], Some(&["me", "new"]));
     assert_eq!(log.copies().in_sync, 2, "what begins now may end with the smaller set");
     let reached = || log.committed(v(1, 1)).now_or_never().map(|copies| copies.unwrap().in_sync);
-    for Due { to, number, .. } in led.turn(Time::ZERO).unwrap().due {
+    for Due { to, number, .. } in led.step(Time::ZERO).unwrap().due {
         assert_eq!(reached(), None, "{to:?} does not have it");
-        led.came(Time::ZERO, Outcome { to, number, came: Came::Answer(Ok(Told::At(v(1, 1)))) });
+        led.on_outcome(Time::ZERO, SendOutcome { to, number, result: SendResult::Response(Ok(Told::At(v(1, 1)))) });
     }
     assert_eq!(reached(), Some(3));
     set(3, &["me", "new"], None);
@@ -387,11 +396,11 @@ async fn what_began_before_the_set_is_to_be_smaller_is_answered_by_all_that_have
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_owner_that_refuses_for_long_is_asked_until_the_copy_may_go() {
-    let (node, switch) = on_a_switch(Arc::<Fragile>::default());
-    copied(&node, 1, v(1, 0));
+async fn leave_is_retried_until_the_owner_agrees() {
+    let (node, switch) = node_with_network(Arc::<PanickingService>::default());
+    full_sync_empty(&node, 1, v(1, 0));
     let owner = switch.bus();
-    let subject = format!("{}.*", crate::rpc::subject::node(&node.tools.ring, &id("owner")));
+    let subject = format!("{}.*", crate::rpc::subject::node(&node.context.ring, &id("owner")));
     let mut asked = owner.subscribe(&subject, None, 8).await.unwrap();
     let answers = async {
         for count in 1.. {
@@ -401,7 +410,7 @@ async fn an_owner_that_refuses_for_long_is_asked_until_the_copy_may_go() {
             } else {
                 Told::Accepted
             };
-            let payload = seal_told(PARTITION, &Heard::from(told), Time::ZERO).unwrap();
+            let payload = encode_response(PARTITION, &WireResponse::from(told), Time::ZERO).unwrap();
             owner.publish(Message { subject: message.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
         }
     };

@@ -39,9 +39,11 @@ impl WriteTraces {
 }
 
 /// Opens a span at the replica for each traced write in the message.
-pub(in crate::node) fn spans_at_copy(message: &Message) -> Vec<Span> {
+pub(in crate::node) fn replica_spans(message: &Message) -> Vec<Span> {
     let carried = message.headers.iter().filter(|(name, _)| name == HEADER).take(REMEMBERED_MAX);
     carried
-        .map(|(_, text)| Span::below(Some(&text.replace('\t', "\n")), SpanRole::Works, || "apply at copy".to_owned()))
+        .map(|(_, text)| {
+            Span::below(Some(&text.replace('\t', "\n")), SpanRole::Internal, || "apply at copy".to_owned())
+        })
         .collect()
 }

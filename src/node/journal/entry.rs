@@ -20,34 +20,34 @@ const FIELDS_MAX_BYTES: usize = 32 * 1024;
 
 /// A journal entry that has not been written yet.
 #[derive(Debug, PartialEq)]
-pub(super) struct Draft {
+pub(super) struct JournalDraft {
     /// The entry type as `subject.outcome`, such as `node.failed`.
     pub(super) kind: &'static str,
     /// The node that the entry is about.
     node: NodeName,
     /// Additional fields, as a JSON object.
-    more: Value,
+    fields: Value,
 }
 
-impl Draft {
+impl JournalDraft {
     /// Validates the type and size, because services supply their own types and fields.
     pub(super) fn can_be_written(&self) -> bool {
-        is_type(self.kind) && self.more.to_string().len() <= FIELDS_MAX_BYTES
+        is_type(self.kind) && self.fields.to_string().len() <= FIELDS_MAX_BYTES
     }
 
     /// Adds the settings that `Event::Config` does not carry.
     pub(super) fn add_rules(&mut self, config: &RingConfig) {
-        self.more["replicas"] = json!(config.factor());
-        self.more["consistency"] = json!(config.consistency);
-        self.more["on_loss"] = json!(config.on_loss);
-        self.more["read_from"] = json!(config.read_from);
-        self.more["default_ttl"] = json!(config.default_ttl_ms.map(|ms| seconds(Duration::from_millis(ms))));
-        self.more["sliding"] = json!(config.sliding);
+        self.fields["replicas"] = json!(config.factor());
+        self.fields["consistency"] = json!(config.consistency);
+        self.fields["on_loss"] = json!(config.on_loss);
+        self.fields["read_from"] = json!(config.read_from);
+        self.fields["default_ttl"] = json!(config.default_ttl_ms.map(|ms| seconds(Duration::from_millis(ms))));
+        self.fields["sliding"] = json!(config.sliding);
     }
 
     /// Serialises the entry. `late` is the time since the event.
     pub(super) fn json(&self, late: Duration) -> Bytes {
-        let mut entry = if self.more.is_object() { self.more.clone() } else { json!({}) };
+        let mut entry = if self.fields.is_object() { self.fields.clone() } else { json!({}) };
         entry["type"] = json!(self.kind);
         entry["node"] = json!(self.node);
         if late >= LATE_FROM {
@@ -58,40 +58,40 @@ impl Draft {
 }
 
 /// Builds the journal entries of one node.
-pub(super) struct Scribe {
+pub(super) struct EntryBuilder {
     node: NodeName,
-    plans: bool,
+    is_coordinator: bool,
     /// The last start number recorded.
     start: Option<u64>,
     /// Nodes that this node evicted and that are still in the plan.
     evicted: BTreeSet<NodeName>,
 }
 
-impl Scribe {
-    pub(super) fn new(node: NodeName, plans: bool) -> Self {
-        Self { node, plans, start: None, evicted: BTreeSet::new() }
+impl EntryBuilder {
+    pub(super) fn new(node: NodeName, is_coordinator: bool) -> Self {
+        Self { node, is_coordinator, start: None, evicted: BTreeSet::new() }
     }
 
     /// Records the number of events dropped because of overload or a stream outage.
-    pub(super) fn missed(&self, events: u64) -> Draft {
-        self.here("journal.missed", json!({ "events": events }))
+    pub(super) fn missed(&self, events: u64) -> JournalDraft {
+        self.local_entry("journal.missed", json!({ "events": events }))
     }
 
-    pub(super) fn here(&self, kind: &'static str, more: Value) -> Draft {
-        Draft { kind, node: self.node.clone(), more }
+    pub(super) fn local_entry(&self, kind: &'static str, fields: Value) -> JournalDraft {
+        JournalDraft { kind, node: self.node.clone(), fields }
     }
 
     /// Returns `None` if the event is not journalled, or if another node records it.
-    pub(super) fn entry(&mut self, event: &Event, was_evicted: impl Fn(&NodeName) -> bool) -> Option<Draft> {
+    pub(super) fn entry(&mut self, event: &Event, was_evicted: impl Fn(&NodeName) -> bool) -> Option<JournalDraft> {
         match event {
-            Event::Coordinating(plans) => self.plans = *plans,
+            Event::Coordinating(plans) => self.is_coordinator = *plans,
             Event::Evicted { node, .. } => _ = self.evicted.insert(node.clone()),
             // A supervisor that saw the process die ended its lease, but supervisors do not write to the journal.
             Event::Member { node, change: MemberChange::Gone }
-                if !self.evicted.remove(node) && self.plans && was_evicted(node) =>
+                if !self.evicted.remove(node) && self.is_coordinator && was_evicted(node) =>
             {
                 let more = json!({ "detected_by": "its supervisor", "why": "its process died" });
-                return Some(Draft { kind: "node.failed", node: node.clone(), more });
+                return Some(JournalDraft { kind: "node.failed", node: node.clone(), fields: more });
             }
             _ => {}
         }
@@ -100,65 +100,68 @@ impl Scribe {
         {
             return None;
         }
-        self.of_nodes(event).or_else(|| self.of_plans(event)).or_else(|| self.of_partitions(event))
+        self.node_entry(event).or_else(|| self.plan_entry(event)).or_else(|| self.partition_entry(event))
     }
 
-    fn of_nodes(&self, event: &Event) -> Option<Draft> {
+    fn node_entry(&self, event: &Event) -> Option<JournalDraft> {
         Some(match event {
-            Event::LeaseAcquired { incarnation } => self.here("node.started", json!({ "start": incarnation.start })),
-            Event::Suspended => self.here("node.suspended", json!({ "why": "no heartbeat got through" })),
-            Event::Resumed { after } => self.here("node.resumed", json!({ "after_seconds": seconds(*after) })),
-            Event::LeaseLost { reason } => self.here("node.evicted", json!({ "reason": reason })),
+            Event::LeaseAcquired { incarnation } => {
+                self.local_entry("node.started", json!({ "start": incarnation.start }))
+            }
+            Event::Suspended => self.local_entry("node.suspended", json!({ "why": "no heartbeat got through" })),
+            Event::Resumed { after } => self.local_entry("node.resumed", json!({ "after_seconds": seconds(*after) })),
+            Event::LeaseLost { reason } => self.local_entry("node.evicted", json!({ "reason": reason })),
             Event::Evicted { node, silent } => {
                 let more = json!({ "detected_by": self.node, "silent_seconds": seconds(*silent) });
-                Draft { kind: "node.failed", node: node.clone(), more }
+                JournalDraft { kind: "node.failed", node: node.clone(), fields: more }
             }
-            Event::Member { node, change: MemberChange::Joined } if self.plans => {
-                Draft { kind: "node.joined", node: node.clone(), more: json!({}) }
+            Event::Member { node, change: MemberChange::Joined } if self.is_coordinator => {
+                JournalDraft { kind: "node.joined", node: node.clone(), fields: json!({}) }
             }
-            Event::AlertRaised { alert, detail } if self.plans || !alert.is_about_ring() => {
-                self.here("alert.raised", json!({ "alert": alert.name(), "why": detail }))
+            Event::AlertRaised { alert, detail } if self.is_coordinator || !alert.is_about_ring() => {
+                self.local_entry("alert.raised", json!({ "alert": alert.name(), "why": detail }))
             }
-            Event::AlertResolved { alert, after } if self.plans || !alert.is_about_ring() => {
-                self.here("alert.resolved", json!({ "alert": alert.name(), "after_seconds": seconds(*after) }))
+            Event::AlertResolved { alert, after } if self.is_coordinator || !alert.is_about_ring() => {
+                self.local_entry("alert.resolved", json!({ "alert": alert.name(), "after_seconds": seconds(*after) }))
             }
-            Event::Draining => self.here("node.draining", json!({})),
-            Event::Left => self.here("node.left", json!({})),
+            Event::Draining => self.local_entry("node.draining", json!({})),
+            Event::Left => self.local_entry("node.left", json!({})),
             Event::HookFailed { hook, partitions, reason } => {
-                self.here("hook.failed", json!({ "hook": hook, "partitions": partitions, "reason": reason }))
+                self.local_entry("hook.failed", json!({ "hook": hook, "partitions": partitions, "reason": reason }))
             }
             Event::HookHung { hook, partitions, limit } => {
                 let more = json!({ "hook": hook, "partitions": partitions, "limit_seconds": seconds(*limit) });
-                self.here("hook.hung", more)
+                self.local_entry("hook.hung", more)
             }
             Event::TaskRestarted { task, reason, .. } => {
-                self.here("task.restarted", json!({ "task": task, "reason": reason }))
+                self.local_entry("task.restarted", json!({ "task": task, "reason": reason }))
             }
             _ => return None,
         })
     }
 
-    fn of_plans(&self, event: &Event) -> Option<Draft> {
+    fn plan_entry(&self, event: &Event) -> Option<JournalDraft> {
         Some(match event {
             Event::Planned { version, members, moves } => {
-                self.here("plan.written", json!({ "version": version, "members": members, "moves": moves }))
+                self.local_entry("plan.written", json!({ "version": version, "members": members, "moves": moves }))
             }
-            Event::PlanFailed { reason } => self.here("plan.failed", json!({ "reason": reason })),
+            Event::PlanFailed { reason } => self.local_entry("plan.failed", json!({ "reason": reason })),
             Event::FormerSets { missing, after } => {
-                self.here("plan.waits", json!({ "missing": missing, "at_most_seconds": seconds(*after) }))
+                self.local_entry("plan.waits", json!({ "missing": missing, "at_most_seconds": seconds(*after) }))
             }
-            Event::Config { paused, cordoned, pins } if self.plans => {
-                self.here("config.changed", json!({ "paused": paused, "cordoned": cordoned, "pinned": pins.len() }))
+            Event::Config { paused, cordoned, pins } if self.is_coordinator => self
+                .local_entry("config.changed", json!({ "paused": paused, "cordoned": cordoned, "pinned": pins.len() })),
+            Event::ConfigRefused { reason } if self.is_coordinator => {
+                self.local_entry("config.refused", json!({ "reason": reason }))
             }
-            Event::ConfigRefused { reason } if self.plans => self.here("config.refused", json!({ "reason": reason })),
             _ => return None,
         })
     }
 
-    fn of_partitions(&self, event: &Event) -> Option<Draft> {
+    fn partition_entry(&self, event: &Event) -> Option<JournalDraft> {
         let of = |kind, partition: &PartitionId, mut more: Value| {
             more["partition"] = json!(partition);
-            Some(self.here(kind, more))
+            Some(self.local_entry(kind, more))
         };
         match event {
             Event::Owned { partition, epoch, origin } => {
@@ -226,13 +229,13 @@ mod tests {
         NodeName::new(name).unwrap()
     }
 
-    fn written(scribe: &mut Scribe, event: &Event) -> Option<Value> {
+    fn written(scribe: &mut EntryBuilder, event: &Event) -> Option<Value> {
         scribe.entry(event, |_| true).map(|entry| serde_json::from_slice(&entry.json(Duration::ZERO)).unwrap())
     }
 
     #[test]
-    fn what_all_nodes_see_is_written_by_the_one_that_plans() {
-        let mut scribe = Scribe::new(name("a"), false);
+    fn only_the_coordinator_records_ring_wide_events() {
+        let mut scribe = EntryBuilder::new(name("a"), false);
         let joined = Event::Member { node: name("b"), change: MemberChange::Joined };
         assert_eq!(written(&mut scribe, &joined), None);
         assert_eq!(written(&mut scribe, &Event::Coordinating(true)), None);
@@ -240,15 +243,16 @@ mod tests {
     }
 
     #[test]
-    fn what_no_stream_would_take_is_not_queued() {
-        let can =
-            |kind, bytes| Scribe::new(name("a"), false).here(kind, json!({ "x": "x".repeat(bytes) })).can_be_written();
+    fn invalid_or_oversized_entries_are_rejected() {
+        let can = |kind, bytes| {
+            EntryBuilder::new(name("a"), false).local_entry(kind, json!({ "x": "x".repeat(bytes) })).can_be_written()
+        };
         assert_eq!([can("job.failed", 9), can("job failed", 9), can("job.failed", 1 << 20)], [true, false, false]);
     }
 
     #[test]
-    fn an_entry_names_whom_it_is_about_and_why() {
-        let mut scribe = Scribe::new(name("a"), true);
+    fn entry_names_its_subject_and_reason() {
+        let mut scribe = EntryBuilder::new(name("a"), true);
         let evicted = Event::Evicted { node: name("b"), silent: Duration::from_millis(3_100) };
         let expected = json!({ "type": "node.failed", "node": "b", "detected_by": "a", "silent_seconds": 3.1 });
         assert_eq!(written(&mut scribe, &evicted), Some(expected));

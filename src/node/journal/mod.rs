@@ -23,19 +23,19 @@ use crate::ring::Event;
 use crate::rpc::server::{Refusal, RequestObserver};
 use crate::service::{Notes, ServiceError};
 use crate::types::{Chance, Clock, ErrorCode, NodeName, PartitionId, RequestId, Time};
-use entry::{Draft, Scribe};
+use entry::{EntryBuilder, JournalDraft};
 
 /// Backoff range for failed writes.
-const PAUSE: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const MIN_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 const COLLECT_EVERY: Duration = Duration::from_secs(1);
 /// Queue capacity. Notes are accepted only while it is at most half full, so that a flood of requests cannot displace
 /// ring events.
 const QUEUED_MAX: usize = 8192;
 /// Maximum number of entries in flight.
-const AT_ONCE: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// Time allowed for writing the last entries after the node has ended.
-const LAST_WORD_LIMIT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's access to the journal.
 pub(super) struct NodeJournal {
@@ -57,7 +57,7 @@ impl Ring {
     /// Waits briefly for the last entries to be written after the node has ended.
     pub(crate) async fn journal_written(&self) {
         if let Some(written) = self.inner.journal.get().and_then(|journal| journal.written.as_ref()) {
-            let _ = tokio::time::timeout(LAST_WORD_LIMIT, written.cancelled()).await;
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, written.cancelled()).await;
         }
     }
 
@@ -69,13 +69,13 @@ impl Ring {
         notes: Arc<Notes>,
     ) -> CancellationToken {
         let parts = &self.inner.parts;
-        self.inner.router.note_in(Arc::clone(&notes));
+        self.inner.router.set_notes(Arc::clone(&notes));
         parts.service.note_in(Arc::clone(&notes));
         let (queue, queued) = mpsc::channel(QUEUED_MAX);
         let (events, status, clock) = (self.events(), self.status(), Arc::clone(&parts.clock));
-        let plans = status.members.iter().any(|member| member.node == status.node && member.coordinator);
-        let writer = StreamWriter { stream, keep, clock: Arc::clone(&clock), chance: parts.chance.clone() };
-        let scribe = Scribe::new(status.node, plans);
+        let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
+        let writer = StreamWriter { stream, keep, clock: Arc::clone(&clock), rng: parts.chance.clone() };
+        let scribe = EntryBuilder::new(status.node, is_coordinator);
         let mut collector = Collector { ring: self.downgrade(), scribe, notes, queue, clock, missed: 0 };
         // The lease may have been acquired before the subscription to events.
         if let Some(life) = self.life() {
@@ -83,11 +83,11 @@ impl Ring {
         }
         let written = CancellationToken::new();
         let (done, ended) = (written.clone().drop_guard(), self.ended());
-        parts.process.spawn(super::ring::reporting_panic("journal", async move {
+        parts.process.spawn(super::ring::log_panic("journal", async move {
             let _done = done;
             let collecting = async {
                 collector.run(events, ended).await;
-                tokio::time::sleep(LAST_WORD_LIMIT).await;
+                tokio::time::sleep(FLUSH_TIMEOUT).await;
             };
             tokio::select! {
                 () = collecting => {}
@@ -100,9 +100,9 @@ impl Ring {
 
 struct Collector {
     ring: WeakRing,
-    scribe: Scribe,
+    scribe: EntryBuilder,
     notes: Arc<Notes>,
-    queue: mpsc::Sender<(Time, Draft)>,
+    queue: mpsc::Sender<(Time, JournalDraft)>,
     clock: Arc<dyn Clock>,
     missed: u64,
 }
@@ -130,7 +130,7 @@ impl Collector {
         let ring = self.ring.upgrade();
         let was_evicted = |node: &NodeName| ring.as_ref().is_some_and(|ring| ring.was_evicted(node));
         let Some(mut draft) = self.scribe.entry(event, was_evicted) else { return };
-        if let (Event::Config { .. }, Some(driven)) = (event, ring.and_then(|ring| ring.driven())) {
+        if let (Event::Config { .. }, Some(driven)) = (event, ring.and_then(|ring| ring.shared_machine())) {
             draft.add_rules(&driven.machine().config());
         }
         self.enqueue(draft);
@@ -144,7 +144,7 @@ impl Collector {
             return;
         }
         for (kind, fields) in notes {
-            self.enqueue(self.scribe.here(kind, fields));
+            self.enqueue(self.scribe.local_entry(kind, fields));
         }
         if self.missed > 0 {
             let missed = self.scribe.missed(std::mem::take(&mut self.missed));
@@ -152,7 +152,7 @@ impl Collector {
         }
     }
 
-    fn enqueue(&mut self, draft: Draft) {
+    fn enqueue(&mut self, draft: JournalDraft) {
         // An entry that the stream always rejects would block all later ones.
         self.missed += u64::from(!draft.can_be_written() || self.queue.try_send((self.clock.now(), draft)).is_err());
     }
@@ -162,33 +162,33 @@ struct StreamWriter {
     stream: JournalStream,
     keep: Duration,
     clock: Arc<dyn Clock>,
-    chance: Chance,
+    rng: Chance,
 }
 
 /// A deduplication ID, the time of the event, and the entry. Retries reuse the ID, so the entry is stored once.
-type Unwritten = (String, Time, Draft);
+type PendingEntry = (String, Time, JournalDraft);
 
 impl StreamWriter {
-    async fn run(self, mut queued: mpsc::Receiver<(Time, Draft)>) {
+    async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>) {
         let mut batch = Vec::new();
-        while queued.recv_many(&mut batch, AT_ONCE).await > 0 {
-            let named = batch.drain(..).map(|(at, draft)| (RequestId::draw(&self.chance).to_string(), at, draft));
-            let (mut left, mut pause) = (named.collect(), PAUSE);
+        while queued.recv_many(&mut batch, MAX_IN_FLIGHT).await > 0 {
+            let named = batch.drain(..).map(|(at, draft)| (RequestId::draw(&self.rng).to_string(), at, draft));
+            let (mut left, mut pause) = (named.collect(), MIN_BACKOFF);
             while let Err(reason) = self.write(&mut left).await {
-                if pause == PAUSE {
+                if pause == MIN_BACKOFF {
                     tracing::warn!(
                         %reason,
                         "cannot write the journal at the moment; the ring keeps running without it"
                     );
                 }
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                pause = (pause * 2).min(MAX_BACKOFF);
             }
         }
     }
 
     /// Appends the entries, creating the stream on failure in case it was deleted or never existed.
-    async fn write(&self, left: &mut Vec<Unwritten>) -> Result<(), StoreError> {
+    async fn write(&self, left: &mut Vec<PendingEntry>) -> Result<(), StoreError> {
         if self.append(left).await.is_err() {
             self.stream.ensure(self.keep).await?;
         }
@@ -196,7 +196,7 @@ impl StreamWriter {
     }
 
     /// Appends the entries, and leaves the unacknowledged ones in `left`.
-    async fn append(&self, left: &mut Vec<Unwritten>) -> Result<(), StoreError> {
+    async fn append(&self, left: &mut Vec<PendingEntry>) -> Result<(), StoreError> {
         let now = self.clock.now();
         let results =
             join_all(left.iter().map(|(id, at, draft)| self.stream.append(draft.kind, id, draft.json(now.since(*at)))))
@@ -208,9 +208,9 @@ impl StreamWriter {
 }
 
 /// Records rejections as journal notes, and forwards every call to the inner observer.
-pub(super) struct NotingObserver(pub(super) Arc<dyn RequestObserver>, pub(super) Arc<Notes>);
+pub(super) struct JournalObserver(pub(super) Arc<dyn RequestObserver>, pub(super) Arc<Notes>);
 
-impl RequestObserver for NotingObserver {
+impl RequestObserver for JournalObserver {
     fn answered(&self, operation: &str, code: &str, elapsed: Duration) {
         self.0.answered(operation, code, elapsed);
     }
@@ -224,7 +224,7 @@ impl RequestObserver for NotingObserver {
     }
 
     fn refused(&self, operation: &str, partition: PartitionId, refusal: &Refusal) {
-        self.1.refused((operation, partition), refusal.code(), &refusal.message());
+        self.1.record_rejection((operation, partition), refusal.code(), &refusal.message());
         self.0.refused(operation, partition, refusal);
     }
 }

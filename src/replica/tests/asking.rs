@@ -4,18 +4,18 @@
 use rand::RngExt;
 
 use super::owner::Phase;
-use super::world::{Asker, Event, Role, World};
+use super::world::{Requester, Role, SimEvent, World};
 use crate::replica::Ticket;
 use crate::types::guard::{Guard, holds};
 use crate::types::{NodeId, Version};
 
 /// Maximum delay before a request is executed, and the timeout for its response.
 const UNTIL_EXECUTED_MS: u64 = 25;
-const PATIENCE_MS: u64 = 400;
+const RESPONSE_TIMEOUT_MS: u64 = 400;
 
 /// An executed request whose response awaits confirmation.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(super) struct UnconfirmedRequest {
     ticket: Ticket,
     executed_ms: u64,
     /// The owner's tail at execution.
@@ -26,18 +26,18 @@ impl World {
     pub(super) fn arrives(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
         let (again, takes) = (self.rng.random_range(3..=60), self.rng.random_range(0..=UNTIL_EXECUTED_MS));
-        let goes_on = self.writes_go_on();
+        let goes_on = self.writes_enabled();
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         if goes_on {
             let early = if holds(Guard::ConfirmAfterExecution) { None } else { owner.leader.ticket() };
-            let by = Asker { id: id.clone(), epoch: owner.leader.epoch() };
-            self.at(takes, Event::Executes { by, early });
-            self.at(again, Event::Arrives { id: id.clone() });
+            let by = Requester { id: id.clone(), epoch: owner.leader.epoch() };
+            self.at(takes, SimEvent::Executes { by, early });
+            self.at(again, SimEvent::Arrives { id: id.clone() });
         }
         self.drive(node)
     }
 
-    pub(super) fn executes(&mut self, by: &Asker, early: Option<Ticket>) -> Result<(), String> {
+    pub(super) fn executes(&mut self, by: &Requester, early: Option<Ticket>) -> Result<(), String> {
         let (now, Some(node)) = (self.now_ms, self.index(&by.id)) else { return Ok(()) };
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         if owner.leader.epoch() != by.epoch || owner.phase != Phase::Serving {
@@ -45,7 +45,7 @@ impl World {
         }
         let tail = owner.leader.tail();
         match early.or_else(|| owner.leader.ticket()) {
-            Some(ticket) => owner.questions.push(Question { ticket, executed_ms: now, tail }),
+            Some(ticket) => owner.unconfirmed.push(UnconfirmedRequest { ticket, executed_ms: now, tail }),
             None => self.count("nobody to confirm"),
         }
         self.drive(node)
@@ -56,13 +56,13 @@ impl World {
         let now = self.now_ms;
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let (epoch, confirmed) = (owner.leader.epoch(), owner.leader.confirmed());
-        let before = owner.questions.len();
-        owner.questions.retain(|question| now < question.executed_ms + PATIENCE_MS);
-        let late = before - owner.questions.len();
-        let (covered, open) = std::mem::take(&mut owner.questions)
+        let before = owner.unconfirmed.len();
+        owner.unconfirmed.retain(|question| now < question.executed_ms + RESPONSE_TIMEOUT_MS);
+        let late = before - owner.unconfirmed.len();
+        let (covered, open) = std::mem::take(&mut owner.unconfirmed)
             .into_iter()
             .partition::<Vec<_>, _>(|question| confirmed.covers(question.ticket));
-        owner.questions = open;
+        owner.unconfirmed = open;
         if late > 0 {
             self.count("not confirmed in time");
         }
@@ -70,11 +70,11 @@ impl World {
         let Role::Owner(owner) = &self.nodes[node].role else { return Ok(()) };
         let committed = owner.leader.committed();
         if !covered.is_empty() && committed > owner.committed {
-            self.judge.committed(committed)?;
+            self.checker.committed(committed)?;
         }
         for question in covered {
             self.count("confirmed");
-            self.judge.answered(epoch, question.executed_ms, question.tail)?;
+            self.checker.check_response(epoch, question.executed_ms, question.tail)?;
         }
         Ok(())
     }

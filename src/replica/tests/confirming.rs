@@ -24,7 +24,7 @@ fn at_rest() -> Leader {
 }
 
 #[test]
-fn every_member_answers_something_that_was_sent_after_the_question() {
+fn every_member_must_acknowledge_a_message_sent_after_the_ticket() {
     let mut leader = at_rest();
     let ticket = leader.ticket().unwrap();
     assert!(!leader.confirmed().covers(ticket), "what was said before counts for nothing");
@@ -38,7 +38,7 @@ fn every_member_answers_something_that_was_sent_after_the_question() {
 }
 
 #[test]
-fn what_was_under_way_as_the_question_came_up_does_not_answer_it_and_one_round_serves_many() {
+fn in_flight_messages_do_not_confirm_a_new_ticket_and_one_round_confirms_many() {
     let mut leader = at_rest();
     let first = leader.ticket().unwrap();
     let asked = due(&mut leader, 2);
@@ -52,7 +52,7 @@ fn what_was_under_way_as_the_question_came_up_does_not_answer_it_and_one_round_s
 }
 
 #[test]
-fn what_was_written_before_the_question_is_with_all_who_answer_it() {
+fn confirmation_requires_all_writes_before_the_ticket() {
     let mut leader = at_rest();
     leader.append(change(2, 1)).unwrap();
     let ticket = leader.ticket().unwrap();
@@ -65,7 +65,7 @@ fn what_was_written_before_the_question_is_with_all_who_answer_it() {
 }
 
 #[test]
-fn who_does_not_answer_is_asked_again_and_who_knows_a_later_epoch_ends_it() {
+fn confirmation_is_retried_on_timeout_and_ends_on_a_later_epoch() {
     let mut leader = at_rest();
     let ticket = leader.ticket().unwrap();
     let asked = due(&mut leader, 2);
@@ -79,7 +79,7 @@ fn who_does_not_answer_is_asked_again_and_who_knows_a_later_epoch_ends_it() {
 }
 
 #[test]
-fn a_silent_member_that_answers_again_is_heard() {
+fn a_silent_member_is_reported_when_it_responds_again() {
     let mut leader = at_rest();
     leader.ticket().unwrap();
     let asked = due(&mut leader, 2);
@@ -92,7 +92,7 @@ fn a_silent_member_that_answers_again_is_heard() {
 }
 
 #[test]
-fn both_sets_confirm_and_a_set_of_the_owner_alone_cannot() {
+fn both_sets_must_confirm_and_an_owner_only_set_cannot() {
     let mut leader = leader(&members(&[1], None, &[]));
     let asked = due(&mut leader, 0);
     all_at(&mut leader, &asked, v(1, 5));

@@ -52,7 +52,7 @@ fn at_three() -> Follower {
 
 /// A successor may lack these writes, and no other replica may have them.
 #[test]
-fn what_is_not_committed_stays_in_a_follower_s_log_beyond_its_bound() {
+fn a_follower_retains_uncommitted_writes_beyond_the_log_bound() {
     let mut follower = at_three();
     let many = u64::try_from(BOUNDS.log_bytes / change(1, 4).weight()).unwrap() + 20;
     let changes: Vec<Change> = (4..4 + many).map(|sequence| change(1, sequence)).collect();
@@ -69,7 +69,7 @@ fn what_is_not_committed_stays_in_a_follower_s_log_beyond_its_bound() {
 }
 
 #[test]
-fn what_is_let_go_is_not_brought_back_by_an_owner_that_is_known_to_be_replaced() {
+fn a_released_replica_rejects_a_full_sync_from_a_replaced_owner() {
     let mut left = at_three().let_go(Epoch::new(5));
     assert_eq!(left.at(), None);
     let stale = Told::Stale { promised: Epoch::new(5) };
@@ -99,7 +99,7 @@ fn a_log_keeps_the_newest_writes_and_more_only_while_they_are_needed() {
 }
 
 #[test]
-fn what_comes_twice_is_applied_once_and_what_comes_late_is_refused() {
+fn duplicates_are_applied_once_and_delayed_messages_are_rejected() {
     let mut follower = at_three();
     let both = [change(1, 2), change(1, 3)];
     assert_eq!(ask(&mut follower, append(1, 2, v(1, 1), &both)), (vec![], Told::At(v(1, 3))));
@@ -114,7 +114,7 @@ fn what_comes_twice_is_applied_once_and_what_comes_late_is_refused() {
 }
 
 #[test]
-fn a_follower_elsewhere_says_where_and_applies_nothing() {
+fn a_mismatched_follower_reports_its_position_and_applies_nothing() {
     let mut follower = at_three();
     let told = ask(&mut follower, append(1, 3, v(1, 7), &[change(1, 8)]));
     assert_eq!(told, (vec![], Told::Elsewhere { at: Some(v(1, 3)) }));
@@ -134,7 +134,7 @@ fn a_follower_elsewhere_says_where_and_applies_nothing() {
 }
 
 #[test]
-fn who_has_promised_an_epoch_refuses_every_lower_one() {
+fn a_promise_rejects_every_lower_epoch() {
     let mut follower = at_three();
     let promise = |epoch| Ask::Promise { epoch: Epoch::new(epoch) };
     for _ in 0..2 {
@@ -153,7 +153,7 @@ fn who_has_promised_an_epoch_refuses_every_lower_one() {
 }
 
 #[test]
-fn chunks_are_applied_in_order_and_few_of_them_wait_for_their_turn() {
+fn chunks_are_applied_in_order_with_bounded_buffering() {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
     ask(&mut follower, begin(1, 1, v(1, 1)));
     for number in [1, 2, 7] {
@@ -188,7 +188,7 @@ fn chunks_are_applied_in_order_and_few_of_them_wait_for_their_turn() {
 }
 
 #[test]
-fn a_copy_begun_anew_takes_no_chunk_of_the_one_before() {
+fn a_restarted_full_sync_rejects_chunks_of_the_previous_one() {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
     ask(&mut follower, begin(1, 1, v(1, 1)));
     ask(&mut follower, chunk(1, 1, 0, b"old"));
@@ -201,7 +201,7 @@ fn a_copy_begun_anew_takes_no_chunk_of_the_one_before() {
 }
 
 #[test]
-fn a_copy_that_may_hold_later_writes_is_worth_nothing_to_the_next_owner() {
+fn an_inexact_replica_reports_no_position_to_the_next_owner() {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
     ask(&mut follower, begin(1, 1, v(1, 1)));
     ask(&mut follower, end(1, 1, 0, v(1, 3)));
@@ -212,7 +212,7 @@ fn a_copy_that_may_hold_later_writes_is_worth_nothing_to_the_next_owner() {
 
 /// Postcard is not self-describing, and one release must be able to read another's messages.
 #[test]
-fn messages_are_encoded_as_they_were_in_the_first_release_that_had_them() {
+fn message_encoding_is_stable() {
     let encoded = |ask: &Ask| postcard::to_stdvec(ask).unwrap();
     let written = append(2, 7, v(1, 9), &[change(2, 1)]);
     assert_eq!(encoded(&written), [&[0, 2, 7, 1, 9, 1, 2, 1, 4][..], b"body"].concat());

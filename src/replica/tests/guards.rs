@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{number, play};
+use super::{env_number, run_seed};
 use crate::types::guard::{Guard, without};
 
 /// The guards of this module and of its service contract, each with the lowest seed that fails without it.
@@ -21,27 +21,27 @@ const CAUGHT: &[(Guard, u64)] = &[
 ];
 
 #[test]
-fn without_a_rule_of_copies_a_seed_breaks_that_is_sound_with_it() {
+fn each_replication_guard_has_a_seed_that_fails_without_it() {
     for (guard, seed) in CAUGHT {
         let broken = {
             let _off = without(&[*guard]);
-            play(*seed)
+            run_seed(*seed)
         };
         assert!(broken.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
-        assert!(play(*seed).is_ok(), "seed {seed}");
+        assert!(run_seed(*seed).is_ok(), "seed {seed}");
     }
 }
 
 /// `REPLICA_GUARDS=<n> cargo test --lib search_for_seeds -- --nocapture` tries `n` seeds per guard. It prints each
 /// violation with its count and lowest seed.
 #[test]
-fn search_for_seeds_that_show_a_rule_of_copies_to_be_needed() {
-    let Some(seeds) = number("REPLICA_GUARDS") else { return };
+fn search_for_seeds_that_need_each_replication_guard() {
+    let Some(seeds) = env_number("REPLICA_GUARDS") else { return };
     for (guard, _) in CAUGHT {
         let _off = without(&[*guard]);
         let mut found: BTreeMap<String, (u64, u64)> = BTreeMap::new();
         for seed in 1..=seeds {
-            let Err(why) = play(seed) else { continue };
+            let Err(why) = run_seed(seed) else { continue };
             let what = why.split(": ").nth(1).unwrap_or(&why).to_owned();
             found.entry(what).or_insert((0, seed)).0 += 1;
         }

@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::service::{Entries, Service};
+use super::service::{Entries, SimService};
 use crate::replica::Change;
 use crate::types::{Epoch, Version};
 
 /// A write's predecessor, and the entries after applying the write.
 #[derive(Debug)]
-struct Written {
+struct HistoryNode {
     after: Version,
     entries: Entries,
 }
 
 /// Records every write, and checks replicas against that history.
 #[derive(Debug, Default)]
-pub(super) struct Judge {
-    history: BTreeMap<Version, Written>,
+pub(super) struct HistoryChecker {
+    history: BTreeMap<Version, HistoryNode>,
     /// The newest write reported as committed. Its ancestors are committed too.
     committed: Option<Version>,
     /// When each epoch's owner began to serve.
@@ -24,12 +24,12 @@ pub(super) struct Judge {
     pub(super) commits: u64,
 }
 
-impl Judge {
+impl HistoryChecker {
     /// Records a write that an owner made on top of `after`.
     pub(super) fn wrote(&mut self, after: Version, change: &Change) -> Result<(), String> {
-        let mut service = Service { entries: self.entries_at(after).cloned().unwrap_or_default() };
+        let mut service = SimService { entries: self.entries_at(after).cloned().unwrap_or_default() };
         service.change(change);
-        let written = Written { after, entries: service.entries };
+        let written = HistoryNode { after, entries: service.entries };
         match self.history.insert(change.version, written) {
             Some(_) => Err(format!("a version names one write: {} names two", change.version)),
             None => Ok(()),
@@ -71,7 +71,7 @@ impl Judge {
     }
 
     /// Checks a response to a request that the owner of `epoch` executed at `executed_ms`.
-    pub(super) fn answered(&self, epoch: Epoch, executed_ms: u64, tail: Version) -> Result<(), String> {
+    pub(super) fn check_response(&self, epoch: Epoch, executed_ms: u64, tail: Version) -> Result<(), String> {
         let later = self.began.range(epoch.next()..).find(|(_, at_ms)| **at_ms < executed_ms);
         if let Some((later, at_ms)) = later {
             return Err(format!(
@@ -99,7 +99,7 @@ impl Judge {
     }
 
     /// Checks that the service holds exactly the state at `at`: every write applied once, in order.
-    pub(super) fn is_exact(&self, at: Version, service: &Service) -> Result<(), String> {
+    pub(super) fn is_exact(&self, at: Version, service: &SimService) -> Result<(), String> {
         let nothing = Entries::new();
         let expected = self.entries_at(at).unwrap_or(&nothing);
         if *expected == service.entries {

@@ -35,7 +35,7 @@ fn due(leader: &mut Leader, at_ms: u64) -> Vec<(NodeId, u64)> {
 }
 
 /// Probes every follower, and has each one reply with position `at`.
-fn placed(leader: &mut Leader, at: Version) {
+fn probe_all(leader: &mut Leader, at: Version) {
     for (to, number) in due(leader, 0) {
         leader.told(ms(0), &to, number, Ok(Told::At(at)));
     }
@@ -47,7 +47,7 @@ fn sent(due: &Due) -> (Version, Vec<Version>) {
 }
 
 #[test]
-fn nothing_is_committed_before_all_members_say_where_they_stand() {
+fn nothing_is_committed_until_all_members_report_their_position() {
     let mut leader = leader(&members(&[1, 2], None, &[]));
     let asked = leader.due(ms(0));
     assert_eq!(asked.iter().map(sent).collect::<Vec<_>>(), vec![(v(1, 5), vec![]); 2]);
@@ -66,7 +66,7 @@ fn nothing_is_committed_before_all_members_say_where_they_stand() {
 #[test]
 fn until_a_change_is_settled_both_sets_count() {
     let mut leader = leader(&members(&[1], None, &[2]));
-    placed(&mut leader, v(1, 5));
+    probe_all(&mut leader, v(1, 5));
     assert_eq!(leader.reports(), [Report::CaughtUp(id(2, 1))]);
     leader.set_members(&members(&[1], Some(&[2]), &[]));
     leader.append(change(2, 1)).unwrap();
@@ -82,9 +82,9 @@ fn until_a_change_is_settled_both_sets_count() {
 }
 
 #[test]
-fn a_learner_reported_as_caught_up_counts_until_it_is_not_listed_any_more() {
+fn a_caught_up_learner_is_required_for_commit_until_it_is_removed() {
     let mut leader = leader(&members(&[], None, &[1]));
-    placed(&mut leader, v(1, 5));
+    probe_all(&mut leader, v(1, 5));
     assert_eq!(leader.reports(), [Report::CaughtUp(id(1, 1))]);
     leader.append(change(2, 1)).unwrap();
     leader.set_members(&members(&[], None, &[1]));
@@ -98,7 +98,7 @@ fn a_learner_reported_as_caught_up_counts_until_it_is_not_listed_any_more() {
 }
 
 #[test]
-fn an_answer_that_is_not_waited_for_any_more_changes_nothing() {
+fn a_stale_response_is_ignored() {
     let mut leader = leader(&members(&[1], None, &[]));
     let first = due(&mut leader, 0);
     leader.told(ms(1), &first[0].0, first[0].1, Err(Failure::Timeout));
@@ -113,7 +113,7 @@ fn an_answer_that_is_not_waited_for_any_more_changes_nothing() {
 }
 
 #[test]
-fn a_place_that_is_not_in_the_log_is_another_history_and_only_a_learner_is_copied() {
+fn a_position_outside_the_log_needs_a_full_sync_which_only_learners_get() {
     for at in [Told::At(v(1, 9)), Told::Elsewhere { at: Some(v(1, 9)) }, Told::Elsewhere { at: None }] {
         let mut leader = leader(&members(&[1], None, &[2]));
         for (to, number) in due(&mut leader, 0) {
@@ -128,7 +128,7 @@ fn a_place_that_is_not_in_the_log_is_another_history_and_only_a_learner_is_copie
 }
 
 #[test]
-fn a_copy_begins_at_the_tail_and_keeps_the_log_up_to_its_bound() {
+fn a_full_sync_starts_at_the_tail_and_pins_the_log_up_to_its_bound() {
     let mut leader = leader(&members(&[], None, &[1]));
     let asked = due(&mut leader, 0);
     leader.told(ms(0), &asked[0].0, asked[0].1, Ok(Told::Elsewhere { at: None }));
@@ -155,10 +155,10 @@ fn a_copy_begins_at_the_tail_and_keeps_the_log_up_to_its_bound() {
 
 /// There are no writes, so the probe is the only reason to send the follower anything.
 #[test]
-fn who_joins_says_once_more_where_it_stands_after_the_change_has_named_it() {
+fn a_joining_follower_is_probed_again_after_the_set_change_adds_it() {
     for (told, joins) in [(Told::At(v(1, 5)), true), (Told::Elsewhere { at: None }, false)] {
         let mut leader = leader(&members(&[], None, &[1]));
-        placed(&mut leader, v(1, 5));
+        probe_all(&mut leader, v(1, 5));
         assert_eq!(leader.reports(), [Report::CaughtUp(id(1, 1))]);
         assert_eq!(leader.due(ms(1)), []);
         let both = members(&[], Some(&[1]), &[]);
@@ -177,7 +177,7 @@ fn who_joins_says_once_more_where_it_stands_after_the_change_has_named_it() {
 }
 
 #[test]
-fn a_copy_that_more_is_written_meanwhile_than_is_kept_for_it_says_so() {
+fn a_full_sync_outpaced_by_writes_is_detected() {
     let mut leader = leader(&members(&[], None, &[1]));
     let asked = due(&mut leader, 0);
     leader.told(ms(0), &asked[0].0, asked[0].1, Ok(Told::Elsewhere { at: None }));
@@ -195,9 +195,9 @@ fn a_copy_that_more_is_written_meanwhile_than_is_kept_for_it_says_so() {
 }
 
 #[test]
-fn a_member_is_silent_once_and_again_after_it_has_answered() {
+fn silence_is_reported_once_until_the_member_responds() {
     let mut leader = leader(&members(&[1, 2], None, &[]));
-    placed(&mut leader, v(1, 5));
+    probe_all(&mut leader, v(1, 5));
     leader.append(change(2, 1)).unwrap();
     let mut at = 0;
     for _ in 0..40 {
@@ -220,7 +220,7 @@ fn a_member_is_silent_once_and_again_after_it_has_answered() {
 #[test]
 fn a_batch_is_bounded_and_a_larger_write_goes_alone() {
     let mut leader = leader(&members(&[1], None, &[]));
-    placed(&mut leader, v(1, 5));
+    probe_all(&mut leader, v(1, 5));
     leader.append(Change { version: v(2, 1), made: Time::ZERO, body: vec![0; 400].into() }).unwrap();
     (2..=6).for_each(|sequence| leader.append(change(2, sequence)).unwrap());
     let mut batches = Vec::new();
@@ -246,21 +246,21 @@ fn a_replaced_owner_says_so_once_and_sends_nothing_more() {
 }
 
 #[test]
-fn in_a_switch_the_log_goes_along_both_ways() {
+fn a_handoff_preserves_the_log_on_both_sides() {
     let mut before = leader(&members(&[1], None, &[]));
     before.append(change(2, 1)).unwrap();
     let mut former = Follower::from_leader(Epoch::new(3), before);
     let mut target = former.clone().into_leader(Epoch::new(3)).unwrap();
     target.append(change(3, 1)).unwrap();
     target.set_members(&members(&[0], None, &[]));
-    placed(&mut target, v(2, 1));
+    probe_all(&mut target, v(2, 1));
     let Some(Due { send: Send::Append(ask), .. }) = target.due(ms(1)).pop() else { panic!("it is behind") };
     assert_eq!(former.ask(ms(1), ask).1, Told::At(v(3, 1)));
     assert_eq!(target.tail(), v(3, 1));
 }
 
 #[test]
-fn a_member_that_came_by_a_copy_is_not_silent_for_what_it_was_asked_before_it() {
+fn a_probe_before_a_full_sync_does_not_make_the_member_silent() {
     let mut leader = leader(&members(&[], None, &[1]));
     let asked = due(&mut leader, 0);
     leader.told(ms(1), &asked[0].0, asked[0].1, Ok(Told::Elsewhere { at: None }));
@@ -288,10 +288,10 @@ fn write_much(leader: &mut Leader) -> Version {
 }
 
 #[test]
-fn what_a_node_missed_that_left_the_set_is_kept_until_it_is_back_or_its_time_is_over() {
+fn writes_missed_by_a_removed_member_are_retained_until_it_returns_or_the_delay_ends() {
     for (back_at_ms, in_time) in [(150, true), (250, false)] {
         let mut leader = leader(&members(&[1, 2], None, &[]));
-        placed(&mut leader, v(1, 5));
+        probe_all(&mut leader, v(1, 5));
         let left_at = write_much(&mut leader);
         assert!(leader.committed() == left_at && leader.log_bytes() <= BOUNDS.log_bytes);
         leader.set_members(&members(&[1], None, &[]));
@@ -310,7 +310,7 @@ fn what_a_node_missed_that_left_the_set_is_kept_until_it_is_back_or_its_time_is_
 }
 
 #[test]
-fn what_is_kept_for_who_is_away_can_be_let_go_before_and_says_nothing_of_what_is_committed() {
+fn retention_for_absent_nodes_can_end_early_and_does_not_affect_commits() {
     let mut log = Log::starting_at(v(1, 0), BOUNDS.log_bytes);
     (1..=5).for_each(|sequence| log.push(change(1, sequence)));
     let mut leader = Leader::new(Epoch::new(2), log, BOUNDS);
@@ -319,7 +319,7 @@ fn what_is_kept_for_who_is_away_can_be_let_go_before_and_says_nothing_of_what_is
     leader.forget_absent();
     assert_eq!((leader.kept_for_absent(), leader.committed()), (None, Version::default()));
     leader.set_members(&members(&[1], None, &[]));
-    placed(&mut leader, v(1, 5));
+    probe_all(&mut leader, v(1, 5));
     write_much(&mut leader);
     assert!(leader.log_bytes() <= BOUNDS.log_bytes);
 }

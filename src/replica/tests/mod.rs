@@ -20,24 +20,24 @@ use world::World;
 /// Default number of seeds. Debug builds, which check every change, run a tenth; `make rules` runs them all.
 const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 300 };
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-fn play(seed: u64) -> Result<BTreeMap<&'static str, u64>, String> {
+fn run_seed(seed: u64) -> Result<BTreeMap<&'static str, u64>, String> {
     let mut world = World::new(seed, false);
     world.run()?;
-    let commits = world.judge.commits;
+    let commits = world.checker.commits;
     world.counts.insert("commit", commits);
     Ok(world.counts)
 }
 
 /// `REPLICA_SEEDS=<n>` sets the number of seeds.
 #[test]
-fn seeds_keep_what_is_committed_and_all_copies_come_to_be_equal() {
+fn committed_writes_survive_and_replicas_converge() {
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in 1..=number("REPLICA_SEEDS").unwrap_or(SEEDS) {
-        match play(seed) {
+    for seed in 1..=env_number("REPLICA_SEEDS").unwrap_or(SEEDS) {
+        match run_seed(seed) {
             Ok(played) => played.into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count),
             Err(why) => panic!("{why}\nREPLICA_SEED={seed} cargo test --lib replica::tests::one_seed -- --nocapture"),
         }
@@ -48,7 +48,7 @@ fn seeds_keep_what_is_committed_and_all_copies_come_to_be_equal() {
 /// `REPLICA_SEED=<n> cargo test --lib replica::tests::one_seed -- --nocapture` replays one seed with its history.
 #[test]
 fn one_seed() {
-    let Some(seed) = number("REPLICA_SEED") else { return };
+    let Some(seed) = env_number("REPLICA_SEED") else { return };
     let mut world = World::new(seed, true);
     let result = world.run();
     world.history.iter().flatten().for_each(|line| eprintln!("{line}"));

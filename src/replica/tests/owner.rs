@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use rand::RngExt;
 
-use super::asking::Question;
+use super::asking::UnconfirmedRequest;
 use super::service::Op;
-use super::world::{Asker, BOUNDS, Claim, Event, Role, Tag, World};
+use super::world::{BOUNDS, Claim, Requester, Role, SimEvent, Tag, World};
 use crate::replica::{Ask, Change, Failure, Follower, Leader, Members, Report, Send, Told};
 use crate::types::{NodeId, Time, Version};
 
@@ -27,7 +27,7 @@ pub(super) enum Phase {
 }
 
 #[derive(Debug)]
-pub(super) struct Owner {
+pub(super) struct SimOwner {
     pub(super) leader: Leader,
     pub(super) phase: Phase,
     pub(super) members: Members,
@@ -39,10 +39,10 @@ pub(super) struct Owner {
     /// In a takeover, the nodes that promised and their positions.
     pub(super) promised: Vec<(NodeId, Version)>,
     /// Requests executed while suspended that still await confirmation.
-    pub(super) questions: Vec<Question>,
+    pub(super) unconfirmed: Vec<UnconfirmedRequest>,
 }
 
-impl Owner {
+impl SimOwner {
     pub(super) fn new(mut leader: Leader, in_sync: BTreeSet<NodeId>) -> Self {
         let members = Members { in_sync, pending: None, learners: BTreeSet::new() };
         leader.set_members(&members);
@@ -55,16 +55,16 @@ impl Owner {
             unsettled: false,
             committed: Version::default(),
             promised: Vec::new(),
-            questions: Vec::new(),
+            unconfirmed: Vec::new(),
         }
     }
 }
 
 impl World {
     pub(super) fn start_owner(&mut self, id: &NodeId) {
-        self.at(0, Event::Tick { id: id.clone() });
-        self.at(1, Event::Write { id: id.clone() });
-        self.at(7, Event::Arrives { id: id.clone() });
+        self.at(0, SimEvent::Tick { id: id.clone() });
+        self.at(1, SimEvent::Write { id: id.clone() });
+        self.at(7, SimEvent::Arrives { id: id.clone() });
     }
 
     pub(super) fn write(&mut self, id: &NodeId) -> Result<(), String> {
@@ -78,7 +78,7 @@ impl World {
                 5..=6 => Op::Delete { key },
                 _ => Op::Add { key, amount: value },
             };
-            let (goes_on, at) = (self.writes_go_on(), &mut self.nodes[node]);
+            let (goes_on, at) = (self.writes_enabled(), &mut self.nodes[node]);
             let Role::Owner(owner) = &mut at.role else { return Ok(()) };
             if owner.phase != Phase::Serving || !goes_on {
                 break;
@@ -88,13 +88,13 @@ impl World {
             at.service.change(&change);
             owner.leader.append(change.clone()).map_err(|e| e.to_string())?;
             let too_many = owner.leader.log_bytes() > BOUNDS.pinned_max_bytes + change.weight();
-            self.judge.wrote(after, &change)?;
+            self.checker.wrote(after, &change)?;
             if too_many {
                 return Err("a log is bounded".to_owned());
             }
         }
         let again = self.rng.random_range(1..=24);
-        self.at(again, Event::Write { id: id.clone() });
+        self.at(again, SimEvent::Write { id: id.clone() });
         self.drive(node)
     }
 
@@ -103,21 +103,21 @@ impl World {
         if !matches!(self.nodes[node].role, Role::Owner(_)) {
             return Ok(());
         }
-        self.at(TICK_MS, Event::Tick { id: id.clone() });
+        self.at(TICK_MS, SimEvent::Tick { id: id.clone() });
         self.drive(node)?;
-        self.steer(node)
+        self.reconcile(node)
     }
 
     /// Sends the leader's due messages and processes its reports.
     pub(super) fn drive(&mut self, node: usize) -> Result<(), String> {
         let (now, id) = (self.time(), self.nodes[node].id.clone());
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
-        let me = Asker { id, epoch: owner.leader.epoch() };
+        let me = Requester { id, epoch: owner.leader.epoch() };
         let due = owner.leader.due(now);
         self.confirmed(node)?;
         for due in due {
             match due.send {
-                Send::Copy => self.copy(node, &me, &due.to, due.number)?,
+                Send::Copy => self.begin_full_sync(node, &me, &due.to, due.number)?,
                 Send::Append(ask) => {
                     let Ask::Append { changes, .. } = &ask else { return Err("writes are appended".to_owned()) };
                     if changes.len() > 1 && changes.iter().map(Change::weight).sum::<usize>() > BOUNDS.batch_max_bytes {
@@ -127,10 +127,10 @@ impl World {
                 }
             }
         }
-        self.reported(node)
+        self.process_reports(node)
     }
 
-    fn reported(&mut self, node: usize) -> Result<(), String> {
+    fn process_reports(&mut self, node: usize) -> Result<(), String> {
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let reports = owner.leader.reports();
         for report in reports {
@@ -154,7 +154,7 @@ impl World {
                     self.count("stale");
                     let id = self.nodes[node].id.clone();
                     self.owner_is_out(&id);
-                    self.at(0, Event::Vanish { id });
+                    self.at(0, SimEvent::Vanish { id });
                 }
             }
         }
@@ -162,10 +162,10 @@ impl World {
         let committed = owner.leader.committed();
         if committed > owner.committed && !matches!(owner.phase, Phase::Recovering { .. }) {
             owner.committed = committed;
-            self.judge.committed(committed)?;
+            self.checker.committed(committed)?;
             let claimed = self.index(&self.claim.owner).filter(|_| !self.claim.recovering);
             if let Some(Role::Owner(current)) = claimed.map(|claimed| &self.nodes[claimed].role) {
-                let has = self.judge.has_committed(current.leader.tail());
+                let has = self.checker.has_committed(current.leader.tail());
                 has.map_err(|why| format!("what is committed is with every later owner: {why}"))?;
             }
             self.check(node)?;
@@ -179,7 +179,7 @@ impl World {
         let is_owner = self.nodes[node].id == self.claim.owner;
         if let Some(at) = self.index(&learner).filter(|at| is_owner && !self.nodes[*at].failed) {
             let copy = self.nodes[at].at().ok_or("caught up without a copy")?;
-            let has = self.judge.has_committed(copy);
+            let has = self.checker.has_committed(copy);
             has.map_err(|why| format!("caught up, it has all that is committed: {why}"))?;
         }
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
@@ -187,9 +187,9 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn answered(
+    pub(super) fn on_response(
         &mut self,
-        to: &Asker,
+        to: &Requester,
         from: &NodeId,
         tag: Tag,
         answer: Option<Option<Told>>,
@@ -197,7 +197,7 @@ impl World {
         let (now, Some(node)) = (self.time(), self.index(&to.id)) else { return Ok(()) };
         match &mut self.nodes[node].role {
             Role::Recovering(recovery) if recovery.epoch == to.epoch => {
-                self.recovery_answered(node, from, tag, answer.flatten())
+                self.on_recovery_response(node, from, tag, answer.flatten())
             }
             Role::Owner(owner) if owner.leader.epoch() == to.epoch => {
                 if let Tag::Append(number) = tag {
@@ -208,7 +208,7 @@ impl World {
                     };
                     owner.leader.told(now, from, number, answer);
                 } else {
-                    self.copy_answered(node, to, from, tag, answer.flatten());
+                    self.on_full_sync_response(node, to, from, tag, answer.flatten());
                 }
                 self.drive(node)
             }
@@ -217,18 +217,18 @@ impl World {
     }
 
     /// Advances recovery, in-sync set changes and handoffs.
-    fn steer(&mut self, node: usize) -> Result<(), String> {
+    fn reconcile(&mut self, node: usize) -> Result<(), String> {
         let id = self.nodes[node].id.clone();
         let wanted: BTreeSet<NodeId> =
             self.row.iter().map(|at| &self.nodes[*at]).filter(|at| at.alive).map(|at| at.id.clone()).collect();
         let now = self.now_ms;
-        let (switches, again, goes_on) = (self.chance(0.01), self.chance(0.05), self.writes_go_on());
+        let (switches, again, goes_on) = (self.chance(0.01), self.chance(0.05), self.writes_enabled());
         let alive: BTreeSet<NodeId> = self.nodes.iter().filter(|at| at.alive).map(|at| at.id.clone()).collect();
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         match owner.phase {
             Phase::Offered => return Ok(()),
             Phase::Parking { until_ms } => return self.parking(node, until_ms),
-            Phase::Recovering { until_ms } => return self.recovery_goes_on(node, until_ms),
+            Phase::Recovering { until_ms } => return self.advance_recovery(node, until_ms),
             Phase::Serving if owner.unsettled => return Ok(()),
             Phase::Serving => {}
         }
@@ -265,7 +265,7 @@ impl World {
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let members = owner.members.in_sync.clone();
         if owner.leader.committed() == owner.leader.tail() {
-            self.switch(node, &members);
+            self.offer_handoff(node, &members);
         } else if now > until_ms {
             owner.phase = Phase::Serving;
         }
@@ -277,7 +277,7 @@ impl World {
         let id = self.nodes[node].id.clone();
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         owner.unsettled = true;
-        let by = Asker { id, epoch: owner.leader.epoch() };
+        let by = Requester { id, epoch: owner.leader.epoch() };
         let mut replicas = others;
         replicas.insert(by.id.clone());
         let (owner, epoch, revision) = (by.id.clone(), by.epoch, self.claim.revision);
@@ -286,16 +286,16 @@ impl World {
             return Ok(());
         }
         self.note(|| format!("set change: {write:?}"));
-        let late = if self.troubled() && self.chance(0.3) { 300 } else { 5 };
+        let late = if self.faults_enabled() && self.chance(0.3) { 300 } else { 5 };
         let (arrives, settles) = (self.rng.random_range(0..=late), self.rng.random_range(1..=late));
-        if !self.troubled() || self.chance(0.8) {
-            self.at(arrives, Event::CasArrives { by: by.clone(), write: write.clone() });
+        if !self.faults_enabled() || self.chance(0.8) {
+            self.at(arrives, SimEvent::CasArrives { by: by.clone(), write: write.clone() });
         }
-        self.at(arrives + settles, Event::CasSettles { by, write });
+        self.at(arrives + settles, SimEvent::CasSettles { by, write });
         Ok(())
     }
 
-    pub(super) fn cas_arrives(&mut self, by: &Asker, write: &Claim) -> Result<bool, String> {
+    pub(super) fn cas_arrives(&mut self, by: &Requester, write: &Claim) -> Result<bool, String> {
         if self.claim.revision != write.revision || self.claim.owner != by.id {
             return Ok(false);
         }
@@ -305,7 +305,7 @@ impl World {
     }
 
     /// The owner learns the outcome of its set change: it has been written, or never will be.
-    pub(super) fn cas_settles(&mut self, by: &Asker, write: Claim) -> Result<(), String> {
+    pub(super) fn cas_settles(&mut self, by: &Requester, write: Claim) -> Result<(), String> {
         let Some(node) = self.index(&by.id) else { return Ok(()) };
         if !matches!(&self.nodes[node].role, Role::Owner(owner) if owner.leader.epoch() == by.epoch) {
             return Ok(());
@@ -334,7 +334,7 @@ impl World {
         self.drive(node)
     }
 
-    fn switch(&mut self, node: usize, members: &BTreeSet<NodeId>) {
+    fn offer_handoff(&mut self, node: usize, members: &BTreeSet<NodeId>) {
         let at = self.rng.random_range(0..members.len());
         let Some(target) = members.iter().nth(at).cloned() else { return };
         let (id, revision) = (self.nodes[node].id.clone(), self.claim.revision);
@@ -343,17 +343,17 @@ impl World {
             return;
         }
         owner.phase = Phase::Offered;
-        let from = Asker { id, epoch: owner.leader.epoch() };
+        let from = Requester { id, epoch: owner.leader.epoch() };
         let tail = owner.leader.tail();
         self.count("switch");
         let delay = self.rng.random_range(1..=30);
-        self.at(delay, Event::SwitchArrives { from, target, revision, tail });
+        self.at(delay, SimEvent::HandoffArrives { from, target, revision, tail });
     }
 
     /// The target claims the partition at a new epoch. If it cannot, the current owner does.
-    pub(super) fn switch_arrives(
+    pub(super) fn handoff_arrives(
         &mut self,
-        from: &Asker,
+        from: &Requester,
         target: &NodeId,
         revision: u64,
         tail: Version,
@@ -381,13 +381,13 @@ impl World {
             Role::Follower(follower) => follower.into_leader(epoch).ok_or("a target has a copy")?,
             Role::Recovering(_) | Role::Between => return Err("a target follows".to_owned()),
         };
-        self.nodes[node].copies.clear();
-        self.nodes[node].role = Role::Owner(Owner::new(leader, in_sync));
-        self.judge.began(epoch, self.now_ms);
+        self.nodes[node].full_syncs.clear();
+        self.nodes[node].role = Role::Owner(SimOwner::new(leader, in_sync));
+        self.checker.began(epoch, self.now_ms);
         self.start_owner(&claimant.clone());
         if taker.is_some() {
             let delay = self.rng.random_range(1..=40);
-            self.at(delay, Event::Superseded { id: from.id.clone(), epoch });
+            self.at(delay, SimEvent::Superseded { id: from.id.clone(), epoch });
         }
         self.check(node)
     }
@@ -397,7 +397,7 @@ impl World {
         let Some(node) = self.index(id) else { return Ok(()) };
         match std::mem::replace(&mut self.nodes[node].role, Role::Between) {
             Role::Owner(owner) if owner.leader.epoch() < epoch => {
-                self.nodes[node].copies.clear();
+                self.nodes[node].full_syncs.clear();
                 self.nodes[node].role = Role::Follower(Follower::from_leader(epoch, owner.leader));
             }
             role => self.nodes[node].role = role,

@@ -25,11 +25,11 @@ impl Op {
 pub(super) type Entries = BTreeMap<u8, (Version, i64)>;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Service {
+pub(super) struct SimService {
     pub(super) entries: Entries,
 }
 
-impl Service {
+impl SimService {
     pub(super) fn apply(&mut self, apply: &Apply) {
         match apply {
             Apply::Clear => self.entries.clear(),

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt;
 
-use super::owner::{Owner, Phase};
-use super::service::Service;
-use super::world::{Asker, BOUNDS, Claim, Event, Role, Tag, World, id};
+use super::owner::{Phase, SimOwner};
+use super::service::SimService;
+use super::world::{BOUNDS, Claim, Requester, Role, SimEvent, Tag, World, id};
 use crate::replica::{Ask, Follower, Leader, Log, Told};
 use crate::types::{Epoch, NodeId, Version};
 
@@ -26,11 +26,11 @@ pub(super) struct Recovery {
 
 impl World {
     /// Injects a random fault. After the fault period, restarts all failed nodes instead.
-    pub(super) fn trouble(&mut self) -> Result<(), String> {
-        let every = self.trouble_every_ms;
-        self.at(every, Event::Trouble);
+    pub(super) fn inject_fault(&mut self) -> Result<(), String> {
+        let every = self.fault_interval_ms;
+        self.at(every, SimEvent::InjectFault);
         self.take_over()?;
-        if !self.troubled() {
+        if !self.faults_enabled() {
             for node in (0..self.nodes.len()).filter(|node| !self.nodes[*node].alive).collect::<Vec<_>>() {
                 self.restart(node)?;
             }
@@ -51,7 +51,7 @@ impl World {
                 let owner = self.claim.owner.clone();
                 self.owner_is_out(&owner);
                 let lasts = self.rng.random_range(50..=500);
-                self.at(lasts, Event::Vanish { id: owner });
+                self.at(lasts, SimEvent::Vanish { id: owner });
             }
             4..=5 => {
                 let mut all: Vec<usize> = (0..self.nodes.len()).collect();
@@ -84,7 +84,7 @@ impl World {
         if self.row.contains(&node) || self.claim.replicas.contains(&at.id) || !matches!(at.role, Role::Follower(_)) {
             return;
         }
-        (at.role, at.service, at.failed) = (Role::Follower(Follower::new(epoch, BOUNDS)), Service::default(), false);
+        (at.role, at.service, at.failed) = (Role::Follower(Follower::new(epoch, BOUNDS)), SimService::default(), false);
         self.count("discarded");
     }
 
@@ -100,7 +100,7 @@ impl World {
         self.owner_is_out(id);
         self.nodes[node].alive = false;
         let back = self.rng.random_range(20..=400);
-        self.at(back, Event::Restart { node });
+        self.at(back, SimEvent::Restart { node });
         Ok(())
     }
 
@@ -109,9 +109,9 @@ impl World {
         let at = &mut self.nodes[node];
         if !at.alive {
             at.id = id(node, at.id.incarnation.start + 1);
-            (at.alive, at.failed, at.service) = (true, false, Service::default());
+            (at.alive, at.failed, at.service) = (true, false, SimService::default());
             at.role = Role::Follower(Follower::new(epoch, BOUNDS));
-            at.copies.clear();
+            at.full_syncs.clear();
         }
         Ok(())
     }
@@ -151,7 +151,7 @@ impl World {
         let promised = BTreeMap::new();
         let recovery = Recovery { follower, epoch, until_ms, waits_for: waits_for.clone(), promised, fetches: 0 };
         self.nodes[node].role = Role::Recovering(recovery);
-        let asker = Asker { id: me.clone(), epoch };
+        let asker = Requester { id: me.clone(), epoch };
         for survivor in &waits_for {
             self.request(&asker, survivor, Tag::Promise, Ask::Promise { epoch });
         }
@@ -170,7 +170,7 @@ impl World {
             return Ok(());
         };
         self.count("all lost");
-        self.judge.all_lost();
+        self.checker.all_lost();
         let owner = self.nodes[node].id.clone();
         self.note(|| format!("{owner} starts empty at {epoch}"));
         self.claim =
@@ -178,13 +178,13 @@ impl World {
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
         let at = &mut self.nodes[node];
         (at.service, at.failed, at.role) =
-            (Service::default(), false, Role::Owner(Owner::new(leader, BTreeSet::new())));
-        self.judge.began(epoch, self.now_ms);
+            (SimService::default(), false, Role::Owner(SimOwner::new(leader, BTreeSet::new())));
+        self.checker.began(epoch, self.now_ms);
         self.start_owner(&owner);
         Ok(())
     }
 
-    pub(super) fn recovery_answered(
+    pub(super) fn on_recovery_response(
         &mut self,
         node: usize,
         from: &NodeId,
@@ -192,7 +192,7 @@ impl World {
         answer: Option<Told>,
     ) -> Result<(), String> {
         let now = self.now_ms;
-        let asker = Asker { id: self.nodes[node].id.clone(), epoch: self.claim.epoch };
+        let asker = Requester { id: self.nodes[node].id.clone(), epoch: self.claim.epoch };
         let Role::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
         let epoch = recovery.epoch;
         match (tag, answer) {
@@ -243,7 +243,7 @@ impl World {
         let ahead = recovery.promised.iter().max_by_key(|(_, at)| **at).filter(|(_, theirs)| Some(**theirs) > at);
         if let (Some((ahead, _)), Some(after), true) = (ahead, at, recovery.fetches < 4) {
             let ahead = ahead.clone();
-            self.request(&Asker { id, epoch }, &ahead, Tag::Fetch(after), Ask::Fetch { epoch, after });
+            self.request(&Requester { id, epoch }, &ahead, Tag::Fetch(after), Ask::Fetch { epoch, after });
             return Ok(());
         }
         let Role::Recovering(recovery) = std::mem::replace(&mut self.nodes[node].role, Role::Between) else {
@@ -254,14 +254,14 @@ impl World {
             let replaced = self.claim.owner != id || self.nodes[node].failed;
             return if replaced { self.vanish(&id) } else { Err("who takes over has a copy".to_owned()) };
         };
-        let mut owner = Owner::new(leader, recovery.promised.keys().cloned().collect());
+        let mut owner = SimOwner::new(leader, recovery.promised.keys().cloned().collect());
         owner.phase = Phase::Recovering { until_ms: now + PUSH_MS };
         owner.promised = recovery.promised.into_iter().collect();
         for (survivor, told) in &owner.promised {
             let Some(at) = self.index(survivor).and_then(|at| self.nodes[at].at()) else { continue };
             // The survivor may have moved on if a later takeover has replaced this one.
             let replaced = self.claim.epoch > epoch;
-            if !replaced && at != *told && !self.judge.has(owner.leader.tail(), at) {
+            if !replaced && at != *told && !self.checker.has(owner.leader.tail(), at) {
                 return Err(format!("who has promised follows nobody else: {survivor} was at {told} and is at {at}"));
             }
         }
@@ -271,7 +271,7 @@ impl World {
     }
 
     /// Once all survivors have the tail, or the deadline passes, records those that have it as the in-sync set.
-    pub(super) fn recovery_goes_on(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
+    pub(super) fn advance_recovery(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
         let now = self.now_ms;
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let tail = owner.leader.tail();
@@ -289,9 +289,9 @@ impl World {
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         owner.phase = Phase::Serving;
         let (tail, epoch) = (owner.leader.tail(), owner.leader.epoch());
-        self.judge.began(epoch, self.now_ms);
+        self.checker.began(epoch, self.now_ms);
         self.count("recovered");
-        let has = self.judge.has_committed(tail);
+        let has = self.checker.has_committed(tail);
         has.map_err(|why| format!("what is committed is with every later owner: {why}"))
     }
 }

@@ -12,9 +12,9 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
-use super::copying::Outgoing;
-use super::judge::Judge;
-use super::service::Service;
+use super::copying::SimFullSync;
+use super::judge::HistoryChecker;
+use super::service::SimService;
 use crate::replica::{Ask, Bounds, Follower, Leader, Log, Ticket, Told};
 use crate::types::{Epoch, Incarnation, NodeId, NodeName, Time, Version};
 
@@ -31,7 +31,7 @@ pub(super) const BOUNDS: Bounds = Bounds {
 };
 /// Request timeout.
 pub(super) const TIMEOUT_MS: u64 = 30;
-const TROUBLE_MS: u64 = 2500;
+const FAULTS_UNTIL_MS: u64 = 2500;
 const WRITES_UNTIL_MS: u64 = 3200;
 const END_MS: u64 = 6000;
 
@@ -48,7 +48,7 @@ pub(super) enum Tag {
 
 /// The sender of a request: an incarnation, acting at an epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Asker {
+pub(super) struct Requester {
     pub(super) id: NodeId,
     pub(super) epoch: Epoch,
 }
@@ -64,16 +64,16 @@ pub(super) struct Claim {
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Event {
+pub(super) enum SimEvent {
     Ask {
-        from: Asker,
+        from: Requester,
         to: NodeId,
         tag: Tag,
         ask: Ask,
     },
     /// `answer` is `None` for a timeout, and `Some(None)` for no responders.
     Answer {
-        to: Asker,
+        to: Requester,
         from: NodeId,
         tag: Tag,
         answer: Option<Option<Told>>,
@@ -90,19 +90,19 @@ pub(super) enum Event {
     },
     /// The request is executed. `early` is a ticket taken before execution, if that guard is disabled.
     Executes {
-        by: Asker,
+        by: Requester,
         early: Option<Ticket>,
     },
     CasArrives {
-        by: Asker,
+        by: Requester,
         write: Claim,
     },
     CasSettles {
-        by: Asker,
+        by: Requester,
         write: Claim,
     },
-    SwitchArrives {
-        from: Asker,
+    HandoffArrives {
+        from: Requester,
         target: NodeId,
         revision: u64,
         tail: Version,
@@ -117,7 +117,7 @@ pub(super) enum Event {
     Restart {
         node: usize,
     },
-    Trouble,
+    InjectFault,
 }
 
 #[derive(Debug)]
@@ -125,7 +125,7 @@ pub(super) enum Event {
 pub(super) enum Role {
     Follower(Follower),
     Recovering(super::takeover::Recovery),
-    Owner(super::owner::Owner),
+    Owner(super::owner::SimOwner),
     /// Placeholder while the role is being replaced.
     Between,
 }
@@ -135,11 +135,11 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) alive: bool,
     pub(super) role: Role,
-    pub(super) service: Service,
+    pub(super) service: SimService,
     /// The service failed to apply a change, and has had no full sync since.
     pub(super) failed: bool,
     /// Outgoing full syncs, while this node is the owner.
-    pub(super) copies: BTreeMap<NodeId, Outgoing>,
+    pub(super) full_syncs: BTreeMap<NodeId, SimFullSync>,
 }
 
 impl Node {
@@ -153,7 +153,7 @@ impl Node {
     }
 
     /// The node's position, if its service holds exactly the state at that position.
-    fn sharp_at(&self) -> Option<Version> {
+    fn exact_at(&self) -> Option<Version> {
         match &self.role {
             Role::Follower(follower) if !follower.is_sharp() => None,
             _ => self.at(),
@@ -166,7 +166,7 @@ pub(super) struct World {
     pub(super) now_ms: u64,
     order: u64,
     agenda: BinaryHeap<Reverse<(u64, u64, usize)>>,
-    events: BTreeMap<usize, Event>,
+    events: BTreeMap<usize, SimEvent>,
     pub(super) nodes: Vec<Node>,
     pub(super) claim: Claim,
     /// The owner was evicted, so others may take over whether or not it knows.
@@ -174,15 +174,15 @@ pub(super) struct World {
     /// The nodes that the plan assigns replicas to.
     pub(super) row: BTreeSet<usize>,
     pub(super) factor: usize,
-    pub(super) judge: Judge,
+    pub(super) checker: HistoryChecker,
     pub(super) counts: BTreeMap<&'static str, u64>,
     pub(super) loss: f64,
-    pub(super) trouble_every_ms: u64,
+    pub(super) fault_interval_ms: u64,
     pub(super) history: Option<Vec<String>>,
 }
 
-pub(super) fn id(node: usize, life: u64) -> NodeId {
-    let incarnation = Incarnation { start: life, id: Uuid::from_u128(u128::from(life) << 8 | node as u128) };
+pub(super) fn id(node: usize, start: u64) -> NodeId {
+    let incarnation = Incarnation { start: start, id: Uuid::from_u128(u128::from(start) << 8 | node as u128) };
     NodeId { node: NodeName::new(format!("n{node}")).unwrap(), incarnation }
 }
 
@@ -196,9 +196,9 @@ impl World {
             id: id(node, 1),
             alive: true,
             role: Role::Follower(Follower::new(Epoch::ZERO, BOUNDS)),
-            service: Service::default(),
+            service: SimService::default(),
             failed: false,
-            copies: BTreeMap::new(),
+            full_syncs: BTreeMap::new(),
         };
         let owner = id(0, 1);
         let claim = Claim {
@@ -221,16 +221,16 @@ impl World {
             owner_gone: false,
             row: (0..factor).collect(),
             factor,
-            judge: Judge::default(),
+            checker: HistoryChecker::default(),
             counts: BTreeMap::new(),
             loss,
-            trouble_every_ms,
+            fault_interval_ms: trouble_every_ms,
             history: history.then(Vec::new),
         };
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
-        world.nodes[0].role = Role::Owner(super::owner::Owner::new(leader, BTreeSet::new()));
+        world.nodes[0].role = Role::Owner(super::owner::SimOwner::new(leader, BTreeSet::new()));
         world.start_owner(&owner);
-        world.at(40, Event::Trouble);
+        world.at(40, SimEvent::InjectFault);
         world
     }
 
@@ -242,11 +242,11 @@ impl World {
         self.rng.random_bool(probability)
     }
 
-    pub(super) fn troubled(&self) -> bool {
-        self.now_ms < TROUBLE_MS
+    pub(super) fn faults_enabled(&self) -> bool {
+        self.now_ms < FAULTS_UNTIL_MS
     }
 
-    pub(super) fn writes_go_on(&self) -> bool {
+    pub(super) fn writes_enabled(&self) -> bool {
         self.now_ms < WRITES_UNTIL_MS
     }
 
@@ -262,7 +262,7 @@ impl World {
     }
 
     /// Schedules `event` to occur in `in_ms` milliseconds.
-    pub(super) fn at(&mut self, in_ms: u64, event: Event) {
+    pub(super) fn at(&mut self, in_ms: u64, event: SimEvent) {
         self.order += 1;
         let key = self.order as usize;
         self.events.insert(key, event);
@@ -277,8 +277,8 @@ impl World {
     /// Checks that the node's service matches its position, and that every in-sync member has all committed writes.
     pub(super) fn check(&self, node: usize) -> Result<(), String> {
         let at = &self.nodes[node];
-        if let Some(version) = at.sharp_at() {
-            self.judge
+        if let Some(version) = at.exact_at() {
+            self.checker
                 .is_exact(version, &at.service)
                 .map_err(|why| format!("a copy is what was written: {} {why}", at.id))?;
         }
@@ -289,8 +289,8 @@ impl World {
             if member.failed {
                 continue;
             }
-            let at = member.sharp_at().ok_or_else(|| format!("a member holds a copy: {id} does not"))?;
-            self.judge.has_committed(at).map_err(|why| format!("a member has all that is committed: {id}: {why}"))?;
+            let at = member.exact_at().ok_or_else(|| format!("a member holds a copy: {id} does not"))?;
+            self.checker.has_committed(at).map_err(|why| format!("a member has all that is committed: {id}: {why}"))?;
         }
         Ok(())
     }
@@ -300,35 +300,35 @@ impl World {
         while let Some(Reverse((at, _, key))) = self.agenda.pop() {
             self.now_ms = at;
             if at > END_MS {
-                return self.is_at_rest();
+                return self.check_converged();
             }
             let Some(event) = self.events.remove(&key) else { continue };
-            self.happens(event).map_err(|why| format!("at {at} ms: {why}"))?;
+            self.dispatch(event).map_err(|why| format!("at {at} ms: {why}"))?;
         }
-        self.is_at_rest()
+        self.check_converged()
     }
 
-    fn happens(&mut self, event: Event) -> Result<(), String> {
+    fn dispatch(&mut self, event: SimEvent) -> Result<(), String> {
         match event {
-            Event::Ask { from, to, tag, ask } => self.asked(&from, &to, tag, ask),
-            Event::Answer { to, from, tag, answer } => self.answered(&to, &from, tag, answer),
-            Event::Tick { id } => self.tick(&id),
-            Event::Write { id } => self.write(&id),
-            Event::Arrives { id } => self.arrives(&id),
-            Event::Executes { by, early } => self.executes(&by, early),
-            Event::CasArrives { by, write } => self.cas_arrives(&by, &write).map(drop),
-            Event::CasSettles { by, write } => self.cas_settles(&by, write),
-            Event::SwitchArrives { from, target, revision, tail } => {
-                self.switch_arrives(&from, &target, revision, tail)
+            SimEvent::Ask { from, to, tag, ask } => self.on_request(&from, &to, tag, ask),
+            SimEvent::Answer { to, from, tag, answer } => self.on_response(&to, &from, tag, answer),
+            SimEvent::Tick { id } => self.tick(&id),
+            SimEvent::Write { id } => self.write(&id),
+            SimEvent::Arrives { id } => self.arrives(&id),
+            SimEvent::Executes { by, early } => self.executes(&by, early),
+            SimEvent::CasArrives { by, write } => self.cas_arrives(&by, &write).map(drop),
+            SimEvent::CasSettles { by, write } => self.cas_settles(&by, write),
+            SimEvent::HandoffArrives { from, target, revision, tail } => {
+                self.handoff_arrives(&from, &target, revision, tail)
             }
-            Event::Superseded { id, epoch } => self.superseded(&id, epoch),
-            Event::Vanish { id } => self.vanish(&id),
-            Event::Restart { node } => self.restart(node),
-            Event::Trouble => self.trouble(),
+            SimEvent::Superseded { id, epoch } => self.superseded(&id, epoch),
+            SimEvent::Vanish { id } => self.vanish(&id),
+            SimEvent::Restart { node } => self.restart(node),
+            SimEvent::InjectFault => self.inject_fault(),
         }
     }
 
-    fn is_at_rest(&self) -> Result<(), String> {
+    fn check_converged(&self) -> Result<(), String> {
         let wanted: BTreeSet<NodeId> = self.row.iter().map(|node| self.nodes[*node].id.clone()).collect();
         let Some(owner) = self.index(&self.claim.owner) else { return Err("at rest it has an owner".to_owned()) };
         let Role::Owner(owner) = &self.nodes[owner].role else { return Err("the owner owns".to_owned()) };
@@ -341,7 +341,7 @@ impl World {
             return Err(format!("at rest all is committed: {} of {tail}", owner.leader.committed()));
         }
         let behind =
-            self.claim.replicas.iter().find(|id| self.index(id).and_then(|at| self.nodes[at].sharp_at()) != Some(tail));
+            self.claim.replicas.iter().find(|id| self.index(id).and_then(|at| self.nodes[at].exact_at()) != Some(tail));
         match behind {
             Some(id) => Err(format!("at rest all copies are equal: {id} is not at {tail}")),
             None => (0..self.nodes.len()).try_for_each(|node| self.check(node)),

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::members::Live;
+use super::members::LiveMember;
 use super::{Event, Machine};
 use crate::coord::{KeptPlaces, MemberState, PlanRecord};
 use crate::ring::event::PlacesEnd;
@@ -33,10 +33,10 @@ pub struct PlacesReport {
 
 impl Machine {
     fn current_plan(&self) -> Option<&PlanRecord> {
-        self.view.plan.as_ref().map(|plan| &plan.record).filter(|plan| plan.generation == self.who.generation)
+        self.view.plan.as_ref().map(|plan| &plan.record).filter(|plan| plan.generation == self.identity.generation)
     }
 
-    fn kept_places(&self) -> &[KeptPlaces] {
+    fn reservations(&self) -> &[KeptPlaces] {
         self.current_plan().map_or(&[], |plan| &plan.kept)
     }
 
@@ -50,14 +50,14 @@ impl Machine {
 
     /// Starts a timer and emits an event when the plan shows that a node went offline or returned.
     pub(super) fn note_absences(&mut self) {
-        if self.kept_places().is_empty() && self.coordination.absences.is_empty() {
+        if self.reservations().is_empty() && self.coordination.absences.is_empty() {
             return;
         }
         let now = self.now;
         let mut known = std::mem::take(&mut self.coordination.absences);
         let mut next: BTreeMap<NodeId, Absence> = BTreeMap::new();
         let mut events = Vec::new();
-        for places in self.kept_places() {
+        for places in self.reservations() {
             let Some(back) = self.is_back(places) else { continue };
             let before = known.remove(&places.id);
             let absence = before.filter(|absence| absence.back == back).unwrap_or(Absence { since: now, back });
@@ -83,10 +83,10 @@ impl Machine {
 
     /// The reservations that the next plan should include, if the planner finds them safe: current ones that have not
     /// ended, and new ones for members that have gone or are draining in order to return.
-    pub(super) fn places_to_keep(&self, live: &[Live<'_>]) -> Vec<KeptPlaces> {
+    pub(super) fn next_reservations(&self, live: &[LiveMember<'_>]) -> Vec<KeptPlaces> {
         let Some(plan) = self.current_plan() else { return Vec::new() };
         let mut kept: BTreeMap<&NodeName, KeptPlaces> = BTreeMap::new();
-        for places in plan.kept.iter().filter(|places| !self.is_over(places)) {
+        for places in plan.kept.iter().filter(|places| !self.reservation_has_ended(places)) {
             kept.insert(&places.id.node, places.clone());
         }
         for member in &plan.members {
@@ -101,7 +101,7 @@ impl Machine {
                 continue;
             }
             // A plan assigns no replicas to a draining member.
-            let partitions = if member.draining { Vec::new() } else { places_in(plan, name) };
+            let partitions = if member.draining { Vec::new() } else { assignments_in(plan, name) };
             kept.remove(name);
             if !partitions.is_empty() {
                 let (id, zone) = (member.id.clone(), member.zone.clone());
@@ -111,16 +111,16 @@ impl Machine {
         kept.into_values().collect()
     }
 
-    fn ends_at(&self, places: &KeptPlaces) -> Option<Time> {
+    fn reservation_deadline(&self, places: &KeptPlaces) -> Option<Time> {
         let absence = self.coordination.absences.get(&places.id)?;
         Some(absence.since + Duration::from_millis(places.return_ms))
     }
 
     /// Whether the reservation has expired, or its node has returned and caught up on every partition.
-    fn is_over(&self, places: &KeptPlaces) -> bool {
+    fn reservation_has_ended(&self, places: &KeptPlaces) -> bool {
         // The node has announced itself and is about to be added to the plan.
-        let is_coming = || self.coordination.newcomers.keys().any(|id| id.node == places.id.node);
-        let late = self.ends_at(places).is_some_and(|at| self.now >= at);
+        let is_coming = || self.coordination.joining.keys().any(|id| id.node == places.id.node);
+        let late = self.reservation_deadline(places).is_some_and(|at| self.now >= at);
         match self.is_back(places) {
             None => false,
             Some(false) => late && !is_coming(),
@@ -136,24 +136,26 @@ impl Machine {
         places.partitions.iter().rev().filter(|p| planned(p)).all(in_sync)
     }
 
-    pub(super) fn places_wakes(&self) -> impl Iterator<Item = Time> {
-        self.kept_places().iter().filter_map(|places| self.ends_at(places))
+    pub(super) fn reservation_wakes(&self) -> impl Iterator<Item = Time> {
+        self.reservations().iter().filter_map(|places| self.reservation_deadline(places))
     }
 
     /// Reports the reservations of nodes that have not returned.
-    pub(super) fn places_reports(&self) -> Vec<PlacesReport> {
-        let vacant = self.kept_places().iter().filter(|places| self.is_back(places) != Some(true));
+    pub(super) fn reservation_reports(&self) -> Vec<PlacesReport> {
+        let vacant = self.reservations().iter().filter(|places| self.is_back(places) != Some(true));
         let report = |places: &KeptPlaces| PlacesReport {
             node: places.id.node.clone(),
             places: places.partitions.len(),
-            remaining: self.ends_at(places).map_or(Duration::from_millis(places.return_ms), |at| at.since(self.now)),
+            remaining: self
+                .reservation_deadline(places)
+                .map_or(Duration::from_millis(places.return_ms), |at| at.since(self.now)),
         };
         vacant.map(report).collect()
     }
 }
 
 /// The partitions of which the plan assigns this node a replica.
-fn places_in(plan: &PlanRecord, name: &NodeName) -> Vec<PartitionId> {
+fn assignments_in(plan: &PlanRecord, name: &NodeName) -> Vec<PartitionId> {
     let rows = plan.rows.iter().enumerate().filter(|(_, row)| row.contains(name));
     rows.filter_map(|(index, _)| u16::try_from(index).ok().map(PartitionId::new)).collect()
 }

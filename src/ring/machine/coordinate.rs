@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::away::Absence;
-use super::members::{Live, is_known_as};
+use super::members::{LiveMember, matches_plan_member};
 use super::{Action, Event, Machine, OpId, Wakes};
 use crate::coord::{
     CasError, KeptPlaces, Key, Lease, LeaseState, MemberState, PlanMember, PlanRecord, Record, Revision, Update,
@@ -33,7 +33,7 @@ pub(super) struct Coordination {
     evictions: BTreeMap<OpId, (NodeId, Duration)>,
     plan_op: Option<PlanWrite>,
     plan_retry_at: Time,
-    pub(super) newcomers: BTreeMap<NodeId, Time>,
+    pub(super) joining: BTreeMap<NodeId, Time>,
     /// Members of the plan whose leases have not been seen yet, and since when.
     pub(super) awaited: BTreeMap<NodeId, Time>,
     known_members: BTreeMap<NodeName, bool>,
@@ -43,22 +43,22 @@ pub(super) struct Coordination {
     /// recomputed once no member is frozen.
     pub(super) sound_at: Option<Revision>,
     /// The inputs for which the plan was last found to be up to date.
-    pub(super) right_for: Option<Circumstances>,
+    pub(super) verified_inputs: Option<PlanInputs>,
     /// Degraded members, which get no new assignments.
     pub(super) spared: BTreeSet<NodeName>,
 }
 
 impl Coordination {
     /// Forces the plan to be recomputed, including one that is being written.
-    pub(super) fn doubt_plan(&mut self) {
-        (self.sound_at, self.right_for) = (None, None);
+    pub(super) fn invalidate_plan(&mut self) {
+        (self.sound_at, self.verified_inputs) = (None, None);
         self.plan_op.iter_mut().for_each(|written| written.sound = false);
     }
 }
 
 /// Everything that a plan depends on.
 #[derive(Debug, Clone, PartialEq, Hash)]
-pub(super) struct Circumstances {
+pub(super) struct PlanInputs {
     members: Vec<PlanMember>,
     frozen: Vec<bool>,
     leases: Vec<(NodeName, Incarnation, LeaseState)>,
@@ -79,7 +79,7 @@ struct PlanWrite {
 
 /// A member older than this node. Sorts oldest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Elder<'a> {
+struct OlderMember<'a> {
     since: Revision,
     node: &'a NodeName,
     incarnation: Incarnation,
@@ -87,7 +87,7 @@ struct Elder<'a> {
 
 impl Machine {
     /// Forces a membership check, after an input that concerns more than partitions.
-    pub(super) fn unsettle(&mut self) {
+    pub(super) fn mark_membership_dirty(&mut self) {
         self.coordination.settled_until = Time::ZERO;
     }
 
@@ -95,7 +95,7 @@ impl Machine {
         if self.now < self.coordination.settled_until {
             return;
         }
-        self.look_at_members();
+        self.check_membership();
         if !self.coordination.coordinating {
             let mut wakes = Wakes { now: self.now, next: None };
             self.coordination_wakes(&mut wakes);
@@ -103,17 +103,17 @@ impl Machine {
         }
     }
 
-    fn look_at_members(&mut self) {
+    fn check_membership(&mut self) {
         self.note_member_changes();
         self.note_absences();
-        let elders = self.elders_to_watch();
+        let elders = self.older_members_to_watch();
         let coordinating = elders.is_none();
         let scope = elders.map_or(WatchScope::AllLeases, |elders| self.scope_with(elders));
-        self.follow(scope);
+        self.set_watch_scope(scope);
         if std::mem::replace(&mut self.coordination.coordinating, coordinating) != coordinating {
             self.emit(Event::Coordinating(coordinating));
         }
-        if !coordinating || !self.may_judge() {
+        if !coordinating || !self.may_detect_failures() {
             return;
         }
         self.evict_silent();
@@ -129,21 +129,22 @@ impl Machine {
 
     /// The coordinator as seen by this node: the oldest member that is not known to be gone.
     pub(super) fn coordinator(&self) -> Option<NodeId> {
-        let elders = self.elders();
+        let elders = self.older_members();
         let elder = elders.iter().find(|elder| !self.has_ended(elder) && !self.is_missing(elder));
         elder.map(|elder| NodeId { node: elder.node.clone(), incarnation: elder.incarnation }).or_else(|| self.id())
     }
 
     /// Members older than this node, oldest first, whether in the plan or only announced.
-    fn elders(&self) -> Vec<Elder<'_>> {
+    fn older_members(&self) -> Vec<OlderMember<'_>> {
         let Some(own) = &self.lease else { return Vec::new() };
         let planned = self.view.plan.iter().flat_map(|plan| &plan.record.members);
         let planned = planned.map(|member| (member.since, &member.id.node, member.id.incarnation));
         let announced = self.view.members.iter().filter(|(_, seen)| seen.record.state != MemberState::Left);
         let announced = announced.map(|(node, seen)| (seen.record.since, node, seen.record.incarnation));
-        let older = planned.chain(announced).filter(|(since, node, _)| *since < own.since && **node != self.who.node);
+        let older =
+            planned.chain(announced).filter(|(since, node, _)| *since < own.since && **node != self.identity.node);
         let mut elders = Vec::with_capacity(2 * self.view.members.len());
-        elders.extend(older.map(|(since, node, incarnation)| Elder { since, node, incarnation }));
+        elders.extend(older.map(|(since, node, incarnation)| OlderMember { since, node, incarnation }));
         elders.sort_unstable();
         // A member that is both planned and announced has the same age in both, so its entries are equal.
         elders.dedup();
@@ -154,8 +155,8 @@ impl Machine {
     ///
     /// These are the silent ones before the first live one, that one, and as many again as are silent. Doubling the
     /// window detects many simultaneous failures within a few leases, rather than one per lease.
-    fn elders_to_watch(&self) -> Option<Vec<NodeName>> {
-        let mut left = self.elders();
+    fn older_members_to_watch(&self) -> Option<Vec<NodeName>> {
+        let mut left = self.older_members();
         left.retain(|elder| !self.has_ended(elder));
         let silent = left.iter().take_while(|elder| !self.may_plan(elder)).count();
         (silent < left.len()).then(|| {
@@ -168,14 +169,14 @@ impl Machine {
 
     /// A watch scope covering the leases of `names` and of this node.
     fn scope_with(&mut self, mut names: Vec<NodeName>) -> WatchScope {
-        names.iter().for_each(|elder| self.observer.looks_for(elder, self.now));
-        names.push(self.who.node.clone());
+        names.iter().for_each(|elder| self.observer.expect_lease(elder, self.now));
+        names.push(self.identity.node.clone());
         names.sort_unstable();
         names.dedup();
         WatchScope::Leases(names)
     }
 
-    fn follow(&mut self, scope: WatchScope) {
+    fn set_watch_scope(&mut self, scope: WatchScope) {
         if self.coordination.scope.as_ref() == Some(&scope) {
             return;
         }
@@ -187,19 +188,19 @@ impl Machine {
 
     /// Forgets live leases that are in the watch's scope but absent from its snapshot. A watch that is being replaced
     /// may deliver one more snapshot; the next watch restores any lease wrongly forgotten because of it.
-    pub(super) fn forget_removed_leases(&mut self, all: bool, told: &[Update]) {
-        let (own, scope) = (&self.who.node, &self.coordination.scope);
+    pub(super) fn forget_removed_leases(&mut self, all: bool, snapshot: &[Update]) {
+        let (own, scope) = (&self.identity.node, &self.coordination.scope);
         let in_scope = |node: &NodeName| matches!(scope, Some(WatchScope::Leases(names)) if names.contains(node));
-        self.view.forget_leases_beyond(told, |node| node != own && (all || in_scope(node)));
-        self.observer.looks_beyond(&self.view.leases);
+        self.view.forget_missing_leases(snapshot, |node| node != own && (all || in_scope(node)));
+        self.observer.mark_missing_except(&self.view.leases);
     }
 
-    fn has_ended(&self, elder: &Elder<'_>) -> bool {
+    fn has_ended(&self, elder: &OlderMember<'_>) -> bool {
         self.view.has_ended(elder.node, elder.incarnation)
     }
 
     /// Whether to defer to this older member, which has not ended, as the coordinator.
-    fn may_plan(&self, elder: &Elder<'_>) -> bool {
+    fn may_plan(&self, elder: &OlderMember<'_>) -> bool {
         !self.is_silent(elder.node, elder.incarnation) && !self.is_missing(elder)
     }
 
@@ -208,7 +209,7 @@ impl Machine {
     /// This is no proof of failure, so the member is neither evicted nor replaced. But a deleted lease never appears,
     /// and two coordinators are harmless. After a store rollback, the lease of an earlier incarnation may be there
     /// instead, with the member known only from an announcement that landed after the rollback.
-    fn is_missing(&self, elder: &Elder<'_>) -> bool {
+    fn is_missing(&self, elder: &OlderMember<'_>) -> bool {
         match self.view.leases.get(elder.node) {
             Some(seen) if seen.record.incarnation != elder.incarnation => {
                 self.now >= self.observer.expires_at(elder.node, seen)
@@ -228,15 +229,15 @@ impl Machine {
     }
 
     /// A node may declare others failed only while its own heartbeats succeed: shortly after an acknowledgement.
-    fn may_judge(&self) -> bool {
+    fn may_detect_failures(&self) -> bool {
         self.may_act()
             && (!guard::holds(Guard::JudgeWhileHeard)
                 || self.lease.as_ref().is_some_and(|lease| self.now.since(lease.acked_at()) <= self.timing.beat()))
     }
 
     /// Whether this node coordinates, has seen all leases, and may currently declare them expired.
-    pub(super) fn judges_all(&self) -> bool {
-        self.coordination.coordinating && self.coordination.all_leases_seen && self.may_judge()
+    pub(super) fn monitors_all_leases(&self) -> bool {
+        self.coordination.coordinating && self.coordination.all_leases_seen && self.may_detect_failures()
     }
 
     /// Whether the view of this lease is current. Until the snapshot of all leases arrives, only the previously watched
@@ -255,7 +256,7 @@ impl Machine {
             .leases
             .iter()
             .filter(|(node, seen)| {
-                **node != self.who.node
+                **node != self.identity.node
                     && seen.record.state == LeaseState::Live
                     && self.is_watched(node)
                     && self.now >= self.observer.expires_at(node, seen)
@@ -326,14 +327,19 @@ impl Machine {
         if live.is_empty() || self.coordination.plan_op.is_some() || self.now < self.coordination.plan_retry_at {
             return;
         }
-        let places = self.places_to_keep(&live);
-        if self.coordination.right_for.as_ref().is_some_and(|known| self.is_as_then(known, (&live, &places))) {
+        let places = self.next_reservations(&live);
+        if self
+            .coordination
+            .verified_inputs
+            .as_ref()
+            .is_some_and(|known| self.plan_inputs_unchanged(known, (&live, &places)))
+        {
             return;
         }
         let members: Vec<PlanMember> = live.iter().map(|(node, member)| PlanMember::announced(node, member)).collect();
-        let circumstances = self.circumstances(&members, &places);
+        let circumstances = self.plan_inputs(&members, &places);
         let frozen = circumstances.frozen.contains(&true);
-        let current = self.view.plan.as_ref().filter(|plan| plan.record.generation == self.who.generation);
+        let current = self.view.plan.as_ref().filter(|plan| plan.record.generation == self.identity.generation);
         let was_sound = current.is_some_and(|plan| self.coordination.sound_at == Some(plan.revision));
         let config = self.view.config_in_force();
         let kept = current.filter(|plan| {
@@ -357,7 +363,8 @@ impl Machine {
         let gone = self.gone_but_named();
         let unchanged = self.view.plan.as_ref().filter(|plan| {
             let plan = &plan.record;
-            let same_input = plan.generation == self.who.generation && plan.members == members && plan.config == config;
+            let same_input =
+                plan.generation == self.identity.generation && plan.members == members && plan.config == config;
             let as_it_is = |planned: &Planned| plan.rows == planned.rows && plan.kept == planned.kept;
             same_input && plan.gone == gone && planned.as_ref().is_none_or(as_it_is)
         });
@@ -366,7 +373,7 @@ impl Machine {
                 if sound {
                     self.coordination.sound_at = Some(revision);
                 }
-                self.coordination.right_for = Some(circumstances);
+                self.coordination.verified_inputs = Some(circumstances);
             }
             None => {
                 let Some(author) = self.id() else { return };
@@ -374,29 +381,29 @@ impl Machine {
                 let planned = planned.or_else(|| self.view.plan.as_ref().map(|plan| as_they_are(&plan.record)));
                 let Some(Planned { rows, kept }) = planned else { return };
                 let version = self.view.plan.as_ref().map_or(0, |plan| plan.record.version) + 1;
-                let generation = self.who.generation;
+                let generation = self.identity.generation;
                 self.write_plan(PlanRecord { version, author, generation, members, gone, rows, config, kept }, sound);
             }
         }
     }
 
-    /// Whether [`Machine::circumstances`] would still equal `then`. Called on every step, so it does not allocate.
-    fn is_as_then(&self, then: &Circumstances, (live, kept): (&[Live<'_>], &[KeptPlaces])) -> bool {
-        let Circumstances { members: known, frozen, leases, claims_version, plan, config, kept: known_kept } = then;
+    /// Whether [`Machine::plan_inputs`] would still equal `then`. Called on every step, so it does not allocate.
+    fn plan_inputs_unchanged(&self, then: &PlanInputs, (live, kept): (&[LiveMember<'_>], &[KeptPlaces])) -> bool {
+        let PlanInputs { members: known, frozen, leases, claims_version, plan, config, kept: known_kept } = then;
         let now = self.view.leases.iter().map(|(name, seen)| (name, seen.record.incarnation, seen.record.state));
         *claims_version == self.view.claims_version
             && *plan == self.view.plan.as_ref().map(|plan| plan.revision)
             && *config == self.view.config.as_ref().map(|config| config.revision)
             && live.len() == known.len()
-            && known.iter().zip(live).all(|(known, live)| is_known_as(known, *live))
+            && known.iter().zip(live).all(|(known, live)| matches_plan_member(known, *live))
             && kept == known_kept
             && known.iter().map(|member| self.is_frozen(member)).eq(frozen.iter().copied())
             && now.eq(leases.iter().map(|(name, incarnation, state)| (name, *incarnation, *state)))
     }
 
-    fn circumstances(&self, members: &[PlanMember], kept: &[KeptPlaces]) -> Circumstances {
+    fn plan_inputs(&self, members: &[PlanMember], kept: &[KeptPlaces]) -> PlanInputs {
         let leases = self.view.leases.iter();
-        Circumstances {
+        PlanInputs {
             members: members.to_vec(),
             frozen: members.iter().map(|member| self.is_frozen(member)).collect(),
             leases: leases.map(|(name, seen)| (name.clone(), seen.record.incarnation, seen.record.state)).collect(),
@@ -436,7 +443,7 @@ impl Machine {
         let moves = plan
             .rows
             .iter()
-            .zip(self.who.partitions.ids())
+            .zip(self.identity.partitions.ids())
             .filter(|(row, partition)| {
                 let holder = self.view.holder(*partition).filter(|id| !plan.gone.contains(id));
                 holder.is_some_and(|id| row.first().is_some_and(|name| *name != id.node))
@@ -459,7 +466,7 @@ impl Machine {
     /// Incarnations that are proven gone but that claims still name. Rebuilt from leases and claims each time, so that
     /// every coordinator gets the same result.
     fn gone_but_named(&self) -> Vec<NodeId> {
-        self.view.named().filter(|id| self.view.is_gone(id) || self.is_of_former(id)).cloned().collect()
+        self.view.named().filter(|id| self.view.is_gone(id) || self.is_from_earlier_generation(id)).cloned().collect()
     }
 
     /// Emits events for members that joined, began to drain or left, according to the plan.
@@ -491,12 +498,13 @@ impl Machine {
 
     pub(super) fn coordination_wakes(&self, wakes: &mut Wakes) {
         let others = self.view.leases.iter();
-        let others = others.filter(|(node, seen)| **node != self.who.node && seen.record.state == LeaseState::Live);
+        let others =
+            others.filter(|(node, seen)| **node != self.identity.node && seen.record.state == LeaseState::Live);
         wakes.extend(others.map(|(node, seen)| self.observer.expires_at(node, seen)));
         wakes.extend(self.observer.missing().map(|since| since + self.timing.lease));
         wakes.extend(self.member_wakes());
         wakes.extend(self.former_wake());
-        wakes.extend(self.places_wakes());
+        wakes.extend(self.reservation_wakes());
         if self.coordination.plan_op.is_none() {
             wakes.extend([self.coordination.plan_retry_at]);
         }

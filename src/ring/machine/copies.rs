@@ -1,4 +1,5 @@
-//! Maintains the in-sync set and the learners of each partition that this node owns. Start at `Machine::tend`.
+//! Maintains the in-sync set and the learners of each partition that this node owns. Start at
+//! `Machine::reconcile_owned`.
 //!
 //! From the plan and the reports about followers, this emits the membership to enforce ([`Action::Replicate`]) and
 //! records set changes, one compare-and-set at a time. A change proceeds in this order:
@@ -11,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::partition::Phase;
+use super::partition::PartitionPhase;
 use super::{Action, Event, Machine, OpId};
 use crate::coord::{CasError, Claim, Key, Record, Revision, RingConfig};
 use crate::ring::event::RemovalReason;
@@ -29,7 +30,7 @@ pub(super) struct ClaimChange {
     /// Added members that still lack writes from before they were added. The change is not sent until this is empty.
     pub(super) awaits: BTreeSet<NodeId>,
     /// The [`Action::Replicate`] that first listed the added members.
-    pub(super) told: Option<OpId>,
+    pub(super) replicate_op: Option<OpId>,
 }
 
 /// A replica that is catching up.
@@ -42,9 +43,9 @@ struct Learner {
 
 /// A follower's most recent silence report.
 #[derive(Debug, Clone, Hash)]
-struct Silence {
+struct FollowerSilence {
     /// The follower has not recovered since.
-    lasts: bool,
+    ongoing: bool,
     failures: u32,
     at: Time,
     /// The follower may not become a learner again before this time.
@@ -53,29 +54,29 @@ struct Silence {
 
 /// Replication state of one partition.
 #[derive(Debug, Clone, Default, Hash)]
-pub(super) struct Copies {
+pub(super) struct ReplicaSetState {
     pub(super) change: Option<ClaimChange>,
     learners: BTreeMap<NodeId, Learner>,
-    silent: BTreeMap<NodeId, Silence>,
-    told: Option<(Epoch, CopySet)>,
+    silent: BTreeMap<NodeId, FollowerSilence>,
+    last_sent: Option<(Epoch, CopySet)>,
     /// On a non-owner, the last reported claim epoch and whether a replica is wanted here.
-    kept: Option<(Epoch, bool)>,
+    last_wanted: Option<(Epoch, bool)>,
     /// The revision of the claim whose whole set was last reported as lost.
-    pub(super) loss_told: Option<Revision>,
+    pub(super) loss_reported: Option<Revision>,
     /// The revision of a claim whose owner is gone, and when this node learned that.
     pub(super) orphaned: Option<(Revision, Time)>,
     /// If no member of the set remains, the last reported time at which the partition may restart empty.
     pub(super) empty_at: Option<Time>,
 }
 
-impl Copies {
+impl ReplicaSetState {
     /// The pending deadlines.
     pub(super) fn wakes(&self) -> impl Iterator<Item = Time> {
         let change = self.change.as_ref().filter(|change| change.op.is_none()).map(|change| change.retry_at);
         change
             .into_iter()
             .chain(self.empty_at)
-            .chain(self.silent.values().filter(|silence| silence.lasts).map(|silence| silence.until))
+            .chain(self.silent.values().filter(|silence| silence.ongoing).map(|silence| silence.until))
     }
 
     /// Resets the state for a new ownership, retaining the silence history.
@@ -89,19 +90,19 @@ impl Copies {
         self.learners.iter().map(|(id, learner)| (id, learner.caught_up))
     }
 
-    fn is_away(&self, id: &NodeId, now: Time) -> bool {
-        self.silent.get(id).is_some_and(|silence| silence.lasts && now < silence.until)
+    fn is_backing_off(&self, id: &NodeId, now: Time) -> bool {
+        self.silent.get(id).is_some_and(|silence| silence.ongoing && now < silence.until)
     }
 
     fn is_silent(&self, id: &NodeId) -> bool {
-        self.silent.get(id).is_some_and(|silence| silence.lasts)
+        self.silent.get(id).is_some_and(|silence| silence.ongoing)
     }
 }
 
 impl Machine {
     /// Whether replication is active, which requires all members of the plan to support it.
     pub(super) fn is_replicating(&self) -> bool {
-        let plan = self.view.plan.as_ref().filter(|_| self.who.replicates && self.plan_is_current());
+        let plan = self.view.plan.as_ref().filter(|_| self.identity.replicates && self.plan_is_current());
         plan.is_some() && self.view.all_replicate
     }
 
@@ -135,10 +136,10 @@ impl Machine {
     }
 
     /// Moves a partition that this node serves, and its in-sync set, towards the plan.
-    pub(super) fn tend(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) {
+    pub(super) fn reconcile_owned(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) {
         self.choose_learners(partition);
-        self.drop_vain_change(partition);
-        if self.slot(partition).copies.change.is_some() {
+        self.cancel_obsolete_change(partition);
+        if self.slot(partition).replication.change.is_some() {
             self.send_change(partition);
         } else {
             let next = self.next_set(partition);
@@ -147,14 +148,14 @@ impl Machine {
             if !broken {
                 self.consider_move(partition, epoch, revision);
             }
-            let serving = matches!(self.slot(partition).phase, Phase::Serving { .. });
+            let serving = matches!(self.slot(partition).phase, PartitionPhase::Serving { .. });
             // Start only with enough lease time left to learn the outcome, because until then every write must reach
             // both sets.
             if let Some(next) = next.filter(|_| serving && self.may_claim()) {
                 self.begin_change(partition, revision, next);
             }
         }
-        self.tell_copies(partition);
+        self.publish_replica_set(partition);
     }
 
     /// Adopts a newer revision of this node's own claim, if there is one. Returns the claim's revision.
@@ -162,17 +163,17 @@ impl Machine {
         let Some(seen) = self.view.claims.get(&partition) else { return revision };
         let (claim, newest) = (&seen.record, seen.revision);
         let own = claim.epoch == epoch && claim.holder().is_some_and(|id| self.is_me(id));
-        if !self.who.replicates || newest <= revision || !own {
+        if !self.identity.replicates || newest <= revision || !own {
             return revision;
         }
-        self.slots[partition.index()].copies.change = None;
-        self.set_phase(partition, Phase::Serving { epoch, revision: newest });
-        self.tell_copies(partition);
+        self.slots[partition.index()].replication.change = None;
+        self.set_phase(partition, PartitionPhase::Serving { epoch, revision: newest });
+        self.publish_replica_set(partition);
         newest
     }
 
     fn is_fit(&self, partition: PartitionId, id: &NodeId) -> bool {
-        self.is_me(id) || (self.is_live_target(id) && !self.slot(partition).copies.is_silent(id))
+        self.is_me(id) || (self.is_live_target(id) && !self.slot(partition).replication.is_silent(id))
     }
 
     fn has_unfit_member(&self, partition: PartitionId) -> bool {
@@ -181,15 +182,16 @@ impl Machine {
 
     fn choose_learners(&mut self, partition: PartitionId) {
         let (members, now) = (self.own_set(partition), self.now);
-        let may_learn =
-            |id: &NodeId| !self.is_me(id) && !members.contains(id) && !self.slot(partition).copies.is_away(id, now);
+        let may_learn = |id: &NodeId| {
+            !self.is_me(id) && !members.contains(id) && !self.slot(partition).replication.is_backing_off(id, now)
+        };
         let wanted: Vec<&NodeId> =
             self.wanted(partition).unwrap_or_default().into_iter().filter(|id| may_learn(id)).collect();
-        if self.slot(partition).copies.learners.keys().eq(wanted.iter().copied()) {
+        if self.slot(partition).replication.learners.keys().eq(wanted.iter().copied()) {
             return;
         }
         let wanted: BTreeSet<NodeId> = wanted.into_iter().cloned().collect();
-        let learners = &mut self.slots[partition.index()].copies.learners;
+        let learners = &mut self.slots[partition.index()].replication.learners;
         learners.retain(|id, _| wanted.contains(id));
         for id in wanted {
             learners.entry(id).or_default();
@@ -202,7 +204,7 @@ impl Machine {
         if !self.plan_is_current() {
             return None;
         }
-        let (members, copies) = (self.own_set(partition), &self.slot(partition).copies);
+        let (members, copies) = (self.own_set(partition), &self.slot(partition).replication);
         if self.has_unfit_member(partition) {
             // Remove unfit members first, so that writes stop waiting for them as soon as possible.
             let fit = members.iter().filter(|id| self.is_fit(partition, id));
@@ -228,32 +230,32 @@ impl Machine {
         let awaits = added.cloned().collect();
         let claim = Claim { replicas, ..seen.record.clone() };
         let change = ClaimChange { awaits, ..ClaimChange::new(expected, claim, self.now) };
-        self.slots[partition.index()].copies.change = Some(change);
-        self.tell_copies(partition);
+        self.slots[partition.index()].replication.change = Some(change);
+        self.publish_replica_set(partition);
         self.send_change(partition);
     }
 
     /// Cancels an unsent change if it waits for a node that should no longer be added, or if a member must be removed
     /// at once.
-    fn drop_vain_change(&mut self, partition: PartitionId) {
-        let Some(change) = &self.slot(partition).copies.change else { return };
+    fn cancel_obsolete_change(&mut self, partition: PartitionId) {
+        let Some(change) = &self.slot(partition).replication.change else { return };
         if change.awaits.is_empty() {
             return;
         }
         let wanted = self.wanted(partition).unwrap_or_default();
         let vain = |id: &NodeId| !wanted.contains(id) || !self.is_fit(partition, id);
         if change.awaits.iter().any(vain) || self.has_unfit_member(partition) {
-            self.slots[partition.index()].copies.change = None;
+            self.slots[partition.index()].replication.change = None;
         }
     }
 
     fn send_change(&mut self, partition: PartitionId) {
-        let due = self.slot(partition).copies.change.as_ref().is_some_and(|change| self.is_due(change));
+        let due = self.slot(partition).replication.change.as_ref().is_some_and(|change| self.is_due(change));
         if !due {
             return;
         }
         let (op, timeout) = (self.op(), self.timing.lease / 2);
-        if let Some(change) = &mut self.slots[partition.index()].copies.change {
+        if let Some(change) = &mut self.slots[partition.index()].replication.change {
             change.op = Some(op);
             self.out.push(change.write(partition, timeout));
             self.slots.write_sent(op, partition);
@@ -269,7 +271,7 @@ impl Machine {
     /// watch will show.
     pub(super) fn change_done(&mut self, partition: PartitionId, result: &Result<Revision, CasError>) {
         let retry_at = self.now + self.timing.beat();
-        let copies = &mut self.slots[partition.index()].copies;
+        let copies = &mut self.slots[partition.index()].replication;
         let Some(change) = &mut copies.change else { return };
         (change.op, change.retry_at) = (None, retry_at);
         match result {
@@ -283,13 +285,13 @@ impl Machine {
     }
 
     /// Emits the replica membership of an owned partition if it has changed.
-    pub(super) fn tell_copies(&mut self, partition: PartitionId) {
-        let Some(epoch) = self.owned_epoch(partition).filter(|_| self.who.replicates) else { return };
+    pub(super) fn publish_replica_set(&mut self, partition: PartitionId) {
+        let Some(epoch) = self.owned_epoch(partition).filter(|_| self.identity.replicates) else { return };
         let in_sync = self.own_set(partition).to_vec();
         if in_sync.is_empty() {
             return;
         }
-        let copies = &self.slot(partition).copies;
+        let copies = &self.slot(partition).replication;
         let pending = copies.change.as_ref().filter(|_| guard::holds(Guard::PendingBeforeChange));
         let pending = pending.map(|change| change.claim.replicas.clone());
         let added = |id: &&NodeId| pending.as_ref().is_some_and(|pending| pending.contains(id));
@@ -297,25 +299,25 @@ impl Machine {
         let config = self.view.plan.as_ref().map(|plan| &plan.record.config);
         let factor = config.map(RingConfig::factor).unwrap_or_default().get();
         let consistency = config.map(|config| config.consistency).unwrap_or_default();
-        let told = Some((epoch, CopySet { in_sync, pending, learners, factor, consistency }));
-        if copies.told == told {
+        let current = Some((epoch, CopySet { in_sync, pending, learners, factor, consistency }));
+        if copies.last_sent == current {
             return;
         }
-        self.tell_of_members(partition, told.as_ref().map(|(_, set)| set));
+        self.emit_replica_events(partition, current.as_ref().map(|(_, set)| set));
         let op = self.op();
-        let copies = &mut self.slots[partition.index()].copies;
+        let copies = &mut self.slots[partition.index()].replication;
         copies.learners.values_mut().for_each(|learner| _ = learner.since.get_or_insert(op));
-        copies.change.iter_mut().for_each(|change| _ = change.told.get_or_insert(op));
-        copies.told = told.clone();
-        if let Some((epoch, copies)) = told {
+        copies.change.iter_mut().for_each(|change| _ = change.replicate_op.get_or_insert(op));
+        copies.last_sent = current.clone();
+        if let Some((epoch, copies)) = current {
             self.out.push(Action::Replicate { op, partition, epoch, copies });
         }
     }
 
     /// Emits events for the members added and removed since the set was last published.
-    fn tell_of_members(&mut self, partition: PartitionId, now: Option<&CopySet>) {
-        let copies = &self.slot(partition).copies;
-        let (Some(now), Some((_, before))) = (now, &copies.told) else { return };
+    fn emit_replica_events(&mut self, partition: PartitionId, now: Option<&CopySet>) {
+        let copies = &self.slot(partition).replication;
+        let (Some(now), Some((_, before))) = (now, &copies.last_sent) else { return };
         let why = |id: &NodeId| match () {
             () if !self.is_live_target(id) => RemovalReason::Gone,
             () if copies.is_silent(id) => RemovalReason::Silent,
@@ -332,19 +334,21 @@ impl Machine {
     /// The epoch at which this node owns the partition, if it does.
     pub(super) fn owned_epoch(&self, partition: PartitionId) -> Option<Epoch> {
         match &self.slot(partition).phase {
-            Phase::Owned { epoch, .. } | Phase::Starting { epoch, .. } | Phase::Serving { epoch, .. } => Some(*epoch),
-            Phase::Moving(moving) => Some(moving.epoch),
+            PartitionPhase::Owned { epoch, .. }
+            | PartitionPhase::Starting { epoch, .. }
+            | PartitionPhase::Serving { epoch, .. } => Some(*epoch),
+            PartitionPhase::Moving(moving) => Some(moving.epoch),
             _ => None,
         }
     }
 
     pub(super) fn caught_up(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId, op: OpId) {
-        if !self.who.partitions.contains(partition) || self.owned_epoch(partition) != Some(epoch) {
+        if !self.identity.partitions.contains(partition) || self.owned_epoch(partition) != Some(epoch) {
             return;
         }
-        let copies = &mut self.slots[partition.index()].copies;
+        let copies = &mut self.slots[partition.index()].replication;
         if let Some(change) = &mut copies.change
-            && (change.told.is_some_and(|told| told <= op) || !guard::holds(Guard::CaughtUpSince))
+            && (change.replicate_op.is_some_and(|told| told <= op) || !guard::holds(Guard::CaughtUpSince))
         {
             change.awaits.remove(node);
         }
@@ -353,84 +357,84 @@ impl Machine {
         if since_then || !guard::holds(Guard::CaughtUpSince) {
             learner.caught_up = true;
             if let Some(silence) = copies.silent.get_mut(node) {
-                silence.lasts = false;
+                silence.ongoing = false;
             }
         }
     }
 
     /// Marks a follower as silent. It is removed from the set or the learners, and becomes a learner again after a
     /// backoff.
-    pub(super) fn silent(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId) {
-        if !self.who.partitions.contains(partition) || self.owned_epoch(partition) != Some(epoch) {
+    pub(super) fn follower_silent(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId) {
+        if !self.identity.partitions.contains(partition) || self.owned_epoch(partition) != Some(epoch) {
             return;
         }
         let (now, calm) = (self.now, self.timing.backoff_max);
         let (view, slots) = (&self.view, &mut self.slots);
-        let silent = &mut slots[partition.index()].copies.silent;
+        let silent = &mut slots[partition.index()].replication.silent;
         // Drop the records of incarnations that have been superseded.
         silent.retain(|id, _| view.plan_member(&id.node).is_none_or(|known| known == id));
         let before = silent.get(node).filter(|silence| now.since(silence.at) < calm);
         let failures = before.map_or(0, |silence| silence.failures) + 1;
         let until = now + self.timing.backoff_after(failures);
-        silent.insert(node.clone(), Silence { lasts: true, failures, at: now, until });
+        silent.insert(node.clone(), FollowerSilence { ongoing: true, failures, at: now, until });
         if self.is_member(partition, node) {
-            self.move_held_up(partition, node);
+            self.handoff_stalled(partition, node);
         }
     }
 
     /// Clears the silence of a member that responds again before its removal could be recorded.
-    pub(super) fn heard(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId) {
-        let owned = self.who.partitions.contains(partition) && self.owned_epoch(partition) == Some(epoch);
+    pub(super) fn follower_responded(&mut self, partition: PartitionId, epoch: Epoch, node: &NodeId) {
+        let owned = self.identity.partitions.contains(partition) && self.owned_epoch(partition) == Some(epoch);
         if !owned || !self.is_member(partition, node) {
             return;
         }
-        if let Some(silence) = self.slots[partition.index()].copies.silent.get_mut(node) {
-            silence.lasts = false;
+        if let Some(silence) = self.slots[partition.index()].replication.silent.get_mut(node) {
+            silence.ongoing = false;
         }
     }
 
     /// On a non-owner, reports whether a replica is wanted here, if that or the claim's epoch has changed.
-    pub(super) fn tell_kept(&mut self, partition: PartitionId) {
-        let Some(me) = self.id().filter(|_| self.who.replicates) else { return };
+    pub(super) fn publish_replica_wanted(&mut self, partition: PartitionId) {
+        let Some(me) = self.id().filter(|_| self.identity.replicates) else { return };
         let claim = self.view.claims.get(&partition).map(|seen| &seen.record);
         let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
         let is_mine = |id: &NodeId| id.node == me.node && me.incarnation.continues(&id.incarnation);
         let listed = claim.is_some_and(|claim| claim.replicas.iter().any(is_mine));
-        let wanted = listed || (self.is_replicating() && self.is_planned_copy(partition, &me));
+        let wanted = listed || (self.is_replicating() && self.is_planned_replica(partition, &me));
         // A plan that omits this incarnation says nothing about its replicas. Either it has not joined yet, or it is
         // presumed gone and its next incarnation will reuse them.
         if !wanted && self.view.plan_member(&me.node) != Some(&me) {
             return;
         }
-        if self.slot(partition).copies.kept != Some((epoch, wanted)) {
-            self.slots[partition.index()].copies.kept = Some((epoch, wanted));
+        if self.slot(partition).replication.last_wanted != Some((epoch, wanted)) {
+            self.slots[partition.index()].replication.last_wanted = Some((epoch, wanted));
             self.out.push(Action::Copy { partition, epoch, wanted });
         }
     }
 
     /// The owner may be acting on an outdated plan, after this node has already dropped the replica. So report again
     /// whether the replica is wanted.
-    pub(super) fn copy_begun(&mut self, partition: PartitionId) {
-        if self.who.partitions.contains(partition) {
-            self.slots[partition.index()].copies.kept = None;
+    pub(super) fn full_sync_begun(&mut self, partition: PartitionId) {
+        if self.identity.partitions.contains(partition) {
+            self.slots[partition.index()].replication.last_wanted = None;
         }
     }
 
-    fn is_planned_copy(&self, partition: PartitionId, id: &NodeId) -> bool {
+    fn is_planned_replica(&self, partition: PartitionId, id: &NodeId) -> bool {
         let row = self.view.plan.as_ref().and_then(|plan| plan.record.rows.get(partition.index()));
         row.is_some_and(|row| row.contains(&id.node)) && self.view.plan_member(&id.node) == Some(id)
     }
 
     /// Whether any claim lists this node as a replica. A draining node does not leave until none does.
     pub(super) fn is_listed_anywhere(&self) -> bool {
-        self.who.replicates && self.id().is_some_and(|me| self.view.is_listed(&me))
+        self.identity.replicates && self.id().is_some_and(|me| self.view.is_listed(&me))
     }
 }
 
 impl ClaimChange {
     /// A change that replaces the claim at revision `expected`, due immediately.
     pub(super) fn new(expected: Revision, claim: Claim, now: Time) -> Self {
-        Self { op: None, expected, claim, retry_at: now, awaits: BTreeSet::new(), told: None }
+        Self { op: None, expected, claim, retry_at: now, awaits: BTreeSet::new(), replicate_op: None }
     }
 
     /// The compare-and-set action for this change.

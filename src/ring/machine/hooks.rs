@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use super::moves::{Move, Step};
-use super::partition::{Hook, Phase};
+use super::moves::{HandoffStep, Move};
+use super::partition::{PartitionPhase, RunningHook};
 use super::{Action, Event, Machine, OpId, Outcome};
 use crate::ring::event::{Origin, RESTORE_FAILED};
 use crate::service::Release;
@@ -14,8 +14,8 @@ use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, PartitionId};
 
 impl Machine {
-    pub(super) fn start_hook(&mut self) -> Hook {
-        Hook { op: self.op(), since: self.now, reported: false }
+    pub(super) fn start_hook(&mut self) -> RunningHook {
+        RunningHook { op: self.op(), since: self.now, reported: false }
     }
 
     /// Calls `on_own` for the partitions acquired in this step, batched by origin. Deferred while suspended, because
@@ -26,7 +26,7 @@ impl Machine {
         }
         let mut batches: BTreeMap<u8, (Origin, Vec<(PartitionId, Epoch)>)> = BTreeMap::new();
         for partition in partitions.iter().copied() {
-            if let Phase::Owned { epoch, origin, .. } = self.slot(partition).phase {
+            if let PartitionPhase::Owned { epoch, origin, .. } = self.slot(partition).phase {
                 batches.entry(origin as u8).or_insert((origin, Vec::new())).1.push((partition, epoch));
             }
         }
@@ -40,8 +40,10 @@ impl Machine {
         self.slots.hook_called(hook.op, grants.iter().map(|(partition, _)| *partition).collect());
         for (partition, _) in &grants {
             let phase = &mut self.slots[partition.index()].phase;
-            if let Phase::Owned { epoch, revision, origin } | Phase::Starting { epoch, revision, origin, .. } = *phase {
-                *phase = Phase::Starting { hook, epoch, revision, origin };
+            if let PartitionPhase::Owned { epoch, revision, origin }
+            | PartitionPhase::Starting { epoch, revision, origin, .. } = *phase
+            {
+                *phase = PartitionPhase::Starting { hook, epoch, revision, origin };
             }
         }
         self.out.push(Action::OnOwn { op: hook.op, grants, origin });
@@ -62,18 +64,18 @@ impl Machine {
         let mut lost = Vec::new();
         for partition in concerned {
             match self.slot(partition).phase.clone() {
-                Phase::Starting { epoch, revision, origin, .. } => match &result {
+                PartitionPhase::Starting { epoch, revision, origin, .. } => match &result {
                     Ok(()) => self.serve(partition, epoch, revision, origin),
-                    Err(_) => self.give_back_failed(partition, epoch, revision),
+                    Err(_) => self.release_after_failed_start(partition, epoch, revision),
                 },
-                Phase::LostWhileStarting { epoch, .. } => lost.push((partition, epoch)),
-                Phase::Moving(_) => self.move_released(partition),
-                Phase::Losing { .. } => self.step_aside(partition),
+                PartitionPhase::LostWhileStarting { epoch, .. } => lost.push((partition, epoch)),
+                PartitionPhase::Moving(_) => self.move_released(partition),
+                PartitionPhase::Losing { .. } => self.become_non_owner(partition),
                 _ => {}
             }
         }
         self.call_lost(lost);
-        self.tell_losses_done();
+        self.check_losses_done();
     }
 
     /// Retries a failed batch with one call per partition, so that only the failing ones are released. This is safe
@@ -82,7 +84,7 @@ impl Machine {
         let mut again = Vec::new();
         for partition in partitions {
             match self.slot(*partition).phase {
-                Phase::Starting { epoch, origin, .. } => again.push((*partition, epoch, origin)),
+                PartitionPhase::Starting { epoch, origin, .. } => again.push((*partition, epoch, origin)),
                 _ => return false,
             }
         }
@@ -99,15 +101,15 @@ impl Machine {
         let hook = self.start_hook();
         self.slots.hook_called(hook.op, grants.iter().map(|(partition, _)| *partition).collect());
         for (partition, epoch) in &grants {
-            self.set_phase(*partition, Phase::Losing { hook });
+            self.set_phase(*partition, PartitionPhase::Losing { hook });
             self.emit(Event::Released { partition: *partition, epoch: *epoch, why: Release::Lost });
         }
         self.out.push(Action::OnRelease { op: hook.op, grants, why: Release::Lost });
     }
 
-    pub(super) fn tell_losses_done(&mut self) {
-        if self.slots.are_all_away() {
-            self.losses_told();
+    pub(super) fn check_losses_done(&mut self) {
+        if self.slots.none_active() {
+            self.all_losses_notified();
         }
     }
 
@@ -130,10 +132,12 @@ impl Machine {
 
     pub(super) fn mark_reported(&mut self, partition: PartitionId) {
         match &mut self.slots[partition.index()].phase {
-            Phase::Starting { hook, .. } | Phase::LostWhileStarting { hook, .. } | Phase::Losing { hook } => {
+            PartitionPhase::Starting { hook, .. }
+            | PartitionPhase::LostWhileStarting { hook, .. }
+            | PartitionPhase::Losing { hook } => {
                 hook.reported = true;
             }
-            Phase::Moving(Move { step: Step::Releasing { hook }, .. }) => hook.reported = true,
+            PartitionPhase::Moving(Move { step: HandoffStep::Releasing { hook }, .. }) => hook.reported = true,
             _ => {}
         }
     }

@@ -9,11 +9,11 @@ use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, Time};
 
 impl Machine {
-    pub(super) fn drain_asked(&mut self) {
-        if self.drain_asked_at.is_some() {
+    pub(super) fn request_drain(&mut self) {
+        if self.drain_requested_at.is_some() {
             return;
         }
-        self.drain_asked_at = Some(self.now);
+        self.drain_requested_at = Some(self.now);
         self.emit(Event::Draining);
         self.leave_without_lease();
     }
@@ -21,9 +21,10 @@ impl Machine {
     /// When a node that was asked to drain stops trying to acquire a lease. A member of the previous generation keeps
     /// trying for a while: without its lease as evidence, the new generation would wait twelve leases for it.
     pub(super) fn leaves_without_lease_at(&self) -> Option<Time> {
-        let asked = self.drain_asked_at.filter(|_| self.lease.is_none() && self.stage != Stage::Over)?;
-        let was_member = self.who.former.as_ref().is_some_and(|former| former.generation < self.who.generation);
-        let is_awaited = was_member && self.who.replicates && !self.plan_is_current();
+        let asked = self.drain_requested_at.filter(|_| self.lease.is_none() && self.stage != Stage::Over)?;
+        let was_member =
+            self.identity.former.as_ref().is_some_and(|former| former.generation < self.identity.generation);
+        let is_awaited = was_member && self.identity.replicates && !self.plan_is_current();
         Some(if is_awaited { asked + (self.timing.lease * 2).min(self.timing.drain_timeout) } else { asked })
     }
 
@@ -33,14 +34,14 @@ impl Machine {
         }
     }
 
-    pub(super) fn drain_for_good(&mut self) {
-        self.leaves_for_good = true;
-        self.drain_asked();
+    pub(super) fn drain_permanently(&mut self) {
+        self.leaves_permanently = true;
+        self.request_drain();
     }
 
     /// Leaves once this node owns nothing and has nothing in flight.
     pub(super) fn advance_leaving(&mut self) {
-        let Some(asked) = self.drain_asked_at else { return };
+        let Some(asked) = self.drain_requested_at else { return };
         match self.stage {
             Stage::Running if self.is_empty() => {
                 self.stage = Stage::Lingering { since: self.now, let_go: false };
@@ -54,7 +55,7 @@ impl Machine {
                 let lingered = self.now.since(since);
                 // Wait until no peer routes here and no message is in flight to this node's subscriptions.
                 if (lingered >= self.timing.linger && let_go) || lingered >= self.timing.let_go_limit {
-                    self.give_up(self.leaving_because.clone().map_or(Outcome::Left, Outcome::GaveUp));
+                    self.give_up(self.failure_reason.clone().map_or(Outcome::Left, Outcome::GaveUp));
                 }
             }
             _ => {}
@@ -66,7 +67,7 @@ impl Machine {
         members.map(|member| &member.id).filter(|id| !self.is_me(id)).cloned().collect()
     }
 
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn subscriptions_released(&mut self) {
         if let Stage::Lingering { let_go, .. } = &mut self.stage {
             *let_go = true;
         }
@@ -74,13 +75,13 @@ impl Machine {
 
     /// Drains after an unrecoverable local failure, and reports `reason` in the outcome.
     pub(super) fn leave_because(&mut self, reason: String) {
-        self.leaving_because.get_or_insert(reason);
-        self.drain_for_good();
+        self.failure_reason.get_or_insert(reason);
+        self.drain_permanently();
     }
 
     fn is_empty(&self) -> bool {
         let owns = |me: &NodeId| self.view.is_holder(me);
-        self.slots.are_all_away() && !self.is_listed_anywhere() && !self.id().as_ref().is_some_and(owns)
+        self.slots.none_active() && !self.is_listed_anywhere() && !self.id().as_ref().is_some_and(owns)
     }
 
     /// Gives up the lease immediately, so that other nodes need not wait for it to expire, and ends the incarnation.
@@ -95,7 +96,7 @@ impl Machine {
         let incarnation = lease.incarnation;
         let until = self.now + self.timing.beat() * 2;
         self.stage = Stage::GivingUp { op: None, tried: Revision::NONE, outcome, until };
-        self.say_left(incarnation);
+        self.announce_left(incarnation);
         self.advance_giving_up();
     }
 
@@ -129,8 +130,8 @@ impl Machine {
     }
 
     /// Marks the member record as left. This is only for operators; no decision depends on it.
-    fn say_left(&mut self, incarnation: Incarnation) {
-        let Some(seen) = self.view.members.get(&self.who.node) else { return };
+    fn announce_left(&mut self, incarnation: Incarnation) {
+        let Some(seen) = self.view.members.get(&self.identity.node) else { return };
         if seen.record.incarnation == incarnation {
             let (revision, record) = (seen.revision, Member { state: MemberState::Left, ..seen.record.clone() });
             self.write_member(revision, record);
@@ -163,7 +164,7 @@ impl Machine {
     }
 
     /// In `Losing`, ends the incarnation once the service has been notified of every lost partition.
-    pub(super) fn losses_told(&mut self) {
+    pub(super) fn all_losses_notified(&mut self) {
         if matches!(self.stage, Stage::Losing { .. }) {
             self.finish_now();
         }

@@ -1,7 +1,7 @@
 //! The lifecycle of this node's incarnation: acquiring and renewing its lease, and publishing its member record.
 //!
-//! `Stage` lists the states; start at `Machine::advance_life`. The right to act is always measured from when a lease
-//! write was sent, never from its acknowledgement.
+//! `Stage` lists the states; start at `Machine::advance_lifecycle`. The right to act is always measured from when a
+//! lease write was sent, never from its acknowledgement.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::types::{Epoch, Incarnation, NodeId, Time};
 
 /// Renewals by another holder of this node's name that prove it alive. One is not enough: it may have been in flight
 /// when the holder died.
-const LIVE_AFTER_BEATS: u32 = 2;
+const LIVE_AFTER_HEARTBEATS: u32 = 2;
 
 /// The lifecycle stage of this incarnation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -47,18 +47,18 @@ pub(super) struct Acquisition {
     last_sent: Time,
     unsettled: bool,
     /// No attempt landed: the view of this name's lease is stale.
-    refused: bool,
+    rejected: bool,
     retry_at: Time,
 }
 
 impl Machine {
     pub(super) fn own_lease_holder(&self) -> Option<Incarnation> {
-        self.view.leases.get(&self.who.node).map(|seen| seen.record.incarnation)
+        self.view.leases.get(&self.identity.node).map(|seen| seen.record.incarnation)
     }
 
     /// Handles a change to the lease of this node's name. `before` is the previous holder.
     pub(super) fn own_lease_changed(&mut self, before: Option<Incarnation>) {
-        let Some(seen) = self.view.leases.get(&self.who.node) else { return };
+        let Some(seen) = self.view.leases.get(&self.identity.node) else { return };
         let (holder, state, revision) = (seen.record.incarnation, seen.record.state, seen.revision);
         match &mut self.stage {
             // Seeing a lease for the first time proves nothing; only renewals count.
@@ -89,9 +89,9 @@ impl Machine {
         }
     }
 
-    pub(super) fn advance_life(&mut self) {
+    pub(super) fn advance_lifecycle(&mut self) {
         if let Stage::HoldingOff { until } = self.stage
-            && ((self.now >= until && self.has_restored()) || self.is_generation_under_way())
+            && ((self.now >= until && self.has_restored()) || self.is_generation_established())
         {
             self.stage = Stage::Seeking { beats: 0, announced: false };
         }
@@ -103,7 +103,7 @@ impl Machine {
         }
         self.advance_acquisition();
         if matches!(self.stage, Stage::Running | Stage::Lingering { .. }) {
-            self.beat_if_due();
+            self.heartbeat_if_due();
             self.notice_suspension();
         }
         self.advance_giving_up();
@@ -119,27 +119,27 @@ impl Machine {
     ///
     /// `meta` alone is not enough. It may have only just been written, and a node that has not seen it can act for 3/4
     /// of a lease.
-    fn is_generation_under_way(&self) -> bool {
-        !self.who.generation.has_former() || self.plan_is_current() || !guard::holds(Guard::HoldOff)
+    fn is_generation_established(&self) -> bool {
+        !self.identity.generation.has_former() || self.plan_is_current() || !guard::holds(Guard::HoldOff)
     }
 
     /// Acquires the lease of this node's name, unless another process may still hold it.
     fn seek(&mut self) {
-        let Some(seen) = self.view.leases.get(&self.who.node).cloned() else {
+        let Some(seen) = self.view.leases.get(&self.identity.node).cloned() else {
             return self.acquire(Revision::NONE, self.first_start());
         };
         let mut start = seen.record.incarnation.start + u64::from(guard::holds(Guard::StartGrows));
-        if self.who.generation.has_former() {
+        if self.identity.generation.has_former() {
             // A store rollback may have lost later start numbers.
             start = start.max(self.first_start());
         }
         if seen.record.state != LeaseState::Live {
             return self.acquire(seen.revision, start);
         }
-        let expires_at = self.observer.expires_at(&self.who.node, &seen);
+        let expires_at = self.observer.expires_at(&self.identity.node, &seen);
         let Stage::Seeking { beats, announced } = &mut self.stage else { return };
-        if *beats >= LIVE_AFTER_BEATS && guard::holds(Guard::LiveNameRefused) {
-            let holder = NodeId { node: self.who.node.clone(), incarnation: seen.record.incarnation };
+        if *beats >= LIVE_AFTER_HEARTBEATS && guard::holds(Guard::LiveNameRefused) {
+            let holder = NodeId { node: self.identity.node.clone(), incarnation: seen.record.incarnation };
             return self.finish(Outcome::NameLive { holder });
         }
         // Renewals cannot be seen while disconnected. After a reconnect, a full lease is observed again.
@@ -158,15 +158,15 @@ impl Machine {
     /// which it was written. It also exceeds those of earlier generations, whose revisions are not comparable. In a
     /// first generation without a plan, nothing has been deleted yet.
     fn first_start(&self) -> u64 {
-        let generation = self.who.generation;
+        let generation = self.identity.generation;
         if !guard::holds(Guard::StartGrows) || (self.view.plan.is_none() && !generation.has_former()) {
             return 1;
         }
-        Epoch::first_of(generation).get() + self.reached.0
+        Epoch::first_of(generation).get() + self.store_revision.0
     }
 
     fn acquire(&mut self, expected: Revision, start: u64) {
-        let incarnation = Incarnation { start, id: self.who.incarnation_id };
+        let incarnation = Incarnation { start, id: self.identity.incarnation_id };
         let now = self.now;
         self.stage = Stage::Acquiring(Acquisition {
             op: None,
@@ -175,7 +175,7 @@ impl Machine {
             first_sent: now,
             last_sent: now,
             unsettled: false,
-            refused: false,
+            rejected: false,
             retry_at: now,
         });
     }
@@ -192,7 +192,7 @@ impl Machine {
         let resumed = self.resumed();
         self.out.push(Action::Cas {
             op,
-            key: Key::Lease(self.who.node.clone()),
+            key: Key::Lease(self.identity.node.clone()),
             expected,
             record: Record::Lease(Lease { incarnation, state, beat, lease_ms, resumed }),
             heartbeat: true,
@@ -202,7 +202,7 @@ impl Machine {
     }
 
     /// Handles the result of a write to this node's lease. Returns whether `op` was such a write.
-    pub(super) fn life_cas_done(&mut self, op: OpId, result: &Result<Revision, CasError>) -> bool {
+    pub(super) fn lease_cas_done(&mut self, op: OpId, result: &Result<Revision, CasError>) -> bool {
         match &self.stage {
             Stage::Acquiring(acquisition) if acquisition.op == Some(op) => self.acquired(result),
             Stage::GivingUp { op: Some(known), .. } if *known == op => self.given_up(result),
@@ -215,7 +215,7 @@ impl Machine {
             }
             Stage::Running | Stage::Lingering { .. } => {
                 let Some(sent) = self.lease.as_mut().and_then(|lease| lease.take(op)) else { return false };
-                self.beat_done(sent, result);
+                self.heartbeat_done(sent, result);
             }
             _ => return false,
         }
@@ -234,7 +234,7 @@ impl Machine {
             }
             // Wait for the watch to deliver the current lease; an immediate retry would conflict again.
             Err(CasError::Conflict) if !acquisition.unsettled => {
-                (acquisition.refused, acquisition.retry_at) = (true, retry_at);
+                (acquisition.rejected, acquisition.retry_at) = (true, retry_at);
             }
             // An earlier attempt may have landed, which the watch will show. Or it was lost, and a store leader change
             // rejected this one; repeating the write settles that.
@@ -263,18 +263,18 @@ impl Machine {
         if acquisition.op.is_some() {
             return;
         }
-        let later = self.view.leases.get(&self.who.node).filter(|seen| seen.revision > acquisition.expected);
+        let later = self.view.leases.get(&self.identity.node).filter(|seen| seen.revision > acquisition.expected);
         if let Some(seen) = later {
             let mine = seen.record.incarnation == acquisition.incarnation && seen.record.state == LeaseState::Live;
             // Any attempt may be the one that landed, so time the lease from the first.
             let (incarnation, revision, sent) = (acquisition.incarnation, seen.revision, acquisition.first_sent);
             return match mine {
                 true => self.hold(incarnation, revision, sent),
-                false => self.seek_anew(),
+                false => self.restart_seek(),
             };
         }
-        if self.now >= acquisition.retry_at && acquisition.refused {
-            return self.seek_anew();
+        if self.now >= acquisition.retry_at && acquisition.rejected {
+            return self.restart_seek();
         }
         if self.now >= acquisition.retry_at {
             self.last_op += 1;
@@ -285,7 +285,7 @@ impl Machine {
         }
     }
 
-    fn seek_anew(&mut self) {
+    fn restart_seek(&mut self) {
         self.stage = Stage::Seeking { beats: 0, announced: false };
         self.seek();
         self.advance_acquisition();
@@ -304,14 +304,14 @@ impl Machine {
 
     /// Renews the lease when due. Renewals stop once the data connection has been down for half a lease, because an
     /// unreachable node must not keep its partitions.
-    fn beat_if_due(&mut self) {
-        let cut_off = self.disconnected_at.is_some_and(|at| self.now.since(at) >= self.timing.lease / 2);
+    fn heartbeat_if_due(&mut self) {
+        let isolated = self.disconnected_at.is_some_and(|at| self.now.since(at) >= self.timing.lease / 2);
         let (now, beat) = (self.now, self.timing.beat());
         let Some(lease) = &mut self.lease else { return };
         if !lease.is_due(now) {
             return;
         }
-        if cut_off && guard::holds(Guard::BeatsNeedData) {
+        if isolated && guard::holds(Guard::BeatsNeedData) {
             return lease.postpone(now + beat);
         }
         self.last_op += 1;
@@ -321,7 +321,7 @@ impl Machine {
         self.write_lease(op, revision, incarnation, beat, LeaseState::Live);
     }
 
-    fn beat_done(&mut self, sent: Time, result: &Result<Revision, CasError>) {
+    fn heartbeat_done(&mut self, sent: Time, result: &Result<Revision, CasError>) {
         let retry_at = self.after_failure(sent, result);
         let Some(lease) = &mut self.lease else { return };
         match result {
@@ -371,8 +371,8 @@ impl Machine {
 
     /// Writes this node's member record if it is out of date.
     pub(super) fn announce(&mut self) {
-        let known = self.view.members.get(&self.who.node);
-        if known.is_some_and(|seen| self.is_as_it_should_be(&seen.record)) || self.member_op.is_some() {
+        let known = self.view.members.get(&self.identity.node);
+        if known.is_some_and(|seen| self.member_record_is_current(&seen.record)) || self.member_op.is_some() {
             return;
         }
         if !self.may_act() || self.now < self.member_retry_at {
@@ -381,17 +381,17 @@ impl Machine {
         let Some(wanted) = self.member_record() else { return };
         // Clean-up may have deleted the record since it was seen. After a conflict at its revision, try creating it.
         let seen_at = known.map_or(Revision::NONE, |seen| seen.revision);
-        let expected = if self.member_refused_at == Some(seen_at) { Revision::NONE } else { seen_at };
+        let expected = if self.member_conflict_at == Some(seen_at) { Revision::NONE } else { seen_at };
         self.write_member(expected, wanted);
     }
 
     /// Handles a failed write of the member record. After conflicts, attempts alternate between updating and creating
     /// it.
-    pub(super) fn member_refused(&mut self, error: &CasError) {
+    pub(super) fn member_write_failed(&mut self, error: &CasError) {
         self.member_retry_at = self.now + self.timing.beat();
         if *error == CasError::Conflict {
-            let seen_at = self.view.members.get(&self.who.node).map(|seen| seen.revision);
-            self.member_refused_at = seen_at.filter(|at| self.member_refused_at != Some(*at));
+            let seen_at = self.view.members.get(&self.identity.node).map(|seen| seen.revision);
+            self.member_conflict_at = seen_at.filter(|at| self.member_conflict_at != Some(*at));
         }
     }
 
@@ -400,7 +400,7 @@ impl Machine {
         self.member_op = Some((op, record.clone()));
         self.out.push(Action::Cas {
             op,
-            key: Key::Member(self.who.node.clone()),
+            key: Key::Member(self.identity.node.clone()),
             expected,
             record: Record::Member(record),
             heartbeat: false,
@@ -414,7 +414,7 @@ impl Machine {
     }
 
     fn return_ms(&self) -> u64 {
-        let returns = match (self.is_draining(), self.leaves_for_good) {
+        let returns = match (self.is_draining(), self.leaves_permanently) {
             (false, _) => self.timing.returns_after_eviction,
             (true, false) => self.timing.returns_after_leaving,
             (true, true) => Duration::ZERO,
@@ -423,14 +423,14 @@ impl Machine {
     }
 
     /// Whether this node is draining with its replicas retained for its next process.
-    pub(super) fn comes_back(&self) -> bool {
-        self.who.replicates && self.is_draining() && self.return_ms() > 0
+    pub(super) fn intends_to_return(&self) -> bool {
+        self.identity.replicates && self.is_draining() && self.return_ms() > 0
     }
 
     /// Whether `known` equals [`Machine::member_record`]. Called on every step, so it does not allocate.
-    fn is_as_it_should_be(&self, known: &Member) -> bool {
+    fn member_record_is_current(&self, known: &Member) -> bool {
         let Member { incarnation, since, state, zone, weight, http, version, excluded, replicates, return_ms } = known;
-        let who = &self.who;
+        let who = &self.identity;
         self.lease.as_ref().is_some_and(|lease| (lease.incarnation, lease.since) == (*incarnation, *since))
             && (*state, *return_ms) == (self.own_state(), self.return_ms())
             && (zone, *weight, http, version) == (&who.zone, who.weight, &who.http, &who.version)
@@ -444,17 +444,17 @@ impl Machine {
             incarnation: lease.incarnation,
             since: lease.since,
             state: self.own_state(),
-            zone: self.who.zone.clone(),
-            weight: self.who.weight,
-            http: self.who.http.clone(),
-            version: self.who.version.clone(),
+            zone: self.identity.zone.clone(),
+            weight: self.identity.weight,
+            http: self.identity.http.clone(),
+            version: self.identity.version.clone(),
             excluded: self.slots.excluded(self.now).collect(),
-            replicates: self.who.replicates,
+            replicates: self.identity.replicates,
             return_ms: self.return_ms(),
         })
     }
 
-    pub(super) fn life_wakes(&self, wakes: &mut Wakes) {
+    pub(super) fn lifecycle_wakes(&self, wakes: &mut Wakes) {
         match &self.stage {
             Stage::HoldingOff { until } => wakes.extend([*until]),
             Stage::Lingering { since, .. } => {
@@ -463,8 +463,8 @@ impl Machine {
             Stage::GivingUp { until, .. } | Stage::Losing { until, .. } => wakes.extend([*until]),
             Stage::Acquiring(acquisition) if acquisition.op.is_none() => wakes.extend([acquisition.retry_at]),
             Stage::Seeking { .. } => {
-                let own = self.view.leases.get(&self.who.node);
-                wakes.extend(own.map(|seen| self.observer.expires_at(&self.who.node, seen)));
+                let own = self.view.leases.get(&self.identity.node);
+                wakes.extend(own.map(|seen| self.observer.expires_at(&self.identity.node, seen)));
             }
             _ => {}
         }
@@ -472,7 +472,7 @@ impl Machine {
             wakes.extend(lease.next_wake());
             wakes.extend([lease.act_until(&self.timing)]);
         }
-        wakes.extend(self.drain_asked_at.map(|at| at + self.timing.drain_timeout));
+        wakes.extend(self.drain_requested_at.map(|at| at + self.timing.drain_timeout));
         wakes.extend(self.leaves_without_lease_at());
         if self.member_op.is_none() {
             wakes.extend([self.member_retry_at]);

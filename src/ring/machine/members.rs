@@ -11,10 +11,10 @@ use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, NodeId, NodeName, Time};
 
 /// A live node's name and member record.
-pub(super) type Live<'a> = (&'a NodeName, &'a Member);
+pub(super) type LiveMember<'a> = (&'a NodeName, &'a Member);
 
 /// Whether `known` equals [`PlanMember::announced`] for this member, without allocating.
-pub(super) fn is_known_as(known: &PlanMember, (node, member): Live<'_>) -> bool {
+pub(super) fn matches_plan_member(known: &PlanMember, (node, member): LiveMember<'_>) -> bool {
     let PlanMember { id, since, draining, zone, weight, excluded, replicates, return_ms } = known;
     (&id.node, id.incarnation, *since) == (node, member.incarnation, member.since)
         && *draining == (member.state == MemberState::Draining)
@@ -26,19 +26,20 @@ impl Machine {
     /// Updates the timers for joining nodes and for leases not yet seen.
     pub(super) fn await_members(&mut self) {
         self.coordination.awaited = self.awaited();
-        self.coordination.newcomers = self.newcomers();
+        self.coordination.joining = self.joining_nodes();
     }
 
     /// Live members, oldest first. Joining nodes are included only after the debounce, so that nodes that start
     /// together are planned together.
-    pub(super) fn live_members(&self) -> Vec<Live<'_>> {
-        let waits = self.waits_for_newcomers();
-        let mut live: Vec<Live<'_>> = self.announced().filter(|live| !waits || self.is_in_the_plan(*live)).collect();
+    pub(super) fn live_members(&self) -> Vec<LiveMember<'_>> {
+        let waits = self.is_debouncing_joins();
+        let mut live: Vec<LiveMember<'_>> =
+            self.announced().filter(|live| !waits || self.is_in_the_plan(*live)).collect();
         live.sort_by_key(|(_, member)| member.since);
         live
     }
 
-    fn announced(&self) -> impl Iterator<Item = Live<'_>> {
+    fn announced(&self) -> impl Iterator<Item = LiveMember<'_>> {
         let announced = self.view.members.iter().map(|(node, seen)| (node, &seen.record));
         announced.filter(|live| live.1.state != MemberState::Left && self.is_live(*live))
     }
@@ -47,12 +48,12 @@ impl Machine {
         self.view.plan.iter().flat_map(|plan| plan.record.members.iter().map(|member| &member.id))
     }
 
-    fn is_in_the_plan(&self, (node, member): Live<'_>) -> bool {
+    fn is_in_the_plan(&self, (node, member): LiveMember<'_>) -> bool {
         self.view.plan_member(node).is_some_and(|id| id.incarnation == member.incarnation)
     }
 
     /// Whether the member holds its lease, or its lease is still awaited.
-    fn is_live(&self, (node, member): Live<'_>) -> bool {
+    fn is_live(&self, (node, member): LiveMember<'_>) -> bool {
         let is_it = |id: &NodeId| id.node == *node && id.incarnation == member.incarnation;
         let awaited = || self.coordination.awaited.iter().find(|(id, _)| is_it(id));
         self.holds_lease(node, member.incarnation)
@@ -76,22 +77,22 @@ impl Machine {
 
     /// The wait is bounded, because a deleted lease never appears.
     fn awaited_until(&self, since: Time) -> Time {
-        self.observer.judged_from(since) + self.timing.lease
+        self.observer.clamp_to_restart(since) + self.timing.lease
     }
 
-    fn newcomers(&self) -> BTreeMap<NodeId, Time> {
+    fn joining_nodes(&self) -> BTreeMap<NodeId, Time> {
         let mut newcomers = BTreeMap::new();
         for (node, member) in self.announced().filter(|live| !self.is_in_the_plan(*live)) {
             let id = NodeId { node: node.clone(), incarnation: member.incarnation };
-            let since = self.coordination.newcomers.get(&id).copied().unwrap_or(self.now);
+            let since = self.coordination.joining.get(&id).copied().unwrap_or(self.now);
             newcomers.insert(id, since);
         }
         newcomers
     }
 
     /// Whether the join debounce is running. Each further joining node extends it, up to four times its length.
-    fn waits_for_newcomers(&self) -> bool {
-        let newcomers = &self.coordination.newcomers;
+    fn is_debouncing_joins(&self) -> bool {
+        let newcomers = &self.coordination.joining;
         let (first, last) = (newcomers.values().min().copied(), newcomers.values().max().copied());
         let debounce = self.timing.join_debounce;
         first.zip(last).is_some_and(|(first, last)| self.now < (last + debounce).min(first + debounce * 4))
@@ -100,7 +101,7 @@ impl Machine {
     /// The deadlines at which the selection may change.
     pub(super) fn member_wakes(&self) -> impl Iterator<Item = Time> + '_ {
         let debounce = self.timing.join_debounce;
-        let newcomers = self.coordination.newcomers.values();
+        let newcomers = self.coordination.joining.values();
         let awaited = self.coordination.awaited.values().map(|since| self.awaited_until(*since));
         newcomers.flat_map(move |seen| [*seen + debounce, *seen + debounce * 4]).chain(awaited)
     }

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use super::event::Event;
 use super::io::{Action, Input, OpId, Outcome};
-use super::lease::{Observer, OwnLease};
+use super::lease::{LeaseObserver, OwnLease};
 use super::settings::{Identity, Timing};
 use super::view::View;
 use crate::coord::Update;
@@ -49,14 +49,14 @@ pub use report::{CopiesReport, MemberReport, MoveReport, Report, Standing, Wait,
 
 use coordinate::Coordination;
 use life::Stage;
-use partition::{Phase, Slot};
+use partition::{PartitionPhase, PartitionSlot};
 use restore::Restoring;
 use slots::Slots;
-pub(crate) use stale::Stale;
+pub(crate) use stale::StaleRecords;
 
 /// Node-wide state that reconciliation depends on. When it changes, every partition is reconciled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Footing {
+struct ReconcileContext {
     plan: Option<Revision>,
     takes_part: bool,
     draining: bool,
@@ -65,7 +65,7 @@ struct Footing {
 /// What the lease currently permits. This changes with every late heartbeat, so only the affected partitions are
 /// reconciled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Allowed {
+struct LeasePermissions {
     to_act: bool,
     to_claim: bool,
 }
@@ -85,7 +85,7 @@ impl Extend<Time> for Wakes {
 /// The ring state machine of one incarnation of a node.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    who: Identity,
+    identity: Identity,
     timing: Timing,
     now: Time,
     view: View,
@@ -95,23 +95,23 @@ pub struct Machine {
     lease: Option<OwnLease>,
     suspended_at: Option<Time>,
     disconnected_at: Option<Time>,
-    drain_asked_at: Option<Time>,
-    leaves_for_good: bool,
-    leaving_because: Option<String>,
+    drain_requested_at: Option<Time>,
+    leaves_permanently: bool,
+    failure_reason: Option<String>,
     member_op: Option<(OpId, Member)>,
     member_retry_at: Time,
     /// The expected revision of the last member record write that conflicted.
-    member_refused_at: Option<Revision>,
-    observer: Observer,
+    member_conflict_at: Option<Revision>,
+    observer: LeaseObserver,
     coordination: Coordination,
     slots: Slots,
-    looked_at_with: Option<(Footing, Allowed)>,
+    last_reconcile_context: Option<(ReconcileContext, LeasePermissions)>,
     began: Time,
     restoring: Restoring,
-    former_told: bool,
+    former_sets_reported: bool,
     last_op: u64,
     /// The highest store revision seen.
-    reached: Revision,
+    store_revision: Revision,
     out: Vec<Action>,
 }
 
@@ -121,7 +121,7 @@ impl Machine {
         let slots = Slots::new(who.partitions);
         let stage = Stage::HoldingOff { until: now + timing.lease };
         Self {
-            who,
+            identity: who,
             timing,
             now,
             view: View::default(),
@@ -131,33 +131,33 @@ impl Machine {
             lease: None,
             suspended_at: None,
             disconnected_at: None,
-            drain_asked_at: None,
-            leaves_for_good: false,
-            leaving_because: None,
+            drain_requested_at: None,
+            leaves_permanently: false,
+            failure_reason: None,
             member_op: None,
             member_retry_at: Time::ZERO,
-            member_refused_at: None,
-            observer: Observer::default(),
+            member_conflict_at: None,
+            observer: LeaseObserver::default(),
             coordination: Coordination::default(),
             slots,
-            looked_at_with: None,
+            last_reconcile_context: None,
             began: now,
             restoring: Restoring::default(),
-            former_told: false,
+            former_sets_reported: false,
             last_op: 0,
-            reached: Revision::NONE,
+            store_revision: Revision::NONE,
             out: Vec::new(),
         }
     }
 
     /// The initial scope of the lease watch.
     pub fn first_scope(&self) -> WatchScope {
-        WatchScope::Leases(vec![self.who.node.clone()])
+        WatchScope::Leases(vec![self.identity.node.clone()])
     }
 
     /// Records the store's revision. Call this before passing in the records read at that revision.
     pub(crate) fn store_reached(&mut self, revision: Revision) {
-        self.reached = self.reached.max(revision);
+        self.store_revision = self.store_revision.max(revision);
     }
 
     /// Applies an input and returns the actions to execute, in order. Inputs are ignored once the incarnation has
@@ -166,15 +166,15 @@ impl Machine {
         self.now = self.now.max(now);
         if self.stage != Stage::Over {
             if !input.is_about_partitions() {
-                self.unsettle();
+                self.mark_membership_dirty();
             }
-            self.take(input);
+            self.handle_input(input);
             self.advance();
         }
         std::mem::take(&mut self.out)
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         match input {
             Input::Wake => {}
             Input::RingSnapshot(updates) => {
@@ -198,21 +198,21 @@ impl Machine {
             Input::Cas { op, result } => self.cas_done(op, result),
             Input::Hook { .. } | Input::Idle { .. } | Input::Transferred { .. } if self.is_giving_up() => {}
             Input::Recovered { partition, epoch, result } => self.recovered(partition, epoch, result),
-            Input::CopyBegun { partition } => self.copy_begun(partition),
+            Input::CopyBegun { partition } => self.full_sync_begun(partition),
             Input::CaughtUp { partition, epoch, node, op } => self.caught_up(partition, epoch, &node, op),
-            Input::Silent { partition, epoch, node } => self.silent(partition, epoch, &node),
-            Input::Heard { partition, epoch, node } => self.heard(partition, epoch, &node),
+            Input::Silent { partition, epoch, node } => self.follower_silent(partition, epoch, &node),
+            Input::Heard { partition, epoch, node } => self.follower_responded(partition, epoch, &node),
             Input::Hook { op, result } => self.hook_done(op, result),
             Input::Idle { partition, epoch } => self.idle(partition, epoch),
             Input::Pressure { partition } => self.pressure(partition),
             Input::Transferred { partition, epoch, result } => self.transferred(partition, epoch, result),
             Input::Offered { op, offer } => self.offered(op, &offer),
-            Input::OfferRefused { partition, epoch, reason } => self.offer_refused(partition, epoch, reason),
+            Input::OfferRefused { partition, epoch, reason } => self.offer_rejected(partition, epoch, reason),
             Input::Connection(up) => self.connection(up),
             Input::StoreReset(reason) => self.store_reset(reason),
-            Input::Drain => self.drain_asked(),
-            Input::DrainForGood => self.drain_for_good(),
-            Input::LetGone => self.let_go(),
+            Input::Drain => self.request_drain(),
+            Input::DrainForGood => self.drain_permanently(),
+            Input::LetGone => self.subscriptions_released(),
             Input::GiveUp(reason) => self.leave_because(reason),
         }
     }
@@ -220,12 +220,12 @@ impl Machine {
     fn apply(&mut self, update: Update) {
         let Update { key, revision, record } = update;
         if let Record::Meta(meta) = &record {
-            if meta.generation != self.who.generation {
+            if meta.generation != self.identity.generation {
                 self.store_reset(format!("the ring has moved to generation {}", meta.generation));
             }
             return;
         }
-        let own_lease = matches!(&key, Key::Lease(node) if *node == self.who.node);
+        let own_lease = matches!(&key, Key::Lease(node) if *node == self.identity.node);
         if let Key::Lease(node) = &key {
             self.observer.saw(node, revision, self.now);
         }
@@ -244,7 +244,7 @@ impl Machine {
         if own_lease {
             self.own_lease_changed(known_incarnation);
         }
-        if let Some(partition) = partition.filter(|p| self.who.partitions.contains(*p)) {
+        if let Some(partition) = partition.filter(|p| self.identity.partitions.contains(*p)) {
             self.slots.touch(partition);
             self.emit_route(partition);
         }
@@ -252,7 +252,7 @@ impl Machine {
 
     fn config_changed(&mut self) {
         let config = self.view.config_in_force();
-        self.emit(match self.view.config_refused() {
+        self.emit(match self.view.config_error() {
             Some(reason) => Event::ConfigRefused { reason: reason.to_owned() },
             None => Event::Config { paused: config.paused, cordoned: config.cordoned, pins: config.pins },
         });
@@ -272,33 +272,33 @@ impl Machine {
             self.restore();
         }
         self.leave_without_lease();
-        self.advance_life();
+        self.advance_lifecycle();
         if self.lease.is_none() || (guard::holds(Guard::SnapshotAsUnit) && !self.ring_seen) {
             return;
         }
-        if !self.takes_part() {
+        if !self.is_participating() {
             return;
         }
         self.coordinate();
         self.announce();
-        self.touch_concerned();
+        self.touch_affected();
         self.slots.touch_due(self.now);
-        let mut looked_at = Vec::new();
-        while let Some(partition) = self.slots.next_touched(looked_at.last().copied(), self.timing.parallel_moves) {
+        let mut reconciled = Vec::new();
+        while let Some(partition) = self.slots.next_touched(reconciled.last().copied(), self.timing.parallel_moves) {
             self.reconcile(partition);
-            looked_at.push(partition);
+            reconciled.push(partition);
             // A hook that reached its time limit ends the incarnation.
-            if !self.takes_part() {
+            if !self.is_participating() {
                 return;
             }
         }
-        self.flush_hooks(&looked_at);
-        self.slots.looked_at(&looked_at, self.now, &self.timing);
+        self.flush_hooks(&reconciled);
+        self.slots.reschedule(&reconciled, self.now, &self.timing);
         self.advance_leaving();
     }
 
     fn cas_done(&mut self, op: OpId, result: Result<Revision, CasError>) {
-        if self.life_cas_done(op, &result) || self.coordination_cas_done(op, &result) || self.restored(op, &result) {
+        if self.lease_cas_done(op, &result) || self.coordination_cas_done(op, &result) || self.restored(op, &result) {
             return;
         }
         if let Some((_, member)) = self.member_op.take_if(|(known, _)| *known == op) {
@@ -306,9 +306,9 @@ impl Machine {
                 // The acknowledgement may arrive before the watch update. Without this, the record would be written
                 // again.
                 Ok(revision) => {
-                    _ = self.view.apply(Key::Member(self.who.node.clone()), revision, Record::Member(member))
+                    _ = self.view.apply(Key::Member(self.identity.node.clone()), revision, Record::Member(member))
                 }
-                Err(error) => self.member_refused(&error),
+                Err(error) => self.member_write_failed(&error),
             }
             return;
         }
@@ -318,7 +318,7 @@ impl Machine {
     /// The latest time at which to call [`Machine::step`] again, even without new input.
     pub fn next_wake(&self) -> Option<Time> {
         let mut wakes = Wakes { now: self.now, next: None };
-        self.life_wakes(&mut wakes);
+        self.lifecycle_wakes(&mut wakes);
         self.coordination_wakes(&mut wakes);
         self.restore_wakes(&mut wakes);
         wakes.extend(self.slots.next_wake(&self.timing, self.now));
@@ -337,11 +337,11 @@ impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
     pub fn id(&self) -> Option<NodeId> {
         let lease = self.lease.as_ref()?;
-        Some(NodeId { node: self.who.node.clone(), incarnation: lease.incarnation })
+        Some(NodeId { node: self.identity.node.clone(), incarnation: lease.incarnation })
     }
 
     /// When this node's lease was last acknowledged, if it had one.
-    pub(crate) fn heard_at(&self) -> Option<Time> {
+    pub(crate) fn lease_acked_at(&self) -> Option<Time> {
         self.lease.as_ref().map(OwnLease::acked_at)
     }
 
@@ -351,16 +351,16 @@ impl Machine {
     }
 
     fn is_me(&self, id: &NodeId) -> bool {
-        id.node == self.who.node && self.lease.as_ref().is_some_and(|lease| lease.incarnation == id.incarnation)
+        id.node == self.identity.node && self.lease.as_ref().is_some_and(|lease| lease.incarnation == id.incarnation)
     }
 
-    fn takes_part(&self) -> bool {
+    fn is_participating(&self) -> bool {
         matches!(self.stage, Stage::Running | Stage::Lingering { .. })
     }
 
     /// Whether this node may act now: it holds its lease, and less than three quarters of it have elapsed.
     fn may_act(&self) -> bool {
-        self.takes_part() && self.lease.as_ref().is_some_and(|lease| self.now < lease.act_until(&self.timing))
+        self.is_participating() && self.lease.as_ref().is_some_and(|lease| self.now < lease.act_until(&self.timing))
     }
 
     /// Whether this node may act for at least half a lease more, which is required before making a claim.
@@ -370,12 +370,12 @@ impl Machine {
     }
 
     /// Marks for reconciliation the partitions affected by a change in node-wide state.
-    fn touch_concerned(&mut self) {
+    fn touch_affected(&mut self) {
         let plan = self.view.plan.as_ref().map(|plan| plan.revision);
-        let footing = Footing { plan, takes_part: self.takes_part(), draining: self.is_draining() };
-        let allowed = Allowed { to_act: self.may_act(), to_claim: self.may_claim() };
-        match self.looked_at_with.replace((footing, allowed)) {
-            Some((before, _)) if before != footing => self.slots.touch_all(),
+        let context = ReconcileContext { plan, takes_part: self.is_participating(), draining: self.is_draining() };
+        let allowed = LeasePermissions { to_act: self.may_act(), to_claim: self.may_claim() };
+        match self.last_reconcile_context.replace((context, allowed)) {
+            Some((before, _)) if before != context => self.slots.touch_all(),
             Some((_, before)) if before != allowed => self.slots.touch_leased(),
             Some(_) => {}
             None => self.slots.touch_all(),
@@ -383,14 +383,14 @@ impl Machine {
     }
 
     fn is_draining(&self) -> bool {
-        self.drain_asked_at.is_some()
+        self.drain_requested_at.is_some()
     }
 
-    fn slot(&self, partition: PartitionId) -> &Slot {
+    fn slot(&self, partition: PartitionId) -> &PartitionSlot {
         &self.slots[partition.index()]
     }
 
-    fn set_phase(&mut self, partition: PartitionId, phase: Phase) {
+    fn set_phase(&mut self, partition: PartitionId, phase: PartitionPhase) {
         self.slots.set_phase(partition, phase);
     }
 
@@ -401,10 +401,10 @@ impl Machine {
     }
 
     fn plan_is_current(&self) -> bool {
-        self.view.plan.as_ref().is_some_and(|plan| plan.record.generation == self.who.generation)
+        self.view.plan.as_ref().is_some_and(|plan| plan.record.generation == self.identity.generation)
     }
 
-    fn names_by_count(&self) -> BTreeMap<NodeName, usize> {
+    fn owned_counts(&self) -> BTreeMap<NodeName, usize> {
         let mut owned = BTreeMap::new();
         for (id, count) in self.view.held_by() {
             *owned.entry(id.node.clone()).or_default() += count;

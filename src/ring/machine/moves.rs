@@ -5,7 +5,7 @@
 //! the same revision as the target, so that only one of them wins. The claim in the store decides. Start at
 //! `Machine::consider_move`.
 
-use super::partition::{Bid, Hook, Phase};
+use super::partition::{ClaimRequest, PartitionPhase, RunningHook};
 use super::{Action, Event, Machine, OpId};
 use crate::coord::{ClaimState, Revision};
 use crate::ring::event::{Origin, SNAPSHOT_FAILED};
@@ -16,11 +16,11 @@ use crate::types::{Epoch, NodeId, PartitionId, Time};
 
 /// The current step of a handoff.
 #[derive(Debug, Clone, Hash)]
-pub(super) enum Step {
+pub(super) enum HandoffStep {
     /// New requests are parked while running ones finish. `idle` is set once none is running.
     Parking { idle: bool },
     /// `on_release(Handoff)` is running.
-    Releasing { hook: Hook },
+    Releasing { hook: RunningHook },
     /// The state is streamed to the target.
     Transferring,
     /// The target may claim the partition, so this epoch is never served again.
@@ -34,7 +34,7 @@ pub(super) struct Move {
     pub(super) to: Option<NodeId>,
     pub(super) epoch: Epoch,
     pub(super) revision: Revision,
-    pub(super) step: Step,
+    pub(super) step: HandoffStep,
     pub(super) started: Time,
     pub(super) deadline: Time,
     pub(super) bytes: u64,
@@ -56,7 +56,7 @@ impl Machine {
             Some(target) if self.is_me(&target) => return,
             Some(target) if self.is_live_target(&target) => Some(target),
             // Release a partition without a successor only when draining and no remaining member could take it.
-            None if row_is_empty && self.is_draining() && !self.somebody_stays(partition) => None,
+            None if row_is_empty && self.is_draining() && !self.has_remaining_candidate(partition) => None,
             _ => return,
         };
         // With replication, the target must first join the in-sync set.
@@ -71,17 +71,17 @@ impl Machine {
             self.emit(Event::MoveStarted { partition, to: target.node.clone() });
         }
         let (started, deadline) = (self.now, self.now + self.timing.move_timeout);
-        let step = Step::Parking { idle: false };
+        let step = HandoffStep::Parking { idle: false };
         let in_sync = self.is_replicating() && to.is_some();
         self.out.push(Action::Park { partition, epoch });
         let moving = Move { to, epoch, revision, step, started, deadline, bytes: 0, in_sync };
-        self.set_phase(partition, Phase::Moving(moving));
+        self.set_phase(partition, PartitionPhase::Moving(moving));
     }
 
     /// Whether a non-draining member could own the partition although the plan assigns it to no node. That happens if
     /// the member was silent at planning time, as all are just after a NATS outage. It will be either planned again or
     /// evicted.
-    fn somebody_stays(&self, partition: PartitionId) -> bool {
+    fn has_remaining_candidate(&self, partition: PartitionId) -> bool {
         let members = self.view.plan.iter().flat_map(|plan| &plan.record.members);
         members
             .filter(|member| !member.draining && !self.is_me(&member.id) && !self.view.plan_says_gone(&member.id))
@@ -93,7 +93,7 @@ impl Machine {
     fn stays_for_now(&self, partition: PartitionId, revision: Revision) -> bool {
         let Some(plan) = &self.view.plan else { return false };
         let config = &plan.record.config;
-        let keeps = config.paused || config.cordoned.contains(&self.who.node);
+        let keeps = config.paused || config.cordoned.contains(&self.identity.node);
         let planned = self.view.planned_owner(partition);
         let pinned = planned.is_some() && config.pins.get(&partition) == planned;
         keeps && !pinned && !self.is_draining() && revision > plan.revision
@@ -101,7 +101,7 @@ impl Machine {
 
     fn moving(&mut self, partition: PartitionId) -> Option<&mut Move> {
         match &mut self.slots[partition.index()].phase {
-            Phase::Moving(moving) => Some(moving),
+            PartitionPhase::Moving(moving) => Some(moving),
             _ => None,
         }
     }
@@ -110,7 +110,7 @@ impl Machine {
     pub(super) fn idle(&mut self, partition: PartitionId, parked_epoch: Epoch) {
         let Some(moving) = self.moving(partition) else { return };
         if moving.epoch == parked_epoch
-            && let Step::Parking { idle } = &mut moving.step
+            && let HandoffStep::Parking { idle } = &mut moving.step
         {
             *idle = true;
         }
@@ -124,7 +124,7 @@ impl Machine {
         let hook = self.start_hook();
         self.slots.hook_called(hook.op, vec![partition]);
         if let Some(moving) = self.moving(partition) {
-            moving.step = Step::Releasing { hook };
+            moving.step = HandoffStep::Releasing { hook };
         }
         self.out.push(Action::OnRelease { op: hook.op, grants: vec![(partition, epoch)], why: Release::Handoff });
     }
@@ -133,7 +133,7 @@ impl Machine {
     pub(super) fn move_released(&mut self, partition: PartitionId) {
         let now = self.now;
         let Some(moving) = self.moving(partition) else { return };
-        moving.step = Step::Transferring;
+        moving.step = HandoffStep::Transferring;
         if moving.to.is_some() && now >= moving.deadline {
             return self.abandon(partition, "the move's deadline passed before on_release finished".to_owned());
         }
@@ -142,7 +142,7 @@ impl Machine {
             Some(to) => self.out.push(Action::Transfer { partition, epoch, to, in_sync }),
             // All nodes are leaving and will return with their replicas. Flush to all of them, so that whichever
             // returns first has every write.
-            None if self.comes_back() => {
+            None if self.intends_to_return() => {
                 let Some(to) = self.id() else { return };
                 self.out.push(Action::Transfer { partition, epoch, to, in_sync: true });
             }
@@ -155,7 +155,7 @@ impl Machine {
         let from = self.id();
         let set = self.own_set(partition).to_vec();
         let Some(moving) = self.moving(partition) else { return };
-        if moving.epoch != epoch || !matches!(moving.step, Step::Transferring) {
+        if moving.epoch != epoch || !matches!(moving.step, HandoffStep::Transferring) {
             return;
         }
         let revision = moving.revision;
@@ -164,7 +164,7 @@ impl Machine {
         match result {
             Ok(bytes) => {
                 moving.bytes = bytes;
-                moving.step = Step::Offering;
+                moving.step = HandoffStep::Offering;
                 let replicas = if moving.in_sync { set } else { Vec::new() };
                 let offer = Offer { partition, epoch, revision: moving.revision, from, replicas };
                 if guard::holds(Guard::RevokeAtOffer) {
@@ -182,8 +182,8 @@ impl Machine {
         }
     }
 
-    pub(super) fn offer_refused(&mut self, partition: PartitionId, epoch: Epoch, reason: String) {
-        if self.moving(partition).is_some_and(|m| m.epoch == epoch && matches!(m.step, Step::Offering)) {
+    pub(super) fn offer_rejected(&mut self, partition: PartitionId, epoch: Epoch, reason: String) {
+        if self.moving(partition).is_some_and(|m| m.epoch == epoch && matches!(m.step, HandoffStep::Offering)) {
             self.abandon(partition, reason);
         }
     }
@@ -199,11 +199,11 @@ impl Machine {
     }
 
     /// Abandons a handoff that an unresponsive member would stall, unless the offer has already been sent.
-    pub(super) fn move_held_up(&mut self, partition: PartitionId, by: &NodeId) {
+    pub(super) fn handoff_stalled(&mut self, partition: PartitionId, by: &NodeId) {
         let now = self.now;
         if let Some(moving) = self.moving(partition)
             && moving.in_sync
-            && !matches!(moving.step, Step::Offering)
+            && !matches!(moving.step, HandoffStep::Offering)
         {
             moving.deadline = moving.deadline.min(now);
             self.abandon(partition, format!("replica {} is not responding", by.node));
@@ -211,13 +211,13 @@ impl Machine {
     }
 
     pub(super) fn advance_move(&mut self, partition: PartitionId) {
-        let Phase::Moving(moving) = &self.slot(partition).phase else { return };
+        let PartitionPhase::Moving(moving) = &self.slot(partition).phase else { return };
         let claim = self.view.claims.get(&partition);
         if claim.is_some_and(|seen| seen.revision > moving.revision) {
             let moving = moving.clone();
             // A newer claim before the offer is a takeover: this node was evicted and does not know it yet.
             return match moving.step {
-                Step::Offering => self.handed_over(partition, moving),
+                HandoffStep::Offering => self.handed_over(partition, moving),
                 _ => self.lose_partition(partition),
             };
         }
@@ -226,16 +226,16 @@ impl Machine {
             self.abandon(partition, "the target left the ring".to_owned());
         } else if self.now >= moving.deadline && guard::holds(Guard::MoveDeadline) {
             self.abandon(partition, format!("the move did not finish within {:?}", self.timing.move_timeout));
-        } else if matches!(moving.step, Step::Parking { idle } if idle || !guard::holds(Guard::FinishRunning)) {
+        } else if matches!(moving.step, HandoffStep::Parking { idle } if idle || !guard::holds(Guard::FinishRunning)) {
             self.begin_release(partition, moving.epoch);
         }
     }
 
     /// Abandons the handoff. Before `on_release`, serving resumes at the same epoch; after it, only at a new one.
     fn abandon(&mut self, partition: PartitionId, reason: String) {
-        let Phase::Moving(moving) = self.slot(partition).phase.clone() else { return };
+        let PartitionPhase::Moving(moving) = self.slot(partition).phase.clone() else { return };
         // Wait for the running hook, because calls for one partition must not overlap.
-        if matches!(moving.step, Step::Releasing { .. }) {
+        if matches!(moving.step, HandoffStep::Releasing { .. }) {
             return;
         }
         let slot = &mut self.slots[partition.index()];
@@ -245,15 +245,15 @@ impl Machine {
             let pause = self.now.since(moving.started);
             self.emit(Event::MoveAbandoned { partition, to: to.node.clone(), reason, pause });
         }
-        if matches!(moving.step, Step::Parking { .. }) || !guard::holds(Guard::AbandonByClaim) {
-            self.set_phase(partition, Phase::Serving { epoch: moving.epoch, revision: moving.revision });
+        if matches!(moving.step, HandoffStep::Parking { .. }) || !guard::holds(Guard::AbandonByClaim) {
+            self.set_phase(partition, PartitionPhase::Serving { epoch: moving.epoch, revision: moving.revision });
             self.out.push(Action::Serve { partition, epoch: moving.epoch });
         } else {
             self.out.push(Action::Revoke { partition });
             let (expected, epoch) = (moving.revision, moving.epoch.next());
             let (replicas, state) = (self.own_set(partition).to_vec(), ClaimState::Held);
             let abandoned = Some(moving);
-            let bid = Bid { expected, epoch, origin: Origin::Abandoned, replicas, state, abandoned };
+            let bid = ClaimRequest { expected, epoch, origin: Origin::Abandoned, replicas, state, abandoned };
             self.claim(partition, bid);
         }
     }
@@ -267,20 +267,20 @@ impl Machine {
             let pause = self.now.since(moving.started);
             self.emit(Event::MoveFinished { partition, to: to.node, pause, bytes: moving.bytes });
         }
-        self.step_aside(partition);
+        self.become_non_owner(partition);
     }
 
     /// Handles losing the partition during a handoff. Returns its grant if `on_release` still has to be called.
     pub(super) fn lose_move(&mut self, partition: PartitionId, moving: Move) -> Option<(PartitionId, Epoch)> {
         match moving.step {
-            Step::Parking { .. } => Some((partition, moving.epoch)),
+            HandoffStep::Parking { .. } => Some((partition, moving.epoch)),
             // `on_release(Handoff)` is running, so the service already knows. Wait for it.
-            Step::Releasing { hook } => {
-                self.set_phase(partition, Phase::Losing { hook });
+            HandoffStep::Releasing { hook } => {
+                self.set_phase(partition, PartitionPhase::Losing { hook });
                 None
             }
-            Step::Transferring | Step::Offering => {
-                self.step_aside(partition);
+            HandoffStep::Transferring | HandoffStep::Offering => {
+                self.become_non_owner(partition);
                 None
             }
         }
@@ -299,13 +299,13 @@ impl Machine {
             }
             let (expected, epoch, replicas) = (offer.revision, offer.epoch.next(), offer.replicas.clone());
             let (origin, state) = (Origin::Switch, ClaimState::Held);
-            self.claim(offer.partition, Bid { expected, epoch, origin, replicas, state, abandoned: None });
+            self.claim(offer.partition, ClaimRequest { expected, epoch, origin, replicas, state, abandoned: None });
         }
     }
 
     fn may_accept(&self, offer: &Offer) -> Result<(), String> {
         let partition = offer.partition;
-        if !self.who.partitions.contains(partition) {
+        if !self.identity.partitions.contains(partition) {
             return Err(format!("there is no partition {partition}"));
         }
         if self.is_draining() {
@@ -318,7 +318,7 @@ impl Machine {
         if slot.is_excluded(self.now) {
             return Err("the partition recently failed to start on the target".to_owned());
         }
-        if !matches!(slot.phase, Phase::Away) {
+        if !matches!(slot.phase, PartitionPhase::NotOwned) {
             return Err("the partition is busy on the target".to_owned());
         }
         if !offer.replicas.is_empty() && !offer.replicas.iter().any(|id| self.is_me(id)) {

@@ -1,13 +1,13 @@
 //! The lifecycle of one partition on this node: claiming, starting, serving, releasing and losing it. Start at
 //! `Machine::reconcile`.
 //!
-//! The claim in the store is authoritative; `Phase` is this node's progress relative to it. Every change of owner is
-//! one compare-and-set at the last seen revision. A write that timed out may still land, so requests stay parked until
-//! a later revision is seen or the write is definitely acknowledged or rejected.
+//! The claim in the store is authoritative; `PartitionPhase` is this node's progress relative to it. Every change of
+//! owner is one compare-and-set at the last seen revision. A write that timed out may still land, so requests stay
+//! parked until a later revision is seen or the write is definitely acknowledged or rejected.
 
-use super::copies::{ClaimChange, Copies};
-use super::moves::{Move, Step};
-use super::recovery::Estate;
+use super::copies::{ClaimChange, ReplicaSetState};
+use super::moves::{HandoffStep, Move};
+use super::recovery::TakeoverSource;
 use super::{Action, Event, Machine, OpId};
 use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
 use crate::ring::event::Origin;
@@ -38,7 +38,7 @@ impl Claiming {
 }
 
 /// The parameters of a claim to write. Empty `replicas` means this node alone.
-pub(super) struct Bid {
+pub(super) struct ClaimRequest {
     pub(super) expected: Revision,
     pub(super) epoch: Epoch,
     pub(super) origin: Origin,
@@ -48,7 +48,7 @@ pub(super) struct Bid {
 }
 
 #[derive(Debug, Clone, Copy, Hash)]
-pub(super) struct Hook {
+pub(super) struct RunningHook {
     pub(super) op: OpId,
     pub(super) since: Time,
     pub(super) reported: bool,
@@ -56,10 +56,10 @@ pub(super) struct Hook {
 
 /// This node's state for one partition.
 #[derive(Debug, Clone, Default, Hash)]
-pub(super) enum Phase {
+pub(super) enum PartitionPhase {
     /// Not the owner, with nothing in progress.
     #[default]
-    Away,
+    NotOwned,
     /// The claim is being written, and requests are parked.
     Claiming(Claiming),
     /// Collecting state from the survivors, then recording the set of those that have it.
@@ -67,7 +67,7 @@ pub(super) enum Phase {
     /// The claim is held. `on_own` is deferred to the end of this step, to be batched.
     Owned { epoch: Epoch, revision: Revision, origin: Origin },
     /// `on_own` is running.
-    Starting { hook: Hook, epoch: Epoch, revision: Revision, origin: Origin },
+    Starting { hook: RunningHook, epoch: Epoch, revision: Revision, origin: Origin },
     /// Requests are executed.
     Serving { epoch: Epoch, revision: Revision },
     /// A handoff is in progress.
@@ -75,35 +75,37 @@ pub(super) enum Phase {
     /// The claim is being written as released, with no successor.
     Releasing { op: Option<OpId>, expected: Revision, claim: Claim, retry_at: Time },
     /// Lost while `on_own` is running. `on_release` must wait for it.
-    LostWhileStarting { hook: Hook, epoch: Epoch },
+    LostWhileStarting { hook: RunningHook, epoch: Epoch },
     /// `on_release(Lost)` is running.
-    Losing { hook: Hook },
+    Losing { hook: RunningHook },
 }
 
 /// Everything that this node tracks for one partition.
 #[derive(Debug, Clone, Default, Hash)]
-pub(super) struct Slot {
-    pub(super) phase: Phase,
+pub(super) struct PartitionSlot {
+    pub(super) phase: PartitionPhase,
     /// Earliest start of the next handoff.
     pub(super) move_retry_at: Time,
     pub(super) move_failures: u32,
     /// A claim at this revision was rejected. Retry only at a later revision or after this time.
-    refused_at: Option<(Revision, Time)>,
+    rejected_at: Option<(Revision, Time)>,
     pub(super) excluded_until: Option<Time>,
     start_failures: u32,
-    pub(super) copies: Copies,
+    pub(super) replication: ReplicaSetState,
 }
 
-impl Slot {
+impl PartitionSlot {
     pub(super) fn is_excluded(&self, now: Time) -> bool {
         self.excluded_until.is_some_and(|until| now < until)
     }
 
-    pub(super) fn hook(&self) -> Option<(&'static str, &Hook)> {
+    pub(super) fn hook(&self) -> Option<(&'static str, &RunningHook)> {
         match &self.phase {
-            Phase::Starting { hook, .. } | Phase::LostWhileStarting { hook, .. } => Some(("on_own", hook)),
-            Phase::Losing { hook } => Some(("on_release", hook)),
-            Phase::Moving(Move { step: Step::Releasing { hook }, .. }) => Some(("on_release", hook)),
+            PartitionPhase::Starting { hook, .. } | PartitionPhase::LostWhileStarting { hook, .. } => {
+                Some(("on_own", hook))
+            }
+            PartitionPhase::Losing { hook } => Some(("on_release", hook)),
+            PartitionPhase::Moving(Move { step: HandoffStep::Releasing { hook }, .. }) => Some(("on_release", hook)),
             _ => None,
         }
     }
@@ -115,16 +117,16 @@ impl Slot {
             hook.since + after
         });
         let phase = match &self.phase {
-            Phase::Claiming(claiming) if claiming.op.is_none() => Some(claiming.retry_at),
-            Phase::Releasing { op: None, retry_at, .. } => Some(*retry_at),
-            Phase::Moving(moving) => Some(moving.deadline),
-            Phase::Serving { .. } => Some(self.move_retry_at),
-            Phase::Away => self.excluded_until,
-            Phase::Recovering { held: Some(held), .. } if held.op.is_none() => Some(held.retry_at),
+            PartitionPhase::Claiming(claiming) if claiming.op.is_none() => Some(claiming.retry_at),
+            PartitionPhase::Releasing { op: None, retry_at, .. } => Some(*retry_at),
+            PartitionPhase::Moving(moving) => Some(moving.deadline),
+            PartitionPhase::Serving { .. } => Some(self.move_retry_at),
+            PartitionPhase::NotOwned => self.excluded_until,
+            PartitionPhase::Recovering { held: Some(held), .. } if held.op.is_none() => Some(held.retry_at),
             _ => None,
         };
-        let refused = self.refused_at.map(|(_, until)| until);
-        [hook, phase, refused].into_iter().flatten().chain(self.copies.wakes()).filter(|at| *at > now).min()
+        let refused = self.rejected_at.map(|(_, until)| until);
+        [hook, phase, refused].into_iter().flatten().chain(self.replication.wakes()).filter(|at| *at > now).min()
     }
 }
 
@@ -133,34 +135,34 @@ impl Machine {
     pub(super) fn reconcile(&mut self, partition: PartitionId) {
         self.check_hook(partition);
         match &self.slot(partition).phase {
-            Phase::Away => {
+            PartitionPhase::NotOwned => {
                 self.consider_claiming(partition);
-                if matches!(self.slot(partition).phase, Phase::Away) {
-                    self.tell_kept(partition);
+                if matches!(self.slot(partition).phase, PartitionPhase::NotOwned) {
+                    self.publish_replica_wanted(partition);
                 }
             }
-            Phase::Claiming(_) => self.advance_claim(partition),
-            Phase::Serving { epoch, revision } => {
+            PartitionPhase::Claiming(_) => self.advance_claim(partition),
+            PartitionPhase::Serving { epoch, revision } => {
                 let (epoch, revision) = (*epoch, *revision);
                 let revision = self.adopt_change(partition, epoch, revision);
                 if self.superseded(partition, revision) {
                     self.lose_partition(partition);
-                } else if self.who.replicates {
-                    self.tend(partition, epoch, revision);
+                } else if self.identity.replicates {
+                    self.reconcile_owned(partition, epoch, revision);
                 } else {
                     self.consider_move(partition, epoch, revision);
                 }
             }
-            Phase::Owned { revision, .. } | Phase::Starting { revision, .. } => {
+            PartitionPhase::Owned { revision, .. } | PartitionPhase::Starting { revision, .. } => {
                 let revision = *revision;
                 if self.superseded(partition, revision) {
                     self.lose_partition(partition);
                 }
             }
-            Phase::Recovering { .. } => self.advance_recovery(partition),
-            Phase::Moving(_) => self.advance_move(partition),
-            Phase::Releasing { .. } => self.advance_release(partition),
-            Phase::LostWhileStarting { .. } | Phase::Losing { .. } => {}
+            PartitionPhase::Recovering { .. } => self.advance_recovery(partition),
+            PartitionPhase::Moving(_) => self.advance_move(partition),
+            PartitionPhase::Releasing { .. } => self.advance_release(partition),
+            PartitionPhase::LostWhileStarting { .. } | PartitionPhase::Losing { .. } => {}
         }
     }
 
@@ -175,7 +177,7 @@ impl Machine {
     /// released, or the plan lists its owner's incarnation as gone. No other evidence is sufficient.
     fn consider_claiming(&mut self, partition: PartitionId) {
         let Some(me) = self.id() else { return };
-        let (seen, first) = (self.view.claims.get(&partition), Epoch::first_of(self.who.generation));
+        let (seen, first) = (self.view.claims.get(&partition), Epoch::first_of(self.identity.generation));
         let (expected, epoch, origin) = match seen {
             None => (Revision::NONE, first, Origin::Initial),
             Some(seen) => {
@@ -190,7 +192,7 @@ impl Machine {
             }
         };
         let own_already = origin == Origin::Abandoned;
-        let Some(estate) = self.estate(partition, &me, own_already) else { return };
+        let Some(estate) = self.takeover_source(partition, &me, own_already) else { return };
         if !self.may_claim() {
             return self.slots.wait_for_lease(partition);
         }
@@ -198,17 +200,17 @@ impl Machine {
             return;
         }
         // A draining node claims only a partition whose data would otherwise be lost.
-        let is_lost_else = matches!(estate, Estate::Survivors(_)) && !self.is_left_to_return(partition);
-        if self.is_draining() && !own_already && !is_lost_else {
+        let would_be_lost = matches!(estate, TakeoverSource::Survivors(_)) && !self.owner_intends_to_return(partition);
+        if self.is_draining() && !own_already && !would_be_lost {
             return;
         }
-        if let Some((revision, until)) = self.slot(partition).refused_at
+        if let Some((revision, until)) = self.slot(partition).rejected_at
             && revision == expected
             && self.now < until
         {
             return;
         }
-        let bid = self.bid_for(partition, estate, (expected, epoch), origin);
+        let bid = self.takeover_request(partition, estate, (expected, epoch), origin);
         self.claim(partition, bid);
     }
 
@@ -219,22 +221,30 @@ impl Machine {
     }
 
     /// Parks the partition's requests and writes this node's claim.
-    pub(super) fn claim(&mut self, partition: PartitionId, bid: Bid) {
+    pub(super) fn claim(&mut self, partition: PartitionId, bid: ClaimRequest) {
         let Some(me) = self.id() else { return };
-        let Bid { expected, epoch, origin, replicas, state, abandoned } = bid;
-        let generation = self.who.generation;
+        let ClaimRequest { expected, epoch, origin, replicas, state, abandoned } = bid;
+        let generation = self.identity.generation;
         let claim = Claim { generation, epoch, owner: me, replicas: self.set_of(replicas), state };
         let retry_at = self.now;
         self.out.push(Action::Park { partition, epoch });
         self.set_phase(
             partition,
-            Phase::Claiming(Claiming { op: None, expected, claim, origin, unsettled: false, retry_at, abandoned }),
+            PartitionPhase::Claiming(Claiming {
+                op: None,
+                expected,
+                claim,
+                origin,
+                unsettled: false,
+                retry_at,
+                abandoned,
+            }),
         );
         self.advance_claim(partition);
     }
 
     fn advance_claim(&mut self, partition: PartitionId) {
-        let Phase::Claiming(claiming) = &self.slot(partition).phase else { return };
+        let PartitionPhase::Claiming(claiming) = &self.slot(partition).phase else { return };
         if let Some(seen) = self.view.claims.get(&partition)
             && seen.revision > claiming.expected
         {
@@ -249,7 +259,7 @@ impl Machine {
     fn send_claim(&mut self, partition: PartitionId) {
         let op = self.op();
         let timeout = self.timing.lease / 2;
-        let Phase::Claiming(claiming) = &mut self.slots[partition.index()].phase else { return };
+        let PartitionPhase::Claiming(claiming) = &mut self.slots[partition.index()].phase else { return };
         claiming.op = Some(op);
         let (expected, claim) = (claiming.expected, claiming.claim.clone());
         self.slots.write_sent(op, partition);
@@ -269,17 +279,17 @@ impl Machine {
         let Some(partition) = self.slots.write_done(op) else { return };
         let slot = self.slot(partition);
         let awaited = match &slot.phase {
-            Phase::Claiming(claiming) => claiming.op,
-            Phase::Releasing { op, .. } => *op,
-            Phase::Recovering { held, .. } => held.as_ref().and_then(|held| held.op),
-            Phase::Serving { .. } => slot.copies.change.as_ref().and_then(|change| change.op),
+            PartitionPhase::Claiming(claiming) => claiming.op,
+            PartitionPhase::Releasing { op, .. } => *op,
+            PartitionPhase::Recovering { held, .. } => held.as_ref().and_then(|held| held.op),
+            PartitionPhase::Serving { .. } => slot.replication.change.as_ref().and_then(|change| change.op),
             _ => None,
         };
         if awaited != Some(op) {
             return;
         }
         match &mut self.slots[partition.index()].phase {
-            Phase::Claiming(claiming) => {
+            PartitionPhase::Claiming(claiming) => {
                 claiming.op = None;
                 match result {
                     Ok(revision) => self.claimed(partition, *revision),
@@ -293,74 +303,78 @@ impl Machine {
                     }
                 }
             }
-            Phase::Releasing { op, retry_at: at, .. } => {
+            PartitionPhase::Releasing { op, retry_at: at, .. } => {
                 *op = None;
                 *at = retry_at;
                 if let Ok(revision) = result {
                     self.released(partition, *revision);
                 }
             }
-            Phase::Recovering { .. } => self.recovery_done(partition, result),
-            Phase::Serving { .. } => self.change_done(partition, result),
+            PartitionPhase::Recovering { .. } => self.recovery_done(partition, result),
+            PartitionPhase::Serving { .. } => self.change_done(partition, result),
             _ => {}
         }
     }
 
     /// Handles a successful claim: this node now owns the partition.
     fn claimed(&mut self, partition: PartitionId, revision: Revision) {
-        let Phase::Claiming(claiming) = self.slots.set_phase(partition, Phase::Away) else { return };
+        let PartitionPhase::Claiming(claiming) = self.slots.set_phase(partition, PartitionPhase::NotOwned) else {
+            return;
+        };
         let (epoch, origin, state) = (claiming.claim.epoch, claiming.origin, claiming.claim.state);
         self.view.apply(Key::Own(partition), revision, Record::Own(claiming.claim));
         self.emit_route(partition);
-        self.slots[partition.index()].copies.begin();
+        self.slots[partition.index()].replication.begin();
         if state == ClaimState::Recovering {
             return self.begin_recovery(partition, epoch, revision, origin);
         }
         // The partition starts empty, so any local state is from another history.
-        if self.who.replicates && matches!(origin, Origin::Initial | Origin::Takeover) {
+        if self.identity.replicates && matches!(origin, Origin::Initial | Origin::Takeover) {
             self.out.push(Action::Discard { partition });
         }
-        self.set_phase(partition, Phase::Owned { epoch, revision, origin });
-        self.tell_copies(partition);
+        self.set_phase(partition, PartitionPhase::Owned { epoch, revision, origin });
+        self.publish_replica_set(partition);
     }
 
     /// Handles losing the race for a claim.
     fn claim_lost(&mut self, partition: PartitionId) {
-        let Phase::Claiming(claiming) = self.slots.set_phase(partition, Phase::Away) else { return };
+        let PartitionPhase::Claiming(claiming) = self.slots.set_phase(partition, PartitionPhase::NotOwned) else {
+            return;
+        };
         match claiming.abandoned {
             Some(moving) => self.handed_over(partition, moving),
             None => {
                 let until = self.now + self.timing.beat();
-                self.slots[partition.index()].refused_at = Some((claiming.expected, until));
-                self.step_aside(partition);
+                self.slots[partition.index()].rejected_at = Some((claiming.expected, until));
+                self.become_non_owner(partition);
             }
         }
     }
 
     /// Becomes a non-owner: forwards requests, and retains local state only as a wanted replica.
-    pub(super) fn step_aside(&mut self, partition: PartitionId) {
-        self.set_phase(partition, Phase::Away);
+    pub(super) fn become_non_owner(&mut self, partition: PartitionId) {
+        self.set_phase(partition, PartitionPhase::NotOwned);
         self.out.push(Action::Forward { partition });
         self.out.push(Action::Unsubscribe { partition });
-        self.slots[partition.index()].copies = Copies::default();
-        match self.who.replicates {
-            true => self.tell_kept(partition),
+        self.slots[partition.index()].replication = ReplicaSetState::default();
+        match self.identity.replicates {
+            true => self.publish_replica_wanted(partition),
             false => self.out.push(Action::Discard { partition }),
         }
     }
 
     pub(super) fn serve(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision, origin: Origin) {
         self.slots[partition.index()].start_failures = 0;
-        self.set_phase(partition, Phase::Serving { epoch, revision });
+        self.set_phase(partition, PartitionPhase::Serving { epoch, revision });
         self.out.push(Action::Serve { partition, epoch });
         self.emit(Event::Owned { partition, epoch, origin });
     }
 
     /// Releases a partition whose `on_own` failed, and excludes this node from it for a while.
-    pub(super) fn give_back_failed(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) {
+    pub(super) fn release_after_failed_start(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision) {
         self.exclude_for_now(partition);
         // Keep the in-sync set in the claim, so that one of its members takes over.
-        let kept = if self.who.replicates { self.own_set(partition).to_vec() } else { Vec::new() };
+        let kept = if self.identity.replicates { self.own_set(partition).to_vec() } else { Vec::new() };
         self.release_claim(partition, (epoch, revision), kept);
     }
 
@@ -375,16 +389,19 @@ impl Machine {
     /// Writes the claim as released, so that the planned owner may claim it.
     pub(super) fn release_claim(&mut self, partition: PartitionId, held: (Epoch, Revision), replicas: Vec<NodeId>) {
         let Some(me) = self.id() else { return };
-        let ((epoch, revision), generation) = (held, self.who.generation);
+        let ((epoch, revision), generation) = (held, self.identity.generation);
         let claim = Claim { generation, epoch, owner: me, replicas, state: ClaimState::Released };
         self.out.push(Action::Park { partition, epoch });
         self.out.push(Action::Revoke { partition });
-        self.set_phase(partition, Phase::Releasing { op: None, expected: revision, claim, retry_at: self.now });
+        self.set_phase(
+            partition,
+            PartitionPhase::Releasing { op: None, expected: revision, claim, retry_at: self.now },
+        );
         self.advance_release(partition);
     }
 
     fn advance_release(&mut self, partition: PartitionId) {
-        let Phase::Releasing { op, expected, claim, retry_at } = &self.slot(partition).phase else { return };
+        let PartitionPhase::Releasing { op, expected, claim, retry_at } = &self.slot(partition).phase else { return };
         if let Some(seen) = self.view.claims.get(&partition)
             && seen.revision > *expected
         {
@@ -396,7 +413,7 @@ impl Machine {
         }
         let (expected, record) = (*expected, Record::Own(claim.clone()));
         let (new_op, timeout) = (self.op(), self.timing.lease / 2);
-        if let Phase::Releasing { op, .. } = &mut self.slots[partition.index()].phase {
+        if let PartitionPhase::Releasing { op, .. } = &mut self.slots[partition.index()].phase {
             *op = Some(new_op);
         }
         self.slots.write_sent(new_op, partition);
@@ -405,22 +422,24 @@ impl Machine {
     }
 
     fn released(&mut self, partition: PartitionId, revision: Revision) {
-        let Phase::Releasing { claim, .. } = self.slots.set_phase(partition, Phase::Away) else { return };
+        let PartitionPhase::Releasing { claim, .. } = self.slots.set_phase(partition, PartitionPhase::NotOwned) else {
+            return;
+        };
         let epoch = claim.epoch;
         self.view.apply(Key::Own(partition), revision, Record::Own(claim));
         self.emit_route(partition);
         self.emit(Event::Released { partition, epoch, why: Release::Handoff });
-        self.step_aside(partition);
+        self.become_non_owner(partition);
     }
 
     /// Loses all partitions at once, after an eviction or a store reset.
     pub(super) fn lose_partitions(&mut self) {
         let mut lost = Vec::new();
-        for partition in self.who.partitions.ids() {
+        for partition in self.identity.partitions.ids() {
             lost.extend(self.begin_loss(partition));
         }
         self.call_lost(lost);
-        self.tell_losses_done();
+        self.check_losses_done();
     }
 
     pub(super) fn lose_partition(&mut self, partition: PartitionId) {
@@ -431,23 +450,29 @@ impl Machine {
     /// Takes the partition out of service. Returns its grant if `on_release` should be called now.
     fn begin_loss(&mut self, partition: PartitionId) -> Option<(PartitionId, Epoch)> {
         let phase = self.slot(partition).phase.clone();
-        if !matches!(phase, Phase::Away | Phase::Losing { .. } | Phase::LostWhileStarting { .. }) {
+        if !matches!(
+            phase,
+            PartitionPhase::NotOwned | PartitionPhase::Losing { .. } | PartitionPhase::LostWhileStarting { .. }
+        ) {
             self.out.push(Action::Revoke { partition });
             self.out.push(Action::Forward { partition });
         }
         match phase {
-            Phase::Serving { epoch, .. } => Some((partition, epoch)),
-            Phase::Moving(moving) => self.lose_move(partition, moving),
-            Phase::Starting { hook, epoch, .. } => {
-                self.set_phase(partition, Phase::LostWhileStarting { hook, epoch });
+            PartitionPhase::Serving { epoch, .. } => Some((partition, epoch)),
+            PartitionPhase::Moving(moving) => self.lose_move(partition, moving),
+            PartitionPhase::Starting { hook, epoch, .. } => {
+                self.set_phase(partition, PartitionPhase::LostWhileStarting { hook, epoch });
                 None
             }
             // Never started, or already released, so the service needs no notification.
-            Phase::Owned { .. } | Phase::Recovering { .. } | Phase::Claiming(_) | Phase::Releasing { .. } => {
-                self.step_aside(partition);
+            PartitionPhase::Owned { .. }
+            | PartitionPhase::Recovering { .. }
+            | PartitionPhase::Claiming(_)
+            | PartitionPhase::Releasing { .. } => {
+                self.become_non_owner(partition);
                 None
             }
-            Phase::Away | Phase::LostWhileStarting { .. } | Phase::Losing { .. } => None,
+            PartitionPhase::NotOwned | PartitionPhase::LostWhileStarting { .. } | PartitionPhase::Losing { .. } => None,
         }
     }
 

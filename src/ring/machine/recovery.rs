@@ -2,12 +2,12 @@
 //!
 //! The successor writes a *recovering* claim, merges the survivors' state ([`Action::Recover`]), and then writes a held
 //! claim with the set of replicas that have all of it. If it dies first, the recovering claim is taken over in the same
-//! way, because every survivor that it records still has all committed writes. Start at `Machine::estate`.
+//! way, because every survivor that it records still has all committed writes. Start at `Machine::takeover_source`.
 
 use std::time::Duration;
 
 use super::copies::ClaimChange;
-use super::partition::{Bid, Phase};
+use super::partition::{ClaimRequest, PartitionPhase};
 use super::report::{Wait, WaitReport};
 use super::{Action, Event, Machine};
 use crate::coord::{CasError, Claim, ClaimState, Key, Member, MemberState, OnLoss, PlanMember, Record, Revision};
@@ -17,7 +17,7 @@ use crate::types::{Epoch, NodeId, PartitionId};
 
 /// The data that a new owner inherits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Estate {
+pub(super) enum TakeoverSource {
     /// There are no replicas to recover from.
     Nothing,
     /// There were replicas, but all are gone.
@@ -28,54 +28,60 @@ pub(super) enum Estate {
 
 impl Machine {
     /// The data that this node would inherit, or `None` if it may not claim the partition now.
-    pub(super) fn estate(&mut self, partition: PartitionId, me: &NodeId, own_already: bool) -> Option<Estate> {
+    pub(super) fn takeover_source(
+        &mut self,
+        partition: PartitionId,
+        me: &NodeId,
+        own_already: bool,
+    ) -> Option<TakeoverSource> {
         let planned = self.plan_is_current() && self.planned(partition).as_ref() == Some(me);
-        if planned && !own_already && self.who.replicates && self.awaits_return(partition) {
+        if planned && !own_already && self.identity.replicates && self.awaits_return(partition) {
             return None;
         }
-        let seen = self.view.claims.get(&partition).filter(|_| self.who.replicates);
+        let seen = self.view.claims.get(&partition).filter(|_| self.identity.replicates);
         // The last owner left with no successor, so all replicas are gone.
         let given_up = seen.filter(|seen| self.is_given_up(&seen.record)).map(|seen| seen.revision);
         if let Some(revision) = given_up.filter(|_| planned && self.waits_for_operators()) {
-            self.tell_loss(partition, revision);
+            self.report_loss(partition, revision);
             return None;
         }
         let Some(seen) = seen.filter(|_| given_up.is_none()) else {
-            return (planned || own_already).then_some(Estate::Nothing);
+            return (planned || own_already).then_some(TakeoverSource::Nothing);
         };
         let (claim, revision) = (seen.record.clone(), seen.revision);
         let ended = self.has_set_ended(partition, &claim, revision);
         let survivors = self.survivors(&claim);
         let member = survivors.contains(me);
         if own_already {
-            return Some(Estate::Survivors(survivors));
+            return Some(TakeoverSource::Survivors(survivors));
         }
         if !self.is_replicating() {
-            let estate = if member { Estate::Survivors(survivors) } else { Estate::Nothing };
-            return (planned && (member || ended || self.tell_wait(partition))).then_some(estate);
+            let estate = if member { TakeoverSource::Survivors(survivors) } else { TakeoverSource::Nothing };
+            return (planned && (member || ended || self.report_wait(partition))).then_some(estate);
         }
         if !guard::holds(Guard::TakeoverByMember) {
-            return planned.then_some(Estate::Survivors(survivors));
+            return planned.then_some(TakeoverSource::Survivors(survivors));
         }
         if !survivors.is_empty() {
-            return (self.heir(partition, &survivors) == Some(me)).then_some(Estate::Survivors(survivors));
+            return (self.takeover_candidate(partition, &survivors) == Some(me))
+                .then_some(TakeoverSource::Survivors(survivors));
         }
         if !claim.replicas.iter().all(|id| self.view.plan_says_gone(id)) || !planned {
             return None;
         }
         match self.view.plan.as_ref().map(|plan| plan.record.config.on_loss) {
-            Some(OnLoss::Accept) => (ended || self.tell_wait(partition)).then_some(Estate::Lost),
+            Some(OnLoss::Accept) => (ended || self.report_wait(partition)).then_some(TakeoverSource::Lost),
             _ => {
-                self.tell_loss(partition, revision);
+                self.report_loss(partition, revision);
                 None
             }
         }
     }
 
     /// Whether the last owner released the partition on leaving, and intends to return with its replica.
-    pub(super) fn is_left_to_return(&self, partition: PartitionId) -> bool {
-        let given_back = self.view.claims.get(&partition).filter(|seen| seen.record.holder().is_none());
-        let owner = given_back.map(|seen| &seen.record.owner);
+    pub(super) fn owner_intends_to_return(&self, partition: PartitionId) -> bool {
+        let released = self.view.claims.get(&partition).filter(|seen| seen.record.holder().is_none());
+        let owner = released.map(|seen| &seen.record.owner);
         let member = owner.and_then(|owner| Some((owner, &self.view.members.get(&owner.node)?.record)));
         member.is_some_and(|(owner, member)| {
             let leaves = member.state != MemberState::Active && member.return_ms > 0;
@@ -102,10 +108,10 @@ impl Machine {
             let comes = member.state != MemberState::Left && member.incarnation.continues(&id.incarnation);
             (is_it || comes).then_some(self.began + delay.max(self.timing.returns_after_leaving))
         };
-        let until = self.keepers(&seen.record).iter().filter_map(returns).max();
+        let until = self.replica_holders(&seen.record).iter().filter_map(returns).max();
         let Some(until) = until.filter(|until| self.now < *until) else { return false };
-        if self.slot(partition).copies.empty_at != Some(until) {
-            self.slots[partition.index()].copies.empty_at = Some(until);
+        if self.slot(partition).replication.empty_at != Some(until) {
+            self.slots[partition.index()].replication.empty_at = Some(until);
             self.emit(Event::StartsEmptyLater { partition, after: until.since(self.now) });
         }
         true
@@ -117,16 +123,16 @@ impl Machine {
     /// recovering owner may have claimed without obtaining any promise from the previous set, so that set may still be
     /// serving too.
     fn has_set_ended(&mut self, partition: PartitionId, claim: &Claim, revision: Revision) -> bool {
-        if cannot_go_on(claim) || !guard::holds(Guard::WaitBeforeEmptyStart) {
+        if cannot_serve_isolated(claim) || !guard::holds(Guard::WaitBeforeEmptyStart) {
             return true;
         }
         if !self.view.plan_says_gone(&claim.owner) {
             return false;
         }
-        let known = self.slot(partition).copies.orphaned.filter(|(of, _)| *of == revision);
+        let known = self.slot(partition).replication.orphaned.filter(|(of, _)| *of == revision);
         let (_, since) = known.unwrap_or_else(|| (revision, self.unrenewed_since(claim)));
         if known.is_none() {
-            self.slots[partition.index()].copies.orphaned = Some((revision, since));
+            self.slots[partition.index()].replication.orphaned = Some((revision, since));
         }
         self.now >= since + self.timing.set_ends_after()
     }
@@ -141,7 +147,8 @@ impl Machine {
         // their members are gone.
         let gone: Vec<&NodeId> = self.view.named().filter(|id| self.view.plan_says_gone(id)).collect();
         let lost = self.view.claims.iter().filter(|(_, seen)| seen.record.replicas.iter().all(|id| gone.contains(&id)));
-        let lost = lost.map(|(partition, _)| *partition).filter(|partition| self.who.partitions.contains(*partition));
+        let lost =
+            lost.map(|(partition, _)| *partition).filter(|partition| self.identity.partitions.contains(*partition));
         lost.filter_map(|partition| Some((partition, self.waits(partition)?))).collect()
     }
 
@@ -161,9 +168,9 @@ impl Machine {
         if self.waits_for_operators() {
             return Some(WaitReport { wait: Wait::Acceptance, lost });
         }
-        let (_, since) = self.slot(partition).copies.orphaned.filter(|(of, _)| *of == seen.revision)?;
+        let (_, since) = self.slot(partition).replication.orphaned.filter(|(of, _)| *of == seen.revision)?;
         let left = (since + self.timing.set_ends_after()).since(self.now);
-        let waits = !cannot_go_on(claim) && !left.is_zero();
+        let waits = !cannot_serve_isolated(claim) && !left.is_zero();
         waits.then_some(WaitReport { wait: Wait::EmptyStart { left }, lost })
     }
 
@@ -174,11 +181,11 @@ impl Machine {
     }
 
     /// Reports, once, the deadline of the wait for a set with no remaining member. Always returns `false`.
-    fn tell_wait(&mut self, partition: PartitionId) -> bool {
-        let copies = &self.slot(partition).copies;
+    fn report_wait(&mut self, partition: PartitionId) -> bool {
+        let copies = &self.slot(partition).replication;
         let at = copies.orphaned.map(|(_, since)| since + self.timing.set_ends_after());
         if let Some(at) = at.filter(|at| copies.empty_at != Some(*at)) {
-            self.slots[partition.index()].copies.empty_at = Some(at);
+            self.slots[partition.index()].replication.empty_at = Some(at);
             self.emit(Event::StartsEmptyLater { partition, after: at.since(self.now) });
         }
         false
@@ -186,7 +193,7 @@ impl Machine {
 
     /// The nodes that had a complete replica. The first version records no set when the last owner leaves, although
     /// that owner retains its replica.
-    fn keepers<'a>(&self, claim: &'a Claim) -> &'a [NodeId] {
+    fn replica_holders<'a>(&self, claim: &'a Claim) -> &'a [NodeId] {
         let owner = &claim.owner;
         let has_kept = |member: &Member| match member.incarnation == owner.incarnation {
             true => member.state == MemberState::Left && member.return_ms > 0,
@@ -215,21 +222,21 @@ impl Machine {
             Some(now) if !self.view.plan_says_gone(now) => Some(now.clone()),
             _ => self.is_me(id).then(|| id.clone()),
         };
-        let survivors: Vec<NodeId> = self.keepers(claim).iter().filter_map(now).collect();
+        let survivors: Vec<NodeId> = self.replica_holders(claim).iter().filter_map(now).collect();
         let others = claim.replicas.iter().filter(|id| **id != claim.owner).count();
         let living = survivors.iter().filter(|id| id.node != claim.owner.node).count();
         // A second-hand claim may list a node that has since been removed from the set. Only if all are present is an
         // in-sync one certain to be among them.
-        let is_doubted = self.is_hearsay(claim) && living < others;
+        let is_doubted = self.is_second_hand(claim) && living < others;
         // A claim restored by its owner may be stale too: only the other members know whether one of them has taken
         // over since.
-        let is_unwitnessed = claim.generation < self.who.generation && others >= 2 && living == 0;
+        let is_unwitnessed = claim.generation < self.identity.generation && others >= 2 && living == 0;
         if is_doubted || (is_unwitnessed && self.waits_for_operators()) { Vec::new() } else { survivors }
     }
 
     /// The survivor that takes over: the first one in the plan's row, or else preferably one that is neither excluded
     /// nor draining.
-    fn heir<'a>(&self, partition: PartitionId, survivors: &'a [NodeId]) -> Option<&'a NodeId> {
+    fn takeover_candidate<'a>(&self, partition: PartitionId, survivors: &'a [NodeId]) -> Option<&'a NodeId> {
         let plan = self.view.plan.as_ref()?;
         let row = plan.record.rows.get(partition.index())?;
         let named = row.iter().find_map(|name| survivors.iter().find(|id| id.node == *name));
@@ -241,47 +248,49 @@ impl Machine {
         named.or_else(|| survivors.iter().min_by_key(rank))
     }
 
-    fn tell_loss(&mut self, partition: PartitionId, revision: Revision) {
-        if self.slot(partition).copies.loss_told != Some(revision) {
-            self.slots[partition.index()].copies.loss_told = Some(revision);
+    fn report_loss(&mut self, partition: PartitionId, revision: Revision) {
+        if self.slot(partition).replication.loss_reported != Some(revision) {
+            self.slots[partition.index()].replication.loss_reported = Some(revision);
             self.emit(Event::Lost { partition, accepted: false });
         }
     }
 
     /// Builds the claim to write for a takeover.
-    pub(super) fn bid_for(
+    pub(super) fn takeover_request(
         &mut self,
         partition: PartitionId,
-        estate: Estate,
+        estate: TakeoverSource,
         at: (Revision, Epoch),
         origin: Origin,
-    ) -> Bid {
+    ) -> ClaimRequest {
         let (expected, epoch) = at;
         let (replicas, state) = match estate {
-            Estate::Survivors(survivors) => (survivors, ClaimState::Recovering),
-            Estate::Nothing => (Vec::new(), ClaimState::Held),
-            Estate::Lost => {
+            TakeoverSource::Survivors(survivors) => (survivors, ClaimState::Recovering),
+            TakeoverSource::Nothing => (Vec::new(), ClaimState::Held),
+            TakeoverSource::Lost => {
                 self.emit(Event::Lost { partition, accepted: true });
                 (Vec::new(), ClaimState::Held)
             }
         };
-        Bid { expected, epoch, origin, replicas, state, abandoned: None }
+        ClaimRequest { expected, epoch, origin, replicas, state, abandoned: None }
     }
 
     /// Starts collecting the survivors' state, after this node's recovering claim has succeeded.
     pub(super) fn begin_recovery(&mut self, partition: PartitionId, epoch: Epoch, revision: Revision, origin: Origin) {
         let survivors = self.own_set(partition).to_vec();
-        self.set_phase(partition, Phase::Recovering { epoch, revision, origin, held: None });
+        self.set_phase(partition, PartitionPhase::Recovering { epoch, revision, origin, held: None });
         self.emit(Event::Recovering { partition });
         self.out.push(Action::Recover { partition, epoch, survivors });
     }
 
     /// Handles the result of recovery. On success, prepares to record the up-to-date survivors as the in-sync set.
     pub(super) fn recovered(&mut self, partition: PartitionId, epoch: Epoch, result: Result<Vec<NodeId>, String>) {
-        if !self.who.partitions.contains(partition) {
+        if !self.identity.partitions.contains(partition) {
             return;
         }
-        let Phase::Recovering { epoch: known, revision, held: None, .. } = &self.slot(partition).phase else { return };
+        let PartitionPhase::Recovering { epoch: known, revision, held: None, .. } = &self.slot(partition).phase else {
+            return;
+        };
         let (known, expected, now) = (*known, *revision, self.now);
         if known != epoch {
             return;
@@ -294,7 +303,7 @@ impl Machine {
         let recorded = &seen.record.replicas;
         let replicas = self.set_of(in_sync.into_iter().filter(|id| recorded.contains(id)));
         let claim = Claim { replicas, state: ClaimState::Held, ..seen.record.clone() };
-        if let Phase::Recovering { held, .. } = &mut self.slots[partition.index()].phase {
+        if let PartitionPhase::Recovering { held, .. } = &mut self.slots[partition.index()].phase {
             *held = Some(Box::new(ClaimChange::new(expected, claim, now)));
         }
     }
@@ -313,7 +322,7 @@ impl Machine {
     }
 
     pub(super) fn advance_recovery(&mut self, partition: PartitionId) {
-        let Phase::Recovering { epoch, revision, origin, held } = &self.slot(partition).phase else { return };
+        let PartitionPhase::Recovering { epoch, revision, origin, held } = &self.slot(partition).phase else { return };
         let (epoch, revision, origin) = (*epoch, *revision, *origin);
         if let Some(seen) = self.view.claims.get(&partition)
             && seen.revision > revision
@@ -322,14 +331,14 @@ impl Machine {
             if !mine {
                 return self.lose_partition(partition);
             }
-            self.set_phase(partition, Phase::Owned { epoch, revision, origin });
-            return self.tell_copies(partition);
+            self.set_phase(partition, PartitionPhase::Owned { epoch, revision, origin });
+            return self.publish_replica_set(partition);
         }
         if held.as_ref().is_none_or(|held| !self.is_due(held)) {
             return;
         }
         let (op, timeout): (_, Duration) = (self.op(), self.timing.lease / 2);
-        if let Phase::Recovering { held: Some(held), .. } = &mut self.slots[partition.index()].phase {
+        if let PartitionPhase::Recovering { held: Some(held), .. } = &mut self.slots[partition.index()].phase {
             held.op = Some(op);
             self.out.push(held.write(partition, timeout));
             self.slots.write_sent(op, partition);
@@ -339,7 +348,9 @@ impl Machine {
     /// Handles the result of recording the recovered set.
     pub(super) fn recovery_done(&mut self, partition: PartitionId, result: &Result<Revision, CasError>) {
         let retry_at = self.now + self.timing.beat();
-        let Phase::Recovering { held: Some(held), .. } = &mut self.slots[partition.index()].phase else { return };
+        let PartitionPhase::Recovering { held: Some(held), .. } = &mut self.slots[partition.index()].phase else {
+            return;
+        };
         (held.op, held.retry_at) = (None, retry_at);
         if let Ok(revision) = result {
             let claim = held.claim.clone();
@@ -350,6 +361,6 @@ impl Machine {
 
 /// Whether the claim's set cannot keep serving once its owner is gone: the claim was released, or the owner was its
 /// only member.
-fn cannot_go_on(claim: &Claim) -> bool {
+fn cannot_serve_isolated(claim: &Claim) -> bool {
     claim.state == ClaimState::Released || (claim.state == ClaimState::Held && claim.replicas.len() < 2)
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::Machine;
 use super::away::PlacesReport;
 use super::life::Stage;
-use super::moves::Step;
-use super::partition::Phase;
+use super::moves::HandoffStep;
+use super::partition::PartitionPhase;
 use crate::coord::{ClaimState, LeaseState, Member, MemberState};
 use crate::types::{Consistency, CopyRules, Epoch, NodeId, NodeName, PartitionId, ReadFrom};
 
@@ -128,10 +128,10 @@ impl Machine {
     /// Returns this node's current status and view of the ring.
     pub fn report(&self) -> Report {
         Report {
-            partitions: self.who.partitions.ids().map(|p| self.partition_report(p)).collect(),
-            copies: self.who.partitions.ids().map(|p| self.copies_report(p)).collect(),
+            partitions: self.identity.partitions.ids().map(|p| self.partition_report(p)).collect(),
+            copies: self.identity.partitions.ids().map(|p| self.copies_report(p)).collect(),
             waits: self.all_waits(),
-            places_kept: self.places_reports(),
+            places_kept: self.reservation_reports(),
             moves: self.move_reports(),
             ..self.brief_report()
         }
@@ -156,9 +156,9 @@ impl Machine {
     }
 
     fn member_reports(&self) -> Vec<MemberReport> {
-        let owned = self.names_by_count();
+        let owned = self.owned_counts();
         let coordinator = if self.is_coordinating() { self.id() } else { self.coordinator() };
-        let report = |(node, seen): (&NodeName, &crate::ring::view::Seen<Member>)| MemberReport {
+        let report = |(node, seen): (&NodeName, &crate::ring::view::Revisioned<Member>)| MemberReport {
             node: node.clone(),
             state: self.member_state(node, &seen.record),
             member: seen.record.clone(),
@@ -191,13 +191,17 @@ impl Machine {
         let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
         let holder = claim.and_then(|claim| claim.holder());
         let standing = match (&self.slot(partition).phase, holder) {
-            (Phase::Moving(_), _) => Standing::Moving,
-            (Phase::Recovering { .. } | Phase::Owned { .. } | Phase::Starting { .. }, _) => Standing::Starting,
+            (PartitionPhase::Moving(_), _) => Standing::Moving,
+            (PartitionPhase::Recovering { .. } | PartitionPhase::Owned { .. } | PartitionPhase::Starting { .. }, _) => {
+                Standing::Starting
+            }
             (_, None) => Standing::Unowned,
             // A handoff is being abandoned or the partition released. Requests are parked until the store confirms it.
-            (phase, Some(id)) if self.is_me(id) && !matches!(phase, Phase::Serving { .. }) => Standing::Starting,
+            (phase, Some(id)) if self.is_me(id) && !matches!(phase, PartitionPhase::Serving { .. }) => {
+                Standing::Starting
+            }
             // An earlier incarnation of this node.
-            (_, Some(id)) if id.node == self.who.node && !self.is_me(id) => Standing::Orphaned,
+            (_, Some(id)) if id.node == self.identity.node && !self.is_me(id) => Standing::Orphaned,
             // The owner is gone according to the plan, or to its lease if no plan says so yet.
             (_, Some(id)) if !self.is_me(id) && (self.view.is_gone(id) || !self.is_planned(id)) => Standing::Orphaned,
             // The successor serves only after it has recovered the other replicas' writes.
@@ -210,12 +214,14 @@ impl Machine {
     /// The number of partitions owned here that the plan assigns to other nodes.
     pub(crate) fn moves_due(&self) -> usize {
         let owned = self.view.claims.iter().filter(|(_, seen)| seen.record.holder().is_some_and(|id| self.is_me(id)));
-        owned.filter(|(id, _)| self.view.planned_owner(**id).is_some_and(|planned| *planned != self.who.node)).count()
+        owned
+            .filter(|(id, _)| self.view.planned_owner(**id).is_some_and(|planned| *planned != self.identity.node))
+            .count()
     }
 
     /// The number of partitions with fewer live replicas than are attainable. Cheap enough to call every second.
     pub(crate) fn under_replicated(&self) -> usize {
-        let (wanted, all) = (self.copies_wanted(), usize::from(self.who.partitions.get()));
+        let (wanted, all) = (self.copies_wanted(), usize::from(self.identity.partitions.get()));
         let unplanned: Vec<&NodeId> = self.view.named().filter(|id| !self.is_planned(id)).collect();
         let sets = self.view.claims.values().map(|seen| &seen.record.replicas);
         let whole = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
@@ -268,7 +274,7 @@ impl Machine {
     pub fn copies_report(&self, partition: PartitionId) -> CopiesReport {
         let names = |ids: &[NodeId]| ids.iter().map(|id| id.node.clone()).collect();
         let claim = self.view.claims.get(&partition).map(|seen| &seen.record);
-        let copies = &self.slot(partition).copies;
+        let copies = &self.slot(partition).replication;
         CopiesReport {
             in_sync: claim.map(|claim| names(&claim.replicas)).unwrap_or_default(),
             live: claim.map_or(0, |claim| claim.replicas.iter().filter(|id| self.is_planned(id)).count()),
@@ -297,19 +303,19 @@ impl Machine {
 
     fn move_reports(&self) -> Vec<MoveReport> {
         let report = |partition: PartitionId| match &self.slot(partition).phase {
-            Phase::Moving(moving) => Some(MoveReport {
+            PartitionPhase::Moving(moving) => Some(MoveReport {
                 partition,
                 to: moving.to.as_ref().map(|id| id.node.clone()),
                 step: match moving.step {
-                    Step::Parking { .. } => "parking",
-                    Step::Releasing { .. } => "releasing",
-                    Step::Transferring => "transferring",
-                    Step::Offering => "switching",
+                    HandoffStep::Parking { .. } => "parking",
+                    HandoffStep::Releasing { .. } => "releasing",
+                    HandoffStep::Transferring => "transferring",
+                    HandoffStep::Offering => "switching",
                 },
                 elapsed: self.now.since(moving.started),
             }),
             _ => None,
         };
-        self.who.partitions.ids().filter_map(report).collect()
+        self.identity.partitions.ids().filter_map(report).collect()
     }
 }

@@ -11,23 +11,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Action, Machine, OpId, Wakes};
 use crate::coord::{CasError, Claim, ClaimState, Key, Record, Revision};
-use crate::ring::remembered::{Remembered, age, made};
+use crate::ring::remembered::{Remembered, claim_order, plan_order};
 use crate::types::guard::{self, Guard};
 use crate::types::{Incarnation, PartitionId, Time};
 
 /// Maximum number of restore writes in flight.
-const AT_ONCE: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 /// How many leases to wait before restoring other owners' claims.
-const OWNERS_LEASES: u32 = 3;
+const OWNER_GRACE_LEASES: u32 = 3;
 /// How many leases restoring may delay acquiring this node's lease. Beyond that, the store must be rejecting claims for
 /// another reason.
-const PUT_OFF_LEASES: u32 = 3;
+const MAX_DELAY_LEASES: u32 = 3;
 
 /// The remembered records, and those still to be restored.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Restoring {
     known: Remembered,
-    left: BTreeSet<Key>,
+    remaining: BTreeSet<Key>,
     writes: BTreeMap<OpId, Key>,
     retry_at: Time,
     /// The revision of the `config` that belongs to the plan being replaced. A `config` that an operator wrote since is
@@ -55,21 +55,22 @@ impl Machine {
     /// Seeds the machine with the records that the previous incarnation remembered.
     #[must_use]
     pub(crate) fn with_remembered(mut self, remembered: Remembered) -> Self {
-        let next = Incarnation { start: 0, id: self.who.incarnation_id };
-        let (generation, partitions) = (self.who.generation, self.who.partitions);
-        let known = remembered.of_next_life(&self.who.node, &next);
+        let next = Incarnation { start: 0, id: self.identity.incarnation_id };
+        let (generation, partitions) = (self.identity.generation, self.identity.partitions);
+        let known = remembered.for_next_incarnation(&self.identity.node, &next);
         let claims = known.claims.iter().filter(|(_, known)| known.claim.generation < generation);
         let claims = claims.map(|(partition, _)| *partition).filter(|partition| partitions.contains(*partition));
         let plan = known.plan.iter().filter(|plan| plan.generation < generation);
         let all = claims.map(Key::Own).chain(plan.map(|_| Key::Plan));
-        let left = if self.who.replicates && guard::holds(Guard::PutBack) { all.collect() } else { BTreeSet::new() };
-        self.restoring = Restoring { known, left, ..Restoring::default() };
+        let left =
+            if self.identity.replicates && guard::holds(Guard::PutBack) { all.collect() } else { BTreeSet::new() };
+        self.restoring = Restoring { known, remaining: left, ..Restoring::default() };
         self
     }
 
     /// The records for the next incarnation to remember.
     pub(crate) fn remembered(&self) -> Remembered {
-        self.restoring.known.clone().and_seen(&self.view)
+        self.restoring.known.clone().merge_view(&self.view)
     }
 
     /// A value that changes whenever the remembered records do.
@@ -79,16 +80,17 @@ impl Machine {
     }
 
     /// Whether the partition has a claim that names no incarnation of this node.
-    pub(crate) fn went_on_without_me(&self, partition: PartitionId) -> bool {
+    pub(crate) fn claim_omits_me(&self, partition: PartitionId) -> bool {
         let claim = self.view.claims.get(&partition).map(|seen| &seen.record);
-        claim.is_some_and(|claim| claim.replicas.iter().chain([&claim.owner]).all(|id| id.node != self.who.node))
+        claim.is_some_and(|claim| claim.replicas.iter().chain([&claim.owner]).all(|id| id.node != self.identity.node))
     }
 
     /// Whether every record that this node is responsible for has been restored, or the time limit has passed.
     pub(super) fn has_restored(&self) -> bool {
         let restoring = &self.restoring;
-        let given_up_at = self.began + self.timing.lease * (1 + PUT_OFF_LEASES);
-        let is_back = || restoring.writes.is_empty() && restoring.left.iter().all(|key| restoring.waits_for_owner(key));
+        let given_up_at = self.began + self.timing.lease * (1 + MAX_DELAY_LEASES);
+        let is_back =
+            || restoring.writes.is_empty() && restoring.remaining.iter().all(|key| restoring.waits_for_owner(key));
         self.now >= given_up_at || is_back()
     }
 
@@ -99,7 +101,7 @@ impl Machine {
     }
 
     fn owners_restore_until(&self) -> Time {
-        self.began + self.timing.lease * OWNERS_LEASES
+        self.began + self.timing.lease * OWNER_GRACE_LEASES
     }
 
     /// The revision to overwrite, or `None` if the stored record is at least as new.
@@ -107,11 +109,11 @@ impl Machine {
         let (revision, older) = match (record, key) {
             (Record::Own(claim), Key::Own(partition)) => {
                 let seen = self.view.claims.get(partition)?;
-                (seen.revision, age(&seen.record) < age(claim))
+                (seen.revision, claim_order(&seen.record) < claim_order(claim))
             }
             (Record::Plan(plan), _) => {
                 let seen = self.view.plan.as_ref()?;
-                (seen.revision, made(&seen.record) < made(plan))
+                (seen.revision, plan_order(&seen.record) < plan_order(plan))
             }
             (Record::Config(Ok(config)), _) => {
                 let seen = self.view.config.as_ref()?;
@@ -125,7 +127,7 @@ impl Machine {
     fn is_in_the_store(&self, key: &Key) -> bool {
         match key {
             Key::Own(partition) => self.view.claims.contains_key(partition),
-            Key::Config => self.view.config.is_some() || self.view.config_refused().is_some(),
+            Key::Config => self.view.config.is_some() || self.view.config_error().is_some(),
             _ => self.view.plan.is_some(),
         }
     }
@@ -143,21 +145,21 @@ impl Machine {
     /// Writes the records that are due and are missing or older in the store.
     pub(super) fn restore(&mut self) {
         let begins = self.restores_from().max(self.restoring.retry_at);
-        if !self.ring_seen || self.restoring.left.is_empty() || self.now < begins {
+        if !self.ring_seen || self.restoring.remaining.is_empty() || self.now < begins {
             return;
         }
         let for_others = self.now >= self.owners_restore_until();
-        for key in self.restoring.left.clone() {
+        for key in self.restoring.remaining.clone() {
             let Some(record) = self.restoring.record(&key) else { continue };
             let expected = if self.is_in_the_store(&key) { self.replaces(&record, &key) } else { Some(Revision::NONE) };
             let Some(expected) = expected else {
-                self.restoring.left.remove(&key);
+                self.restoring.remaining.remove(&key);
                 continue;
             };
-            if self.restoring.writes.len() >= AT_ONCE || (self.restoring.waits_for_owner(&key) && !for_others) {
+            if self.restoring.writes.len() >= MAX_IN_FLIGHT || (self.restoring.waits_for_owner(&key) && !for_others) {
                 continue;
             }
-            self.restoring.left.remove(&key);
+            self.restoring.remaining.remove(&key);
             if key == Key::Plan {
                 self.restoring.outdated_config = self.config_of_plan();
             }
@@ -176,14 +178,16 @@ impl Machine {
                 match &key {
                     Key::Own(partition) => self.slots.touch(*partition),
                     // The node with the newer plan also has the newer configuration.
-                    Key::Plan if self.restoring.known.config.is_some() => _ = self.restoring.left.insert(Key::Config),
+                    Key::Plan if self.restoring.known.config.is_some() => {
+                        _ = self.restoring.remaining.insert(Key::Config)
+                    }
                     _ => {}
                 }
                 self.view.apply(key, *revision, record);
             }
             // The watch will deliver the record that is stored instead.
             _ => {
-                self.restoring.left.insert(key);
+                self.restoring.remaining.insert(key);
                 self.restoring.retry_at = self.now + self.timing.beat();
             }
         }
@@ -191,12 +195,12 @@ impl Machine {
     }
 
     /// Whether a claim of an earlier generation is another node's observation, rather than its owner's final version.
-    pub(super) fn is_hearsay(&self, claim: &Claim) -> bool {
-        claim.generation < self.who.generation && claim.state != ClaimState::Released
+    pub(super) fn is_second_hand(&self, claim: &Claim) -> bool {
+        claim.generation < self.identity.generation && claim.state != ClaimState::Released
     }
 
     pub(super) fn restore_wakes(&self, wakes: &mut Wakes) {
-        if !self.restoring.left.is_empty() {
+        if !self.restoring.remaining.is_empty() {
             wakes.extend([self.restores_from(), self.restoring.retry_at, self.owners_restore_until()]);
         }
     }

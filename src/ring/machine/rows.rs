@@ -17,7 +17,7 @@ impl Machine {
         }
         if self.coordination.spared != degraded {
             self.coordination.spared = degraded;
-            self.coordination.doubt_plan();
+            self.coordination.invalidate_plan();
         }
     }
 
@@ -25,7 +25,7 @@ impl Machine {
         let claim = |partition| self.view.claims.get(&partition).map(|seen| &seen.record);
         let frozen = |member: &PlanMember| self.is_frozen(member);
         let plan_with = |config: &RingConfig| {
-            plan::plan_rows(self.who.partitions, members, claim, frozen, Wishes { config, kept: wishes.kept })
+            plan::plan_rows(self.identity.partitions, members, claim, frozen, Wishes { config, kept: wishes.kept })
         };
         plan::plan_sparing(&self.coordination.spared, (members, wishes.config), claim, plan_with)
             .map_err(|error| error.to_string())
@@ -35,6 +35,6 @@ impl Machine {
     /// assignments but gets no new ones.
     pub(super) fn is_frozen(&self, member: &PlanMember) -> bool {
         let silent = self.observer.silent_for(&member.id.node, self.now);
-        member.id.node != self.who.node && silent > self.timing.lease / 2
+        member.id.node != self.identity.node && silent > self.timing.lease / 2
     }
 }

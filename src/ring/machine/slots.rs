@@ -13,14 +13,14 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::{Index, IndexMut};
 
 use super::OpId;
-use super::partition::{Phase, Slot};
+use super::partition::{PartitionPhase, PartitionSlot};
 use crate::ring::settings::Timing;
 use crate::types::{PartitionCount, PartitionId, Time};
 
 /// See the [module](self).
 #[derive(Debug, Clone)]
 pub(super) struct Slots {
-    all: Vec<Slot>,
+    all: Vec<PartitionSlot>,
     partitions: PartitionCount,
     touched: BTreeSet<PartitionId>,
     all_touched: bool,
@@ -32,14 +32,14 @@ pub(super) struct Slots {
     wakes: Vec<Option<Time>>,
     /// The same deadlines, ordered by time.
     due: BTreeSet<(Time, PartitionId)>,
-    index: Derived,
+    index: SlotIndex,
 }
 
 /// Indexes derived from the slots.
 #[derive(Debug, Clone, Default)]
-struct Derived {
+struct SlotIndex {
     moving: usize,
-    not_away: BTreeSet<PartitionId>,
+    active: BTreeSet<PartitionId>,
     /// The partition of each write in flight. An entry stays until its result arrives, even if that no longer matters.
     writes: BTreeMap<OpId, PartitionId>,
     /// The partitions of each running hook call.
@@ -50,7 +50,7 @@ struct Derived {
 
 impl Slots {
     pub(super) fn new(partitions: PartitionCount) -> Self {
-        let all: Vec<Slot> = partitions.ids().map(|_| Slot::default()).collect();
+        let all: Vec<PartitionSlot> = partitions.ids().map(|_| PartitionSlot::default()).collect();
         Self {
             wakes: vec![None; all.len()],
             all,
@@ -60,7 +60,7 @@ impl Slots {
             waiting: BTreeSet::new(),
             unclaimed: BTreeSet::new(),
             due: BTreeSet::new(),
-            index: Derived::default(),
+            index: SlotIndex::default(),
         }
     }
 
@@ -74,7 +74,7 @@ impl Slots {
 
     /// Touches the partitions affected by a change in the lease's permissions.
     pub(super) fn touch_leased(&mut self) {
-        self.touched.extend(&self.index.not_away);
+        self.touched.extend(&self.index.active);
         self.touched.append(&mut self.unclaimed);
     }
 
@@ -115,7 +115,7 @@ impl Slots {
     }
 
     /// Schedules the next deadlines of partitions that have just been reconciled.
-    pub(super) fn looked_at(&mut self, partitions: &[PartitionId], now: Time, timing: &Timing) {
+    pub(super) fn reschedule(&mut self, partitions: &[PartitionId], now: Time, timing: &Timing) {
         for partition in partitions {
             self.wake_at(*partition, self.all[partition.index()].next_wake(timing, now));
         }
@@ -136,16 +136,16 @@ impl Slots {
         of_touched.chain(self.due.range(later).next().map(|(at, _)| *at)).min()
     }
 
-    /// Sets the phase, maintains the indexes and returns the previous phase. Any change to or from `Away` or `Moving`
-    /// must go through here.
-    pub(super) fn set_phase(&mut self, partition: PartitionId, phase: Phase) -> Phase {
-        let is_away = |phase: &Phase| matches!(phase, Phase::Away);
-        let is_moving = |phase: &Phase| matches!(phase, Phase::Moving(_));
+    /// Sets the phase, maintains the indexes and returns the previous phase. Any change to or from `NotOwned` or
+    /// `Moving` must go through here.
+    pub(super) fn set_phase(&mut self, partition: PartitionId, phase: PartitionPhase) -> PartitionPhase {
+        let is_away = |phase: &PartitionPhase| matches!(phase, PartitionPhase::NotOwned);
+        let is_moving = |phase: &PartitionPhase| matches!(phase, PartitionPhase::Moving(_));
         let (away, moving) = (is_away(&phase), is_moving(&phase));
         let before = std::mem::replace(&mut self[partition.index()].phase, phase);
         match (is_away(&before), away) {
-            (true, false) => _ = self.index.not_away.insert(partition),
-            (false, true) => _ = self.index.not_away.remove(&partition),
+            (true, false) => _ = self.index.active.insert(partition),
+            (false, true) => _ = self.index.active.remove(&partition),
             _ => {}
         }
         self.index.moving = self.index.moving + usize::from(moving) - usize::from(is_moving(&before));
@@ -157,8 +157,8 @@ impl Slots {
         self.index.moving
     }
 
-    pub(super) fn are_all_away(&self) -> bool {
-        self.index.not_away.is_empty()
+    pub(super) fn none_active(&self) -> bool {
+        self.index.active.is_empty()
     }
 
     pub(super) fn write_sent(&mut self, op: OpId, partition: PartitionId) {
@@ -205,15 +205,15 @@ impl Hash for Slots {
 }
 
 impl Index<usize> for Slots {
-    type Output = Slot;
+    type Output = PartitionSlot;
 
-    fn index(&self, index: usize) -> &Slot {
+    fn index(&self, index: usize) -> &PartitionSlot {
         &self.all[index]
     }
 }
 
 impl IndexMut<usize> for Slots {
-    fn index_mut(&mut self, index: usize) -> &mut Slot {
+    fn index_mut(&mut self, index: usize) -> &mut PartitionSlot {
         self.touched.extend(u16::try_from(index).map(PartitionId::new));
         &mut self.all[index]
     }

@@ -13,7 +13,7 @@ use crate::types::guard::{self, Guard};
 
 /// The records of a node that departed long ago.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Stale {
+pub(crate) struct StaleRecords {
     pub(crate) node: NodeName,
     /// The revision of its lease.
     pub(crate) lease: Revision,
@@ -24,9 +24,9 @@ pub(crate) struct Stale {
 impl Machine {
     /// Removes from the view, and returns, the records of ended leases that have not been written for `kept`. If
     /// deleting one fails, the next watch delivers it again and its timer restarts.
-    pub(crate) fn take_stale(&mut self, kept: Duration) -> Vec<Stale> {
-        let stale = self.stale(kept);
-        for Stale { node, .. } in &stale {
+    pub(crate) fn take_stale(&mut self, retention: Duration) -> Vec<StaleRecords> {
+        let stale = self.stale(retention);
+        for StaleRecords { node, .. } in &stale {
             self.view.leases.remove(node);
             self.view.members.remove(node);
             self.observer.forget(node);
@@ -34,8 +34,9 @@ impl Machine {
         stale
     }
 
-    fn stale(&self, kept: Duration) -> Vec<Stale> {
-        let Some(plan) = self.view.plan.as_ref().filter(|_| self.judges_all() && self.plan_is_current()) else {
+    fn stale(&self, kept: Duration) -> Vec<StaleRecords> {
+        let Some(plan) = self.view.plan.as_ref().filter(|_| self.monitors_all_leases() && self.plan_is_current())
+        else {
             return Vec::new();
         };
         let ended = self.view.leases.iter().filter(|(node, seen)| {
@@ -45,7 +46,7 @@ impl Machine {
         });
         let stale = ended.map(|(node, seen)| {
             let member = self.view.members.get(node).map(|member| member.revision);
-            Stale { node: node.clone(), lease: seen.revision, member }
+            StaleRecords { node: node.clone(), lease: seen.revision, member }
         });
         stale.collect()
     }

@@ -38,9 +38,9 @@ struct Graph<'a> {
 }
 
 /// The cheapest chains from the source nodes to all others.
-struct Reach {
+struct ShortestPaths {
     distance: Vec<i64>,
-    before: Vec<Option<usize>>,
+    predecessor: Vec<Option<usize>>,
 }
 
 impl Graph<'_> {
@@ -62,7 +62,7 @@ impl Graph<'_> {
     /// Tie-break for partitions of equal cost. Each target starts at a different partition, so that few edges choose
     /// the same one and few need recomputing when it moves.
     fn order(&self, to: usize) -> impl Fn(i64, usize) -> (i64, bool, usize) + use<> {
-        let first = to * self.rules.places.len() / self.rules.nodes();
+        let first = to * self.rules.slots.len() / self.rules.nodes();
         move |cost, partition| (cost, partition < first, partition)
     }
 
@@ -104,7 +104,8 @@ impl Graph<'_> {
     /// valid as lower bounds.
     fn improve_once(&mut self) -> bool {
         let reach = self.search();
-        let mut targets: Vec<usize> = (0..self.rules.nodes()).filter(|&node| reach.before[node].is_some()).collect();
+        let mut targets: Vec<usize> =
+            (0..self.rules.nodes()).filter(|&node| reach.predecessor[node].is_some()).collect();
         targets.sort_by_key(|&node| (self.rules.shares[node].add(self.count(node)), reach.distance[node]));
         let mut improved = false;
         for target in targets {
@@ -117,9 +118,9 @@ impl Graph<'_> {
         improved
     }
 
-    fn search(&self) -> Reach {
+    fn search(&self) -> ShortestPaths {
         let nodes = self.rules.nodes();
-        let mut reach = Reach { distance: vec![NONE; nodes], before: vec![None; nodes] };
+        let mut reach = ShortestPaths { distance: vec![NONE; nodes], predecessor: vec![None; nodes] };
         let mut queue = self.sources(&mut reach.distance);
         let mut queued = vec![false; nodes];
         queue.iter().for_each(|&node| queued[node] = true);
@@ -130,7 +131,7 @@ impl Graph<'_> {
                 let Some(step) = self.step(from, to) else { continue };
                 if start + step < reach.distance[to] {
                     reach.distance[to] = start + step;
-                    reach.before[to] = Some(from);
+                    reach.predecessor[to] = Some(from);
                     if !std::mem::replace(waiting, true) {
                         queue.push_back(to);
                     }
@@ -160,7 +161,7 @@ impl Graph<'_> {
     }
 
     /// Whether the chain is still a cheapest one between its ends and improves the placement.
-    fn improves(&self, reach: &Reach, path: &[usize]) -> bool {
+    fn improves(&self, reach: &ShortestPaths, path: &[usize]) -> bool {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return false };
         let spans =
             |ends: &[usize]| self.step(ends[0], ends[1]) == Some(reach.distance[ends[1]] - reach.distance[ends[0]]);
@@ -192,10 +193,10 @@ impl Graph<'_> {
     }
 }
 
-impl Reach {
+impl ShortestPaths {
     /// The chain from its source node to `target`.
     fn path_to(&self, target: usize) -> Vec<usize> {
-        let mut path: Vec<usize> = std::iter::successors(Some(target), |&node| self.before[node]).collect();
+        let mut path: Vec<usize> = std::iter::successors(Some(target), |&node| self.predecessor[node]).collect();
         path.reverse();
         path
     }

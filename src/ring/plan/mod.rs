@@ -177,20 +177,20 @@ pub enum PlanError {
 /// [`PlanError`] if the input is inconsistent.
 pub fn plan(input: &PlanInput<'_>) -> Result<Assignment, PlanError> {
     let planned = solve_all(&Problem::new(input)?)?;
-    let away = |absent: &Absent| !input.candidates.iter().any(|c| c.node == absent.node && !c.draining);
-    if !input.absent.iter().any(away) || planned.kept.iter().any(|kept| !kept.is_empty()) {
+    let is_offline = |absent: &Absent| !input.candidates.iter().any(|c| c.node == absent.node && !c.draining);
+    if !input.absent.iter().any(is_offline) || planned.kept.iter().any(|kept| !kept.is_empty()) {
         return Ok(planned);
     }
     // No assignment was reserved, so replan without the offline nodes to let replicas rebalance.
-    let back: Vec<Absent> = input.absent.iter().filter(|absent| !away(absent)).cloned().collect();
-    solve_all(&Problem::new(&PlanInput { absent: &back, ..*input })?)
+    let returned: Vec<Absent> = input.absent.iter().filter(|absent| !is_offline(absent)).cloned().collect();
+    solve_all(&Problem::new(&PlanInput { absent: &returned, ..*input })?)
 }
 
 fn solve_all(problem: &Problem<'_>) -> Result<Assignment, PlanError> {
     let owners: Vec<Option<usize>> =
         solve(&Rules::for_owners(problem)).iter().map(|holders| holders.first().copied()).collect();
     let mut rows: Vec<Vec<usize>> = owners.iter().map(|owner| owner.iter().copied().collect()).collect();
-    let kept = problem.rows.iter().zip(&owners).map(|(row, owner)| problem.kept_places(row, *owner));
+    let kept = problem.rows.iter().zip(&owners).map(|(row, owner)| problem.reserved_assignments(row, *owner));
     let kept: Vec<Vec<usize>> = kept.collect();
     if problem.replicas > 1 {
         for (row, mut others) in rows.iter_mut().zip(solve(&Rules::for_replicas(problem, &owners, &kept))) {

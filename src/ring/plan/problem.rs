@@ -12,37 +12,37 @@ pub(super) struct Problem<'a> {
     /// Zone of each node.
     pub(super) zones: Vec<usize>,
     /// The current holders of each partition.
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<PartitionRow>,
     /// The configured replica count, including the owner's.
     pub(super) replicas: usize,
     /// Whether partitions with an eligible owner stay there.
     pub(super) paused: bool,
     /// Nodes that may return, ordered by name.
-    pub(super) absent: Vec<Away<'a>>,
+    pub(super) absent: Vec<AbsentNode<'a>>,
 }
 
 /// An offline or draining node whose replica assignments may be reserved.
-pub(super) struct Away<'a> {
+pub(super) struct AbsentNode<'a> {
     pub(super) node: &'a Absent,
     pub(super) zone: usize,
 }
 
 /// The eligible nodes that hold a partition.
-pub(super) struct Row {
+pub(super) struct PartitionRow {
     pub(super) partition: PartitionId,
     pub(super) owner: Option<usize>,
     /// Includes the owner and the returned nodes.
     pub(super) in_sync: Vec<usize>,
     /// Nodes that have returned to a reserved assignment but are not yet in sync.
-    back: Vec<usize>,
+    returned: Vec<usize>,
     /// The node that the partition is pinned to, whether or not the pin is in force.
     pub(super) pin: Option<usize>,
-    owners: Owners,
+    owners: AllowedOwners,
 }
 
 /// The nodes that may own a partition.
 #[derive(Clone, Copy)]
-enum Owners {
+enum AllowedOwners {
     /// This node alone.
     Only(usize),
     /// Nodes that are neither frozen nor cordoned.
@@ -57,29 +57,30 @@ impl<'a> Problem<'a> {
         let mut nodes: Vec<&Candidate> = input.candidates.iter().filter(|c| !c.draining).collect();
         nodes.sort_unstable_by(|a, b| a.node.cmp(&b.node));
         let numbers: BTreeMap<&NodeName, usize> = nodes.iter().enumerate().map(|(i, c)| (&c.node, i)).collect();
-        let (back, mut absent): (Vec<&Absent>, Vec<&Absent>) =
+        let (returned, mut absent): (Vec<&Absent>, Vec<&Absent>) =
             input.absent.iter().partition(|absent| numbers.contains_key(&absent.node));
         absent.sort_unstable_by(|a, b| a.node.cmp(&b.node));
         let rows = input.partitions.ids().zip(input.current).map(|(p, row)| {
             let pin = input.pins.get(&p).and_then(|name| numbers.get(name).copied());
             // A returned node is the cheapest choice for its vacant assignment, as if it were in sync.
-            let back = back.iter().filter(|back| back.places.contains(&p)).map(|back| numbers[&back.node]);
-            Row::new(p, row, pin, &numbers).and_back(back, input.replicas)
+            let returned =
+                returned.iter().filter(|returned| returned.places.contains(&p)).map(|returned| numbers[&returned.node]);
+            PartitionRow::new(p, row, pin, &numbers).with_returned(returned, input.replicas)
         });
         let rows = rows.collect();
         let zones_of_absent = absent.iter().map(|absent| absent.zone.as_deref());
         let names: BTreeSet<Option<&str>> = nodes.iter().map(|c| c.zone.as_deref()).chain(zones_of_absent).collect();
         let zone_numbers: BTreeMap<Option<&str>, usize> = names.into_iter().zip(0..).collect();
         let zones = nodes.iter().map(|c| zone_numbers[&c.zone.as_deref()]).collect();
-        let away = |node: &'a Absent| Away { node, zone: zone_numbers[&node.zone.as_deref()] };
+        let away = |node: &'a Absent| AbsentNode { node, zone: zone_numbers[&node.zone.as_deref()] };
         let absent = absent.into_iter().map(away).collect();
         let mut problem = Self { nodes, zones, rows, replicas: input.replicas, paused: input.paused, absent };
-        let owners: Vec<Owners> = problem.rows.iter().map(|row| problem.owners_of(row)).collect();
+        let owners: Vec<AllowedOwners> = problem.rows.iter().map(|row| problem.owners_of(row)).collect();
         problem.rows.iter_mut().zip(owners).for_each(|(row, owners)| row.owners = owners);
         Ok(problem)
     }
 
-    fn owners_of(&self, row: &Row) -> Owners {
+    fn owners_of(&self, row: &PartitionRow) -> AllowedOwners {
         let usable = |node: &usize| !self.excludes(row, *node);
         let owner = row.owner.filter(usable);
         let frozen = |node: usize| self.nodes[node].frozen;
@@ -88,54 +89,54 @@ impl<'a> Problem<'a> {
         let pinned = row.pin.filter(usable).filter(|&node| !frozen(node));
         let kept = owner.filter(|&node| keeps(node));
         if let Some(node) = kept_anyway.or(pinned).or(kept) {
-            return Owners::Only(node);
+            return AllowedOwners::Only(node);
         }
         let open = |node: usize| usable(&node) && !frozen(node) && !self.nodes[node].cordoned;
-        if (0..self.nodes.len()).any(open) { Owners::Open } else { Owners::EvenCordoned }
+        if (0..self.nodes.len()).any(open) { AllowedOwners::Open } else { AllowedOwners::EvenCordoned }
     }
 
-    pub(super) fn excludes(&self, row: &Row, node: usize) -> bool {
+    pub(super) fn excludes(&self, row: &PartitionRow, node: usize) -> bool {
         self.nodes[node].excluded.contains(&row.partition)
     }
 
-    pub(super) fn may_own(&self, row: &Row, node: usize) -> bool {
+    pub(super) fn may_own(&self, row: &PartitionRow, node: usize) -> bool {
         let candidate = self.nodes[node];
         let open = !candidate.frozen && !self.excludes(row, node);
         match row.owners {
-            Owners::Only(only) => node == only,
-            Owners::Open => open && !candidate.cordoned,
-            Owners::EvenCordoned => open,
+            AllowedOwners::Only(only) => node == only,
+            AllowedOwners::Open => open && !candidate.cordoned,
+            AllowedOwners::EvenCordoned => open,
         }
     }
 
-    pub(super) fn may_replicate(&self, row: &Row, node: usize) -> bool {
+    pub(super) fn may_replicate(&self, row: &PartitionRow, node: usize) -> bool {
         let candidate = self.nodes[node];
         let gets_new = !candidate.frozen && !candidate.cordoned;
         !self.excludes(row, node) && (gets_new || row.in_sync.contains(&node))
     }
 
     /// Whether the node has an in-sync replica of the partition that must not be moved.
-    pub(super) fn keeps_copy(&self, row: &Row, node: usize) -> bool {
+    pub(super) fn keeps_replica(&self, row: &PartitionRow, node: usize) -> bool {
         let candidate = self.nodes[node];
         let keeps = candidate.frozen || candidate.cordoned || self.paused || !self.absent.is_empty();
-        keeps && self.has_copy(row, node)
+        keeps && self.has_replica(row, node)
     }
 
     /// Whether the node has an in-sync replica and is allowed to keep it.
-    fn has_copy(&self, row: &Row, node: usize) -> bool {
+    fn has_replica(&self, row: &PartitionRow, node: usize) -> bool {
         row.in_sync.contains(&node) && !self.excludes(row, node)
     }
 
     /// The absent nodes whose assignments are reserved, given the planned owner: at most one per missing replica. Empty
     /// unless enough replicas are in sync (`are_enough`) and other nodes would otherwise take the assignments.
-    pub(super) fn kept_places(&self, row: &Row, owner: Option<usize>) -> Vec<usize> {
+    pub(super) fn reserved_assignments(&self, row: &PartitionRow, owner: Option<usize>) -> Vec<usize> {
         let Some(owner) = owner else { return Vec::new() };
         let count = |holds: &dyn Fn(usize) -> bool| (0..self.nodes.len()).filter(|&node| holds(node)).count();
-        let filled = count(&|node| node == owner || self.has_copy(row, node));
+        let filled = count(&|node| node == owner || self.has_replica(row, node));
         let possible = count(&|node| node == owner || self.may_replicate(row, node));
         let had_it = (0..self.absent.len()).filter(|&at| self.absent[at].node.places.contains(&row.partition));
         let kept: Vec<usize> = had_it.take(self.replicas.saturating_sub(filled)).collect();
-        let safe = self.are_enough(count(&|node| row.is_in_sync(node) && self.has_copy(row, node)));
+        let safe = self.are_enough(count(&|node| row.is_in_sync(node) && self.has_replica(row, node)));
         if safe && possible + kept.len() > self.replicas { kept } else { Vec::new() }
     }
 
@@ -145,7 +146,7 @@ impl<'a> Problem<'a> {
     }
 }
 
-impl Row {
+impl PartitionRow {
     fn new(
         partition: PartitionId,
         current: &CurrentRow,
@@ -155,20 +156,20 @@ impl Row {
         let number = |name: &NodeName| numbers.get(name).copied();
         let owner = current.owner.as_ref().and_then(number);
         let in_sync = owner.into_iter().chain(current.replicas.iter().filter_map(number)).collect();
-        Self { partition, owner, in_sync, back: Vec::new(), pin, owners: Owners::EvenCordoned }
+        Self { partition, owner, in_sync, returned: Vec::new(), pin, owners: AllowedOwners::EvenCordoned }
     }
 
     /// Whether the node's replica is really in sync, rather than counted as such because the node has returned.
     pub(super) fn is_in_sync(&self, node: usize) -> bool {
-        self.in_sync.contains(&node) && !self.back.contains(&node)
+        self.in_sync.contains(&node) && !self.returned.contains(&node)
     }
 
-    fn and_back(mut self, nodes: impl Iterator<Item = usize>, replicas: usize) -> Self {
+    fn with_returned(mut self, nodes: impl Iterator<Item = usize>, replicas: usize) -> Self {
         let vacant = replicas.saturating_sub(self.in_sync.len());
         for node in nodes.filter(|_| vacant > 0) {
             if !self.in_sync.contains(&node) {
                 self.in_sync.push(node);
-                self.back.push(node);
+                self.returned.push(node);
             }
         }
         self

@@ -77,7 +77,7 @@ pub fn plan_rows<'a>(
         absent: &absent,
     };
     let assignment = plan(&input)?;
-    let kept = kept.iter().map(|places| still_kept(places, &candidates, &assignment, partitions));
+    let kept = kept.iter().map(|places| still_reserved(places, &candidates, &assignment, partitions));
     let kept = kept.filter(|places| !places.partitions.is_empty()).collect();
     Ok(Planned { rows: assignment.rows, kept })
 }
@@ -88,7 +88,7 @@ fn absent(places: &KeptPlaces) -> Absent {
 }
 
 /// The subset of `places` that the plan keeps reserved or has reassigned to the returned node.
-fn still_kept(
+fn still_reserved(
     places: &KeptPlaces,
     candidates: &[Candidate],
     plan: &Assignment,

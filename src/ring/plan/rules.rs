@@ -2,7 +2,7 @@
 //!
 //! Choosing owners and choosing replicas are the same problem with different tables.
 
-use super::problem::{Problem, Row};
+use super::problem::{PartitionRow, Problem};
 use super::share::Share;
 
 /// The cost of a node that must not hold the partition.
@@ -15,7 +15,7 @@ pub(super) struct Rules<'a> {
     /// Each node's share of all slots.
     pub(super) shares: Vec<Share>,
     /// Number of slots to fill per partition.
-    pub(super) places: Vec<usize>,
+    pub(super) slots: Vec<usize>,
     /// Per partition, the zones already used by the owner and by reserved assignments.
     pub(super) taken: Vec<Vec<usize>>,
     costs: Vec<u32>,
@@ -33,16 +33,16 @@ pub(super) struct Placement {
 impl<'a> Rules<'a> {
     /// One slot per partition, for its owner. One move costs more than all possible full syncs together.
     pub(super) fn for_owners(problem: &'a Problem<'_>) -> Self {
-        let copies_at_most = u32::try_from(problem.rows.len()).unwrap_or(u32::MAX / 4);
-        let cost = |row: &Row, node: usize| {
+        let max_full_syncs = u32::try_from(problem.rows.len()).unwrap_or(u32::MAX / 4);
+        let cost = |row: &PartitionRow, node: usize| {
             // A move that is forced occurs in every plan, so it need not be counted.
             let keeper = row.owner.filter(|&owner| problem.may_own(row, owner));
-            let copy = u32::from(!row.in_sync.contains(&node));
+            let full_sync = u32::from(!row.in_sync.contains(&node));
             match keeper {
                 _ if !problem.may_own(row, node) => FORBIDDEN,
                 Some(owner) if owner == node => 0,
-                Some(_) => copies_at_most + 1 + copy,
-                None => copy,
+                Some(_) => max_full_syncs + 1 + full_sync,
+                None => full_sync,
             }
         };
         let count = problem.rows.len();
@@ -52,7 +52,7 @@ impl<'a> Rules<'a> {
     /// The slots other than the owner's and the reserved ones. `kept` lists, per partition, the absent nodes with a
     /// reservation.
     pub(super) fn for_replicas(problem: &'a Problem<'_>, owners: &[Option<usize>], kept: &[Vec<usize>]) -> Self {
-        let cost = |row: &Row, node: usize| {
+        let cost = |row: &PartitionRow, node: usize| {
             let owner = owners[row.partition.index()];
             if owner.is_none() || owner == Some(node) || !problem.may_replicate(row, node) {
                 FORBIDDEN
@@ -60,7 +60,7 @@ impl<'a> Rules<'a> {
                 u32::from(!row.in_sync.contains(&node))
             }
         };
-        let fixed = |row: &Row, node: usize| problem.keeps_copy(row, node);
+        let fixed = |row: &PartitionRow, node: usize| problem.keeps_replica(row, node);
         let zones_of = |(owner, kept): (&Option<usize>, &Vec<usize>)| {
             let owner = owner.iter().map(|&owner| problem.zones[owner]);
             owner.chain(kept.iter().map(|&absent| problem.absent[absent].zone)).collect()
@@ -74,8 +74,8 @@ impl<'a> Rules<'a> {
         problem: &'a Problem<'_>,
         taken: Vec<Vec<usize>>,
         wanted: &[usize],
-        cost: impl Fn(&Row, usize) -> u32,
-        fixed: impl Fn(&Row, usize) -> bool,
+        cost: impl Fn(&PartitionRow, usize) -> u32,
+        fixed: impl Fn(&PartitionRow, usize) -> bool,
     ) -> Self {
         let nodes = problem.nodes.len();
         let (cost, fixed) = (&cost, &fixed);
@@ -84,7 +84,14 @@ impl<'a> Rules<'a> {
         let available = |p: usize| costs[p * nodes..][..nodes].iter().filter(|&&cost| cost != FORBIDDEN).count();
         let places: Vec<usize> = (0..problem.rows.len()).map(|p| available(p).min(wanted[p])).collect();
         let weights: Vec<u32> = problem.nodes.iter().map(|node| node.weight).collect();
-        Self { zones: &problem.zones, shares: Share::of(places.iter().sum(), &weights), places, taken, costs, fixed }
+        Self {
+            zones: &problem.zones,
+            shares: Share::of(places.iter().sum(), &weights),
+            slots: places,
+            taken,
+            costs,
+            fixed,
+        }
     }
 
     pub(super) fn nodes(&self) -> usize {

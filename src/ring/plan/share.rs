@@ -23,9 +23,9 @@ pub(super) struct Marginal {
 
 impl Share {
     /// Divides the slots among nodes with these weights.
-    pub(super) fn of(places: usize, weights: &[u32]) -> Vec<Self> {
+    pub(super) fn of(slots: usize, weights: &[u32]) -> Vec<Self> {
         let total: u128 = weights.iter().map(|&weight| u128::from(weight)).sum();
-        weights.iter().map(|&weight| Self::new(places as u128 * u128::from(weight), total, weight)).collect()
+        weights.iter().map(|&weight| Self::new(slots as u128 * u128::from(weight), total, weight)).collect()
     }
 
     fn new(numerator: u128, total: u128, weight: u32) -> Self {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_further_place_costs_more_than_the_one_before() {
+    fn marginal_cost_strictly_increases() {
         for share in Share::of(64, &[1, 3, 7, u32::MAX]) {
             assert!((0..80).all(|count| share.add(count) < share.add(count + 1)));
         }

@@ -33,22 +33,22 @@ pub(crate) fn plan_sparing<'a>(
     let Some(mut sparing) = sparing else { return Ok(best) };
     let zones = members.iter().map(|member| (&member.id.node, member.zone.as_deref())).collect();
     for (row, wanted) in sparing.rows.iter_mut().zip(best.rows) {
-        make_as_safe(row, wanted, &zones);
+        restore_redundancy(row, wanted, &zones);
     }
     Ok(sparing)
 }
 
 /// Gives the row as many replicas and zones as the optimal plan has: a replica on a busy node is better than none.
-fn make_as_safe(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTreeMap<&NodeName, Option<&str>>) {
+fn restore_redundancy(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTreeMap<&NodeName, Option<&str>>) {
     let spread = |nodes: &[NodeName]| nodes.iter().map(|node| zones.get(node)).collect::<BTreeSet<_>>().len();
     if row.len() >= best.len() && spread(row) >= spread(&best) {
         return;
     }
-    let (copies, mut seen) = (best.len().max(row.len()), BTreeSet::new());
+    let (replicas, mut seen) = (best.len().max(row.len()), BTreeSet::new());
     let more: Vec<NodeName> = best.into_iter().filter(|node| !row.contains(node)).collect();
     let (first_of_zone, others): (Vec<_>, Vec<_>) =
         row.drain(..).chain(more).partition(|node| seen.insert(zones.get(node)));
-    row.extend(first_of_zone.into_iter().chain(others).take(copies));
+    row.extend(first_of_zone.into_iter().chain(others).take(replicas));
     row[1..].sort_unstable();
 }
 

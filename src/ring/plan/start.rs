@@ -7,13 +7,13 @@ use super::rules::{FORBIDDEN, Placement, Rules};
 /// Fills every slot. Each partition independently gets the most zones and then the lowest cost, so no cycle of
 /// exchanges can reduce the cost. Ties go to the node furthest below its share, which leaves less to rebalance.
 pub(super) fn place(rules: &Rules<'_>) -> Placement {
-    let partitions = rules.places.len();
+    let partitions = rules.slots.len();
     let mut placement = Placement { holders: vec![Vec::new(); partitions], held: vec![Vec::new(); rules.nodes()] };
     let mut order: Vec<usize> = (0..partitions).collect();
     // Most constrained partitions first, because the others can adapt.
     order.sort_by_key(|&partition| cheapest_nodes(rules.costs(partition)));
     for partition in order {
-        for _ in 0..rules.places[partition] {
+        for _ in 0..rules.slots[partition] {
             if let Some(node) = next_holder(rules, &placement, partition) {
                 placement.holders[partition].push(node);
                 placement.held[node].push(partition);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::PlanError;
-use super::problem::{Problem, Row};
+use super::problem::{PartitionRow, Problem};
 use super::share::Share;
 
 /// Rejects a plan that breaks a rule.
@@ -16,7 +16,7 @@ pub(super) fn check(problem: &Problem<'_>, rows: &[Vec<usize>], kept: &[Vec<usiz
     check_balance(problem, rows)
 }
 
-fn broken_rule(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usize]) -> Option<&'static str> {
+fn broken_rule(problem: &Problem<'_>, row: &PartitionRow, planned: &[usize], kept: &[usize]) -> Option<&'static str> {
     let nodes = 0..problem.nodes.len();
     let Some((&owner, others)) = planned.split_first() else {
         let unowned_in_vain = nodes.into_iter().any(|node| problem.may_own(row, node));
@@ -31,11 +31,11 @@ fn broken_rule(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usiz
     if planned.iter().collect::<BTreeSet<_>>().len() != planned.len() {
         return Some("replicas are on distinct nodes");
     }
-    if let Some(rule) = broken_wish(problem, row, owner) {
+    if let Some(rule) = broken_owner_rule(problem, row, owner) {
         return Some(rule);
     }
     let possible = nodes.into_iter().filter(|&node| node == owner || problem.may_replicate(row, node)).count();
-    if let Some(rule) = broken_promise(problem, row, planned, kept) {
+    if let Some(rule) = broken_reservation_rule(problem, row, planned, kept) {
         return Some(rule);
     }
     let wanted = problem.replicas - kept.len();
@@ -43,7 +43,12 @@ fn broken_rule(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usiz
 }
 
 /// Checks the rules for assignments reserved for offline nodes.
-fn broken_promise(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[usize]) -> Option<&'static str> {
+fn broken_reservation_rule(
+    problem: &Problem<'_>,
+    row: &PartitionRow,
+    planned: &[usize],
+    kept: &[usize],
+) -> Option<&'static str> {
     let had_it = |&at: &usize| problem.absent[at].node.places.contains(&row.partition);
     if !kept.iter().all(had_it) {
         return Some("replica assignments are reserved only for their previous holders");
@@ -54,7 +59,7 @@ fn broken_promise(problem: &Problem<'_>, row: &Row, planned: &[usize], kept: &[u
 }
 
 /// Checks the planned owner against freezes, pins, pause and cordons, in order of precedence.
-fn broken_wish(problem: &Problem<'_>, row: &Row, owner: usize) -> Option<&'static str> {
+fn broken_owner_rule(problem: &Problem<'_>, row: &PartitionRow, owner: usize) -> Option<&'static str> {
     let can = |node: usize| !problem.excludes(row, node);
     let now = row.owner.filter(|&node| can(node));
     if let Some(now) = now.filter(|&node| problem.nodes[node].frozen) {
@@ -150,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wish_of_operators_that_is_broken_is_named() {
+    fn each_broken_operator_rule_is_named() {
         let broken = |paused, pins: &[(u16, &str)], rows: [usize; 3]| {
             broken_by(&["a", "b", "c", "d"], paused, pins, &rows.map(|owner| vec![owner]))
         };
@@ -189,9 +194,9 @@ mod tests {
         let (replicas, candidates, current, absent) = (1, &candidates[..], &current[..], &[][..]);
         let input = PlanInput { partitions, replicas, candidates, current, paused, pins, absent };
         let problem = Problem::new(&input).unwrap();
-        let refused = PlanError::Invalid { rule: "owners are balanced by weight", at: "node a".to_owned() };
+        let rejected = PlanError::Invalid { rule: "owners are balanced by weight", at: "node a".to_owned() };
         let none = [const { vec![] }; 2];
         assert_eq!(check(&problem, &[vec![0], vec![1]], &none), Ok(()));
-        assert_eq!(check(&problem, &[vec![0], vec![0]], &none), Err(refused));
+        assert_eq!(check(&problem, &[vec![0], vec![0]], &none), Err(rejected));
     }
 }

@@ -12,7 +12,7 @@ use super::{HashMap, Port, subject};
 use crate::types::Chance;
 
 /// Maximum number of subjects in the match cache.
-const FOUND_MAX: usize = 1024;
+const MATCH_CACHE_MAX: usize = 1024;
 
 /// A subscription. Modified only under the switch's lock; the mutable fields are atomic so that it can be shared.
 #[derive(Debug)]
@@ -23,33 +23,33 @@ pub(super) struct Subscriber {
     pub(super) to: mpsc::Sender<Message>,
     pub(super) port: Arc<Port>,
     /// The subscription has reached the switch.
-    known: AtomicBool,
+    registered: AtomicBool,
     /// The subscription has ended.
     gone: AtomicBool,
 }
 
 impl Subscriber {
     fn is_reachable(&self) -> bool {
-        self.known.load(Relaxed) && !self.gone.load(Relaxed) && self.port.is_connected() && !self.to.is_closed()
+        self.registered.load(Relaxed) && !self.gone.load(Relaxed) && self.port.is_connected() && !self.to.is_closed()
     }
 }
 
 /// The subscribers whose patterns match a subject.
 #[derive(Debug, Default)]
-struct Found {
+struct SubjectMatches {
     plain: Vec<Arc<Subscriber>>,
     /// By queue group, in the order of their first members.
     queues: Vec<Vec<Arc<Subscriber>>>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Interest {
+pub(super) struct SubscriptionTable {
     subscribers: BTreeMap<u64, Arc<Subscriber>>,
     by_prefix: HashMap<String, Vec<u64>>,
     /// Per bus, the subscriptions that have not reached the switch yet.
-    on_the_way: HashMap<u64, Vec<u64>>,
+    in_flight: HashMap<u64, Vec<u64>>,
     /// Matches cached by subject, because many messages share one. Cleared when a subscription is added or removed.
-    found: HashMap<String, Found>,
+    match_cache: HashMap<String, SubjectMatches>,
     last_id: u64,
 }
 
@@ -65,9 +65,9 @@ fn literal_prefix(pattern: &str) -> &str {
     pattern
 }
 
-impl Interest {
+impl SubscriptionTable {
     pub(super) fn next_id(&mut self) -> u64 {
-        self.found.clear();
+        self.match_cache.clear();
         self.last_id += 1;
         self.last_id
     }
@@ -80,47 +80,47 @@ impl Interest {
         port: &Arc<Port>,
     ) -> u64 {
         let id = self.next_id();
-        self.on_the_way.entry(port.number).or_default().push(id);
+        self.in_flight.entry(port.number).or_default().push(id);
         self.by_prefix.entry(literal_prefix(pattern).to_owned()).or_default().push(id);
         let (pattern, queue, port) = (pattern.to_owned(), queue.map(str::to_owned), Arc::clone(port));
         let (known, gone) = (AtomicBool::new(false), AtomicBool::new(false));
-        let subscriber = Subscriber { id, pattern, queue, to, port, known, gone };
+        let subscriber = Subscriber { id, pattern, queue, to, port, registered: known, gone };
         self.subscribers.insert(id, Arc::new(subscriber));
         id
     }
 
     /// Marks a subscription as having reached the switch.
-    pub(super) fn known(&mut self, id: u64) {
+    pub(super) fn register(&mut self, id: u64) {
         let Some(subscriber) = self.subscribers.get(&id) else { return };
-        subscriber.known.store(true, Relaxed);
+        subscriber.registered.store(true, Relaxed);
         let port = subscriber.port.number;
-        if let Some(ids) = self.on_the_way.get_mut(&port) {
+        if let Some(ids) = self.in_flight.get_mut(&port) {
             ids.retain(|on_the_way| *on_the_way != id);
             if ids.is_empty() {
-                self.on_the_way.remove(&port);
+                self.in_flight.remove(&port);
             }
         }
     }
 
     /// Marks all of a bus's subscriptions as having reached the switch.
-    pub(super) fn all_known(&mut self, port: u64) {
-        if self.on_the_way.is_empty() {
+    pub(super) fn register_all(&mut self, port: u64) {
+        if self.in_flight.is_empty() {
             return;
         }
-        for id in self.on_the_way.remove(&port).unwrap_or_default() {
+        for id in self.in_flight.remove(&port).unwrap_or_default() {
             if let Some(subscriber) = self.subscribers.get(&id) {
-                subscriber.known.store(true, Relaxed);
+                subscriber.registered.store(true, Relaxed);
             }
         }
     }
 
     /// Removes a subscription. Messages in flight are still delivered, and then its stream ends.
     pub(super) fn remove(&mut self, id: u64) {
-        self.known(id);
+        self.register(id);
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
         subscriber.gone.store(true, Relaxed);
         // The cache holds a sender, and the stream ends only once all senders are dropped.
-        self.found.clear();
+        self.match_cache.clear();
         let prefix = literal_prefix(&subscriber.pattern);
         if let Some(ids) = self.by_prefix.get_mut(prefix) {
             ids.retain(|known| *known != id);
@@ -131,19 +131,19 @@ impl Interest {
     }
 
     /// Chooses the recipients of a message: every matching plain subscription, and one member of each queue group.
-    pub(super) fn choose(&mut self, to: &str, chance: &Chance) -> Vec<Arc<Subscriber>> {
-        if !self.found.contains_key(to) {
-            if self.found.len() >= FOUND_MAX {
-                self.found.clear();
+    pub(super) fn choose(&mut self, to: &str, rng: &Chance) -> Vec<Arc<Subscriber>> {
+        if !self.match_cache.contains_key(to) {
+            if self.match_cache.len() >= MATCH_CACHE_MAX {
+                self.match_cache.clear();
             }
-            self.found.insert(to.to_owned(), self.find(to));
+            self.match_cache.insert(to.to_owned(), self.find(to));
         }
-        let Some(found) = self.found.get(to) else { return Vec::new() };
+        let Some(found) = self.match_cache.get(to) else { return Vec::new() };
         let reachable = |of: &'_ &Arc<Subscriber>| of.is_reachable();
         let mut chosen: Vec<_> = found.plain.iter().filter(reachable).cloned().collect();
         for queue in &found.queues {
             let last = queue.iter().filter(reachable).count().checked_sub(1);
-            let one = last.map(|last| chance.up_to(u64::try_from(last).unwrap_or(u64::MAX)));
+            let one = last.map(|last| rng.up_to(u64::try_from(last).unwrap_or(u64::MAX)));
             let one = one.and_then(|one| queue.iter().filter(reachable).nth(usize::try_from(one).unwrap_or(0)));
             chosen.extend(one.cloned());
         }
@@ -151,14 +151,14 @@ impl Interest {
     }
 
     /// The matching subscribers, in subscription order.
-    fn find(&self, to: &str) -> Found {
+    fn find(&self, to: &str) -> SubjectMatches {
         let dots = to.match_indices('.').map(|(at, _)| &to[..at]);
         let prefixes = std::iter::once("").chain(dots).chain(std::iter::once(to));
         let ids = prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten();
         let known = ids.filter_map(|id| self.subscribers.get(id));
         let mut matching: Vec<_> = known.filter(|known| subject::matches(&known.pattern, to)).collect();
         matching.sort_unstable_by_key(|known| known.id);
-        let mut found = Found::default();
+        let mut found = SubjectMatches::default();
         for subscriber in matching {
             let of_same =
                 |queue: &&mut Vec<Arc<Subscriber>>| queue.first().is_some_and(|f| f.queue == subscriber.queue);

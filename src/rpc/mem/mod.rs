@@ -22,8 +22,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Bus, BusError, Headers, Message, RequestError, Source, Subscription};
 use crate::types::{Chance, Process};
 
-use interest::Interest;
-use post::Post;
+use interest::SubscriptionTable;
+use post::DeliveryQueue;
 pub use post::{BusFaults, BusFired};
 
 /// The NATS server's default.
@@ -42,27 +42,27 @@ fn inbox_of(subject: &str) -> Option<u64> {
 /// The in-memory equivalent of a NATS server. Clones refer to the same switch.
 #[derive(Debug, Clone)]
 pub struct MemSwitch {
-    shared: Arc<Shared>,
+    shared: Arc<SwitchShared>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
+struct SwitchShared {
+    state: Mutex<SwitchState>,
     /// Wakes the delivery task when the earliest due time moves earlier.
-    sooner: tokio::sync::Notify,
+    wake_delivery: tokio::sync::Notify,
     process: Process,
 }
 
 #[derive(Debug)]
-struct State {
-    interest: Interest,
+struct SwitchState {
+    interest: SubscriptionTable,
     /// Pending requests by inbox number. Sending `None` signals "no responders".
     waiting: HashMap<u64, (oneshot::Sender<Option<Message>>, Arc<Port>)>,
     last_inbox: u64,
-    post: Post,
+    post: DeliveryQueue,
     faults: BusFaults,
     fired: BusFired,
-    chance: Chance,
+    rng: Chance,
 }
 
 /// Observes the messages published on a bus.
@@ -79,8 +79,8 @@ struct Port {
     number: u64,
     connected: AtomicBool,
     /// Whether outbound and inbound messages get through. If not, they are dropped silently.
-    carries_out: AtomicBool,
-    carries_in: AtomicBool,
+    outbound_open: AtomicBool,
+    inbound_open: AtomicBool,
     delay_ms: AtomicU64,
     dropped: AtomicU64,
     pending: AtomicU64,
@@ -92,8 +92,8 @@ impl Port {
         self.connected.load(Ordering::SeqCst)
     }
 
-    fn hears(&self) -> bool {
-        self.is_connected() && self.carries_in.load(Ordering::SeqCst)
+    fn can_receive(&self) -> bool {
+        self.is_connected() && self.inbound_open.load(Ordering::SeqCst)
     }
 
     fn delay(&self) -> Duration {
@@ -122,17 +122,17 @@ impl MemSwitch {
 
     /// Like `new`, with delayed messages delivered by a task of `process`.
     pub fn under(seed: u64, process: Process) -> Self {
-        let state = State {
-            interest: Interest::default(),
+        let state = SwitchState {
+            interest: SubscriptionTable::default(),
             waiting: HashMap::default(),
             last_inbox: 0,
-            post: Post::default(),
+            post: DeliveryQueue::default(),
             faults: BusFaults::default(),
             fired: BusFired::default(),
-            chance: Chance::seeded(seed),
+            rng: Chance::seeded(seed),
         };
         let sooner = tokio::sync::Notify::new();
-        Self { shared: Arc::new(Shared { state: Mutex::new(state), sooner, process }) }
+        Self { shared: Arc::new(SwitchShared { state: Mutex::new(state), wake_delivery: sooner, process }) }
     }
 
     /// Connects a new bus.
@@ -149,8 +149,8 @@ impl MemSwitch {
         let port = Port {
             number: self.state().interest.next_id(),
             connected: AtomicBool::new(true),
-            carries_out: AtomicBool::new(true),
-            carries_in: AtomicBool::new(true),
+            outbound_open: AtomicBool::new(true),
+            inbound_open: AtomicBool::new(true),
             delay_ms: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             pending: AtomicU64::new(0),
@@ -174,7 +174,7 @@ impl MemSwitch {
         self.state().fired
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SwitchState> {
         self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -188,8 +188,8 @@ impl MemBus {
     /// Sets whether outbound and inbound messages get through. The loss is invisible to both this bus and the switch,
     /// so the bus is still assigned its share of a queue group's messages.
     pub fn set_carries(&self, out: bool, into: bool) {
-        self.port.carries_out.store(out, Ordering::SeqCst);
-        self.port.carries_in.store(into, Ordering::SeqCst);
+        self.port.outbound_open.store(out, Ordering::SeqCst);
+        self.port.inbound_open.store(into, Ordering::SeqCst);
     }
 
     /// Sets the maximum one-way delay of messages to and from this bus, in whole milliseconds.
@@ -199,7 +199,7 @@ impl MemBus {
 
     /// Simulates a round trip, which registers all of this bus's earlier subscriptions at the switch.
     pub fn made_round_trip(&self) {
-        self.switch.state().interest.all_known(self.port.number);
+        self.switch.state().interest.register_all(self.port.number);
     }
 
     /// Number of this bus's requests that are awaiting a response.
@@ -219,7 +219,7 @@ impl MemBus {
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 
-    fn hand_over(&self, message: Message) {
+    fn send_to_switch(&self, message: Message) {
         if let Some(tap) = &self.port.tap {
             tap.published(&message);
         }
@@ -232,7 +232,7 @@ impl Bus for MemBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
         self.check(&message.subject, &message.headers, &message.payload)?;
         // As with a real server, "no responders" is reported only to a requester on the same connection.
-        self.hand_over(message);
+        self.send_to_switch(message);
         Ok(())
     }
 
@@ -252,11 +252,11 @@ impl Bus for MemBus {
             state.waiting.insert(inbox, (tx, Arc::clone(&self.port)));
             inbox
         };
-        let _entry = Entry::new(self.clone(), inbox);
+        let _entry = InboxGuard::new(self.clone(), inbox);
         let reply = [INBOX, &inbox.to_string()].concat();
-        self.hand_over(Message { subject: subject.to_owned(), reply: Some(reply), headers, payload });
+        self.send_to_switch(Message { subject: subject.to_owned(), reply: Some(reply), headers, payload });
         match tokio::time::timeout(timeout, rx).await {
-            Ok(Ok(Some(answer))) => Ok(answer),
+            Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Err(RequestError::NoResponders(subject.to_owned())),
             _ => Err(RequestError::Timeout(subject.to_owned(), timeout)),
         }
@@ -268,8 +268,8 @@ impl Bus for MemBus {
         }
         let (to, messages) = mpsc::channel(capacity.max(1));
         let id = self.switch.state().interest.add(subject, queue, to, &self.port);
-        self.switch.introduce(id);
-        Ok(Box::new(Subscribed { messages, id, switch: self.switch.clone() }))
+        self.switch.register_subscription(id);
+        Ok(Box::new(MemSubscription { messages, id, switch: self.switch.clone() }))
     }
 
     async fn flush(&self) -> Result<(), BusError> {
@@ -294,19 +294,19 @@ impl Bus for MemBus {
 }
 
 /// Removes a pending request's inbox on drop, however the request ends.
-struct Entry {
+struct InboxGuard {
     bus: MemBus,
     inbox: u64,
 }
 
-impl Entry {
+impl InboxGuard {
     fn new(bus: MemBus, inbox: u64) -> Self {
         bus.port.pending.fetch_add(1, Ordering::SeqCst);
         Self { bus, inbox }
     }
 }
 
-impl Drop for Entry {
+impl Drop for InboxGuard {
     fn drop(&mut self) {
         self.bus.switch.state().waiting.remove(&self.inbox);
         self.bus.port.pending.fetch_sub(1, Ordering::SeqCst);
@@ -314,20 +314,20 @@ impl Drop for Entry {
 }
 
 /// Unsubscribes when dropped.
-struct Subscribed {
+struct MemSubscription {
     messages: mpsc::Receiver<Message>,
     id: u64,
     switch: MemSwitch,
 }
 
-impl Source for Subscribed {
+impl Source for MemSubscription {
     /// The switch knows which messages are in flight, so no count is needed.
     fn let_go(&mut self, _more: u64) {
         self.switch.state().interest.remove(self.id);
     }
 }
 
-impl Stream for Subscribed {
+impl Stream for MemSubscription {
     type Item = Message;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
@@ -335,7 +335,7 @@ impl Stream for Subscribed {
     }
 }
 
-impl Drop for Subscribed {
+impl Drop for MemSubscription {
     fn drop(&mut self) {
         self.switch.state().interest.remove(self.id);
     }

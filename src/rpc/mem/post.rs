@@ -1,7 +1,7 @@
 //! Message delivery for the in-memory bus: from a bus to the switch, and from the switch to each recipient.
 //!
-//! A message is delivered immediately or queued until it is due. Order is preserved within each `Way`. One task
-//! delivers the queued messages and exits when the queue is empty. Start at `MemSwitch::send`.
+//! A message is delivered immediately or queued until it is due. Order is preserved within each `DeliveryLane`. One
+//! task delivers the queued messages and exits when the queue is empty. Start at `MemSwitch::send`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::super::Message;
 use super::interest::Subscriber;
-use super::{HashMap, MemSwitch, Port, Shared, State, inbox_of};
+use super::{HashMap, MemSwitch, Port, SwitchShared, SwitchState, inbox_of};
 
 /// Faults to inject, all off by default. They apply to responses too.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -51,29 +51,29 @@ pub struct BusFired {
 
 /// An item in flight, by its next destination.
 #[derive(Debug)]
-enum Parcel {
+enum PendingDelivery {
     Switch { from: Arc<Port>, message: Message },
     Subscriber { to: Arc<Subscriber>, message: Message },
-    Requester { inbox: u64, answer: Option<Message> },
+    Requester { inbox: u64, response: Option<Message> },
     Subscription { id: u64 },
 }
 
 /// A channel within which order is preserved. Subscription registrations are not ordered.
 #[derive(Debug, Clone, Copy)]
-enum Way<'a> {
+enum DeliveryLane<'a> {
     Out(u64, &'a str),
     In(u64),
-    Answer(u64),
+    Response(u64),
     Subscription,
 }
 
-impl Parcel {
-    fn way(&self) -> Way<'_> {
+impl PendingDelivery {
+    fn lane(&self) -> DeliveryLane<'_> {
         match self {
-            Self::Switch { from, message } => Way::Out(from.number, &message.subject),
-            Self::Subscriber { to, .. } => Way::In(to.id),
-            Self::Requester { inbox, .. } => Way::Answer(*inbox),
-            Self::Subscription { .. } => Way::Subscription,
+            Self::Switch { from, message } => DeliveryLane::Out(from.number, &message.subject),
+            Self::Subscriber { to, .. } => DeliveryLane::In(to.id),
+            Self::Requester { inbox, .. } => DeliveryLane::Response(*inbox),
+            Self::Subscription { .. } => DeliveryLane::Subscription,
         }
     }
 }
@@ -83,30 +83,32 @@ type DeliveryOrder = (Instant, u64);
 
 /// The lanes that have items in flight.
 #[derive(Debug, Default)]
-struct Ways {
+struct DeliveryLanes {
     out: HashMap<u64, HashMap<String, DeliveryOrder>>,
     into: HashMap<u64, DeliveryOrder>,
-    answers: HashMap<u64, DeliveryOrder>,
+    responses: HashMap<u64, DeliveryOrder>,
 }
 
-impl Ways {
-    fn is_free(&self, way: Way<'_>) -> bool {
-        match way {
-            Way::Out(port, subject) => self.out.get(&port).is_none_or(|of_port| !of_port.contains_key(subject)),
-            Way::In(id) => !self.into.contains_key(&id),
-            Way::Answer(inbox) => !self.answers.contains_key(&inbox),
-            Way::Subscription => true,
+impl DeliveryLanes {
+    fn is_free(&self, lane: DeliveryLane<'_>) -> bool {
+        match lane {
+            DeliveryLane::Out(port, subject) => {
+                self.out.get(&port).is_none_or(|of_port| !of_port.contains_key(subject))
+            }
+            DeliveryLane::In(id) => !self.into.contains_key(&id),
+            DeliveryLane::Response(inbox) => !self.responses.contains_key(&inbox),
+            DeliveryLane::Subscription => true,
         }
     }
 
     /// Adds an item to a lane. Returns its due time, postponed if necessary to preserve order.
-    fn set_out(&mut self, way: Way<'_>, due: Instant) -> Instant {
+    fn enqueue(&mut self, lane: DeliveryLane<'_>, due: Instant) -> Instant {
         let later = |turn: &mut DeliveryOrder| {
             *turn = (due.max(turn.0), turn.1 + 1);
             turn.0
         };
-        let known = match way {
-            Way::Out(port, subject) => {
+        let known = match lane {
+            DeliveryLane::Out(port, subject) => {
                 let of_port = self.out.entry(port).or_default();
                 let known = of_port.get_mut(subject).map(later);
                 if known.is_none() {
@@ -114,116 +116,116 @@ impl Ways {
                 }
                 known
             }
-            Way::In(id) => Some(later(self.into.entry(id).or_insert((due, 0)))),
-            Way::Answer(inbox) => Some(later(self.answers.entry(inbox).or_insert((due, 0)))),
-            Way::Subscription => None,
+            DeliveryLane::In(id) => Some(later(self.into.entry(id).or_insert((due, 0)))),
+            DeliveryLane::Response(inbox) => Some(later(self.responses.entry(inbox).or_insert((due, 0)))),
+            DeliveryLane::Subscription => None,
         };
         known.unwrap_or(due)
     }
 
-    fn arrived(&mut self, way: Way<'_>) {
-        match way {
-            Way::Out(port, subject) => {
+    fn arrived(&mut self, lane: DeliveryLane<'_>) {
+        match lane {
+            DeliveryLane::Out(port, subject) => {
                 if let Some(of_port) = self.out.get_mut(&port) {
-                    one_less(of_port, subject);
+                    decrement(of_port, subject);
                 }
             }
-            Way::In(id) => one_less(&mut self.into, &id),
-            Way::Answer(inbox) => one_less(&mut self.answers, &inbox),
-            Way::Subscription => {}
+            DeliveryLane::In(id) => decrement(&mut self.into, &id),
+            DeliveryLane::Response(inbox) => decrement(&mut self.responses, &inbox),
+            DeliveryLane::Subscription => {}
         }
     }
 }
 
-fn one_less<K, Q>(turns: &mut HashMap<K, DeliveryOrder>, way: &Q)
+fn decrement<K, Q>(turns: &mut HashMap<K, DeliveryOrder>, lane: &Q)
 where
     K: std::borrow::Borrow<Q> + std::hash::Hash + Eq,
     Q: std::hash::Hash + Eq + ?Sized,
 {
-    let Some((_, waiting)) = turns.get_mut(way) else { return };
+    let Some((_, waiting)) = turns.get_mut(lane) else { return };
     *waiting -= 1;
     if *waiting == 0 {
-        turns.remove(way);
+        turns.remove(lane);
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Post {
+pub(super) struct DeliveryQueue {
     /// Boxed, because the map moves its values on insertion.
-    due: BTreeMap<(Instant, u64), Box<Parcel>>,
-    ways: Ways,
+    due: BTreeMap<(Instant, u64), Box<PendingDelivery>>,
+    lanes: DeliveryLanes,
     /// The latest due time per bus, across subjects. Used only to count reorderings.
     last_out: HashMap<u64, Instant>,
     count: u64,
-    is_carried: bool,
+    task_running: bool,
 }
 
-impl Post {
+impl DeliveryQueue {
     /// Whether the lane has nothing in flight.
-    fn is_free(&self, way: Way<'_>) -> bool {
-        self.due.is_empty() || self.ways.is_free(way)
+    fn is_free(&self, lane: DeliveryLane<'_>) -> bool {
+        self.due.is_empty() || self.lanes.is_free(lane)
     }
 
     fn first_due(&self) -> Option<Instant> {
         self.due.first_key_value().map(|((due, _), _)| *due)
     }
 
-    fn take_due(&mut self, now: Instant) -> Option<Parcel> {
+    fn take_due(&mut self, now: Instant) -> Option<PendingDelivery> {
         let first = self.due.first_entry().filter(|first| first.key().0 <= now)?;
         let parcel = first.remove();
-        self.ways.arrived(parcel.way());
+        self.lanes.arrived(parcel.lane());
         Some(*parcel)
     }
 }
 
 impl MemSwitch {
     /// Registers a subscription at the switch, immediately or after a delay.
-    pub(super) fn introduce(&self, id: u64) {
+    pub(super) fn register_subscription(&self, id: u64) {
         let mut state = self.state();
         let first = state.post.first_due();
-        let delay = state.draw(state.faults.subscribe);
+        let delay = state.random_delay(state.faults.subscribe);
         if delay.is_zero() {
-            return state.interest.known(id);
+            return state.interest.register(id);
         }
         state.fired.subscribed_late += 1;
-        state.post_later(delay, Parcel::Subscription { id });
-        self.carry(state, first);
+        state.post_later(delay, PendingDelivery::Subscription { id });
+        self.wake_delivery_task(state, first);
     }
 
     /// Sends a message from a bus to the switch, immediately or after a delay.
     pub(super) fn send(&self, from: &Arc<Port>, message: Message) {
         let mut state = self.state();
-        if !from.carries_out.load(Ordering::SeqCst) {
+        if !from.outbound_open.load(Ordering::SeqCst) {
             state.fired.swallowed += 1;
             return;
         }
         let first = state.post.first_due();
         let (common, own) = (state.faults.delay, from.delay());
-        let delay = state.draw(common) + state.draw(own);
-        if delay.is_zero() && state.post.is_free(Way::Out(from.number, &message.subject)) {
+        let delay = state.random_delay(common) + state.random_delay(own);
+        if delay.is_zero() && state.post.is_free(DeliveryLane::Out(from.number, &message.subject)) {
             state.route(from, message);
         } else {
             let from = Arc::clone(from);
-            state.post_later(delay, Parcel::Switch { from, message });
+            state.post_later(delay, PendingDelivery::Switch { from, message });
         }
-        self.carry(state, first);
+        self.wake_delivery_task(state, first);
     }
 
     /// If the earliest due time has changed, starts the delivery task or wakes the running one.
-    fn carry(&self, mut state: MutexGuard<'_, State>, first_before: Option<Instant>) {
+    fn wake_delivery_task(&self, mut state: MutexGuard<'_, SwitchState>, first_before: Option<Instant>) {
         if state.post.first_due() == first_before {
             return;
         }
-        if std::mem::replace(&mut state.post.is_carried, true) {
+        if std::mem::replace(&mut state.post.task_running, true) {
             drop(state);
-            return self.shared.sooner.notify_one();
+            return self.shared.wake_delivery.notify_one();
         }
         drop(state);
-        self.shared.process.spawn(carry_all(Arc::clone(&self.shared)));
+        self.shared.process.spawn(run_deliveries(Arc::clone(&self.shared)));
     }
 }
 
-async fn carry_all(shared: Arc<Shared>) {
+async fn run_deliveries(shared: Arc<SwitchShared>) {
     loop {
         let next = {
             let mut state = shared.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -234,7 +236,7 @@ async fn carry_all(shared: Arc<Shared>) {
             match state.post.first_due() {
                 Some(due) => due,
                 None => {
-                    state.post.is_carried = false;
+                    state.post.task_running = false;
                     state.post.last_out.clear();
                     return;
                 }
@@ -243,7 +245,7 @@ async fn carry_all(shared: Arc<Shared>) {
         tokio::select! {
             biased;
             () = tokio::time::sleep_until(next) => {}
-            () = shared.sooner.notified() => {}
+            () = shared.wake_delivery.notified() => {}
         }
     }
 }
@@ -253,47 +255,47 @@ fn now() -> Instant {
     Instant::now()
 }
 
-impl State {
-    fn draw(&self, up_to: Duration) -> Duration {
-        Duration::from_millis(self.chance.up_to(u64::try_from(up_to.as_millis()).unwrap_or(u64::MAX)))
+impl SwitchState {
+    fn random_delay(&self, up_to: Duration) -> Duration {
+        Duration::from_millis(self.rng.up_to(u64::try_from(up_to.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    fn post_later(&mut self, delay: Duration, parcel: Parcel) {
-        let (due, way) = (now() + delay, parcel.way());
-        self.fired.delayed += u64::from(!delay.is_zero() && !matches!(way, Way::Subscription));
-        if let Way::Out(port, _) = way {
+    fn post_later(&mut self, delay: Duration, parcel: PendingDelivery) {
+        let (due, lane) = (now() + delay, parcel.lane());
+        self.fired.delayed += u64::from(!delay.is_zero() && !matches!(lane, DeliveryLane::Subscription));
+        if let DeliveryLane::Out(port, _) = lane {
             let last = self.post.last_out.entry(port).or_insert(due);
             self.fired.reordered += u64::from(due < *last);
             *last = due.max(*last);
         }
-        let due = self.post.ways.set_out(way, due);
+        let due = self.post.lanes.enqueue(lane, due);
         self.post.count += 1;
         self.post.due.insert((due, self.post.count), Box::new(parcel));
     }
 
-    fn arrive(&mut self, parcel: Parcel) {
+    fn arrive(&mut self, parcel: PendingDelivery) {
         match parcel {
-            Parcel::Switch { from, message } => self.route(&from, message),
-            Parcel::Subscriber { to, message } => self.hand(&to, message),
-            Parcel::Requester { inbox, answer } => self.answer(inbox, answer),
-            Parcel::Subscription { id } => self.interest.known(id),
+            PendingDelivery::Switch { from, message } => self.route(&from, message),
+            PendingDelivery::Subscriber { to, message } => self.deliver(&to, message),
+            PendingDelivery::Requester { inbox, response: answer } => self.complete_request(inbox, answer),
+            PendingDelivery::Subscription { id } => self.interest.register(id),
         }
     }
 
     /// Routes a message that has reached the switch.
     fn route(&mut self, from: &Arc<Port>, message: Message) {
-        self.interest.all_known(from.number);
+        self.interest.register_all(from.number);
         if let Some(inbox) = inbox_of(&message.subject).filter(|inbox| self.waiting.contains_key(inbox)) {
-            return self.towards_requester(inbox, Some(message));
+            return self.send_to_requester(inbox, Some(message));
         }
-        let chosen = self.interest.choose(&message.subject, &self.chance);
+        let chosen = self.interest.choose(&message.subject, &self.rng);
         if chosen.is_empty() {
             if let Some(tap) = &from.tap {
                 tap.unheard(&message);
             }
             let of_sender = |inbox: &u64| self.waiting.get(inbox).is_some_and(|(_, port)| port.number == from.number);
             if let Some(inbox) = message.reply.as_deref().and_then(inbox_of).filter(of_sender) {
-                self.towards_requester(inbox, None);
+                self.send_to_requester(inbox, None);
             }
             return;
         }
@@ -303,57 +305,57 @@ impl State {
             if self.is_lost() {
                 continue;
             }
-            let copies = if self.is_doubled() { 2 } else { 1 };
+            let copies = if self.is_duplicated() { 2 } else { 1 };
             for copy in 1..=copies {
                 // The last delivery takes the message instead of cloning it.
                 let message = if nth == last && copy == copies { message.take() } else { message.clone() };
                 let Some(message) = message else { continue };
-                let delay = self.draw(chosen.port.delay()) + self.draw(self.faults.delay_in);
-                if delay.is_zero() && self.post.is_free(Way::In(chosen.id)) {
-                    self.hand(&chosen, message);
+                let delay = self.random_delay(chosen.port.delay()) + self.random_delay(self.faults.delay_in);
+                if delay.is_zero() && self.post.is_free(DeliveryLane::In(chosen.id)) {
+                    self.deliver(&chosen, message);
                 } else {
-                    self.post_later(delay, Parcel::Subscriber { to: Arc::clone(&chosen), message });
+                    self.post_later(delay, PendingDelivery::Subscriber { to: Arc::clone(&chosen), message });
                 }
             }
         }
     }
 
     fn is_lost(&mut self) -> bool {
-        let lost = self.chance.hits(self.faults.loss);
+        let lost = self.rng.hits(self.faults.loss);
         self.fired.lost += u64::from(lost);
         lost
     }
 
-    fn is_doubled(&mut self) -> bool {
-        let doubled = self.chance.hits(self.faults.duplicate);
+    fn is_duplicated(&mut self) -> bool {
+        let doubled = self.rng.hits(self.faults.duplicate);
         self.fired.duplicated += u64::from(doubled);
         doubled
     }
 
-    fn hand(&mut self, to: &Subscriber, message: Message) {
-        if !to.port.hears() {
+    fn deliver(&mut self, to: &Subscriber, message: Message) {
+        if !to.port.can_receive() {
             self.fired.swallowed += 1;
         } else if let Err(TrySendError::Full(_)) = to.to.try_send(message) {
             to.port.dropped.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    fn towards_requester(&mut self, inbox: u64, answer: Option<Message>) {
+    fn send_to_requester(&mut self, inbox: u64, response: Option<Message>) {
         if self.is_lost() {
             return;
         }
         let delay = self.waiting.get(&inbox).map_or(Duration::ZERO, |(_, port)| port.delay());
-        let delay = self.draw(delay) + self.draw(self.faults.delay_in);
+        let delay = self.random_delay(delay) + self.random_delay(self.faults.delay_in);
         if delay.is_zero() {
-            self.answer(inbox, answer);
+            self.complete_request(inbox, response);
         } else {
             // No ordering is needed: each inbox belongs to one requester, which may be gone by then.
-            self.post_later(delay, Parcel::Requester { inbox, answer });
+            self.post_later(delay, PendingDelivery::Requester { inbox, response });
         }
     }
 
-    fn answer(&mut self, inbox: u64, answer: Option<Message>) {
-        if self.waiting.get(&inbox).is_some_and(|(_, port)| !port.hears()) {
+    fn complete_request(&mut self, inbox: u64, answer: Option<Message>) {
+        if self.waiting.get(&inbox).is_some_and(|(_, port)| !port.can_receive()) {
             self.fired.swallowed += 1;
         } else if let Some((waiter, _)) = self.waiting.remove(&inbox) {
             // The requester may have just timed out.

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_subjects_are_known() {
+    fn malformed_subjects_are_rejected() {
         for bad in ["", "a..b", ".a", "a b", "a\u{b}b", "ä\u{2003}b", "a.>.b"] {
             assert!(!is_pattern(bad), "{bad}");
         }

@@ -27,7 +27,7 @@ async fn the_same_seed_chooses_the_same_members_of_a_queue_group() {
 }
 
 #[tokio::test]
-async fn a_bus_cut_off_gets_nothing_and_its_group_serves_on() {
+async fn a_disconnected_bus_gets_nothing_and_the_rest_of_its_queue_group_serves() {
     let switch = MemSwitch::new(1);
     let (one, two, sender) = (switch.bus(), switch.bus(), switch.bus());
     let mut cut = one.subscribe("a", Some("q"), 64).await.unwrap();
@@ -41,7 +41,7 @@ async fn a_bus_cut_off_gets_nothing_and_its_group_serves_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_message_is_a_time_out_for_who_waits_for_its_answer() {
+async fn a_lost_request_times_out() {
     let switch = MemSwitch::new(1);
     let bus = switch.bus();
     let _deaf = bus.subscribe("a", None, 1).await.unwrap();
@@ -74,14 +74,14 @@ async fn delayed_messages_keep_their_order_per_subject_and_overtake_each_other_a
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_come_twice_and_a_request_is_answered_once_all_the_same() {
+async fn a_duplicated_request_completes_once() {
     let switch = MemSwitch::new(1);
     let (caller, bus) = (switch.bus(), switch.bus());
-    let mut asked = bus.subscribe("a", None, 8).await.unwrap();
+    let mut requests = bus.subscribe("a", None, 8).await.unwrap();
     switch.set_faults(BusFaults { duplicate: 1.0, ..BusFaults::default() });
     let answering = async {
         for _ in 0..2 {
-            let reply = asked.next().await.unwrap().reply.unwrap();
+            let reply = requests.next().await.unwrap().reply.unwrap();
             bus.publish(message(&reply)).await.unwrap();
         }
     };
@@ -92,7 +92,7 @@ async fn messages_come_twice_and_a_request_is_answered_once_all_the_same() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bus_that_cannot_send_does_not_know_it_and_one_that_cannot_receive_takes_its_share() {
+async fn one_way_outages_drop_messages_silently() {
     let switch = MemSwitch::new(1);
     let (one, two) = (switch.bus(), switch.bus());
     let mut source = two.subscribe("a", None, 8).await.unwrap();
@@ -109,7 +109,7 @@ async fn a_bus_that_cannot_send_does_not_know_it_and_one_that_cannot_receive_tak
 }
 
 #[tokio::test(start_paused = true)]
-async fn that_nobody_listens_is_told_as_late_as_an_answer_would_be() {
+async fn no_responders_is_delayed_like_a_response() {
     let switch = MemSwitch::new(1);
     let bus = switch.bus();
     bus.set_delay(Duration::from_millis(50));
@@ -119,7 +119,7 @@ async fn that_nobody_listens_is_told_as_late_as_an_answer_would_be() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscription_gets_nothing_until_it_is_known_which_whatever_its_bus_sends_next_brings_about() {
+async fn a_delayed_subscription_is_registered_by_the_next_send_or_round_trip() {
     let switch = MemSwitch::new(1);
     switch.set_faults(BusFaults { subscribe: Duration::from_millis(1000), ..BusFaults::default() });
     let (listener, sender) = (switch.bus(), switch.bus());
@@ -139,7 +139,7 @@ async fn a_subscription_gets_nothing_until_it_is_known_which_whatever_its_bus_se
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_on_its_way_to_a_subscription_keeps_its_order_and_is_lost_with_it() {
+async fn messages_in_flight_to_a_subscription_stay_ordered_and_are_lost_when_it_is_dropped() {
     let switch = MemSwitch::new(1);
     switch.set_faults(BusFaults { delay_in: Duration::from_millis(50), ..BusFaults::default() });
     let (listener, sender) = (switch.bus(), switch.bus());

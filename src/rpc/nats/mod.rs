@@ -13,12 +13,14 @@ use async_nats::{HeaderMap, StatusCode};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::heard::Listening;
+use super::heard::ListenerSource;
 use super::{Bus, BusError, Headers, Message, RequestError, Subscription, subject, way_back};
-use crate::connect::{Answerer, Bundler, Connection, Connections, InboxError, Listener, Outbound, SEND_TIMEOUT};
+use crate::connect::{
+    Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
+};
 
 /// How long to wait for the listener's round trip before treating the link as slow.
-const IN_FORCE_PATIENCE: Duration = Duration::from_millis(500);
+const LISTENER_FLUSH_WAIT: Duration = Duration::from_millis(500);
 /// How long a round trip to the server may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -44,7 +46,7 @@ impl NatsBus {
     /// The listener, if responses must be sent through it. Across a gateway, a client's new reply subscription may not
     /// have propagated yet. The server can still route the response, but only from the connection to which it delivered
     /// the request.
-    fn answering(&self) -> Option<&Listener> {
+    fn response_listener(&self) -> Option<&Listener> {
         self.listener.as_ref().filter(|_| self.connection.is_clustered())
     }
 
@@ -63,10 +65,10 @@ impl NatsBus {
     async fn publish_single(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, reply, headers, payload } = message;
         let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
-        self.bundler().send_single(message, None).await.map_err(|error| self.refused(error))
+        self.bundler().send_single(message, None).await.map_err(|error| self.to_bus_error(error))
     }
 
-    fn refused(&self, error: InboxError) -> BusError {
+    fn to_bus_error(&self, error: InboxError) -> BusError {
         match error {
             InboxError::Disconnected => BusError::Disconnected,
             InboxError::NotSent(reason) => BusError::Client(reason),
@@ -109,7 +111,7 @@ fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
 }
 
 fn received(message: async_nats::Message) -> Message {
-    let unheard = (message.status == Some(StatusCode::NO_RESPONDERS)).then(way_back::unheard);
+    let no_responders = (message.status == Some(StatusCode::NO_RESPONDERS)).then(way_back::no_responders_header);
     let headers: Headers = message.headers.map_or_else(Vec::new, |map| {
         let pairs = map.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
         pairs.map(|(name, value)| (name.to_string(), value.to_string())).collect()
@@ -117,7 +119,7 @@ fn received(message: async_nats::Message) -> Message {
     Message {
         subject: message.subject.as_str().to_owned(),
         reply: message.reply.map(|reply| reply.as_str().to_owned()),
-        headers: headers.into_iter().chain(unheard).collect(),
+        headers: headers.into_iter().chain(no_responders).collect(),
         payload: message.payload,
     }
 }
@@ -127,7 +129,7 @@ impl Bus for NatsBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
         self.check(&message.headers, &message.payload)?;
         let is_bare = message.reply.is_none() && message.headers.is_empty();
-        if is_bare && self.bundler().answer(&message.subject, &message.payload) {
+        if is_bare && self.bundler().queue_response(&message.subject, &message.payload) {
             // Yield occasionally, so that a long run of responses is sent as it is produced.
             tokio::task::coop::consume_budget().await;
             return Ok(());
@@ -144,15 +146,15 @@ impl Bus for NatsBus {
     ) -> Result<Message, RequestError> {
         self.check(&headers, &payload)?;
         let inbox = self.connection.inbox();
-        let answer = match header_map(&headers)? {
+        let response = match header_map(&headers)? {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
-            map => Box::pin(inbox.request(Answerer::Listener, subject.into(), map, payload, timeout)).await,
+            map => Box::pin(inbox.request(ExpectedResponder::Listener, subject.into(), map, payload, timeout)).await,
         };
-        match answer {
+        match response {
             Ok(message) => Ok(received(message)),
             Err(InboxError::NoResponders) => Err(RequestError::NoResponders(subject.to_owned())),
             Err(InboxError::Timeout) => Err(RequestError::Timeout(subject.to_owned(), timeout)),
-            Err(error) => Err(RequestError::NotSent(self.refused(error))),
+            Err(error) => Err(RequestError::NotSent(self.to_bus_error(error))),
         }
     }
 
@@ -162,17 +164,17 @@ impl Bus for NatsBus {
 
     async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
         if let Some(listener) = &self.listener {
-            let heard = listener.subscribe(subject, queue, capacity);
+            let subscription = listener.subscribe(subject, queue, capacity);
             // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
             // overtake the subscription.
-            let in_force = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
+            let in_force = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
             if in_force.is_ok()
                 || listener.is_connected()
-                || !listener.is_refused() && tokio::time::timeout(SEND_TIMEOUT, listener.in_force()).await.is_ok()
+                || !listener.is_rejected() && tokio::time::timeout(SEND_TIMEOUT, listener.flush()).await.is_ok()
                 // NATS is down: both connections will recover together.
                 || !self.connection.is_connected()
             {
-                return Ok(Box::new(Listening::new(heard)));
+                return Ok(Box::new(ListenerSource::new(subscription)));
             }
             // The listener has already logged one warning for all subjects.
             tracing::debug!(
@@ -188,7 +190,7 @@ impl Bus for NatsBus {
     async fn answer(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, headers, payload, .. } = &message;
         // A response relayed through another node must stay ordered with other messages to that node.
-        if let Some(listener) = self.answering().filter(|_| !way_back::leads_to_node(subject)) {
+        if let Some(listener) = self.response_listener().filter(|_| !way_back::is_relay_subject(subject)) {
             self.check(headers, payload)?;
             if listener.publish(subject, headers, payload) {
                 return Ok(());
@@ -198,11 +200,11 @@ impl Bus for NatsBus {
     }
 
     async fn flush(&self) -> Result<(), BusError> {
-        if let Some(listener) = self.answering().filter(|listener| listener.is_connected()) {
+        if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
             // If the server is down, the round trip below reports it.
-            let _ = tokio::time::timeout(IN_FORCE_PATIENCE, listener.in_force()).await;
+            let _ = tokio::time::timeout(LISTENER_FLUSH_WAIT, listener.flush()).await;
         }
-        self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.refused(error))
+        self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
     }
 
     fn is_connected(&self) -> bool {
@@ -226,8 +228,8 @@ impl Bus for NatsBus {
     }
 
     fn dropped(&self) -> u64 {
-        let unheard = self.listener.as_ref().map_or(0, Listener::dropped);
-        self.dropped.load(Ordering::Relaxed) + self.connection.slow_consumers() + unheard
+        let listener_dropped = self.listener.as_ref().map_or(0, Listener::dropped);
+        self.dropped.load(Ordering::Relaxed) + self.connection.slow_consumers() + listener_dropped
     }
 }
 
@@ -245,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_that_would_break_the_protocol_is_refused() {
+    fn a_header_that_would_break_the_protocol_is_rejected() {
         let headers = vec![("A".to_owned(), "b\r\nC: d".to_owned())];
         assert!(matches!(header_map(&headers), Err(BusError::Client(_))));
     }

@@ -1,7 +1,7 @@
 //! A subscription on a real NATS connection that is bounded and can be ended without losing messages.
 //!
 //! Lossless ending relies on the client and server agreeing on the message count, so queue subscriptions are recreated
-//! after a reconnect. Start at `Bounded::poll_next`.
+//! after a reconnect. Start at `BoundedSubscription::poll_next`.
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
@@ -26,24 +26,24 @@ pub(super) async fn open(
     queue: Option<&str>,
     capacity: usize,
 ) -> Result<Subscription, BusError> {
-    let how = SubscriptionSpec {
+    let spec = SubscriptionSpec {
         client: bus.connection.client().clone(),
         subject: subject.into(),
         queue: queue.map(str::to_owned),
     };
-    let (from, connects) = how.subscribe().await?;
-    let bundler = subject::is_of_one_node(subject).then(|| bus.bundler().clone());
-    let unread = Unread { messages: VecDeque::new(), capacity, dropped: Arc::clone(&bus.dropped), bundler };
+    let (from, connects) = spec.subscribe().await?;
+    let bundler = subject::is_single_node_pattern(subject).then(|| bus.bundler().clone());
+    let unread = UnreadBuffer { messages: VecDeque::new(), capacity, dropped: Arc::clone(&bus.dropped), bundler };
     let reconnected = changed(bus.connection.connected());
-    Ok(Box::new(Bounded {
-        from,
-        how,
+    Ok(Box::new(BoundedSubscription {
+        subscriber: from,
+        spec,
         connects,
         reconnected,
         renewing: None,
         unread,
         received: 0,
-        leaving: Leaving::No,
+        leaving: UnsubscribeState::No,
     }))
 }
 
@@ -95,36 +95,36 @@ fn changed(mut connected: watch::Receiver<bool>) -> BoxFuture<'static, watch::Re
 ///
 /// The client has only one bound for all subscriptions. This per-subscription bound is applied when the reader polls,
 /// by draining everything that has arrived. An intermediate task would add a wake-up per message.
-struct Bounded {
-    from: Subscriber,
-    how: SubscriptionSpec,
+struct BoundedSubscription {
+    subscriber: Subscriber,
+    spec: SubscriptionSpec,
     connects: u64,
     reconnected: BoxFuture<'static, watch::Receiver<bool>>,
     renewing: Option<BoxFuture<'static, Result<(Subscriber, u64), BusError>>>,
-    unread: Unread,
+    unread: UnreadBuffer,
     received: u64,
-    leaving: Leaving,
+    leaving: UnsubscribeState,
 }
 
 /// Progress of a lossless unsubscribe.
-enum Leaving {
+enum UnsubscribeState {
     No,
     /// Unsubscribe after this many more messages; not yet passed to the client.
     After(u64),
-    Told,
+    Requested,
 }
 
-impl Bounded {
+impl BoundedSubscription {
     /// Recreates the subscription after a reconnect. The server restarts its message count from zero but the client
     /// does not, which would make a lossless unsubscribe impossible. Done immediately, while other clients are still
     /// reconnecting.
     fn renew(&mut self, cx: &mut Context<'_>) {
-        if matches!(self.leaving, Leaving::Told) {
+        if matches!(self.leaving, UnsubscribeState::Requested) {
             return;
         }
         if self.renewing.is_none() && self.is_outdated() {
-            let how = self.how.clone();
-            self.renewing = Some(Box::pin(async move { how.subscribe().await }));
+            let spec = self.spec.clone();
+            self.renewing = Some(Box::pin(async move { spec.subscribe().await }));
         }
         let Some(Poll::Ready(renewed)) = self.renewing.as_mut().map(|renewing| renewing.as_mut().poll(cx)) else {
             return;
@@ -132,42 +132,42 @@ impl Bounded {
         self.renewing = None;
         // A failure means that the connection is down again; the next reconnect retries.
         if let Ok((fresh, connects)) = renewed {
-            let mut old = std::mem::replace(&mut self.from, fresh);
+            let mut old = std::mem::replace(&mut self.subscriber, fresh);
             (self.connects, self.received) = (connects, 0);
             // Sent directly after the new subscription. If the client's queue is full, dropping `old` unsubscribes too.
             let _ = unconstrained(old.unsubscribe()).now_or_never();
-            take_in_all(&mut old, cx, |message| self.unread.add(message));
+            drain_all_ready(&mut old, cx, |message| self.unread.add(message));
         }
     }
 
     /// Whether this is a queue subscription that predates the last reconnect.
     fn is_outdated(&self) -> bool {
-        self.how.queue.is_some() && self.how.connects() != self.connects
+        self.spec.queue.is_some() && self.spec.connects() != self.connects
     }
 
     /// Advances a lossless unsubscribe. It uses unsubscribe-after, for which the server and client count messages
     /// exactly; a plain unsubscribe, or the client's own drain, drops messages in flight.
     fn leave(&mut self, cx: &mut Context<'_>) {
         self.renew(cx);
-        let Leaving::After(more) = self.leaving else { return };
+        let UnsubscribeState::After(more) = self.leaving else { return };
         // A command issued while disconnected would reach the server after the reconnect has reset its count.
-        if !self.how.is_connected() || self.renewing.is_some() || self.is_outdated() {
+        if !self.spec.is_connected() || self.renewing.is_some() || self.is_outdated() {
             return;
         }
         let (unread, received) = (&mut self.unread, &mut self.received);
-        take_in_all(&mut self.from, cx, |message| {
+        drain_all_ready(&mut self.subscriber, cx, |message| {
             *received += 1;
             unread.add(message);
         });
-        if unconstrained(self.from.unsubscribe_after(self.received + more)).now_or_never().is_some() {
-            self.leaving = Leaving::Told;
+        if unconstrained(self.subscriber.unsubscribe_after(self.received + more)).now_or_never().is_some() {
+            self.leaving = UnsubscribeState::Requested;
         }
     }
 
     /// Buffers the messages that have arrived. Returns whether the subscription has ended.
-    fn take_in(&mut self, cx: &mut Context<'_>) -> bool {
+    fn buffer_ready(&mut self, cx: &mut Context<'_>) -> bool {
         let (unread, received) = (&mut self.unread, &mut self.received);
-        take_in(&mut self.from, cx, |message| {
+        drain_ready(&mut self.subscriber, cx, |message| {
             *received += 1;
             unread.add(message);
         })
@@ -175,7 +175,7 @@ impl Bounded {
 }
 
 /// Passes ready messages to `each`, within the task's cooperative budget. Returns whether the subscription has ended.
-fn take_in(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) -> bool {
+fn drain_ready(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) -> bool {
     loop {
         match Pin::new(&mut *from).poll_next(cx) {
             Poll::Ready(Some(message)) => each(message),
@@ -186,12 +186,12 @@ fn take_in(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(asy
 }
 
 /// Drains all ready messages regardless of the task's budget: any left behind would be lost or not counted.
-fn take_in_all(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) {
-    let all = std::future::poll_fn(|cx| Poll::Ready(take_in(from, cx, &mut each)));
+fn drain_all_ready(from: &mut Subscriber, cx: &mut Context<'_>, mut each: impl FnMut(async_nats::Message)) {
+    let all = std::future::poll_fn(|cx| Poll::Ready(drain_ready(from, cx, &mut each)));
     let _ = pin!(unconstrained(all)).poll(cx);
 }
 
-struct Unread {
+struct UnreadBuffer {
     messages: VecDeque<Message>,
     capacity: usize,
     dropped: Arc<AtomicU64>,
@@ -199,7 +199,7 @@ struct Unread {
     bundler: Option<Bundler>,
 }
 
-impl Unread {
+impl UnreadBuffer {
     fn add(&mut self, message: async_nats::Message) {
         let mut keep = |message| match self.messages.len() < self.capacity {
             true => self.messages.push_back(message),
@@ -215,22 +215,22 @@ impl Unread {
     }
 }
 
-impl Source for Bounded {
+impl Source for BoundedSubscription {
     fn let_go(&mut self, more: u64) {
-        self.leaving = Leaving::After(more);
+        self.leaving = UnsubscribeState::After(more);
         // Whatever cannot be done immediately is done on the reader's next poll.
         self.leave(&mut Context::from_waker(Waker::noop()));
     }
 }
 
-impl Stream for Bounded {
+impl Stream for BoundedSubscription {
     type Item = Message;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
         let this = &mut *self;
         loop {
             this.leave(cx);
-            let ended = this.take_in(cx);
+            let ended = this.buffer_ready(cx);
             if let Some(message) = this.unread.messages.pop_front() {
                 return Poll::Ready(Some(message));
             }

@@ -69,7 +69,7 @@ pub enum Answer {
 
 impl Answer {
     /// Sends the response. A send failure is only logged; the caller sees a timeout.
-    pub(super) async fn give(
+    pub(super) async fn send(
         self,
         bus: &dyn Bus,
         me: &NodeId,

@@ -14,22 +14,22 @@ use crate::types::Time;
 use crate::types::guard::{self, Guard};
 
 /// How often to check whether the gate has reopened.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Confirmation = BoxFuture<'static, Result<(), NotCommitted>>;
 
-fn ask(grant: &Grant) -> Option<Confirmation> {
+fn request_confirmation(grant: &Grant) -> Option<Confirmation> {
     let log = grant.log().filter(|_| grant.may_be_confirmed())?;
     Some(log.confirm())
 }
 
 /// Requests confirmation before execution, which proves nothing about it. Only used when a test disables
 /// `Guard::ConfirmAfterExecution`.
-pub(super) fn asked_too_early(grant: &Grant) -> Option<Confirmation> {
+pub(super) fn premature_confirmation(grant: &Grant) -> Option<Confirmation> {
     if guard::holds(Guard::ConfirmAfterExecution) || grant.is_current() {
         return None;
     }
-    ask(grant)
+    request_confirmation(grant)
 }
 
 impl Server {
@@ -41,17 +41,17 @@ impl Server {
         early: Option<Confirmation>,
         deadline: Time,
     ) -> Result<(), Refusal> {
-        let Some(mut question) = early.or_else(|| ask(grant)) else {
+        let Some(mut confirmation) = early.or_else(|| request_confirmation(grant)) else {
             return Err(self.unconfirmed(operation, "the lease expired during execution"));
         };
         let limit = deadline.min(self.parts.clock.now() + self.parts.limits.execution);
         loop {
             let left = limit.since(self.parts.clock.now());
-            let answer = tokio::time::timeout(LOOK_EVERY.min(left), &mut question).await;
+            let result = tokio::time::timeout(POLL_INTERVAL.min(left), &mut confirmation).await;
             if grant.is_current() {
                 return Ok(());
             }
-            match answer {
+            match result {
                 Ok(Ok(())) if grant.may_be_confirmed() => {
                     self.parts.observer.confirmed();
                     return Ok(());

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures::FutureExt;
 
-use super::slot::Mode;
+use super::slot::PartitionMode;
 use super::{Job, Notice, Refusal, Server, confirm, waiting};
-use crate::rpc::trace::{Span, SpanRole, carrying};
+use crate::rpc::trace::{Span, SpanRole, with_trace_context};
 use crate::service::{Grant, Preparation, Request};
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, http_status_of, within};
@@ -21,11 +21,11 @@ impl Server {
             None => Arc::clone(self).execute(grant, job, Span::NONE).boxed(),
             Some(trace) => {
                 let span =
-                    Span::below(Some(trace), SpanRole::Works, || format!("{:.64} at owner", job.request.operation));
+                    Span::below(Some(trace), SpanRole::Internal, || format!("{:.64} at owner", job.request.operation));
                 span.set_number("nats_ring.partition", job.partition.get().into());
                 span.set_text("nats_ring.epoch", &grant.epoch());
                 let carried = span.carried().unwrap_or_else(|| trace.clone());
-                carrying(Some(carried), Arc::clone(self).execute(grant, job, span)).boxed()
+                with_trace_context(Some(carried), Arc::clone(self).execute(grant, job, span)).boxed()
             }
         };
         if (&mut execution).now_or_never().is_none() {
@@ -42,7 +42,7 @@ impl Server {
         let running = RunningGuard { server: &self, partition };
         if left.is_zero() {
             drop(running);
-            return Box::pin(self.refuse(job, Refusal::NotExecuted("the request deadline had passed".into()))).await;
+            return Box::pin(self.reject(job, Refusal::NotExecuted("the request deadline had passed".into()))).await;
         }
         if let Some(prepared) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);
@@ -55,7 +55,7 @@ impl Server {
             (result, Some(until)) => {
                 drop(running);
                 let left = deadline.since(self.parts.clock.now());
-                (None, Box::pin(waiting::answered_after(until, result, left)).await)
+                (None, Box::pin(waiting::respond_after(until, result, left)).await)
             }
         };
         let code = result.as_ref().err().map_or("ok", Refusal::code);
@@ -67,7 +67,7 @@ impl Server {
                 span.fail(code);
             }
         }
-        answer.give(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
+        answer.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result).await;
         drop(running);
     }
 
@@ -78,7 +78,7 @@ impl Server {
         (operation, request): (&str, Request),
         deadline: Time,
     ) -> (Result<Bytes, Refusal>, Option<Preparation>) {
-        let (early, limit) = (confirm::asked_too_early(grant), self.parts.limits.execution);
+        let (early, limit) = (confirm::premature_confirmation(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
         match within(limit, work).await {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
@@ -94,11 +94,11 @@ impl Server {
         }
     }
 
-    fn ended(&self, partition: PartitionId) {
+    fn execution_ended(&self, partition: PartitionId) {
         self.running.fetch_sub(1, Ordering::Relaxed);
         let Some(mut slot) = self.slot(partition) else { return };
         slot.running -= 1;
-        if let Mode::Parked(epoch) = slot.mode
+        if let PartitionMode::Parked(epoch) = slot.mode
             && slot.running == 0
         {
             self.notice(Notice::Idle(partition, epoch));
@@ -114,6 +114,6 @@ struct RunningGuard<'a> {
 
 impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
-        self.server.ended(self.partition);
+        self.server.execution_ended(self.partition);
     }
 }

@@ -31,7 +31,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{Clock, Epoch, NodeId, PartitionCount, PartitionId, Process, Time};
 
 pub use answer::{Answer, Refusal, error_body, plain_message};
-use slot::{Mode, Slot};
+use slot::{PartitionMode, RequestSlot};
 
 /// Observes request outcomes, for metrics.
 pub trait RequestObserver: Send + Sync + 'static {
@@ -127,11 +127,11 @@ pub struct Job {
 }
 
 /// How a request is handled.
-enum Decision {
+enum DispatchDecision {
     Run(Grant, Job),
-    PassOn(Job, Route),
-    Refuse(Job, Refusal),
-    Held,
+    Forward(Job, Route),
+    Reject(Job, Refusal),
+    Parked,
 }
 
 /// The dependencies of a server.
@@ -163,7 +163,7 @@ pub struct ServerParts {
 /// The server of one incarnation.
 pub struct Server {
     parts: ServerParts,
-    slots: Vec<Mutex<Slot>>,
+    slots: Vec<Mutex<RequestSlot>>,
     running: AtomicUsize,
     closed: AtomicBool,
     /// Notified when a request is parked.
@@ -185,56 +185,61 @@ impl Server {
         })
     }
 
-    fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, Slot>> {
+    fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, RequestSlot>> {
         // Service panics are caught elsewhere and never occur under this lock.
         self.slots.get(partition.index()).map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Accepts one request. Returns promptly: an execution that has to wait continues in its own task.
     pub async fn dispatch(self: &Arc<Self>, job: Job) {
-        if let Some(sending) = self.take(job) {
+        if let Some(sending) = self.admit(job) {
             sending.await;
         }
     }
 
     /// Runs or parks the job, or returns a future that forwards or rejects it. Not `async`, because the job would
     /// enlarge every enclosing future.
-    fn take(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
+    fn admit(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
         match self.decide(job) {
-            Decision::Run(grant, job) => self.run(grant, job),
-            Decision::PassOn(job, route) => return Some(Box::pin(async move { self.pass_on(job, &route).await })),
-            Decision::Refuse(job, refusal) => return Some(Box::pin(self.refuse(job, refusal))),
-            Decision::Held => {}
+            DispatchDecision::Run(grant, job) => self.run(grant, job),
+            DispatchDecision::Forward(job, route) => {
+                return Some(Box::pin(async move { self.forward(job, &route).await }));
+            }
+            DispatchDecision::Reject(job, refusal) => return Some(Box::pin(self.reject(job, refusal))),
+            DispatchDecision::Parked => {}
         }
         None
     }
 
-    fn decide(&self, job: Job) -> Decision {
+    fn decide(&self, job: Job) -> DispatchDecision {
         let partition = job.partition;
         let Some(mut slot) = self.slot(partition) else {
-            return Decision::Refuse(job, Refusal::NotExecuted(format!("there is no partition {partition}")));
+            return DispatchDecision::Reject(job, Refusal::NotExecuted(format!("there is no partition {partition}")));
         };
         match &slot.mode {
-            Mode::Serving(grant) if job.epoch <= grant.epoch() || !guard::holds(Guard::EpochOfRequest) => {
+            PartitionMode::Serving(grant) if job.epoch <= grant.epoch() || !guard::holds(Guard::EpochOfRequest) => {
                 let grant = grant.clone();
                 let may_act = grant.is_current() || grant.may_be_confirmed();
                 if guard::holds(Guard::GateBefore) && !may_act {
-                    return Decision::Refuse(job, Refusal::NotExecuted("the owner's lease is suspended".into()));
+                    return DispatchDecision::Reject(
+                        job,
+                        Refusal::NotExecuted("the owner's lease is suspended".into()),
+                    );
                 }
                 let limit = self.parts.limits.running;
                 if self.running.fetch_add(1, Ordering::Relaxed) >= limit {
                     self.running.fetch_sub(1, Ordering::Relaxed);
                     let reason = format!("the node is already executing its limit of {limit} requests");
-                    return Decision::Refuse(job, Refusal::Overloaded(reason));
+                    return DispatchDecision::Reject(job, Refusal::Overloaded(reason));
                 }
                 slot.running += 1;
-                Decision::Run(grant, job)
+                DispatchDecision::Run(grant, job)
             }
-            Mode::Serving(_) | Mode::Parked(_) => self.park(&mut slot, job),
-            Mode::Remote => match self.destination(partition, job.epoch) {
-                Some(route) => Decision::PassOn(job, route),
+            PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(&mut slot, job),
+            PartitionMode::Remote => match self.destination(partition, job.epoch) {
+                Some(route) => DispatchDecision::Forward(job, route),
                 None => match self.parts.table.lost(partition, self.parts.clock.now(), job.deadline) {
-                    Some(reason) => Decision::Refuse(job, Refusal::NotExecuted(reason)),
+                    Some(reason) => DispatchDecision::Reject(job, Refusal::NotExecuted(reason)),
                     None => self.park(&mut slot, job),
                 },
             },
@@ -249,14 +254,14 @@ impl Server {
         (not_behind && route.owner != self.parts.me).then_some(route)
     }
 
-    fn park(&self, slot: &mut Slot, job: Job) -> Decision {
+    fn park(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
         if self.closed.load(Ordering::SeqCst) {
-            return Decision::Refuse(job, Refusal::NotExecuted("the node is not in the ring".to_owned()));
+            return DispatchDecision::Reject(job, Refusal::NotExecuted("the node is not in the ring".to_owned()));
         }
         let limit = self.parts.limits.parked;
         if guard::holds(Guard::ParkedBound) && slot.parked.len() >= limit {
             let reason = format!("{limit} requests are already waiting for partition {}", job.partition);
-            return Decision::Refuse(job, Refusal::Overloaded(reason));
+            return DispatchDecision::Reject(job, Refusal::Overloaded(reason));
         }
         let partition = job.partition;
         slot.parked.push_back(job);
@@ -265,55 +270,55 @@ impl Server {
         if slot.parked.len() == limit * 3 / 4 {
             self.notice(Notice::Pressure(partition));
         }
-        Decision::Held
+        DispatchDecision::Parked
     }
 
     fn notice(&self, notice: Notice) {
         self.parts.notices.add(notice);
     }
 
-    async fn refuse(&self, job: Job, refusal: Refusal) {
+    async fn reject(&self, job: Job, refusal: Refusal) {
         self.parts.observer.answered(&job.request.operation, refusal.code(), Duration::ZERO);
         // A router retries unexecuted requests, and reports the failure itself if it gives up.
         if matches!(job.answer, Answer::Plain(_)) || !matches!(refusal, Refusal::NotExecuted(_)) {
             self.parts.observer.refused(&job.request.operation, job.partition, &refusal);
         }
-        job.answer.give(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(refusal)).await;
+        job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(refusal)).await;
     }
 
     /// Forwards a request to the owner, which responds directly to the caller. A local request is rejected as not
     /// executed instead, so that its router resends it.
-    async fn pass_on(&self, job: Job, route: &Route) {
+    async fn forward(&self, job: Job, route: &Route) {
         let reply = match &job.answer {
             Answer::Here(_) => {
-                return self.refuse(job, Refusal::NotExecuted("the partition is owned by another node".into())).await;
+                return self.reject(job, Refusal::NotExecuted("the partition is owned by another node".into())).await;
             }
             Answer::Nobody => None,
-            Answer::Plain(reply) if job.hops == 0 && self.hears_for(reply, job.partition) => {
-                Some(way_back::by(&self.parts.me, &route.subject, (job.partition, reply)))
+            Answer::Plain(reply) if job.hops == 0 && self.needs_reply_relay(reply, job.partition) => {
+                Some(way_back::relay_subject(&self.parts.me, &route.subject, (job.partition, reply)))
             }
             Answer::Native(reply) | Answer::Plain(reply) => Some(reply.clone()),
         };
         if guard::holds(Guard::HopLimit) && job.hops >= MAX_HOPS {
             let reason = format!("the request was forwarded {MAX_HOPS} times without reaching the owner");
-            return self.refuse(job, Refusal::NotExecuted(reason)).await;
+            return self.reject(job, Refusal::NotExecuted(reason)).await;
         }
-        let sent = match job.passed_on(route, self.parts.clock.now()) {
+        let sent = match job.encode_forwarded(route, self.parts.clock.now()) {
             Ok(payload) => {
                 let intent = if job.request.once.is_some_and(|once| once.again) { Intent::Again } else { Intent::Call };
                 let subject = intent.at(&route.subject);
                 self.parts.bus.publish(Message { subject, reply, headers: Vec::new(), payload }).await
             }
-            Err(error) => return self.refuse(job, Refusal::NotExecuted(error.to_string())).await,
+            Err(error) => return self.reject(job, Refusal::NotExecuted(error.to_string())).await,
         };
         if let Err(error) = sent {
-            self.refuse(job, Refusal::NotExecuted(error.to_string())).await;
+            self.reject(job, Refusal::NotExecuted(error.to_string())).await;
         }
     }
 
     /// Whether the response to a plain client must be relayed through this node, because the owner could not reach the
     /// client or may not exist.
-    fn hears_for(&self, reply: &str, partition: PartitionId) -> bool {
+    fn needs_reply_relay(&self, reply: &str, partition: PartitionId) -> bool {
         let lost = || self.parts.table.lost(partition, Time::ZERO, Time::ZERO).is_some();
         way_back::is_needed(&*self.parts.bus, reply) || lost()
     }
@@ -321,7 +326,7 @@ impl Server {
     /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.
     pub fn park_partition(&self, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
-        slot.mode = Mode::Parked(epoch);
+        slot.mode = PartitionMode::Parked(epoch);
         if slot.running == 0 {
             self.notice(Notice::Idle(partition, epoch));
         }
@@ -329,17 +334,17 @@ impl Server {
 
     /// Starts executing the partition's requests, including the parked ones.
     pub fn serve_partition(self: &Arc<Self>, grant: Grant) {
-        self.set_mode(grant.partition, Mode::Serving(grant));
+        self.set_mode(grant.partition, PartitionMode::Serving(grant));
     }
 
     /// Starts forwarding the partition's requests, including the parked ones.
     pub fn forward_partition(self: &Arc<Self>, partition: PartitionId) {
-        self.set_mode(partition, Mode::Remote);
+        self.set_mode(partition, PartitionMode::Remote);
     }
 
-    fn set_mode(self: &Arc<Self>, partition: PartitionId, mode: Mode) {
+    fn set_mode(self: &Arc<Self>, partition: PartitionId, mode: PartitionMode) {
         if let Some(mut slot) = self.slot(partition) {
-            let dropped = matches!(mode, Mode::Remote) && !guard::holds(Guard::ForwardAfterSwitch);
+            let dropped = matches!(mode, PartitionMode::Remote) && !guard::holds(Guard::ForwardAfterSwitch);
             slot.mode = mode;
             let parked = std::mem::take(&mut slot.parked);
             drop(slot);
@@ -351,7 +356,7 @@ impl Server {
     pub fn routes_changed(self: &Arc<Self>, partitions: &[PartitionId]) {
         for partition in partitions {
             if let Some(mut slot) = self.slot(*partition)
-                && matches!(slot.mode, Mode::Remote)
+                && matches!(slot.mode, PartitionMode::Remote)
             {
                 let parked = std::mem::take(&mut slot.parked);
                 drop(slot);
@@ -382,7 +387,7 @@ impl Server {
     pub async fn submit(self: &Arc<Self>, mut job: Job) -> oneshot::Receiver<Result<super::Reply, Refusal>> {
         let (answer, receiver) = oneshot::channel();
         job.answer = Answer::Here(answer);
-        if let Some(sending) = self.take(job) {
+        if let Some(sending) = self.admit(job) {
             sending.await;
         }
         receiver
@@ -390,18 +395,20 @@ impl Server {
 
     /// Whether the partition is served here and the gate is open.
     pub fn is_serving(&self, partition: PartitionId) -> bool {
-        self.slot(partition).is_some_and(|slot| matches!(&slot.mode, Mode::Serving(grant) if grant.is_current()))
+        self.slot(partition)
+            .is_some_and(|slot| matches!(&slot.mode, PartitionMode::Serving(grant) if grant.is_current()))
     }
 
     /// Whether the partition is served here while the gate is closed, so that requests need the followers'
     /// confirmation.
     pub(crate) fn is_suspended(&self, partition: PartitionId) -> bool {
-        self.slot(partition).is_some_and(|slot| matches!(&slot.mode, Mode::Serving(grant) if !grant.is_current()))
+        self.slot(partition)
+            .is_some_and(|slot| matches!(&slot.mode, PartitionMode::Serving(grant) if !grant.is_current()))
     }
 
     /// Whether requests for the partition are executed or parked here rather than forwarded.
     pub fn is_here(&self, partition: PartitionId) -> bool {
-        self.slot(partition).is_some_and(|slot| !matches!(slot.mode, Mode::Remote))
+        self.slot(partition).is_some_and(|slot| !matches!(slot.mode, PartitionMode::Remote))
     }
 
     /// Shuts down: rejects the parked requests, then waits up to `at_most` for the running ones.
@@ -412,7 +419,7 @@ impl Server {
         for partition in self.parts.partitions.ids() {
             let parked = self.slot(partition).map(|mut slot| std::mem::take(&mut slot.parked)).unwrap_or_default();
             for job in parked {
-                self.refuse(job, Refusal::NotExecuted("the node is leaving the ring".into())).await;
+                self.reject(job, Refusal::NotExecuted("the node is leaving the ring".into())).await;
             }
         }
         self.tasks.close();

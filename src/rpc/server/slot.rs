@@ -7,7 +7,7 @@ use crate::service::Grant;
 use crate::types::Epoch;
 
 #[derive(Debug, Default)]
-pub(super) enum Mode {
+pub(super) enum PartitionMode {
     /// Owned by another node, or the owner is unknown. Requests are forwarded, or parked until an owner is known.
     #[default]
     Remote,
@@ -18,8 +18,8 @@ pub(super) enum Mode {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Slot {
-    pub(super) mode: Mode,
+pub(super) struct RequestSlot {
+    pub(super) mode: PartitionMode,
     pub(super) running: usize,
     pub(super) parked: VecDeque<Job>,
 }

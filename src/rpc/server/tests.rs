@@ -25,10 +25,10 @@ const PARTITION: PartitionId = PartitionId::new(0);
 const REPLY: &str = "reply";
 
 /// Responds with the name of its node.
-struct Named(&'static str);
+struct NameEchoService(&'static str);
 
 #[async_trait]
-impl Service for Named {
+impl Service for NameEchoService {
     async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
         Ok(())
     }
@@ -68,7 +68,7 @@ impl Node {
         let server = Server::new(ServerParts {
             me: me.clone(),
             partitions,
-            service: Arc::new(Named(name)),
+            service: Arc::new(NameEchoService(name)),
             bus,
             gate: Arc::clone(&gate),
             clock,
@@ -82,12 +82,12 @@ impl Node {
     }
 
     /// Sets the owner in this node's routing table.
-    fn learns(&self, owner: &NodeId, epoch: u64) {
+    fn set_owner(&self, owner: &NodeId, epoch: u64) {
         self.table.update([(PARTITION, Some((owner.clone(), Epoch::new(epoch))))]);
         self.server.routes_changed(&[PARTITION]);
     }
 
-    fn serves(&self, epoch: u64) {
+    fn serve(&self, epoch: u64) {
         let token = FencingToken {
             ring: Uuid::nil(),
             generation: Generation::new(1),
@@ -97,11 +97,11 @@ impl Node {
         self.server.serve_partition(Grant::new(PARTITION, token, Validity::new(Arc::clone(&self.gate))));
     }
 
-    async fn takes(&self, epoch: u64, hops: u8) {
-        self.takes_named(epoch, hops, None, REPLY).await;
+    async fn dispatch(&self, epoch: u64, hops: u8) {
+        self.dispatch_with_id(epoch, hops, None, REPLY).await;
     }
 
-    async fn takes_named(&self, epoch: u64, hops: u8, once: Option<Once>, reply: &str) {
+    async fn dispatch_with_id(&self, epoch: u64, hops: u8, once: Option<Once>, reply: &str) {
         let remaining = Duration::from_secs(5);
         let request = Request {
             operation: "get".into(),
@@ -125,18 +125,18 @@ impl Node {
     }
 
     /// Dispatches one forwarded request. Returns false if there was none.
-    async fn takes_next(&mut self) -> bool {
+    async fn dispatch_next(&mut self) -> bool {
         let Some(Some(message)) = self.messages.next().now_or_never() else { return false };
         let (head, _) = open::<CallHead>(&message.payload).unwrap();
-        self.takes(head.epoch.get(), head.hops).await;
+        self.dispatch(head.epoch.get(), head.hops).await;
         true
     }
 }
 
 /// Counts the forwards between the two nodes until they stop, up to `at_most`.
-async fn passed_on(one: &mut Node, other: &mut Node, at_most: usize) -> usize {
+async fn count_forwards(one: &mut Node, other: &mut Node, at_most: usize) -> usize {
     let mut count = 0;
-    while count < at_most && (one.takes_next().await || other.takes_next().await) {
+    while count < at_most && (one.dispatch_next().await || other.dispatch_next().await) {
         count += 1;
     }
     count
@@ -150,12 +150,12 @@ async fn pair() -> (Node, Node, Subscription) {
 
 /// Each node believes that the other is the owner at the same epoch. This should never happen, but the request must
 /// still terminate.
-async fn between_two_who_disagree() -> usize {
+async fn forwards_in_routing_loop() -> usize {
     let (mut a, mut b, mut answers) = pair().await;
-    a.learns(&b.me, 5);
-    b.learns(&a.me, 5);
-    a.takes(0, 0).await;
-    let count = passed_on(&mut a, &mut b, 100).await;
+    a.set_owner(&b.me, 5);
+    b.set_owner(&a.me, 5);
+    a.dispatch(0, 0).await;
+    let count = count_forwards(&mut a, &mut b, 100).await;
     if count < 100 {
         let answer = answers.next().now_or_never().flatten().expect("it is answered");
         assert!(format!("{:?}", answer.headers).contains("forwarded 8 times"), "{answer:?}");
@@ -164,29 +164,29 @@ async fn between_two_who_disagree() -> usize {
 }
 
 #[tokio::test]
-async fn a_request_between_nodes_that_disagree_is_refused_after_eight_hops() {
-    assert_eq!(between_two_who_disagree().await, 8);
+async fn a_request_in_a_routing_loop_is_rejected_after_eight_hops() {
+    assert_eq!(forwards_in_routing_loop().await, 8);
     let _off = without(&[Guard::HopLimit]);
-    assert_eq!(between_two_who_disagree().await, 100, "without the rule it never ends");
+    assert_eq!(forwards_in_routing_loop().await, 100, "without the rule it never ends");
 }
 
 /// Counts the forwards while `bb` owns the partition at epoch 6 but does not know it yet.
-async fn to_an_owner_that_is_behind() -> usize {
+async fn forwards_to_lagging_owner() -> usize {
     let (mut a, mut b, mut answers) = pair().await;
-    a.learns(&b.me, 6);
-    b.learns(&a.me, 5);
-    a.takes(0, 0).await;
-    let count = passed_on(&mut a, &mut b, 100).await;
-    b.learns(&b.me.clone(), 6);
-    b.serves(6);
+    a.set_owner(&b.me, 6);
+    b.set_owner(&a.me, 5);
+    a.dispatch(0, 0).await;
+    let count = count_forwards(&mut a, &mut b, 100).await;
+    b.set_owner(&b.me.clone(), 6);
+    b.serve(6);
     let answer = tokio::time::timeout(Duration::from_secs(10), answers.next()).await.unwrap().unwrap();
     assert!(count > 1 || answer.payload == "bb", "{answer:?}");
     count
 }
 
 #[tokio::test]
-async fn a_request_that_comes_ahead_of_what_its_receiver_knows_waits_there_and_is_executed() {
-    assert_eq!(to_an_owner_that_is_behind().await, 1);
+async fn a_request_with_a_newer_epoch_is_parked_and_then_executed() {
+    assert_eq!(forwards_to_lagging_owner().await, 1);
     let _off = without(&[Guard::EpochOfRequest]);
-    assert!(to_an_owner_that_is_behind().await > 1, "without the rule it goes to and fro");
+    assert!(forwards_to_lagging_owner().await > 1, "without the rule it goes to and fro");
 }

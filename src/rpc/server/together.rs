@@ -14,7 +14,7 @@ use crate::service::{Form, Request};
 use crate::types::{Epoch, Time};
 
 /// Bytes reserved for the envelope of the responses.
-const AROUND_BYTES: usize = 1024;
+const ENVELOPE_BYTES: usize = 1024;
 
 impl Job {
     /// Builds a job from a routed request received at `now`. `again` means that it may already have been executed.
@@ -27,7 +27,7 @@ impl Job {
     }
 
     /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
-    pub(crate) fn passed_on(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
+    pub(crate) fn encode_forwarded(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
         let Request { operation, key, payload, form, once, .. } = &self.request;
         let head = CallHead {
             partition: self.partition,
@@ -47,33 +47,33 @@ impl Job {
 impl Server {
     /// Executes a batch and returns the responses in one payload. A response that does not fit is replaced by an error
     /// that makes the caller retry that request individually.
-    pub(crate) async fn execute_together(
+    pub(crate) async fn execute_batch(
         self: &Arc<Self>,
         payload: &Bytes,
         trace: Option<String>,
     ) -> Result<Bytes, EnvelopeError> {
-        let room = self.parts.bus.max_payload().saturating_sub(AROUND_BYTES);
+        let room = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let (frames, now) = (read(payload)?, self.parts.clock.now());
-        let mut under_way = Vec::with_capacity(frames.len());
+        let mut in_flight = Vec::with_capacity(frames.len());
         for frame in frames {
             let (head, payload) = open::<CallHead>(&frame)?;
             let reads = self.parts.service.only_reads(&head.operation);
             let job = Job::arrived(head, payload, (now, false), Answer::Nobody);
-            under_way.push((reads, self.submit(Job { trace: trace.clone(), ..job }).await));
+            in_flight.push((reads, self.submit(Job { trace: trace.clone(), ..job }).await));
         }
-        let mut answers = Frames::default();
-        for (reads, answer) in under_way {
-            let cut_off = || Err(Refusal::Unknown("execution was interrupted".to_owned()));
-            let result = answer.await.unwrap_or_else(|_| cut_off());
+        let mut responses = Frames::default();
+        for (reads, answer) in in_flight {
+            let interrupted = || Err(Refusal::Unknown("execution was interrupted".to_owned()));
+            let result = answer.await.unwrap_or_else(|_| interrupted());
             let epoch = result.as_ref().map_or(Epoch::ZERO, |reply| reply.epoch);
             let sealed = |result| native(String::new(), &self.parts.me, epoch, result).payload;
             let mut frame = sealed(result.map(|reply| reply.payload));
-            if answers.len_with(frame.len()) > room {
+            if responses.len_with(frame.len()) > room {
                 let reason = "the response did not fit in one message with the rest of the batch".to_owned();
                 frame = sealed(Err(if reads { Refusal::NotExecuted(reason) } else { Refusal::Unknown(reason) }));
             }
-            answers.add(&frame);
+            responses.add(&frame);
         }
-        Ok(answers.into_payload())
+        Ok(responses.into_payload())
     }
 }

@@ -13,13 +13,13 @@ use super::{Job, Refusal, Server};
 use crate::service::Preparation;
 
 /// Maximum margin by which a request times out before its caller does.
-const HEAD_START: Duration = Duration::from_millis(200);
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 impl Server {
     /// Dispatches the request again once `prepared` completes, or rejects it on failure or timeout.
     pub(super) async fn run_after(self: &Arc<Self>, prepared: Preparation, job: Job, left: Duration) {
         // Time out early, so that the error reaches the caller before its deadline.
-        let left = left.saturating_sub((left / 10).min(HEAD_START));
+        let left = left.saturating_sub((left / 10).min(TIMEOUT_MARGIN));
         let refusal = match tokio::time::timeout(left, prepared).await {
             Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
             Ok(Err(error)) => Refusal::Service(error),
@@ -27,7 +27,7 @@ impl Server {
                 "a dependency, such as the backing database, was not ready before the deadline".to_owned(),
             ),
         };
-        self.refuse(job, refusal).await;
+        self.reject(job, refusal).await;
     }
 
     /// Waits until there are parked requests that [`Server::expire_parked`] has not yet seen, or has left parked.
@@ -52,14 +52,14 @@ impl Server {
             };
             for job in late {
                 let reason = format!("partition {partition} had no serving owner before the deadline");
-                self.refuse(job, Refusal::NotExecuted(reason)).await;
+                self.reject(job, Refusal::NotExecuted(reason)).await;
             }
         }
     }
 }
 
 /// Returns `result` once `until` completes. On timeout, the outcome is reported as unknown.
-pub(super) async fn answered_after(
+pub(super) async fn respond_after(
     until: Preparation,
     result: Result<Bytes, Refusal>,
     left: Duration,

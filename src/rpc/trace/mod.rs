@@ -28,11 +28,11 @@ const CARRIED_MAX_BYTES: usize = 1024;
 pub(crate) enum SpanRole {
     /// Serves an external request.
     #[cfg(feature = "opentelemetry")]
-    Answers,
+    Server,
     /// Sends a request to a database.
-    Asks,
+    Client,
     /// An internal step.
-    Works,
+    Internal,
 }
 
 tokio::task_local! {
@@ -42,12 +42,12 @@ tokio::task_local! {
 /// Runs `work` within `trace`, so that the keyed calls it makes propagate the trace. If `trace` is `None` or cannot be
 /// a `traceparent`, `work` runs unchanged.
 pub fn traced<F: Future>(trace: Option<String>, work: F) -> impl Future<Output = F::Output> {
-    carrying(trace.filter(|text| is_sound(text)), work)
+    with_trace_context(trace.filter(|text| is_valid_traceparent(text)), work)
 }
 
 /// Like `traced`, but takes the whole context.
-pub(crate) fn carrying<F: Future>(carried: Option<String>, work: F) -> impl Future<Output = F::Output> {
-    match carried.filter(|text| text.len() <= CARRIED_MAX_BYTES && is_sound(parent_of(text))) {
+pub(crate) fn with_trace_context<F: Future>(carried: Option<String>, work: F) -> impl Future<Output = F::Output> {
+    match carried.filter(|text| text.len() <= CARRIED_MAX_BYTES && is_valid_traceparent(parent_of(text))) {
         Some(trace) => Either::Left(TRACE.scope(trace, work)),
         None => Either::Right(work),
     }
@@ -59,7 +59,7 @@ pub fn current_trace() -> Option<String> {
 }
 
 /// Returns the context to propagate with the current task's calls.
-pub(crate) fn carried() -> Option<String> {
+pub(crate) fn trace_context() -> Option<String> {
     TRACE.try_with(String::clone).ok().or_else(span::of_program)
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn sampled() -> Option<String> {
             .and_then(|flags| u8::from_str_radix(flags, 16).ok())
             .is_some_and(|flags| flags & 1 == 1)
     };
-    Span::is_on().then(carried).flatten().filter(is_sampled)
+    Span::is_on().then(trace_context).flatten().filter(is_sampled)
 }
 
 fn parent_of(carried: &str) -> &str {
@@ -96,10 +96,10 @@ impl Span {
 
 /// Returns `text` if it can be a `traceparent`. The header is untrusted and is copied into every subsequent request.
 pub fn sound_trace(text: &str) -> Option<String> {
-    is_sound(text).then(|| text.to_owned())
+    is_valid_traceparent(text).then(|| text.to_owned())
 }
 
-fn is_sound(text: &str) -> bool {
+fn is_valid_traceparent(text: &str) -> bool {
     (1..=MAX_BYTES).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
 }
 
@@ -110,14 +110,14 @@ mod tests {
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[tokio::test]
-    async fn what_runs_in_a_trace_sees_it_and_nothing_else_does() {
+    async fn a_trace_is_visible_only_within_its_scope() {
         assert_eq!(traced(Some(PARENT.to_owned()), async { current_trace() }).await.as_deref(), Some(PARENT));
         assert_eq!(current_trace(), None);
         assert_eq!(traced(None, async { current_trace() }).await, None);
     }
 
     #[tokio::test]
-    async fn text_that_cannot_be_a_traceparent_is_not_passed_on() {
+    async fn an_invalid_traceparent_is_not_propagated() {
         for text in [String::new(), "0".repeat(MAX_BYTES + 1), "00-\r\nx".to_owned()] {
             assert_eq!(traced(Some(text.clone()), async { current_trace() }).await, None, "{text:?}");
         }

@@ -113,7 +113,7 @@ impl Span {
         let named =
             REQUEST_ID_HEADERS.into_iter().flat_map(lines).next().map(|id| KeyValue::new(REQUEST_ID, id.to_owned()));
         let baggage: Baggage = named.into_iter().chain(known_baggage(&context)).collect();
-        Self::begin(tracer, &context.with_baggage(baggage), (name(), SpanRole::Answers))
+        Self::begin(tracer, &context.with_baggage(baggage), (name(), SpanRole::Server))
     }
 
     /// Starts a child span of `carried`, if given. An empty string starts a new trace.
@@ -126,9 +126,9 @@ impl Span {
 
     fn begin(tracer: &BoxedTracer, parent: &Context, (name, role): (String, SpanRole)) -> Self {
         let kind = match role {
-            SpanRole::Answers => SpanKind::Server,
-            SpanRole::Asks => SpanKind::Client,
-            SpanRole::Works => SpanKind::Internal,
+            SpanRole::Server => SpanKind::Server,
+            SpanRole::Client => SpanKind::Client,
+            SpanRole::Internal => SpanKind::Internal,
         };
         let span = tracer.span_builder(name).with_kind(kind).with_attributes(known_baggage(parent));
         Self(Some(Box::new(parent.with_span(span.start_with_context(tracer, parent)))))

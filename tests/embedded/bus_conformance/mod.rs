@@ -161,7 +161,7 @@ conformance! {
 }
 
 #[tokio::test]
-async fn a_connection_lost_after_sending_is_a_time_out_and_subscriptions_come_back() {
+async fn disconnect_after_sending_causes_a_timeout_and_subscriptions_are_restored() {
     let mut real = Real::open().await;
     let bus = real.bus();
     let mut requests = subscribe(&bus, "deaf", None).await;
@@ -179,7 +179,7 @@ async fn a_connection_lost_after_sending_is_a_time_out_and_subscriptions_come_ba
 }
 
 #[tokio::test]
-async fn what_the_clients_own_bound_drops_is_counted_too() {
+async fn messages_dropped_by_the_client_buffer_are_counted() {
     let server = NatsServer::start();
     let options = ConnectOptions { subscription_capacity: 4, ..server.connect_options() };
     let receiver: Arc<dyn Bus> = Arc::new(NatsBus::new(Connection::open(&options).await.unwrap()));
@@ -197,7 +197,7 @@ async fn what_the_clients_own_bound_drops_is_counted_too() {
 
 /// After a reconnect, the server restarts a subscription's message count from zero, but the client does not.
 #[tokio::test]
-async fn a_subscription_let_go_of_after_a_reconnect_loses_nothing_either() {
+async fn a_subscription_released_after_a_reconnect_loses_nothing() {
     let mut server = NatsServer::start();
     let (leaving, sender) = (server.connect().await, server.connect().await);
     let leaving: Arc<dyn Bus> = Arc::new(NatsBus::new(leaving));
@@ -233,7 +233,7 @@ async fn a_subscription_let_go_of_after_a_reconnect_loses_nothing_either() {
 
 /// A release requested while disconnected reaches the server after the server's message count has restarted from zero.
 #[tokio::test]
-async fn a_subscription_let_go_of_while_the_connection_is_away_loses_nothing_either() {
+async fn a_subscription_released_while_disconnected_loses_nothing() {
     let mut server = NatsServer::start();
     let leaving: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
@@ -264,7 +264,7 @@ async fn a_subscription_let_go_of_while_the_connection_is_away_loses_nothing_eit
 
 /// A task can receive only a limited number of messages per poll. The rest must remain available for the next poll.
 #[tokio::test]
-async fn what_had_arrived_before_a_reconnect_and_was_not_read_yet_is_read_after_it() {
+async fn unread_messages_survive_a_reconnect() {
     let mut server = NatsServer::start();
     let receiver: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
@@ -281,7 +281,7 @@ async fn what_had_arrived_before_a_reconnect_and_was_not_read_yet_is_read_after_
 
 /// Requests from plain clients arrive on a separate connection, which must give the same guarantee.
 #[tokio::test]
-async fn what_is_listened_to_is_let_go_of_without_a_loss_also_after_a_reconnect_and_while_the_connection_is_away() {
+async fn a_listener_released_after_a_reconnect_or_while_disconnected_loses_nothing() {
     let mut server = NatsServer::start();
     let leaving: Arc<dyn Bus> = Arc::new(NatsBus::from(&Connections::open(&server.connect_options()).await.unwrap()));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
@@ -312,7 +312,7 @@ async fn what_is_listened_to_is_let_go_of_without_a_loss_also_after_a_reconnect_
 }
 
 #[tokio::test]
-async fn what_is_dropped_of_what_is_listened_to_is_counted() {
+async fn messages_dropped_by_a_listener_are_counted() {
     let server = NatsServer::start();
     let receiver: Arc<dyn Bus> = Arc::new(NatsBus::from(&Connections::open(&server.connect_options()).await.unwrap()));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));

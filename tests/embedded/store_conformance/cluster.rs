@@ -13,7 +13,7 @@ use super::fixture::*;
 use super::server::{put_in_the_end, until_seen};
 
 #[tokio::test]
-async fn a_cluster_keeps_three_copies_and_survives_the_loss_and_return_of_a_server() {
+async fn a_cluster_keeps_three_replicas_and_survives_the_loss_and_return_of_a_server() {
     let mut cluster = NatsCluster::start();
     let connection = cluster.connect().await;
     let store = NatsStore::open(&connection, &ring(), None).await.unwrap();
@@ -71,7 +71,7 @@ async fn go_on(store: &NatsStore, at: Revision) {
 
 /// Until a leader is re-elected, which takes ten seconds or more, each server reports its local state of the bucket.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_was_cut_off_is_not_taken_for_a_store_that_lost_writes() {
+async fn an_isolated_server_is_not_mistaken_for_a_rollback() {
     let logs = tempfile::tempdir().unwrap();
     let (mut cluster, routes) = Routes::start(logs.path()).await;
     let everywhere = NatsStore::open(&cluster.connect().await, &ring(), None).await.unwrap();

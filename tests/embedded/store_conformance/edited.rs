@@ -22,7 +22,7 @@ async fn edit(server: &NatsServer, description: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_bucket_that_was_edited_between_two_restarts_is_the_same_though_its_server_tells_another_age() {
+async fn a_bucket_edited_between_restarts_keeps_its_identity_despite_a_new_creation_time() {
     let program = other_creation_server();
     let mut server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let store = NatsStore::open(&server.connect().await, &ring(), None).await.unwrap();

@@ -74,7 +74,7 @@ async fn a_listing_has_every_key_while_they_are_rewritten() {
 }
 
 #[tokio::test]
-async fn a_large_ring_at_rest_asks_for_fewer_heartbeats_but_not_for_its_leases() {
+async fn a_large_idle_ring_slows_consumer_heartbeats_except_for_leases() {
     let real = Real::open().await;
     let store = real
         .store

@@ -46,7 +46,7 @@ pub(crate) async fn put_in_the_end(store: &dyn Store, key: &str, expected: Revis
 }
 
 #[tokio::test]
-async fn a_young_watch_survives_a_server_restart_with_its_files_within_five_seconds() {
+async fn a_new_watch_recovers_within_five_seconds_of_a_server_restart() {
     let mut real = Real::open().await;
     let store = real.store();
     let before = create(&*store, "own.1").await;
@@ -114,7 +114,7 @@ impl Patient for Arc<dyn Store> {
 }
 
 #[tokio::test]
-async fn a_cas_not_acknowledged_in_time_is_unknown_and_may_have_landed() {
+async fn a_timed_out_cas_is_unknown_and_may_have_been_applied() {
     let real = Real::open().await;
     let store = real.store();
     let first = create(&*store, "own.1").await;
@@ -132,7 +132,7 @@ async fn a_cas_not_acknowledged_in_time_is_unknown_and_may_have_landed() {
 }
 
 #[tokio::test]
-async fn a_frozen_server_is_reported_as_a_gap_and_the_watch_goes_on_after_it() {
+async fn a_frozen_server_is_reported_as_a_gap_and_the_watch_resumes() {
     let real = Real::open().await;
     let store = real.store();
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
@@ -173,7 +173,7 @@ async fn assert_consumers_come_down_to(real: &Real, most: usize) {
 }
 
 #[tokio::test]
-async fn a_value_over_the_limit_is_refused_and_the_store_goes_on() {
+async fn an_oversized_value_is_rejected_and_the_store_stays_usable() {
     let real = Real::open().await;
     let store = real.store();
     let huge = Bytes::from(vec![0; real.connection.max_payload() + 1]);
@@ -183,7 +183,7 @@ async fn a_value_over_the_limit_is_refused_and_the_store_goes_on() {
 }
 
 #[tokio::test]
-async fn many_nodes_open_the_bucket_at_once_and_all_find_the_same() {
+async fn nodes_opening_the_bucket_concurrently_see_the_same_identity() {
     let server = NatsServer::start();
     let opening = (0..12).map(|_| async {
         let connection = server.connect().await;
@@ -207,7 +207,7 @@ async fn an_existing_bucket_with_other_settings_is_used_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_forgets_what_was_read_is_refused() {
+async fn a_bucket_with_interest_retention_is_rejected() {
     let (server, bucket) = (NatsServer::start(), bucket_name(&ring()));
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let (name, subjects) = (format!("KV_{bucket}"), vec![format!("$KV.{bucket}.>")]);
@@ -221,7 +221,7 @@ async fn a_bucket_that_forgets_what_was_read_is_refused() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_forgets_by_itself_is_refused_with_what_to_do() {
+async fn a_bucket_that_expires_or_discards_old_records_is_rejected_with_advice() {
     let server = NatsServer::start();
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let config = kv::Config { bucket: bucket_name(&ring()), max_age: Duration::from_secs(3600), ..Default::default() };
@@ -245,7 +245,7 @@ async fn a_bucket_that_forgets_by_itself_is_refused_with_what_to_do() {
 }
 
 #[tokio::test]
-async fn three_copies_on_a_single_server_are_refused_with_what_to_do() {
+async fn three_replicas_on_a_single_server_are_rejected_with_advice() {
     let server = NatsServer::start();
     let options = ConnectOptions { wait: Duration::ZERO, ..server.connect_options() };
     let connection = Connection::open(&options).await.unwrap();
@@ -277,7 +277,7 @@ async fn deny_the_stream_once(asked: &async_nats::Client, real: &async_nats::Cli
 
 /// Without the retry, nodes that start together with their cluster can exit (seed 3 of the real-fault campaign).
 #[tokio::test]
-async fn a_bucket_that_a_lagging_server_denies_right_after_it_was_found_is_asked_for_again() {
+async fn opening_retries_when_a_lagging_server_reports_an_existing_bucket_as_missing() {
     let real = NatsServer::start();
     let client = async_nats::connect(real.url()).await.unwrap();
     NatsStore::open(&real.connect().await, &ring(), Some(1)).await.unwrap();

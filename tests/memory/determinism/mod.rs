@@ -59,7 +59,7 @@ fn digest_line(seed: u64, played: &History) -> String {
 
 /// The comparisons above are meaningful only if the scenario exercises every fault.
 #[test]
-fn the_scene_has_every_fault_and_moves_partitions() {
+fn scenario_injects_every_fault_and_moves_partitions() {
     let mut fired = std::collections::BTreeMap::new();
     for (seed, history) in SEEDS.zip(&*PLAYED) {
         assert!(history.lines.len() > 1000, "seed {seed}: {} lines", history.lines.len());

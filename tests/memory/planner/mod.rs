@@ -78,17 +78,17 @@ fn histories_with_exclusions_and_frozen_nodes_come_as_close_as_possible() {
 }
 
 #[test]
-fn replicated_histories_keep_zones_apart_and_copy_the_least() {
+fn replicated_histories_spread_zones_and_minimise_new_replicas() {
     run_histories(Profile::Replicated, 1_200);
 }
 
 #[test]
-fn histories_of_nodes_that_may_come_back_keep_their_places_and_move_no_copies_meanwhile() {
+fn histories_with_returning_nodes_reserve_their_assignments_and_move_no_replicas() {
     run_histories(Profile::Returning, 600);
 }
 
 #[test]
-fn histories_under_operators_bind_what_is_pinned_cordoned_or_paused_and_balance_the_rest() {
+fn histories_with_pins_cordons_and_pauses_honour_them_and_balance_the_rest() {
     run_histories(Profile::Operated, 1_000);
 }
 
@@ -142,7 +142,7 @@ fn a_new_node_is_filled_exactly_to_its_share_and_nothing_else_moves() {
 }
 
 #[test]
-fn an_exclusion_is_met_by_a_chain_of_moves_and_not_by_imbalance() {
+fn an_exclusion_causes_a_chain_of_moves_instead_of_imbalance() {
     // `a` must give up partition 0 and `b` excludes it, so `c` takes it and hands off another to stay balanced.
     let mut candidates = equal_candidates(&["a", "b", "c"]);
     let before = plan(&input(&candidates, &vec![CurrentRow::default(); 6], 1)).unwrap();
@@ -189,7 +189,7 @@ fn cordoning_a_node_moves_nothing_and_uncordoning_fills_it_to_its_share() {
 }
 
 #[test]
-fn where_only_cordoned_nodes_are_left_they_take_what_nobody_owns_evenly() {
+fn cordoned_nodes_share_unowned_partitions_evenly_if_no_other_node_remains() {
     let mut candidates = equal_candidates(&["a", "b"]);
     candidates.iter_mut().for_each(|candidate| candidate.cordoned = true);
     let planned = plan(&input(&candidates, &vec![CurrentRow::default(); 64], 1)).unwrap();
@@ -197,7 +197,7 @@ fn where_only_cordoned_nodes_are_left_they_take_what_nobody_owns_evenly() {
 }
 
 #[test]
-fn a_paused_ring_moves_nothing_but_what_has_no_owner() {
+fn a_paused_ring_moves_only_the_partitions_of_a_draining_node() {
     let mut candidates = equal_candidates(&["a", "b", "c"]);
     let before = plan(&input(&candidates, &vec![CurrentRow::default(); 63], 1)).unwrap();
     let current = world::rows_of(&before);
@@ -212,7 +212,7 @@ fn a_paused_ring_moves_nothing_but_what_has_no_owner() {
 }
 
 #[test]
-fn a_pin_moves_one_partition_and_one_back_and_holds_over_joins_cordon_and_pause() {
+fn a_pin_swaps_two_partitions_and_survives_join_cordon_and_pause() {
     let mut candidates = equal_candidates(&["a", "b", "c"]);
     let before = plan(&input(&candidates, &vec![CurrentRow::default(); 63], 1)).unwrap();
     let pinned = owned_by(&before, "a")[0];
@@ -236,7 +236,7 @@ fn a_pin_moves_one_partition_and_one_back_and_holds_over_joins_cordon_and_pause(
 }
 
 #[test]
-fn nobody_to_hold_a_partition_gives_empty_rows_and_not_an_error() {
+fn no_eligible_node_yields_empty_rows_instead_of_an_error() {
     let mut candidates = equal_candidates(&["a"]);
     candidates[0].draining = true;
     let owned = CurrentRow { owner: Some(candidates[0].node.clone()), replicas: vec![] };
@@ -246,7 +246,7 @@ fn nobody_to_hold_a_partition_gives_empty_rows_and_not_an_error() {
 }
 
 #[test]
-fn input_that_contradicts_itself_is_refused_by_kind() {
+fn inconsistent_input_is_rejected_with_a_specific_error() {
     let rows = vec![CurrentRow::default(); 4];
     let twice = equal_candidates(&["a", "a"]);
     let node = twice[0].node.clone();
@@ -263,7 +263,7 @@ fn checked(input: &PlanInput<'_>, plan: &Assignment) -> Result<(), String> {
 }
 
 #[test]
-fn the_checker_catches_plans_that_are_wrong_in_one_thing() {
+fn the_checker_catches_plans_with_a_single_defect() {
     let candidates = equal_candidates(&["a", "b", "c"]);
     let settled = plan(&input(&candidates, &vec![CurrentRow::default(); 9], 2)).unwrap();
     let current = world::rows_of(&settled);
@@ -308,7 +308,7 @@ fn the_checker_catches_lost_zones_and_unbalanced_replicas() {
 }
 
 #[test]
-fn the_checker_catches_wishes_of_operators_that_are_not_met() {
+fn the_checker_catches_ignored_pauses_pins_and_cordons() {
     let mut candidates = equal_candidates(&["a", "b"]);
     let settled = plan(&input(&candidates, &vec![CurrentRow::default(); 4], 1)).unwrap();
     let current = world::rows_of(&settled);
@@ -326,7 +326,7 @@ fn the_checker_catches_wishes_of_operators_that_are_not_met() {
 }
 
 #[test]
-fn a_drained_node_is_caught_in_a_plan() {
+fn the_checker_catches_a_draining_owner() {
     let mut candidates = equal_candidates(&["a", "b"]);
     let settled = plan(&input(&candidates, &vec![CurrentRow::default(); 4], 1)).unwrap();
     candidates[0].draining = true;

@@ -11,7 +11,7 @@ use super::ground::{Ground, READY};
 const WAIT: &str = "40s";
 
 #[tokio::test]
-async fn what_the_ring_keeps_to_is_changed_while_it_runs() {
+async fn replication_settings_can_be_changed_at_runtime() {
     let ring = Ground::start().await;
     fewer_copies_are_kept_and_more_again(&ring).await;
     requests_that_name_no_consistency_get_the_rings(&ring).await;
@@ -22,7 +22,7 @@ async fn what_the_ring_keeps_to_is_changed_while_it_runs() {
 
 /// Syncing 12 MB at 1 MB/s is slow enough to observe.
 #[tokio::test]
-async fn a_copy_under_way_shows_how_far_it_is() {
+async fn status_shows_full_sync_progress() {
     let server = NatsServer::start();
     let flags = ["--lease", "6s", "--partitions", "4", "--copy-rate", "1MB"];
     let first = NodeProcess::spawn("a-1", &server.url(), &flags);

@@ -3,7 +3,7 @@
 use super::ground::{Ground, READY};
 
 #[tokio::test]
-async fn a_node_is_drained_from_afar_and_the_last_one_only_by_force() {
+async fn nodes_drain_remotely_and_the_last_requires_force() {
     let ring = Ground::start().await;
     let set = ring.run(&["set", "kept", "1"]).await;
     assert_eq!(set.code, Some(0), "{set:?}");

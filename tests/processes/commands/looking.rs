@@ -25,7 +25,7 @@ fn counts(owners: &[String]) -> BTreeMap<String, usize> {
 }
 
 #[tokio::test]
-async fn what_the_commands_show_is_what_the_ring_is() {
+async fn inspection_commands_match_the_ring_state() {
     let ring = Ground::start().await;
     let owners = owners(&ring).await;
     the_status_is_that_of_a_ring_at_rest(&ring).await;

@@ -15,7 +15,7 @@ async fn bench(ring: &Ground, flags: &[&str]) -> Run {
 }
 
 #[tokio::test]
-async fn a_ring_is_measured_the_way_its_clients_ask_and_at_a_rate_of_ones_own() {
+async fn bench_measures_each_transport_and_honours_a_fixed_rate() {
     let ring = Ground::start().await;
     for way in ["library", "nats", "http"] {
         let measured = ring

@@ -27,7 +27,7 @@ const COMMANDS: &[&[&str]] = &[
 ];
 
 #[tokio::test]
-async fn without_nats_every_command_ends_in_time_and_says_so() {
+async fn every_command_times_out_with_an_error_without_nats() {
     let mut server = NatsServer::start();
     let url = server.url();
     server.stop();
@@ -39,7 +39,7 @@ async fn without_nats_every_command_ends_in_time_and_says_so() {
 }
 
 #[tokio::test]
-async fn where_there_is_no_such_ring_every_command_says_so() {
+async fn every_command_reports_an_unknown_ring() {
     let server = NatsServer::start();
     for command in COMMANDS {
         let url = server.url();
@@ -51,7 +51,7 @@ async fn where_there_is_no_such_ring_every_command_says_so() {
 }
 
 #[tokio::test]
-async fn wrong_credentials_have_the_code_they_have_for_a_node() {
+async fn wrong_credentials_use_the_same_exit_code_as_a_node() {
     let extra = "authorization { user: ring, password: right }".to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     let wrong = ["get", "k", "--nats", &server.url(), "--nats-user", "ring", "--nats-password", "wrong"];
@@ -61,7 +61,7 @@ async fn wrong_credentials_have_the_code_they_have_for_a_node() {
 }
 
 #[tokio::test]
-async fn what_the_command_line_does_not_know_is_named() {
+async fn usage_errors_name_the_invalid_argument() {
     for (arguments, says) in [
         (vec!["gte", "k"], "gte"),
         (vec!["plan"], "--without"),
@@ -79,7 +79,7 @@ async fn what_the_command_line_does_not_know_is_named() {
 }
 
 #[tokio::test]
-async fn completions_know_the_commands_and_their_flags() {
+async fn completions_include_commands_and_flags() {
     for shell in ["bash", "zsh", "fish"] {
         let run = finish(program(&["completion", shell]), "").await;
         run.assert_says(&["nats-ring", "inspect", "platform"]);
@@ -87,7 +87,7 @@ async fn completions_know_the_commands_and_their_flags() {
 }
 
 #[tokio::test]
-async fn help_whose_reader_has_gone_is_no_failure() {
+async fn help_succeeds_on_a_closed_pipe() {
     for arguments in [&["--help"][..], &["plan", "--help"], &["--version"], &["completion", "bash"]] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);

@@ -24,7 +24,7 @@ async fn config(ring: &Ground) -> Value {
 }
 
 #[tokio::test]
-async fn what_operators_ask_for_holds_until_it_is_undone() {
+async fn operator_settings_persist_until_undone() {
     let ring = Ground::start().await;
     a_pause_is_told_and_undone(&ring).await;
     a_partition_is_moved_stays_and_is_let_go(&ring).await;

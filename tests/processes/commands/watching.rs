@@ -21,7 +21,7 @@ async fn watching(watch: &NodeProcess) {
 }
 
 #[tokio::test]
-async fn it_tells_a_move_and_a_pause_while_they_happen_and_ends_as_asked() {
+async fn watch_reports_live_events_and_exits_on_request() {
     let ring = Ground::start().await;
     a_move_and_a_pause_are_told(&ring).await;
     it_ends_after_the_time_given(&ring).await;

@@ -213,7 +213,7 @@ async fn a_frozen_node_is_taken_over_and_comes_back_when_it_is_thawed() {
 }
 
 #[tokio::test]
-async fn killed_itself_it_leaves_no_process_and_no_folder_behind_not_even_a_frozen_node() {
+async fn killing_dev_leaves_no_processes_or_files_even_with_a_frozen_node() {
     let dev = Dev::start(&["--nodes", "3"]);
     let nats = dev.ready().await;
     done(&nats, &["freeze", "node-3"]);
@@ -224,7 +224,7 @@ async fn killed_itself_it_leaves_no_process_and_no_folder_behind_not_even_a_froz
 }
 
 #[tokio::test]
-async fn a_node_that_dies_by_itself_is_shown_with_its_end_and_stays_dead() {
+async fn a_crashed_node_is_reported_and_not_restarted() {
     let dev = Dev::start(&["--nodes", "2"]);
     let nats = dev.ready().await;
     let pid = status(&nats)["node-2"]["pid"].as_i64().unwrap();
@@ -246,7 +246,7 @@ async fn refused(dev: &Dev) -> (i32, String) {
 }
 
 #[tokio::test]
-async fn what_keeps_it_from_starting_is_told_and_nothing_is_left() {
+async fn startup_failures_are_reported_and_cleaned_up() {
     let dev = Dev::start(&["--nodes", "2", "--", "--lease", "1ms"]);
     let (code, line) = refused(&dev).await;
     assert!(code == 1 && line.contains("did not start (exit code 2: invalid lease '1ms'"), "{code} {line}");
@@ -269,7 +269,7 @@ async fn what_keeps_it_from_starting_is_told_and_nothing_is_left() {
 }
 
 #[tokio::test]
-async fn a_taken_nats_port_is_left_alone_and_another_one_is_told() {
+async fn a_busy_nats_port_falls_back_to_another_and_reports_it() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let dev = Dev::start_at(&["--nodes", "1", "--http-from", "0", "--nats-port", &port.to_string()]);
@@ -280,7 +280,7 @@ async fn a_taken_nats_port_is_left_alone_and_another_one_is_told() {
 }
 
 #[tokio::test]
-async fn on_a_nats_that_runs_already_only_the_nodes_are_its_own_and_there_is_one_dev_a_ring() {
+async fn an_external_nats_server_is_left_running_and_allows_one_dev_per_ring() {
     let server = NatsServer::start();
     let (code, _, said) = ask(&server.url(), &["status"]);
     assert!(code == 3 && said.contains("cannot reach 'nats-ring dev' for ring 'cache-platform'"), "{code} {said}");
@@ -299,7 +299,7 @@ async fn on_a_nats_that_runs_already_only_the_nodes_are_its_own_and_there_is_one
 }
 
 #[tokio::test]
-async fn the_demo_holds_every_step_within_a_minute_and_leaves_nothing_behind() {
+async fn the_demo_passes_within_a_minute_and_cleans_up() {
     let temporary = tempfile::tempdir().unwrap();
     let mut command = Command::new(PROGRAM);
     command.arg("demo").env("TMPDIR", temporary.path()).env("NATS_RING_LEASE", "nonsense");
@@ -343,12 +343,12 @@ async fn a_demo_whose_node_dies_names_it(once_it_says: &str) {
 }
 
 #[tokio::test]
-async fn a_demo_whose_node_dies_at_its_start_says_which_step_did_not_hold() {
+async fn the_demo_reports_a_node_that_dies_at_startup() {
     a_demo_whose_node_dies_names_it("NATS ").await;
 }
 
 #[tokio::test]
-async fn a_demo_whose_node_dies_under_requests_names_the_node_beside_the_step() {
+async fn the_demo_reports_a_node_that_dies_under_load() {
     a_demo_whose_node_dies_names_it(" joined under load").await;
 }
 

@@ -127,7 +127,7 @@ impl Drop for Typed {
 }
 
 #[tokio::test]
-async fn the_view_draws_the_ring_keys_act_on_it_and_q_gives_the_terminal_back() {
+async fn the_view_draws_the_ring_handles_keys_and_restores_the_terminal_on_quit() {
     let temporary = tempfile::tempdir().unwrap();
     let mut command = dev_command(temporary.path());
     command.args(["--nodes", "2", "--http-from", "0", "--nats-port", "0"]);

@@ -124,7 +124,7 @@ async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sums_are_exact_though_owners_and_servers_are_killed_and_everything_unknown_is_repeated() {
+async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
     let mut ground = Ground::start().await;
     let (stop, repeats) = (Arc::<AtomicBool>::default(), Arc::<Mutex<u64>>::default());
     let mut clients = JoinSet::new();
@@ -158,7 +158,7 @@ async fn sums_are_exact_though_owners_and_servers_are_killed_and_everything_unkn
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_repeated_under_its_idempotency_key_answers_the_same_at_any_node() {
+async fn a_retry_with_the_same_idempotency_key_gets_the_same_response_at_any_node() {
     let server = NatsServer::start();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &[]), NodeProcess::spawn("node-2", &server.url(), &[])];
     for node in &nodes {
@@ -196,7 +196,7 @@ async fn a_request_repeated_under_its_idempotency_key_answers_the_same_at_any_no
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_client_names_its_request_in_a_header_or_a_field() {
+async fn plain_clients_pass_the_request_id_in_a_header_or_a_field() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(READY).await;

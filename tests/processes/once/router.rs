@@ -80,7 +80,7 @@ async fn next(owner: &mut Subscription) -> (Message, CallHead) {
 }
 
 #[tokio::test]
-async fn a_write_that_is_not_answered_is_sent_again_under_its_name_as_one_that_may_have_been_executed() {
+async fn an_unanswered_write_is_retried_with_its_id_and_marked_as_a_retry() {
     let stage = Stage::new();
     let mut owner = stage.owner(1).await;
     let call = stage.call(Resend::Once(None), SOON);
@@ -96,7 +96,7 @@ async fn a_write_that_is_not_answered_is_sent_again_under_its_name_as_one_that_m
 }
 
 #[tokio::test]
-async fn the_answer_to_the_first_sending_counts_though_another_owner_was_asked_since() {
+async fn a_response_to_the_first_attempt_counts_after_the_owner_changes() {
     let stage = Stage::new();
     let (mut first, mut second) = (stage.owner(1).await, stage.owner(2).await);
     let call = stage.call(Resend::Once(None), SOON);
@@ -109,7 +109,7 @@ async fn the_answer_to_the_first_sending_counts_though_another_owner_was_asked_s
 }
 
 #[tokio::test]
-async fn a_call_that_may_not_be_sent_twice_is_sent_once_and_ends_as_unknown() {
+async fn a_non_retryable_call_is_sent_once_and_ends_as_unknown() {
     let stage = Stage::new();
     let mut owner = stage.owner(1).await;
     let error = stage.call(Resend::Never, Duration::from_millis(900)).await.unwrap().unwrap_err();
@@ -139,7 +139,7 @@ async fn one_owner_gets_a_call_four_times_at_most_and_the_next_owner_at_once() {
 }
 
 #[tokio::test]
-async fn a_read_is_sent_again_without_a_name() {
+async fn a_read_is_retried_without_a_request_id() {
     let stage = Stage::new();
     let mut owner = stage.owner(1).await;
     let call = stage.call(Resend::Read, SOON);
@@ -151,7 +151,7 @@ async fn a_read_is_sent_again_without_a_name() {
 }
 
 #[tokio::test]
-async fn a_want_of_copies_is_tried_again_for_a_while_and_an_unknown_outcome_until_the_end() {
+async fn not_enough_replicas_and_unknown_outcomes_are_retried() {
     let stage = Stage::new();
     let mut owner = stage.owner(1).await;
     let few = ReplyHead::Service(ServiceError::new(NOT_ENOUGH_REPLICAS, "one of three"));
@@ -182,7 +182,7 @@ fn stale() -> ReplyHead {
 }
 
 #[tokio::test]
-async fn a_refusal_of_every_sending_is_a_refusal_in_whatever_order_they_come() {
+async fn a_call_is_rejected_if_all_attempts_are_rejected_in_any_order() {
     for first_answered in [0, 1] {
         let stage = Stage::new();
         let mut owner = stage.owner(1).await;
@@ -197,7 +197,7 @@ async fn a_refusal_of_every_sending_is_a_refusal_in_whatever_order_they_come() {
 }
 
 #[tokio::test]
-async fn a_refusal_waits_for_the_sending_before_it_and_that_one_decides() {
+async fn a_rejected_retry_waits_for_the_outcome_of_the_earlier_attempt() {
     for (answer, code) in [
         (Some(ok()), None),
         (Some(ReplyHead::NotExecuted("passed on".to_owned())), Some("precondition_failed")),
@@ -219,7 +219,7 @@ async fn a_refusal_waits_for_the_sending_before_it_and_that_one_decides() {
 }
 
 #[tokio::test]
-async fn a_second_sending_that_does_not_fit_any_more_ends_as_unknown() {
+async fn a_retry_that_no_longer_fits_ends_as_unknown() {
     let stage = Stage::new();
     let mut owner = stage.owner(1).await;
     let id = RequestId::named(b"n", "incr", b"k").unwrap();

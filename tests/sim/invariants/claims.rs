@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_store_that_went_back_still_holds_is_known_and_judged_again() {
+    fn a_claim_that_survives_a_rollback_is_checked_again() {
         let (mut claims, leases) = (Claims::new(1, true), Leases::default());
         claims.wrote(P, claim(3), &leases).unwrap();
         claims.forget();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_records_another_set_after_the_store_went_back_begins_no_epoch() {
+    fn recording_a_new_set_after_a_rollback_begins_no_epoch() {
         let mut claims = Claims::new(1, true);
         claims.note_begin(P, &claim(3), 1);
         assert!(claims.has_begun(P, 1));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_set_that_only_a_store_that_went_back_still_names_is_known_once_that_was_looked_at() {
+    fn a_lost_set_is_detected_once_reread_after_a_rollback() {
         let (mut claims, leases) = (Claims::new(1, true), Leases::default());
         let mut of_two = claim(3);
         let other = NodeId { node: NodeName::new("n2").unwrap(), ..of_two.owner.clone() };
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_of_the_ring_before_is_not_judged_by_the_claims_of_the_one_in_its_place() {
+    fn an_owner_in_the_previous_ring_is_not_checked_against_new_claims() {
         let (mut claims, leases) = (Claims::new(1, false), Leases::default());
         let ([before, now], generation) = ([1, 2].map(Uuid::from_u128), Generation::new(1));
         claims.goes_on(before, generation);

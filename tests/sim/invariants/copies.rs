@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_owner_of_before_deletes_while_its_partition_is_only_being_recovered_may_be_gone() {
+    fn a_delete_by_the_former_owner_during_recovery_may_take_effect() {
         let mut copies = taken_over();
         assert_eq!(holds(&copies), Err(HOLDS));
         writes(&mut copies, 2, true);
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_owner_of_before_deletes_once_another_holds_the_partition_excuses_nothing() {
+    fn a_delete_by_the_former_owner_after_takeover_excuses_no_missing_entry() {
         let mut copies = taken_over();
         wrote(&mut copies, &claim(4, "n2", ClaimState::Held));
         writes(&mut copies, 2, true);

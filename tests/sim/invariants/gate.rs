@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_executed_in_time_may_be_answered_after_it_was_sent_and_executed_again() {
+    fn a_timely_first_attempt_may_be_answered_after_its_retry_executed() {
         assert_eq!(answers_the_first(true), Ok(()));
         assert_eq!(answers_the_first(false).map_err(|broken| broken.invariant), Err(REPLACED));
     }

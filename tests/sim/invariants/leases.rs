@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_by_who_has_not_heard_that_the_store_went_back_may_meet_a_revision_that_came_again() {
+    fn a_heartbeat_unaware_of_a_rollback_may_match_a_reused_revision() {
         assert_eq!(former_life_beats(1, 38), Ok(()));
         assert_eq!(former_life_beats(3, 38), Ok(()));
         // Sent after the new lease existed, or expecting a different revision.

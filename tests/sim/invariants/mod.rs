@@ -1,5 +1,5 @@
 //! The invariants, one function each. They are checked externally, from executions, responses and store writes, never
-//! from a node's own reports. Start at `Judge::saw`.
+//! from a node's own reports. Start at `HistoryChecker::saw`.
 
 mod claims;
 mod copies;

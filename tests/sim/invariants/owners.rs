@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn no_change_counts_until_nobody_of_before_is_excused() {
+    fn no_change_counts_during_the_grace_period() {
         let mut owners = Owners::new(1, SECOND * 3);
         let mut changes = |token: FencingToken, at: Duration| {
             owners.executed(PartitionId::new(0), &token, at).unwrap();

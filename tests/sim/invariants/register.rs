@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_executed_anew_only_where_its_first_execution_was_lost() {
+    fn a_write_is_re_executed_only_if_its_first_execution_was_lost() {
         let once = |held: Held| held.map_err(|broken| broken.invariant);
         assert_eq!(once(executed_anew(None)), Err(ONCE));
         assert_eq!(once(executed_anew(Some(v(1, 5)))), Err(ONCE));
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_is_not_judged_by_a_takeover_that_the_store_lost() {
+    fn an_owner_is_not_checked_against_a_takeover_that_the_store_lost() {
         let mut register = Register::new(vec![P], 1);
         let mut answered = |generation: u64, lost: bool| {
             answered_by_the_former(&mut register, generation, lost).map_err(|broken| broken.invariant)
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_executed_anew_in_the_next_generation_lives_from_then_on() {
+    fn re_execution_in_the_next_generation_restarts_the_ttl() {
         let mut register = Register::new(vec![P], 1);
         register.began(0, Asked::Set(7, Some(Duration::from_secs(3))), (false, Duration::ZERO));
         let found = |register: &mut Register, version: Version, second: u64| {
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_owner_of_the_ring_before_answers_shows_nothing_of_the_one_in_its_place() {
+    fn a_response_from_the_previous_ring_does_not_constrain_the_new_one() {
         let mut register = Register::new(vec![P], 1);
         answered(&mut register, Asked::Set(8, None), Answered::Stored(v(1, 1))).unwrap();
         let began = register.began(0, Asked::Get, (false, Duration::ZERO));

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_to_have_a_smaller_set_may_refuse_before_it_is_sent_and_nothing_else_may_fail() {
+    fn a_planned_smaller_set_permits_only_the_rejections_it_explains() {
         let (place, at) = (PartitionId::new(0), Duration::from_secs);
         let mut sizes = SetSizes::new(1, at(1));
         sizes.factor = 3;

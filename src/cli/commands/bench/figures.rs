@@ -17,7 +17,7 @@ const ERRORS_MAX: usize = 20;
 
 /// The outcome of a successful request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BenchAnswer {
+pub(super) enum BenchOutcome {
     Done,
     NotFound,
 }
@@ -61,7 +61,7 @@ impl Measurements {
         Ok(Self { reads: histogram()?, writes: histogram()?, not_found, errors, elapsed })
     }
 
-    pub(super) fn count(&mut self, request: &BenchRequest, took: Duration, answer: Result<BenchAnswer, String>) {
+    pub(super) fn count(&mut self, request: &BenchRequest, took: Duration, answer: Result<BenchOutcome, String>) {
         let of = match request {
             BenchRequest::Read(_) => &mut self.reads,
             BenchRequest::Write(_) => &mut self.writes,
@@ -69,7 +69,7 @@ impl Measurements {
         match answer {
             Ok(answer) => {
                 of.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-                self.not_found += u64::from(answer == BenchAnswer::NotFound);
+                self.not_found += u64::from(answer == BenchOutcome::NotFound);
             }
             Err(error) => self.failed(error),
         }
@@ -82,7 +82,7 @@ impl Measurements {
     }
 
     /// Number of successful requests.
-    pub(super) fn answered(&self) -> u64 {
+    pub(super) fn succeeded(&self) -> u64 {
         self.reads.len() + self.writes.len()
     }
 
@@ -111,19 +111,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_of_all_clients_are_one_and_what_failed_has_no_time() {
+    fn measurements_combine_all_clients_and_failures_have_no_latency() {
         let (read, write) = (BenchRequest::Read("k".to_owned()), BenchRequest::Write("k".to_owned()));
-        let mut figures = Measurements::new().unwrap();
+        let mut measurements = Measurements::new().unwrap();
         for client in 0..10 {
             for ms in 1..=100 {
-                figures.count(&read, Duration::from_millis(ms), Ok(BenchAnswer::Done));
+                measurements.count(&read, Duration::from_millis(ms), Ok(BenchOutcome::Done));
             }
-            figures.count(&write, Duration::from_secs(7), Ok(BenchAnswer::Done));
-            figures.count(&read, Duration::from_secs(9), Err(format!("error {client}")));
-            figures.count(&read, Duration::from_millis(1), Ok(BenchAnswer::NotFound));
+            measurements.count(&write, Duration::from_secs(7), Ok(BenchOutcome::Done));
+            measurements.count(&read, Duration::from_secs(9), Err(format!("error {client}")));
+            measurements.count(&read, Duration::from_millis(1), Ok(BenchOutcome::NotFound));
         }
-        figures.elapsed = Duration::from_secs(2);
-        let results = figures.results();
+        measurements.elapsed = Duration::from_secs(2);
+        let results = measurements.results();
         let (reads, writes) = (results.reads.unwrap(), results.writes.unwrap());
         assert_eq!((reads.count, reads.per_second, writes.count, results.not_found), (1010, 505.0, 10, 10));
         assert!((reads.p50_ms - 50.0).abs() < 0.1 && (reads.max_ms - 100.0).abs() < 0.2, "{reads:?}");
@@ -132,11 +132,11 @@ mod tests {
     }
 
     #[test]
-    fn errors_that_are_all_different_are_told_as_others() {
-        let mut figures = Measurements::new().unwrap();
+    fn excess_distinct_errors_are_counted_together() {
+        let mut measurements = Measurements::new().unwrap();
         for number in 0..100 {
-            figures.count(&BenchRequest::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
+            measurements.count(&BenchRequest::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
         }
-        assert_eq!((figures.errors.len(), figures.errors["other errors"]), (ERRORS_MAX + 1, 80));
+        assert_eq!((measurements.errors.len(), measurements.errors["other errors"]), (ERRORS_MAX + 1, 80));
     }
 }

@@ -10,16 +10,16 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::super::super::exit::{Code, Failure};
-use super::super::super::http_client::Http;
+use super::super::super::http_client::NodeHttpClient;
 use super::super::client::ClientArgs;
-use super::figures::BenchAnswer;
+use super::figures::BenchOutcome;
 use super::load::BenchRequest;
 use crate::cache::{CacheClient, Limits};
 use crate::client::{ClientError, RingClient};
 use crate::rpc::{Bus, subject};
 use crate::types::{Consistency, RingName};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(in crate::cli) enum FrontKind {
@@ -35,7 +35,7 @@ pub(in crate::cli) enum FrontKind {
 pub(super) enum BenchClient {
     Library(CacheClient),
     Nats { bus: Arc<dyn Bus>, ring: RingName, consistency: Option<Consistency> },
-    Http { http: Http, nodes: Vec<String>, next: AtomicUsize },
+    Http { http: NodeHttpClient, nodes: Vec<String>, next: AtomicUsize },
 }
 
 impl BenchClient {
@@ -52,7 +52,8 @@ impl BenchClient {
                     ClientError::Connect(error) => error.into(),
                     error => Failure::new(Code::NoRing, error.to_string()),
                 })?;
-                let cache = CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(PATIENCE, PATIENCE);
+                let cache =
+                    CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(REQUEST_TIMEOUT, REQUEST_TIMEOUT);
                 Self::Library(match consistency {
                     Some(consistency) => cache.with_consistency(consistency),
                     None => cache,
@@ -67,7 +68,8 @@ impl BenchClient {
                 let token = token.map(|token| ("authorization", format!("Bearer {token}")));
                 let level = consistency.map(|level| ("consistency", level.to_string()));
                 let headers = token.into_iter().chain(level);
-                let http = headers.fold(Http::new(PATIENCE), |http, (name, value)| http.with_header(name, value));
+                let http = headers
+                    .fold(NodeHttpClient::new(REQUEST_TIMEOUT), |http, (name, value)| http.with_header(name, value));
                 for node in &nodes {
                     check(&http, node, client).await?;
                 }
@@ -77,12 +79,12 @@ impl BenchClient {
     }
 
     /// Sends one request. A written entry expires after `ttl`.
-    pub(super) async fn ask(
+    pub(super) async fn send(
         &self,
         request: &BenchRequest,
         value: &Bytes,
         ttl: Duration,
-    ) -> Result<BenchAnswer, String> {
+    ) -> Result<BenchOutcome, String> {
         match self {
             Self::Library(cache) => by_library(cache, request, value, ttl).await,
             Self::Nats { bus, ring, consistency } => {
@@ -96,7 +98,7 @@ impl BenchClient {
                     }
                 };
                 let (subject, body) = (subject::entry(ring, operation), body.to_string().into());
-                let answer = bus.request(&subject, Vec::new(), body, PATIENCE).await;
+                let answer = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
                 read_json(&answer.map_err(|error| error.to_string())?.payload)
             }
             Self::Http { http, nodes, next } => {
@@ -109,8 +111,8 @@ impl BenchClient {
                     }
                 }?;
                 match answer.status {
-                    200..=299 => Ok(BenchAnswer::Done),
-                    404 => Ok(BenchAnswer::NotFound),
+                    200..=299 => Ok(BenchOutcome::Done),
+                    404 => Ok(BenchOutcome::NotFound),
                     _ => Err(reason(&answer.body)),
                 }
             }
@@ -129,7 +131,7 @@ async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, Failure> {
 }
 
 /// Checks that the address reaches this ring. From this host it may be unreachable, or belong to another ring.
-async fn check(http: &Http, node: &str, client: &ClientArgs) -> Result<(), Failure> {
+async fn check(http: &NodeHttpClient, node: &str, client: &ClientArgs) -> Result<(), Failure> {
     let answer = http.get(node, "/stats").await;
     let ring = answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
     if ring.is_some_and(|stats| stats["ring"]["name"].as_str() == Some(client.platform.as_str())) {
@@ -148,25 +150,25 @@ async fn by_library(
     request: &BenchRequest,
     value: &Bytes,
     ttl: Duration,
-) -> Result<BenchAnswer, String> {
+) -> Result<BenchOutcome, String> {
     match request {
         BenchRequest::Read(key) => {
             let reply = cache.get(key.clone().into()).await.map_err(|error| error.to_string())?;
-            Ok(if reply.found.is_some() { BenchAnswer::Done } else { BenchAnswer::NotFound })
+            Ok(if reply.found.is_some() { BenchOutcome::Done } else { BenchOutcome::NotFound })
         }
         BenchRequest::Write(key) => {
             cache.set(key.clone().into(), value.clone(), Some(ttl)).await.map_err(|error| error.to_string())?;
-            Ok(BenchAnswer::Done)
+            Ok(BenchOutcome::Done)
         }
     }
 }
 
-fn read_json(payload: &[u8]) -> Result<BenchAnswer, String> {
+fn read_json(payload: &[u8]) -> Result<BenchOutcome, String> {
     let answer: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
     match answer.get("error") {
         Some(_) => Err(reason(payload)),
-        None if answer["found"] == json!(false) => Ok(BenchAnswer::NotFound),
-        None => Ok(BenchAnswer::Done),
+        None if answer["found"] == json!(false) => Ok(BenchOutcome::NotFound),
+        None => Ok(BenchOutcome::Done),
     }
 }
 

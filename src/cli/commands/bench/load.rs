@@ -13,7 +13,7 @@ pub(super) struct Workload {
     pub(super) value: Bytes,
     write_percent: u32,
     /// `None` for a uniform distribution.
-    uneven: Option<Zipf<f64>>,
+    zipf: Option<Zipf<f64>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl Workload {
         let value = format!("\"{}\"", "x".repeat(value_bytes.saturating_sub(2))).into();
         let uneven = if exponent > 0.0 { Zipf::new(keys as f64, exponent).ok() } else { None };
         let prefix = format!("bench:{:08x}:", rand::random::<u32>());
-        Self { prefix, keys, value, write_percent, uneven }
+        Self { prefix, keys, value, write_percent, zipf: uneven }
     }
 
     /// The key with this index, from 0.
@@ -37,8 +37,8 @@ impl Workload {
     }
 
     /// Generates a random request.
-    pub(super) fn draw(&self, rng: &mut impl Rng) -> BenchRequest {
-        let number = match &self.uneven {
+    pub(super) fn next_request(&self, rng: &mut impl Rng) -> BenchRequest {
+        let number = match &self.zipf {
             // Zipf ranks start at 1.
             Some(zipf) => zipf.sample(rng) as u64 - 1,
             None => rng.random_range(0..self.keys),
@@ -63,28 +63,28 @@ mod tests {
 
     use super::*;
 
-    fn drawn(load: &Workload, count: usize) -> (BTreeMap<String, usize>, usize) {
+    fn sample(load: &Workload, count: usize) -> (BTreeMap<String, usize>, usize) {
         let (mut rng, mut keys, mut writes) = (StdRng::seed_from_u64(1), BTreeMap::new(), 0);
         for _ in 0..count {
-            let (BenchRequest::Read(key) | BenchRequest::Write(key)) = &load.draw(&mut rng).clone();
+            let (BenchRequest::Read(key) | BenchRequest::Write(key)) = &load.next_request(&mut rng).clone();
             *keys.entry(key.clone()).or_default() += 1;
         }
         for _ in 0..count {
-            writes += usize::from(matches!(load.draw(&mut rng), BenchRequest::Write(_)));
+            writes += usize::from(matches!(load.next_request(&mut rng), BenchRequest::Write(_)));
         }
         (keys, writes)
     }
 
     #[test]
-    fn keys_are_asked_for_evenly_or_the_first_ones_most_and_writes_have_their_share() {
+    fn keys_are_uniform_or_skewed_and_writes_have_their_share() {
         let even = Workload::new(100, 10, 20, 0.0);
-        let (keys, writes) = drawn(&even, 10_000);
+        let (keys, writes) = sample(&even, 10_000);
         assert!(keys.len() == 100 && keys.values().all(|count| (50..200).contains(count)), "{keys:?}");
         assert!((1_800..2_200).contains(&writes), "{writes}");
         assert_eq!(&even.value[..], b"\"xxxxxxxx\"");
 
         let uneven = Workload::new(100, 10, 0, 1.0);
-        let (keys, writes) = drawn(&uneven, 10_000);
+        let (keys, writes) = sample(&uneven, 10_000);
         let first = keys[&uneven.key(0)];
         // The first 100 terms of the harmonic series sum to 5.19.
         assert!((1_700..2_150).contains(&first) && first > 20 * keys[&uneven.key(90)], "{first}");

@@ -15,7 +15,7 @@ use super::super::dev::BUILD_NOTICE;
 use super::super::exit::{Code, Failure};
 use super::super::signals::Signals;
 use super::client::ClientArgs;
-use super::output::{Cell, Done, Table};
+use super::output::{CommandResult, Table, TableCell};
 use crate::cache::MAX_VALUE_BYTES;
 use crate::types::Consistency;
 use figures::{Latencies, Results};
@@ -91,7 +91,7 @@ fn address(text: &str) -> Result<String, &'static str> {
     }
 }
 
-pub(super) async fn bench(args: BenchArgs) -> Done {
+pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     if !args.http_at.is_empty() && args.by != FrontKind::Http {
         return Err(Failure::new(Code::Usage, "--http-at requires --by http").into());
     }
@@ -104,47 +104,47 @@ pub(super) async fn bench(args: BenchArgs) -> Done {
         eprintln!("{notice}");
     }
     let pace = run::BenchPace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
-    let mut tell = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
+    let mut progress = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
     let measured = async {
-        run::fill(&front, &load, args.duration, &mut tell).await?;
-        run::measure(&front, &load, &pace, &mut tell).await
+        run::fill(&front, &load, args.duration, &mut progress).await?;
+        run::measure(&front, &load, &pace, &mut progress).await
     };
-    let figures = tokio::select! {
-        figures = measured => figures?,
+    let measurements = tokio::select! {
+        measurements = measured => measurements?,
         _ = signals.next() => {
             return Err(Failure::new(Code::Interrupted, "interrupted; the benchmark's keys will expire").into());
         }
     };
-    if let (0, Some(error)) = (figures.answered(), figures.errors.keys().next()) {
+    if let (0, Some(error)) = (measurements.succeeded(), measurements.errors.keys().next()) {
         return Err(Failure::new(Code::TryAgain, format!("all requests failed: {error}")).into());
     }
-    let results = figures.results();
+    let results = measurements.results();
     if output.json {
         return output.document(&results);
     }
     output.table(&table(&results))?;
-    let reached = figures.answered() as f64 / results.seconds;
+    let reached = measurements.succeeded() as f64 / results.seconds;
     if let Some(rate) = args.rate.filter(|rate| reached < 0.95 * f64::from(*rate)) {
         output.line(&format!(
             "reached only {reached:.0} of {rate} requests per second: latencies include the time that requests \
              waited to be sent"
         ))?;
     }
-    tell_the_rest(&mut output, &results)
+    report_misses_and_errors(&mut output, &results)
 }
 
 fn table(results: &Results) -> Table {
     let mut table = Table::titled(&["", "requests/s", "p50", "p90", "p99", "p99.9", "max"]);
     for (name, of) in [("reads", &results.reads), ("writes", &results.writes)] {
         let Some(Latencies { per_second, p50_ms, p90_ms, p99_ms, p999_ms, max_ms, .. }) = of else { continue };
-        let times = [p50_ms, p90_ms, p99_ms, p999_ms, max_ms].map(|ms| Cell::number(format!("{ms:.2} ms")));
-        let begin = [name.into(), Cell::number(format!("{per_second:.0}"))];
+        let times = [p50_ms, p90_ms, p99_ms, p999_ms, max_ms].map(|ms| TableCell::number(format!("{ms:.2} ms")));
+        let begin = [name.into(), TableCell::number(format!("{per_second:.0}"))];
         table.row(begin.into_iter().chain(times).collect());
     }
     table
 }
 
-fn tell_the_rest(output: &mut super::output::Output, results: &Results) -> Done {
+fn report_misses_and_errors(output: &mut super::output::Output, results: &Results) -> CommandResult {
     if results.not_found > 0 {
         output.line(&format!(
             "{} reads missed, probably because keys were evicted: lower --keys or --value-size, or \

@@ -14,16 +14,16 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
 use super::super::super::exit::{Code, Failure};
-use super::super::output::Done;
+use super::super::output::CommandResult;
 use super::figures::Measurements;
 use super::front::BenchClient;
 use super::load::{BenchRequest, Workload};
 
 /// How long the entries outlive the measurement.
-const TTL_MORE: Duration = Duration::from_secs(300);
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const TTL_MARGIN: Duration = Duration::from_secs(300);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Concurrent requests while the keys are stored.
-const FILL_AT_ONCE: usize = 128;
+const FILL_CONCURRENCY: usize = 128;
 
 /// The concurrency, rate and duration of a run.
 pub(super) struct BenchPace {
@@ -33,21 +33,26 @@ pub(super) struct BenchPace {
     pub(super) duration: Duration,
 }
 
-type Tell<'a> = &'a mut dyn FnMut(&str) -> Done;
+type ProgressFn<'a> = &'a mut dyn FnMut(&str) -> CommandResult;
 
 /// Stores every key once.
-pub(super) async fn fill(front: &BenchClient, load: &Workload, duration: Duration, tell: Tell<'_>) -> Done {
-    let (ttl, stored) = (duration + TTL_MORE, AtomicU64::new(0));
-    let filling = stream::iter((0..load.keys).map(Ok)).try_for_each_concurrent(FILL_AT_ONCE, |number| {
+pub(super) async fn fill(
+    front: &BenchClient,
+    load: &Workload,
+    duration: Duration,
+    progress: ProgressFn<'_>,
+) -> CommandResult {
+    let (ttl, stored) = (duration + TTL_MARGIN, AtomicU64::new(0));
+    let filling = stream::iter((0..load.keys).map(Ok)).try_for_each_concurrent(FILL_CONCURRENCY, |number| {
         let stored = &stored;
         async move {
-            front.ask(&BenchRequest::Write(load.key(number)), &load.value, ttl).await?;
+            front.send(&BenchRequest::Write(load.key(number)), &load.value, ttl).await?;
             stored.fetch_add(1, Ordering::Relaxed);
             Ok::<(), String>(())
         }
     });
     let text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), load.keys);
-    let filled = telling(filling, tell, text).await?;
+    let filled = with_progress(filling, progress, text).await?;
     filled.map_err(|error| Failure::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
 }
 
@@ -56,23 +61,23 @@ pub(super) async fn measure(
     front: &BenchClient,
     load: &Workload,
     pace: &BenchPace,
-    tell: Tell<'_>,
-) -> Done<Measurements> {
+    progress: ProgressFn<'_>,
+) -> CommandResult<Measurements> {
     // Shared by all clients and created before the clock starts: histograms are large, and allocating them would count
     // as the ring's latency.
-    let figures = RefCell::new(
+    let measurements = RefCell::new(
         Measurements::new().map_err(|error| Failure::internal("cannot create the latency histograms", error))?,
     );
     let (began, sent) = (Instant::now(), AtomicU64::new(0));
     let clients = stream::iter(0..pace.in_flight)
-        .for_each_concurrent(None, |_| client(front, load, pace, (began, &sent, &figures)));
+        .for_each_concurrent(None, |_| client(front, load, pace, (began, &sent, &measurements)));
     let text = || {
-        let (seconds, answered) = (began.elapsed().as_secs_f64(), figures.borrow().answered());
+        let (seconds, answered) = (began.elapsed().as_secs_f64(), measurements.borrow().succeeded());
         format!("{seconds:.0} s  {:.0} requests/s", answered as f64 / seconds)
     };
-    telling(clients, tell, text).await?;
-    figures.borrow_mut().elapsed = began.elapsed();
-    Ok(figures.into_inner())
+    with_progress(clients, progress, text).await?;
+    measurements.borrow_mut().elapsed = began.elapsed();
+    Ok(measurements.into_inner())
 }
 
 /// Sends requests one at a time until the run ends.
@@ -80,10 +85,10 @@ async fn client(
     front: &BenchClient,
     load: &Workload,
     pace: &BenchPace,
-    (began, sent, figures): (Instant, &AtomicU64, &RefCell<Measurements>),
+    (began, sent, measurements): (Instant, &AtomicU64, &RefCell<Measurements>),
 ) {
     let mut rng = SmallRng::from_rng(&mut rand::rng());
-    let (end, ttl) = (began + pace.duration, pace.duration + TTL_MORE);
+    let (end, ttl) = (began + pace.duration, pace.duration + TTL_MARGIN);
     loop {
         let due = match pace.rate {
             Some(rate) => {
@@ -97,21 +102,25 @@ async fn client(
         if due >= end || Instant::now() >= end {
             return;
         }
-        let request = load.draw(&mut rng);
-        let answer = front.ask(&request, &load.value, ttl).await;
-        figures.borrow_mut().count(&request, due.elapsed(), answer);
+        let request = load.next_request(&mut rng);
+        let answer = front.send(&request, &load.value, ttl).await;
+        measurements.borrow_mut().count(&request, due.elapsed(), answer);
     }
 }
 
 /// Awaits `work` and reports its progress periodically.
-async fn telling<T>(work: impl Future<Output = T>, tell: Tell<'_>, text: impl Fn() -> String) -> Done<T> {
-    let mut every = tokio::time::interval(TELL_EVERY);
+async fn with_progress<T>(
+    work: impl Future<Output = T>,
+    progress: ProgressFn<'_>,
+    text: impl Fn() -> String,
+) -> CommandResult<T> {
+    let mut every = tokio::time::interval(PROGRESS_INTERVAL);
     tokio::pin!(work);
     loop {
         tokio::select! {
             biased;
             done = &mut work => return Ok(done),
-            _ = every.tick() => tell(&text())?,
+            _ = every.tick() => progress(&text())?,
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::output::tests::Written;
+use super::super::output::tests::CapturedOutput;
 use super::*;
 use crate::admin::{PartitionOverview, PartitionStanding};
 use crate::types::{Consistency, Epoch, Generation, PartitionCount, PartitionId, RingName};
@@ -80,8 +80,8 @@ fn overview() -> Overview {
 }
 
 #[test]
-fn the_status_says_what_is_wrong_and_what_operators_asked_for() {
-    let written = Written::default();
+fn status_shows_problems_and_operator_overrides() {
+    let written = CapturedOutput::default();
     write_status(&Summary::of(&overview(), &Told::default(), true), &mut written.output(false, false, false)).unwrap();
     let expected = "r: not healthy\n\
                     partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
@@ -116,8 +116,8 @@ fn a_suspect_or_a_move_shows_in_the_summary() {
 }
 
 #[test]
-fn each_partition_has_a_line_with_its_copies() {
-    let written = Written::default();
+fn partitions_table_lists_replicas() {
+    let written = CapturedOutput::default();
     written.output(false, false, false).table(&partitions_table(&overview().partitions)).unwrap();
     let text = written.text();
     let lines: Vec<&str> = text.lines().collect();
@@ -128,10 +128,10 @@ fn each_partition_has_a_line_with_its_copies() {
 }
 
 #[test]
-fn nodes_say_what_they_own_and_what_they_will() {
+fn nodes_table_shows_owned_and_planned_counts() {
     let usage = crate::health::Usage { cpu: 0.97, memory: 0.5 };
     let load = [NodeLoad::new(NodeName::new("a").unwrap(), usage, Some("busy".to_owned()))];
-    let written = Written::default();
+    let written = CapturedOutput::default();
     written.output(false, false, false).table(&nodes_table(overview().nodes.iter(), &load)).unwrap();
     let text = written.text();
     let lines: Vec<&str> = text.lines().collect();
@@ -144,8 +144,8 @@ fn nodes_say_what_they_own_and_what_they_will() {
 }
 
 #[test]
-fn the_picture_shows_owners_moves_and_what_nobody_owns_but_no_node_that_left() {
-    let written = Written::default();
+fn ring_map_shows_owners_moves_and_unowned_partitions_but_not_departed_nodes() {
+    let written = CapturedOutput::default();
     write_ring(&overview(), &mut written.output(false, false, false)).unwrap();
     let expected = "     0  A B A .\n\
                     \n        A  a  zone zone-a  2  ##\

@@ -6,7 +6,7 @@ use futures::StreamExt;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use crate::cli::http_client::Http;
+use crate::cli::http_client::NodeHttpClient;
 use crate::types::{KeyHash, PartitionCount};
 
 const PER_PARTITION: usize = 5;
@@ -14,21 +14,21 @@ const PER_PARTITION: usize = 5;
 const CONCURRENCY: usize = 16;
 
 /// Keys, by partition.
-pub(super) struct Entries {
+pub(super) struct DemoEntries {
     keys: Vec<Vec<String>>,
 }
 
 /// Results of a round of reads.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    pub(super) right: usize,
+pub(super) struct ReadResults {
+    pub(super) correct: usize,
     /// Keys reported as not found.
     pub(super) missing: Vec<String>,
     /// Wrong values and errors.
     pub(super) wrong: Vec<String>,
 }
 
-impl Entries {
+impl DemoEntries {
     /// Picks the first `PER_PARTITION` keys of the form `user:N` that hash to each partition.
     pub(super) fn new() -> Self {
         let count = PartitionCount::DEFAULT;
@@ -68,12 +68,12 @@ fn value(key: &str) -> Value {
 }
 
 /// Writes the keys, round-robin over the nodes.
-pub(super) async fn set(http: &Http, nodes: &[SocketAddr], keys: &[&str]) -> Result<(), String> {
+pub(super) async fn set(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&str]) -> Result<(), String> {
     let requests = keys.iter().zip(nodes.iter().cycle()).map(|(key, node)| async move {
         let body = json!({ "key": key, "value": value(key) }).to_string();
-        let answer = http.post(*node, "/set", body).await.map_err(|error| format!("set {key}: {error}"))?;
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
-        if answer.status == 200 { Ok(()) } else { Err(format!("set {key}: HTTP {} {text}", answer.status)) }
+        let response = http.post(*node, "/set", body).await.map_err(|error| format!("set {key}: {error}"))?;
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        if response.status == 200 { Ok(()) } else { Err(format!("set {key}: HTTP {} {text}", response.status)) }
     });
     let outcomes: Vec<Result<(), String>> =
         futures::stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
@@ -81,14 +81,14 @@ pub(super) async fn set(http: &Http, nodes: &[SocketAddr], keys: &[&str]) -> Res
 }
 
 /// Gets each of these keys from each of these nodes.
-pub(super) async fn get(http: &Http, nodes: &[SocketAddr], keys: &[&str]) -> Found {
+pub(super) async fn get(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&str]) -> ReadResults {
     let pairs = nodes.iter().flat_map(|node| keys.iter().map(move |key| (*node, *key)));
     let requests = pairs.map(|(node, key)| async move { (key, get_one(http, node, key).await) });
-    let mut answers = futures::stream::iter(requests).buffer_unordered(CONCURRENCY);
-    let mut found = Found::default();
-    while let Some((key, answer)) = answers.next().await {
-        match answer {
-            Ok(Some(there)) if there == value(key) => found.right += 1,
+    let mut responses = futures::stream::iter(requests).buffer_unordered(CONCURRENCY);
+    let mut found = ReadResults::default();
+    while let Some((key, response)) = responses.next().await {
+        match response {
+            Ok(Some(there)) if there == value(key) => found.correct += 1,
             Ok(Some(other)) => found.wrong.push(format!("{key} is {other}")),
             Ok(None) => found.missing.push(key.to_owned()),
             Err(reason) => found.wrong.push(format!("{key}: {reason}")),
@@ -98,10 +98,10 @@ pub(super) async fn get(http: &Http, nodes: &[SocketAddr], keys: &[&str]) -> Fou
 }
 
 /// Returns `None` if the key is not found.
-pub(super) async fn get_one(http: &Http, node: SocketAddr, key: &str) -> Result<Option<Value>, String> {
-    let answer = http.get(node, &format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))).await?;
-    let body: Value = serde_json::from_slice(&answer.body).map_err(|error| error.to_string())?;
-    match answer.status {
+pub(super) async fn get_one(http: &NodeHttpClient, node: SocketAddr, key: &str) -> Result<Option<Value>, String> {
+    let response = http.get(node, &format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))).await?;
+    let body: Value = serde_json::from_slice(&response.body).map_err(|error| error.to_string())?;
+    match response.status {
         200 => Ok(Some(body["value"].clone())),
         404 => Ok(None),
         status => Err(format!("HTTP {status} {body}")),
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn every_partition_has_the_same_number_of_entries() {
-        let entries = Entries::new();
+        let entries = DemoEntries::new();
         assert_eq!(entries.all().len(), 64 * PER_PARTITION);
         assert_eq!(entries.one_each().len(), 64);
         let of_three = entries.of_partitions(|partition| partition == 3);

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cast::RING;
 use super::entries;
-use crate::cli::http_client::Http;
+use crate::cli::http_client::NodeHttpClient;
 use crate::rpc::Bus;
 use crate::rpc::nats::NatsBus;
 use crate::types::{BootClock, Clock};
@@ -19,45 +19,45 @@ use crate::types::{BootClock, Clock};
 const CLIENTS: usize = 4;
 /// Number of distinct keys per client.
 const KEYS: usize = 50;
-const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Request statistics.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct DemoLoadStats {
     pub(super) requests: u64,
     pub(super) failures: Vec<String>,
     pub(super) slowest: Duration,
 }
 
 /// Handle to the running clients.
-pub(super) struct Load {
+pub(super) struct BackgroundLoad {
     stop: CancellationToken,
-    clients: JoinSet<Tally>,
+    clients: JoinSet<DemoLoadStats>,
 }
 
 #[derive(Clone)]
-enum Way {
+enum LoadTransport {
     Nats(NatsBus),
-    Http(Http, SocketAddr),
+    Http(NodeHttpClient, SocketAddr),
 }
 
-impl Load {
+impl BackgroundLoad {
     /// Starts the clients. Any node may handle a NATS request; HTTP requests go only to `nodes`.
-    pub(super) fn start(bus: &NatsBus, http: &Http, nodes: &[SocketAddr]) -> Self {
+    pub(super) fn start(bus: &NatsBus, http: &NodeHttpClient, nodes: &[SocketAddr]) -> Self {
         let stop = CancellationToken::new();
         let mut clients = JoinSet::new();
-        let over_http = nodes.iter().cycle().map(|node| Way::Http(http.clone(), *node));
-        let ways = std::iter::repeat_n(Way::Nats(bus.clone()), CLIENTS).chain(over_http.take(CLIENTS));
-        for (number, way) in ways.enumerate() {
-            clients.spawn(client(number, way, stop.clone()));
+        let over_http = nodes.iter().cycle().map(|node| LoadTransport::Http(http.clone(), *node));
+        let transports = std::iter::repeat_n(LoadTransport::Nats(bus.clone()), CLIENTS).chain(over_http.take(CLIENTS));
+        for (number, transport) in transports.enumerate() {
+            clients.spawn(client(number, transport, stop.clone()));
         }
         Self { stop, clients }
     }
 
     /// Waits for each client to finish its current round, and returns the totals.
-    pub(super) async fn stop(self) -> Tally {
+    pub(super) async fn stop(self) -> DemoLoadStats {
         self.stop.cancel();
-        let mut sum = Tally::default();
+        let mut sum = DemoLoadStats::default();
         for tally in self.clients.join_all().await {
             sum.requests += tally.requests;
             sum.failures.extend(tally.failures);
@@ -67,15 +67,15 @@ impl Load {
     }
 }
 
-async fn client(number: usize, way: Way, stop: CancellationToken) -> Tally {
-    let mut tally = Tally::default();
+async fn client(number: usize, transport: LoadTransport, stop: CancellationToken) -> DemoLoadStats {
+    let mut tally = DemoLoadStats::default();
     for round in 0_u64.. {
         if stop.is_cancelled() {
             break;
         }
         let key = format!("load:{number}:{}", round % KEYS as u64);
         let begin = BootClock.now();
-        let outcome = way.set_and_get(&key, &json!(round)).await;
+        let outcome = transport.set_and_get(&key, &json!(round)).await;
         tally.slowest = tally.slowest.max(BootClock.now().since(begin));
         tally.requests += 2;
         tally.failures.extend(outcome.err().map(|reason| format!("{key}: {reason}")));
@@ -85,18 +85,18 @@ async fn client(number: usize, way: Way, stop: CancellationToken) -> Tally {
     tally
 }
 
-impl Way {
+impl LoadTransport {
     async fn set_and_get(&self, key: &str, value: &Value) -> Result<(), String> {
         let set = json!({ "key": key, "value": value }).to_string();
         let found = match self {
             Self::Nats(bus) => {
-                ask(bus, "set", set).await?;
-                ask(bus, "get", json!({ "key": key }).to_string()).await?["value"].clone()
+                request(bus, "set", set).await?;
+                request(bus, "get", json!({ "key": key }).to_string()).await?["value"].clone()
             }
             Self::Http(http, node) => {
-                let answer = http.post(*node, "/set", set).await?;
-                if answer.status != 200 {
-                    return Err(format!("HTTP {} {}", answer.status, String::from_utf8_lossy(&answer.body)));
+                let response = http.post(*node, "/set", set).await?;
+                if response.status != 200 {
+                    return Err(format!("HTTP {} {}", response.status, String::from_utf8_lossy(&response.body)));
                 }
                 entries::get_one(http, *node, key).await?.unwrap_or_default()
             }
@@ -105,9 +105,9 @@ impl Way {
     }
 }
 
-async fn ask(bus: &NatsBus, operation: &str, body: String) -> Result<Value, String> {
-    let answer = bus.request(&format!("{RING}.{operation}"), Vec::new(), Bytes::from(body), REQUEST_LIMIT).await;
-    let answer = answer.map_err(|error| error.to_string())?;
-    let answer: Value = serde_json::from_slice(&answer.payload).map_err(|error| error.to_string())?;
-    if answer.get("error").is_some() { Err(answer.to_string()) } else { Ok(answer) }
+async fn request(bus: &NatsBus, operation: &str, body: String) -> Result<Value, String> {
+    let response = bus.request(&format!("{RING}.{operation}"), Vec::new(), Bytes::from(body), REQUEST_TIMEOUT).await;
+    let response = response.map_err(|error| error.to_string())?;
+    let response: Value = serde_json::from_slice(&response.payload).map_err(|error| error.to_string())?;
+    if response.get("error").is_some() { Err(response.to_string()) } else { Ok(response) }
 }

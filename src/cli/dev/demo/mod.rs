@@ -13,26 +13,26 @@ use super::args::DemoArgs;
 use super::base::print;
 use crate::cli::exit::{Code, Failure};
 use crate::cli::signals::Signals;
-use cast::Cast;
+use cast::DemoCluster;
 
 /// Runs the demo. An error names the step that failed.
 pub(super) async fn run(args: DemoArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     print("nats-ring demo: five nodes in two zones share 64 partitions on a private NATS server\n");
-    let mut cast = tokio::select! {
-        cast = Cast::gather(args.logs) => cast?,
+    let mut cluster = tokio::select! {
+        cluster = DemoCluster::start(args.logs) => cluster?,
         _ = signals.next() => return Err(interrupted()),
     };
-    let told = tokio::select! {
-        told = story::tell(&mut cast) => told,
+    let result = tokio::select! {
+        result = story::run_steps(&mut cluster) => result,
         _ = signals.next() => Err(interrupted()),
     };
-    let told = match told {
-        Err(failure) if failure.code == Code::Internal => Err(cast.with_cause(failure).await),
-        told => told,
+    let result = match result {
+        Err(failure) if failure.code == Code::Internal => Err(cluster.with_cause(failure).await),
+        result => result,
     };
-    let ended = cast.end(&mut signals).await;
-    let summary = told.and_then(|summary| ended.map(|seconds| (summary, seconds)));
+    let ended = cluster.shut_down(&mut signals).await;
+    let summary = result.and_then(|summary| ended.map(|seconds| (summary, seconds)));
     let (summary, seconds) = summary?;
     print(&format!("\nAll steps passed in {seconds:.1} s. {summary}"));
     Ok(())

@@ -4,45 +4,45 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::files::{Copy, Place};
-use super::super::{Copies, Kept};
-use super::{DiskLog, named};
+use super::super::files::{SnapshotDir, SnapshotMeta};
+use super::super::{ReplicaManager, RetainedReplicas};
+use super::{Wal, numbered_files};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::types::{PartitionId, Time};
 
 /// Interval between checks for replicas that lack a checkpoint.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between fsyncs, which bounds the writes lost in a power failure.
-const SYNC_EVERY: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Syncs the log periodically. Runs as its own task so that slow checkpoints do not delay it.
-pub(in crate::node) async fn sync(disk_log: Arc<DiskLog>, parts: Arc<NodeParts>) -> Result<(), String> {
+pub(in crate::node) async fn sync(disk_log: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
     loop {
-        tokio::time::sleep(SYNC_EVERY).await;
+        tokio::time::sleep(SYNC_INTERVAL).await;
         let disk_log = Arc::clone(&disk_log);
         parts.process.run_blocking(move || disk_log.sync()).await.map_err(|error| error.to_string())?;
     }
 }
 
 /// Writes checkpoints until the incarnation ends.
-pub(in crate::node) async fn write_bases(
-    disk_log: Arc<DiskLog>,
-    copies: Arc<Copies>,
+pub(in crate::node) async fn write_checkpoints(
+    disk_log: Arc<Wal>,
+    copies: Arc<ReplicaManager>,
     (parts, shape): (Arc<NodeParts>, RingShape),
     every: Duration,
 ) -> Result<(), String> {
     let mut due = parts.clock.now() + every;
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let now = parts.clock.now();
         // After a reboot, entry ages are derived from the wall clock, so a clock step invalidates the recorded times.
-        let all = now >= due || disk_log.is_clock_set();
+        let all = now >= due || disk_log.has_clock_stepped();
         let (disk_log, copies, of, shape) =
             (Arc::clone(&disk_log), Arc::clone(&copies), Arc::clone(&parts), shape.clone());
         let work = move || {
             let begun = of.clock.now();
-            let round = Round { disk_log: &disk_log, copies: &copies, parts: &of, shape: &shape };
-            if all { round.of_all(begun) } else { round.of_new() }
+            let round = CheckpointRound { disk_log: &disk_log, copies: &copies, parts: &of, shape: &shape };
+            if all { round.checkpoint_all(begun) } else { round.checkpoint_new() }
         };
         parts.process.run_blocking(work).await.map_err(|error| error.to_string())?;
         if all {
@@ -51,17 +51,19 @@ pub(in crate::node) async fn write_bases(
     }
 }
 
-impl DiskLog {
+impl Wal {
     /// Checkpoints any replicas that still lack a checkpoint at shutdown, then syncs the log.
-    pub(in crate::node) fn finish(&self, parts: &NodeParts, shape: &RingShape, kept: &Kept) {
-        let place = Place { life: uuid::Uuid::nil(), folder: &self.folder, parts, shape };
+    pub(in crate::node) fn finish(&self, parts: &NodeParts, shape: &RingShape, kept: &RetainedReplicas) {
+        let place = SnapshotDir { incarnation: uuid::Uuid::nil(), folder: &self.folder, parts, shape };
         for (partition, follower) in &kept.followers {
             let mut log = self.log();
-            let Some(at) = follower.at().filter(|_| log.file.is_some() && !log.whole.contains(partition)) else {
+            let Some(at) = follower.at().filter(|_| log.file.is_some() && !log.recoverable.contains(partition)) else {
                 continue;
             };
-            match place.write_base(*partition, Copy { promised: follower.promised(), at, since: Some(log.at) }) {
-                Ok(_) => _ = log.whole.insert(*partition),
+            match place
+                .write_checkpoint(*partition, SnapshotMeta { promised: follower.promised(), at, since: Some(log.at) })
+            {
+                Ok(_) => _ = log.recoverable.insert(*partition),
                 Err(error) => tracing::warn!(
                     %partition, %error,
                     "failed to save the replica to disk; it will not be available after a restart"
@@ -72,37 +74,39 @@ impl DiskLog {
     }
 }
 
-struct Round<'a> {
-    disk_log: &'a DiskLog,
-    copies: &'a Copies,
+struct CheckpointRound<'a> {
+    disk_log: &'a Wal,
+    copies: &'a ReplicaManager,
     parts: &'a NodeParts,
     shape: &'a RingShape,
 }
 
-impl Round<'_> {
+impl CheckpointRound<'_> {
     /// Checkpoints the complete replicas that are not yet recoverable from disk.
-    fn of_new(&self) {
-        let whole = self.disk_log.log().whole.clone();
+    fn checkpoint_new(&self) {
+        let whole = self.disk_log.log().recoverable.clone();
         self.shape.partitions.ids().filter(|partition| !whole.contains(partition)).for_each(|partition| {
-            self.base(partition);
+            self.checkpoint(partition);
         });
     }
 
     /// Checkpoints every replica, then removes the older logs.
-    fn of_all(&self, begun: Time) {
+    fn checkpoint_all(&self, begun: Time) {
         self.disk_log.trouble.clear();
         // Sync first, to shorten the sync during log rotation, which blocks writes.
         self.disk_log.sync();
         let mut log = self.disk_log.log();
-        self.disk_log.next_log(&mut log);
-        let (first, whole) = (log.at.log, log.whole.clone());
+        self.disk_log.rotate(&mut log);
+        let (first, whole) = (log.at.log, log.recoverable.clone());
         drop(log);
         // After a disk failure, none of the replicas held here is recorded on disk.
-        let held = self.shape.partitions.ids().filter(|partition| self.copies.standing(*partition).is_some());
-        held.filter(|partition| !whole.contains(partition)).for_each(|partition| self.disk_log.arrives(partition));
-        let based: BTreeMap<_, u64> = self.shape.partitions.ids().filter_map(|id| Some((id, self.base(id)?))).collect();
+        let held = self.shape.partitions.ids().filter(|partition| self.copies.position(*partition).is_some());
+        held.filter(|partition| !whole.contains(partition))
+            .for_each(|partition| self.disk_log.log_full_sync_started(partition));
+        let based: BTreeMap<_, u64> =
+            self.shape.partitions.ids().filter_map(|id| Some((id, self.checkpoint(id)?))).collect();
         // The disk is full or the incarnation has ended. Keep the logs, which the old checkpoints need.
-        if self.disk_log.log().whole.intersection(&whole).any(|partition| !based.contains_key(partition)) {
+        if self.disk_log.log().recoverable.intersection(&whole).any(|partition| !based.contains_key(partition)) {
             return;
         }
         self.remove_before(first);
@@ -113,15 +117,15 @@ impl Round<'_> {
     /// Removes the logs numbered below `first`, and the checkpoints of partitions that are no longer held.
     fn remove_before(&self, first: u64) {
         let (folder, name) = (&self.disk_log.folder, &self.disk_log.name);
-        let whole = self.disk_log.log().whole.clone();
+        let whole = self.disk_log.log().recoverable.clone();
         let is_whole =
             |number: u64| u16::try_from(number).is_ok_and(|number| whole.contains(&PartitionId::new(number)));
         // The new checkpoints, and the record that they supersede the old logs, must be durable before the removal.
-        self.disk_log.needs_nothing_before();
+        self.disk_log.log_checkpoint_complete();
         self.disk_log.sync();
         let _ = std::fs::File::open(folder).and_then(|folder| folder.sync_all());
-        let bases = named(folder, name, "base").into_iter().filter(|(partition, _)| !is_whole(*partition));
-        let logs = named(folder, name, "log").into_iter().filter(|(number, _)| *number < first);
+        let bases = numbered_files(folder, name, "base").into_iter().filter(|(partition, _)| !is_whole(*partition));
+        let logs = numbered_files(folder, name, "log").into_iter().filter(|(number, _)| *number < first);
         for (_, path) in bases.chain(logs) {
             // A leftover file is harmless at the next start.
             let _ = std::fs::remove_file(path);
@@ -130,28 +134,32 @@ impl Round<'_> {
 
     /// Checkpoints one partition and returns the bytes written. Returns `None` if there is no complete replica or the
     /// attempt fails.
-    fn base(&self, partition: PartitionId) -> Option<u64> {
+    fn checkpoint(&self, partition: PartitionId) -> Option<u64> {
         let mut log = self.disk_log.log();
         let since = log.file.is_some().then_some(log.at)?;
-        log.basing = Some(partition);
+        log.checkpointing = Some(partition);
         drop(log);
         // Read after taking the log position, so that every later write follows that position in the log.
-        let (promised, at) = self.copies.standing(partition)?;
-        let place =
-            Place { life: uuid::Uuid::nil(), folder: &self.disk_log.folder, parts: self.parts, shape: self.shape };
-        let written = place.write_base(partition, Copy { promised, at, since: Some(since) });
+        let (promised, at) = self.copies.position(partition)?;
+        let place = SnapshotDir {
+            incarnation: uuid::Uuid::nil(),
+            folder: &self.disk_log.folder,
+            parts: self.parts,
+            shape: self.shape,
+        };
+        let written = place.write_checkpoint(partition, SnapshotMeta { promised, at, since: Some(since) });
         let mut log = self.disk_log.log();
-        let unspoiled = log.basing.take() == Some(partition);
+        let still_valid = log.checkpointing.take() == Some(partition);
         match written {
-            Ok(bytes) if unspoiled && bytes > 0 => {
-                log.whole.insert(partition);
+            Ok(bytes) if still_valid && bytes > 0 => {
+                log.recoverable.insert(partition);
                 Some(bytes)
             }
-            Ok(bytes) => unspoiled.then_some(bytes),
+            Ok(bytes) => still_valid.then_some(bytes),
             Err(error) => {
                 self.disk_log.trouble.set(&self.disk_log.folder, &error);
                 // Throttled: on a full disk, every checkpoint fails every second.
-                if let Some(held_back) = self.disk_log.refusals.pass(self.parts.clock.now()) {
+                if let Some(held_back) = self.disk_log.warning_throttle.pass(self.parts.clock.now()) {
                     tracing::warn!(%partition, %error, held_back, "failed to write a replica snapshot");
                 }
                 None

@@ -1,14 +1,14 @@
 //! Write-ahead log (`--keep-every`), from which a killed node recovers its replicas.
 //!
 //! Every change to a replica is logged before it is acknowledged. All partitions share one log. Each partition is
-//! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `DiskLog::begin` and
-//! `DiskLog::changes`.
+//! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `Wal::begin` and
+//! `Wal::changes`.
 //!
 //! # Format 1
 //!
 //! A log, `<ring>.<node>.<number>.log`, is `NRJL`, `1`, then records. Each record is the body length (4 bytes), the
-//! body's XXH3-64, and the body: a postcard-encoded [`Record`]. Numbers are little-endian. The last record may be torn
-//! if the process was killed while writing it; such a record was never acknowledged.
+//! body's XXH3-64, and the body: a postcard-encoded [`WalRecord`]. Numbers are little-endian. The last record may be
+//! torn if the process was killed while writing it; such a record was never acknowledged.
 //!
 //! A checkpoint, `<ring>.<node>.<partition>.base`, is a snapshot file (see `files`) that also records its log position.
 
@@ -26,13 +26,13 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::KeepTrouble;
+use super::PersistenceAlert;
 use super::files::{boot_id, since_boot_ms, wall_clock_ms};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::Change;
 use crate::types::{Epoch, Generation, KeyHash, PartitionCount, PartitionId, Throttle, Version};
 
-pub(in crate::node) use bases::{sync, write_bases};
+pub(in crate::node) use bases::{sync, write_checkpoints};
 pub(in crate::node) use replay::last_ring;
 pub(super) use replay::replay;
 use stamp::Stamp;
@@ -41,7 +41,7 @@ const MAGIC: [u8; 5] = *b"NRJL\x01";
 /// Length and checksum.
 const RECORD_HEAD_BYTES: usize = 12;
 /// Minimum interval between warnings about failed checkpoints.
-const REFUSAL_EVERY: std::time::Duration = std::time::Duration::from_secs(10);
+const WARNING_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 /// Drift between the wall clock and the boot clock beyond which the wall clock counts as stepped.
 const CLOCK_STEP_MS: u64 = 1000;
 const LOCK_TRIES: u32 = 50;
@@ -49,9 +49,9 @@ const LOCK_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// A log record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Record<C> {
+enum WalRecord<C> {
     /// Identifies the incarnation that wrote the following records.
-    Begins(Begins),
+    Begins(WalHeader),
     /// Writes in order, with the time of each in nanoseconds on the boot clock.
     Changes { partition: PartitionId, made_ns: Vec<u64>, changes: C },
     /// The replica was dropped.
@@ -64,77 +64,77 @@ enum Record<C> {
 
 /// Identifies the ring, incarnation and boot that a log belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Begins {
+struct WalHeader {
     ring: Uuid,
     generation: Generation,
     partitions: PartitionCount,
     key_hash: KeyHash,
-    life: Uuid,
+    incarnation: Uuid,
     boot: String,
     since_boot_ms: u64,
     wall_ms: u64,
     /// End of the previous log, as written or replayed. If that log now ends elsewhere, it is damaged. `None` if no
     /// earlier log is needed. A later header in the same log overrides this value.
-    after: Option<Mark>,
+    after: Option<WalPosition>,
 }
 
-impl Begins {
+impl WalHeader {
     /// Whether the offset between the wall clock and the boot clock has changed since this header.
-    fn is_clock_set(&self, since_boot_ms: u64, wall_ms: u64) -> bool {
+    fn has_clock_stepped(&self, since_boot_ms: u64, wall_ms: u64) -> bool {
         (self.wall_ms + since_boot_ms).abs_diff(wall_ms + self.since_boot_ms) > CLOCK_STEP_MS
     }
 }
 
 /// A position in the logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Mark {
+pub(super) struct WalPosition {
     log: u64,
     bytes: u64,
 }
 
-impl Mark {
+impl WalPosition {
     /// Beyond the end of any log.
     const NEVER: Self = Self { log: u64::MAX, bytes: u64::MAX };
 }
 
 /// The write-ahead log of one node. See the [module](self).
 #[derive(Debug)]
-pub(in crate::node) struct DiskLog {
+pub(in crate::node) struct Wal {
     folder: PathBuf,
     /// File name prefix: `<ring>.<node>`.
     name: String,
-    log: Mutex<Log>,
-    refusals: Throttle,
+    log: Mutex<WalState>,
+    warning_throttle: Throttle,
     /// Locked for as long as this process writes to the directory.
     lock: File,
     /// Contents of the lock file.
     stamp: Mutex<Stamp>,
-    trouble: KeepTrouble,
+    trouble: PersistenceAlert,
 }
 
 #[derive(Debug)]
-struct Log {
+struct WalState {
     /// `None` after a write failure. Logging resumes with the next full checkpoint round.
     file: Option<File>,
-    at: Mark,
-    begins: Option<Begins>,
+    at: WalPosition,
+    begins: Option<WalHeader>,
     /// End of the previous process's last log.
-    ended: Option<Mark>,
+    ended: Option<WalPosition>,
     /// Partitions recoverable from disk: a checkpoint or an `Empty` record, plus all later changes.
-    whole: BTreeSet<PartitionId>,
+    recoverable: BTreeSet<PartitionId>,
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
-    basing: Option<PartitionId>,
+    checkpointing: Option<PartitionId>,
 }
 
-impl DiskLog {
+impl Wal {
     /// Whether the directory holds logs of this node.
-    pub(in crate::node) fn is_there(parts: &NodeParts, folder: &Path) -> bool {
+    pub(in crate::node) fn exists(parts: &NodeParts, folder: &Path) -> bool {
         !log_numbers(folder, &format!("{}.{}", parts.ring, parts.node)).is_empty()
     }
 
     /// Opens the directory to continue after the existing logs. Returns `None` if it is locked by another process or
     /// not writable.
-    pub(super) fn open(parts: &NodeParts, folder: &Path, trouble: &KeepTrouble) -> Option<Self> {
+    pub(super) fn open(parts: &NodeParts, folder: &Path, trouble: &PersistenceAlert) -> Option<Self> {
         let name = format!("{}.{}", parts.ring, parts.node);
         let opened = std::fs::create_dir_all(folder).and_then(|()| {
             File::options()
@@ -144,7 +144,7 @@ impl DiskLog {
                 .truncate(false)
                 .open(folder.join(format!("{name}.lock")))
         });
-        let lock = opened.and_then(|file| lock_soon(&file).map(|()| file));
+        let lock = opened.and_then(|file| lock_with_retry(&file).map(|()| file));
         let lock = match lock {
             Ok(lock) => lock,
             Err(error) => {
@@ -160,20 +160,21 @@ impl DiskLog {
         };
         remove_unfinished(folder, &name);
         let last = log_numbers(folder, &name).last().copied().unwrap_or(0);
-        let at = Mark { log: last, bytes: 0 };
-        let log = Log { file: None, at, begins: None, ended: None, whole: BTreeSet::new(), basing: None };
+        let at = WalPosition { log: last, bytes: 0 };
+        let log =
+            WalState { file: None, at, begins: None, ended: None, recoverable: BTreeSet::new(), checkpointing: None };
         Some(Self {
             folder: folder.to_owned(),
             name,
             log: Mutex::new(log),
-            refusals: Throttle::new(REFUSAL_EVERY),
+            warning_throttle: Throttle::new(WARNING_INTERVAL),
             stamp: Mutex::new(Stamp::read(&lock).unwrap_or_default()),
             lock,
             trouble: trouble.clone(),
         })
     }
 
-    fn log(&self) -> MutexGuard<'_, Log> {
+    fn log(&self) -> MutexGuard<'_, WalState> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -190,17 +191,17 @@ impl DiskLog {
     }
 
     /// Records the incarnation's lease renewal count.
-    pub(in crate::node) fn renewed(&self, life: Uuid, beat: u64) {
+    pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, beat: u64) {
         self.restamp(|stamp| {
-            if stamp.life == life {
-                stamp.beat = beat
+            if stamp.incarnation == incarnation {
+                stamp.heartbeat = beat
             }
         });
     }
 
     /// Whether the wall clock has been stepped since the times in the files were recorded.
-    fn is_clock_set(&self) -> bool {
-        self.log().begins.as_ref().is_some_and(|begins| begins.is_clock_set(since_boot_ms(), wall_clock_ms()))
+    fn has_clock_stepped(&self) -> bool {
+        self.log().begins.as_ref().is_some_and(|begins| begins.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
     }
 
     /// Removes all logs and checkpoints.
@@ -209,9 +210,9 @@ impl DiskLog {
     }
 
     /// Marks the replayed partitions as recoverable, and records where the last log ended.
-    pub(super) fn goes_on_with(&self, read: BTreeSet<PartitionId>, ended: Option<Mark>) {
+    pub(super) fn resume_from(&self, read: BTreeSet<PartitionId>, ended: Option<WalPosition>) {
         let mut log = self.log();
-        (log.whole, log.ended) = (read, ended);
+        (log.recoverable, log.ended) = (read, ended);
     }
 
     /// Starts a log for a new incarnation that holds replicas of `held`.
@@ -219,49 +220,58 @@ impl DiskLog {
         let RingShape { nonce: ring, generation, partitions, key_hash } = shape.clone();
         let (boot, since_boot_ms, wall_ms) = (boot_id(), since_boot_ms(), wall_clock_ms());
         let mut log = self.log();
-        log.begins =
-            Some(Begins { ring, generation, partitions, key_hash, life, boot, since_boot_ms, wall_ms, after: None });
-        self.restamp(|stamp| *stamp = Stamp { life, ..Stamp::default() });
-        self.next_log(&mut log);
-        let gone: Vec<PartitionId> = log.whole.difference(held).copied().collect();
-        let not_yet: Vec<PartitionId> = held.difference(&log.whole).copied().collect();
+        log.begins = Some(WalHeader {
+            ring,
+            generation,
+            partitions,
+            key_hash,
+            incarnation: life,
+            boot,
+            since_boot_ms,
+            wall_ms,
+            after: None,
+        });
+        self.restamp(|stamp| *stamp = Stamp { incarnation: life, ..Stamp::default() });
+        self.rotate(&mut log);
+        let gone: Vec<PartitionId> = log.recoverable.difference(held).copied().collect();
+        let not_yet: Vec<PartitionId> = held.difference(&log.recoverable).copied().collect();
         drop(log);
         // If killed before these are checkpointed, the node would recover less than other nodes expect.
-        not_yet.into_iter().for_each(|partition| self.arrives(partition));
-        gone.into_iter().for_each(|partition| self.gone(partition));
+        not_yet.into_iter().for_each(|partition| self.log_full_sync_started(partition));
+        gone.into_iter().for_each(|partition| self.log_dropped(partition));
     }
 
     /// Logs writes to one partition, in order.
-    pub(super) fn changes(&self, partition: PartitionId, changes: &[Change]) {
+    pub(super) fn log_changes(&self, partition: PartitionId, changes: &[Change]) {
         let made_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
-        self.put(&mut self.log(), &Record::Changes { partition, made_ns, changes });
+        self.put(&mut self.log(), &WalRecord::Changes { partition, made_ns, changes });
     }
 
     /// Logs that the replica was dropped.
-    pub(super) fn gone(&self, partition: PartitionId) {
-        self.no_more_whole(partition, &Record::Gone { partition });
+    pub(super) fn log_dropped(&self, partition: PartitionId) {
+        self.mark_unrecoverable(partition, &WalRecord::Gone { partition });
     }
 
     /// Logs that a full sync is replacing the replica.
-    pub(super) fn arrives(&self, partition: PartitionId) {
-        self.no_more_whole(partition, &Record::Arrives { partition });
+    pub(super) fn log_full_sync_started(&self, partition: PartitionId) {
+        self.mark_unrecoverable(partition, &WalRecord::Arrives { partition });
     }
 
-    fn no_more_whole(&self, partition: PartitionId, record: &Record<&[Change]>) {
+    fn mark_unrecoverable(&self, partition: PartitionId, record: &WalRecord<&[Change]>) {
         let mut log = self.log();
-        log.basing.take_if(|basing| *basing == partition);
-        log.whole.remove(&partition);
+        log.checkpointing.take_if(|basing| *basing == partition);
+        log.recoverable.remove(&partition);
         self.put(&mut log, record);
     }
 
     /// Logs that the replica starts empty.
-    pub(super) fn empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
+    pub(super) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
         let mut log = self.log();
-        self.put(&mut log, &Record::<&[Change]>::Empty { partition, promised, at });
-        log.whole.insert(partition);
+        self.put(&mut log, &WalRecord::<&[Change]>::Empty { partition, promised, at });
+        log.recoverable.insert(partition);
     }
 
-    fn put(&self, log: &mut Log, record: &Record<&[Change]>) {
+    fn put(&self, log: &mut WalState, record: &WalRecord<&[Change]>) {
         let Some(file) = &mut log.file else { return };
         let written = postcard::to_io(record, vec![0; RECORD_HEAD_BYTES]).map_err(std::io::Error::other);
         let written = written.and_then(|mut bytes| {
@@ -272,37 +282,37 @@ impl DiskLog {
         });
         match written {
             Ok(bytes) => log.at.bytes += bytes,
-            Err(error) => self.give_up(log, &error),
+            Err(error) => self.disable(log, &error),
         }
     }
 
     /// Stops logging and removes the files, because no log is safer than one that lacks the latest writes.
-    fn give_up(&self, log: &mut Log, error: &std::io::Error) {
+    fn disable(&self, log: &mut WalState, error: &std::io::Error) {
         tracing::error!(
             %error, folder = %self.folder.display(),
             "failed to write the write-ahead log; persistence is paused until a retry succeeds"
         );
         log.file = None;
-        log.whole.clear();
+        log.recoverable.clear();
         self.trouble.set(&self.folder, error);
         // The removal may fail too, so mark the files as outdated first.
-        self.restamp(|stamp| stamp.synced = Some(Mark::NEVER));
+        self.restamp(|stamp| stamp.synced = Some(WalPosition::NEVER));
         remove_all(&self.folder, &self.name);
     }
 
-    fn next_log(&self, log: &mut Log) {
+    fn rotate(&self, log: &mut WalState) {
         let Some(begins) = &mut log.begins else { return };
         (begins.since_boot_ms, begins.wall_ms) = (since_boot_ms(), wall_clock_ms());
-        let mut begins = Begins { after: log.ended.take(), ..begins.clone() };
+        let mut begins = WalHeader { after: log.ended.take(), ..begins.clone() };
         if let Some(file) = log.file.take() {
             begins.after = Some(log.at);
             if let Err(error) = file.sync_data() {
-                return self.give_up(log, &error);
+                return self.disable(log, &error);
             }
         }
-        log.at = Mark { log: log.at.log + 1, bytes: 0 };
+        log.at = WalPosition { log: log.at.log + 1, bytes: 0 };
         let path = self.folder.join(format!("{}.{}.log", self.name, log.at.log));
-        let opened = std::fs::create_dir_all(&self.folder).and_then(|()| private(&path));
+        let opened = std::fs::create_dir_all(&self.folder).and_then(|()| create_private(&path));
         let opened = opened.and_then(|mut file| file.write_all(&MAGIC).map(|()| file));
         // Sync the directory so that the file name also survives a power failure.
         let opened = opened.and_then(|file| File::open(&self.folder)?.sync_all().map(|()| file));
@@ -310,18 +320,18 @@ impl DiskLog {
             Ok(file) => {
                 log.file = Some(file);
                 log.at.bytes = MAGIC.len() as u64;
-                self.restamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == Mark::NEVER));
-                self.put(log, &Record::Begins(begins));
+                self.restamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == WalPosition::NEVER));
+                self.put(log, &WalRecord::Begins(begins));
             }
-            Err(error) => self.give_up(log, &error),
+            Err(error) => self.disable(log, &error),
         }
     }
 
     /// Records that the checkpoints and the current log suffice for recovery, so earlier logs may be removed.
-    fn needs_nothing_before(&self) {
+    fn log_checkpoint_complete(&self) {
         let mut log = self.log();
         if let Some(begins) = log.begins.clone() {
-            self.put(&mut log, &Record::Begins(Begins { after: None, ..begins }));
+            self.put(&mut log, &WalRecord::Begins(WalHeader { after: None, ..begins }));
         }
     }
 
@@ -332,7 +342,7 @@ impl DiskLog {
         drop(log);
         match file.map(|file| file.sync_data()) {
             Some(Ok(())) => self.restamp(|stamp| stamp.synced = stamp.synced.max(Some(at))),
-            Some(Err(error)) => self.give_up(&mut self.log(), &error),
+            Some(Err(error)) => self.disable(&mut self.log(), &error),
             None => {}
         }
         let _ = self.lock.sync_data();
@@ -342,7 +352,7 @@ impl DiskLog {
 /// Takes the file lock, retrying because the previous process may still be shutting down.
 // Runs on a blocking thread before the node joins, so the sleep affects no protocol timing.
 #[allow(clippy::disallowed_methods)]
-fn lock_soon(file: &File) -> std::io::Result<()> {
+fn lock_with_retry(file: &File) -> std::io::Result<()> {
     let mut tries = 0;
     loop {
         match file.try_lock() {
@@ -358,18 +368,18 @@ fn lock_soon(file: &File) -> std::io::Result<()> {
 /// Removes temporary files left by a killed process.
 pub(super) fn remove_unfinished(folder: &Path, name: &str) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let begins = unfinished(name);
+    let begins = temp_file_prefix(name);
     let left = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&begins));
     left.for_each(|entry| _ = std::fs::remove_file(entry.path()));
 }
 
 /// File name prefix of this node's temporary files.
-pub(super) fn unfinished(name: &str) -> String {
+pub(super) fn temp_file_prefix(name: &str) -> String {
     format!(".{name}.unfinished-")
 }
 
 /// Creates a file that only this user can read, because entries are stored unencrypted.
-fn private(path: &Path) -> std::io::Result<File> {
+fn create_private(path: &Path) -> std::io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true);
     #[cfg(unix)]
@@ -378,7 +388,7 @@ fn private(path: &Path) -> std::io::Result<File> {
 }
 
 /// Lists the files `<name>.<number>.<ending>`, sorted by number.
-fn named(folder: &Path, name: &str, ending: &str) -> Vec<(u64, PathBuf)> {
+fn numbered_files(folder: &Path, name: &str, ending: &str) -> Vec<(u64, PathBuf)> {
     let number = |path: &Path| {
         let file = path.file_name()?.to_str()?;
         file.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(ending)?.strip_suffix('.')?.parse::<u64>().ok()
@@ -390,12 +400,12 @@ fn named(folder: &Path, name: &str, ending: &str) -> Vec<(u64, PathBuf)> {
 }
 
 fn log_numbers(folder: &Path, name: &str) -> Vec<u64> {
-    named(folder, name, "log").into_iter().map(|(number, _)| number).collect()
+    numbered_files(folder, name, "log").into_iter().map(|(number, _)| number).collect()
 }
 
 /// Removes every log and checkpoint of this node.
 fn remove_all(folder: &Path, name: &str) {
-    for (_, path) in named(folder, name, "log").into_iter().chain(named(folder, name, "base")) {
+    for (_, path) in numbered_files(folder, name, "log").into_iter().chain(numbered_files(folder, name, "base")) {
         if let Err(error) = std::fs::remove_file(&path) {
             tracing::error!(
                 %error, file = %path.display(),
@@ -410,19 +420,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wall_clock_was_set_where_it_went_on_by_more_or_less_than_the_other() {
-        let begins = Begins {
+    fn wall_clock_step_is_detected_in_both_directions() {
+        let begins = WalHeader {
             ring: Uuid::nil(),
             generation: Generation::new(1),
             partitions: PartitionCount::DEFAULT,
             key_hash: KeyHash::Xxh3,
-            life: Uuid::nil(),
+            incarnation: Uuid::nil(),
             boot: String::new(),
             since_boot_ms: 5_000,
             wall_ms: 900_000,
             after: None,
         };
-        let a_minute_later = [840_000, 959_500, 960_500, 1_080_000].map(|wall_ms| begins.is_clock_set(65_000, wall_ms));
+        let a_minute_later =
+            [840_000, 959_500, 960_500, 1_080_000].map(|wall_ms| begins.has_clock_stepped(65_000, wall_ms));
         assert_eq!(a_minute_later, [true, false, false, true]);
     }
 }

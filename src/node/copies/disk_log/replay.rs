@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::files::{Place, boot_id, wall_clock_ms};
+use super::super::files::{SnapshotDir, boot_id, wall_clock_ms};
 use super::super::folder::FolderContent;
 use super::super::freshness::Freshness;
-use super::{Begins, MAGIC, Mark, RECORD_HEAD_BYTES, Record, Stamp, named};
+use super::{MAGIC, RECORD_HEAD_BYTES, Stamp, WalHeader, WalPosition, WalRecord, numbered_files};
 use crate::node::parts::{NodeParts, RingShape};
 use crate::replica::{Apply, Bounds, Change, Follower};
 use crate::types::{BootClock, Clock, PartitionId, Time};
@@ -22,32 +22,32 @@ use crate::types::{BootClock, Clock, PartitionId, Time};
 const RECORD_BYTES_MAX: usize = 1 << 30;
 
 struct Replay<'a> {
-    place: &'a Place<'a>,
+    place: &'a SnapshotDir<'a>,
     bounds: Bounds,
     /// The replicas recovered so far, each with the position from which log records apply to it.
-    held: BTreeMap<PartitionId, (Follower, Mark)>,
-    refused: Vec<PartitionId>,
+    held: BTreeMap<PartitionId, (Follower, WalPosition)>,
+    rejected: Vec<PartitionId>,
     /// A replica could not be recovered, so other nodes may expect more than this node has.
-    lacks: bool,
+    is_incomplete: bool,
     /// Writes to unknown partitions are missing.
     has_gap: bool,
     /// Number of the oldest log present.
     first: u64,
     /// Earlier logs existed, and no record so far says that checkpoints superseded them.
-    misses_begin: bool,
+    missing_earlier_logs: bool,
     /// Position after the last record read.
-    ended: Option<Mark>,
+    ended: Option<WalPosition>,
     /// Partitions whose full sync had started, with the position of that record.
-    arriving: BTreeMap<PartitionId, Mark>,
-    begins: Option<Begins>,
+    arriving: BTreeMap<PartitionId, WalPosition>,
+    begins: Option<WalHeader>,
     /// ID of the current boot.
     boot: String,
 }
 
 /// Replays the checkpoints and logs in the directory. Returns `None` if there are no logs.
-pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds, stamp: Stamp) -> Option<FolderContent> {
+pub(in crate::node::copies) fn replay(place: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Option<FolderContent> {
     let name = format!("{}.{}", place.parts.ring, place.parts.node);
-    let logs = named(place.folder, &name, "log");
+    let logs = numbered_files(place.folder, &name, "log");
     let (first, _) = *logs.first()?;
     let (held, refused, arriving) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
     let (lacks, ended, begins, boot) = (false, None, None, boot_id());
@@ -55,21 +55,21 @@ pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds, stamp: 
         place,
         bounds,
         held,
-        refused,
-        lacks,
+        rejected: refused,
+        is_incomplete: lacks,
         has_gap: false,
         first,
-        misses_begin: false,
+        missing_earlier_logs: false,
         ended,
         arriving,
         begins,
         boot,
     };
-    for (number, path) in named(place.folder, &name, "base") {
-        replay.base(number, &path);
+    for (number, path) in numbered_files(place.folder, &name, "base") {
+        replay.load_checkpoint(number, &path);
     }
     for (number, path) in &logs {
-        if let Err(what) = replay.log(*number, path) {
+        if let Err(what) = replay.replay_log(*number, path) {
             tracing::warn!(what, file = %path.display(), "write-ahead log is corrupt; skipping the rest of the file");
             // After a power failure, the last log is expected to end with whatever reached the disk.
             let lost_power = replay.begins.as_ref().is_some_and(|begins| begins.boot != replay.boot);
@@ -84,38 +84,45 @@ pub(in crate::node::copies) fn replay(place: &Place<'_>, bounds: Bounds, stamp: 
 /// it.
 pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
     let folder = parts.returning.keep.as_ref()?;
-    let (_, last) = named(folder, &format!("{}.{}", parts.ring, parts.node), "log").pop()?;
+    let (_, last) = numbered_files(folder, &format!("{}.{}", parts.ring, parts.node), "log").pop()?;
     let mut from = File::open(last).ok()?;
     let mut head = [0; MAGIC.len() + RECORD_HEAD_BYTES];
     from.read_exact(&mut head).ok()?;
     let length = u32::from_le_bytes(head[MAGIC.len()..][..4].try_into().ok()?);
     let mut body = Vec::new();
     from.take(length.into()).read_to_end(&mut body).ok()?;
-    let Record::<Vec<Change>>::Begins(begins) = postcard::from_bytes(&body).ok()? else { return None };
-    let Begins { ring: nonce, generation, partitions, key_hash, .. } = begins;
+    let WalRecord::<Vec<Change>>::Begins(begins) = postcard::from_bytes(&body).ok()? else { return None };
+    let WalHeader { ring: nonce, generation, partitions, key_hash, .. } = begins;
     let fits = (partitions, key_hash) == (parts.partitions, parts.key_hash);
     fits.then_some(RingShape { nonce, generation, partitions, key_hash })
 }
 
 impl Replay<'_> {
     fn end(self, stamp: Stamp) -> FolderContent {
-        let Self { held, refused, arriving, ended, .. } = self;
-        let life = self.begins.map(|begins| begins.life);
-        let stamp = Some(stamp).filter(|stamp| Some(stamp.life) == life);
+        let Self { held, rejected: refused, arriving, ended, .. } = self;
+        let life = self.begins.map(|begins| begins.incarnation);
+        let stamp = Some(stamp).filter(|stamp| Some(stamp.incarnation) == life);
         // Other nodes may also rely on a replica whose full sync was not yet checkpointed.
         let was_arriving = arriving.iter().any(|(id, at)| held.get(id).is_none_or(|(_, since)| since < at));
         let freshness = if self.has_gap || stamp.is_some_and(|stamp| ended < stamp.synced) {
             Freshness::Outdated
-        } else if self.lacks || self.misses_begin || was_arriving {
+        } else if self.is_incomplete || self.missing_earlier_logs || was_arriving {
             Freshness::Incomplete
         } else {
             Freshness::Complete
         };
         let kept = held.into_iter().map(|(partition, (copy, _))| (partition, copy)).collect();
-        FolderContent { ended, kept, refused, life, beat: stamp.map(|stamp| stamp.beat), freshness }
+        FolderContent {
+            ended,
+            kept,
+            rejected: refused,
+            incarnation: life,
+            heartbeat: stamp.map(|stamp| stamp.heartbeat),
+            freshness,
+        }
     }
 
-    fn base(&mut self, number: u64, path: &Path) {
+    fn load_checkpoint(&mut self, number: u64, path: &Path) {
         let Ok(partition) = u16::try_from(number).map(PartitionId::new) else { return };
         if !self.place.shape.partitions.contains(partition) {
             return;
@@ -127,31 +134,31 @@ impl Replay<'_> {
                     %partition, file = %path.display(),
                     "snapshot ignored: the write-ahead log that follows it is missing"
                 );
-                self.lacks = true;
-                self.refused.push(partition);
+                self.is_incomplete = true;
+                self.rejected.push(partition);
             }
             Ok((follower, Some(since))) => _ = self.held.insert(partition, (follower, since)),
-            Ok((_, None)) => self.refused.push(partition),
+            Ok((_, None)) => self.rejected.push(partition),
             Err(error) => {
                 tracing::warn!(
                     %partition, %error, file = %path.display(),
                     "snapshot ignored: the replica needs a full sync"
                 );
-                self.lacks = true;
-                self.refused.push(partition);
+                self.is_incomplete = true;
+                self.rejected.push(partition);
             }
         }
     }
 
-    fn log(&mut self, number: u64, path: &Path) -> Result<(), &'static str> {
+    fn replay_log(&mut self, number: u64, path: &Path) -> Result<(), &'static str> {
         let mut from = BufReader::new(File::open(path).map_err(|_| "cannot read the file")?);
         let mut magic = [0; MAGIC.len()];
-        if read_whole(&mut from, &mut magic)? && magic != MAGIC {
+        if read_exact_or_eof(&mut from, &mut magic)? && magic != MAGIC {
             return Err("not a write-ahead log, or written in a newer format");
         }
-        let mut at = Mark { log: number, bytes: MAGIC.len() as u64 };
+        let mut at = WalPosition { log: number, bytes: MAGIC.len() as u64 };
         let mut head = [0; RECORD_HEAD_BYTES];
-        while read_whole(&mut from, &mut head)? {
+        while read_exact_or_eof(&mut from, &mut head)? {
             let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
             if length == 0 || length > RECORD_BYTES_MAX {
                 return Err("invalid record length");
@@ -171,35 +178,35 @@ impl Replay<'_> {
         Ok(())
     }
 
-    fn record(&mut self, at: Mark, record: Record<Vec<Change>>) {
+    fn record(&mut self, at: WalPosition, record: WalRecord<Vec<Change>>) {
         match record {
-            Record::Begins(begins) => {
+            WalRecord::Begins(begins) => {
                 let follows = begins.after.is_none() || begins.after == self.ended;
-                self.misses_begin =
-                    if at.log == self.first { !follows } else { self.misses_begin && begins.after.is_some() };
+                self.missing_earlier_logs =
+                    if at.log == self.first { !follows } else { self.missing_earlier_logs && begins.after.is_some() };
                 self.has_gap |= at.log > self.first && !follows;
                 self.begins = Some(begins);
             }
             _ if !self.is_of_this_ring() => {}
-            Record::Changes { partition, made_ns, mut changes } => {
+            WalRecord::Changes { partition, made_ns, mut changes } => {
                 for (change, made_ns) in changes.iter_mut().zip(made_ns) {
-                    change.made = self.made(made_ns);
+                    change.made = self.write_time(made_ns);
                 }
                 self.changes(at, partition, changes);
             }
-            Record::Arrives { partition } => {
+            WalRecord::Arrives { partition } => {
                 self.arriving.insert(partition, at);
                 if self.held.get(&partition).is_some_and(|(_, since)| *since <= at) {
-                    self.refuse(partition);
+                    self.reject(partition);
                 }
             }
-            Record::Gone { partition } => {
+            WalRecord::Gone { partition } => {
                 self.arriving.remove(&partition);
                 if self.held.get(&partition).is_some_and(|(_, since)| *since <= at) {
-                    self.refuse(partition);
+                    self.reject(partition);
                 }
             }
-            Record::Empty { partition, promised, at: version } => {
+            WalRecord::Empty { partition, promised, at: version } => {
                 if self.held.get(&partition).is_none_or(|(_, since)| *since <= at) {
                     self.place.parts.service.clear(partition);
                     self.held.insert(partition, (Follower::kept(promised, version, self.bounds), at));
@@ -213,19 +220,19 @@ impl Replay<'_> {
         self.begins.as_ref().is_some_and(|begins| begins.ring == shape.nonce && begins.generation <= shape.generation)
     }
 
-    fn refuse(&mut self, partition: PartitionId) {
+    fn reject(&mut self, partition: PartitionId) {
         self.held.remove(&partition);
-        self.refused.push(partition);
+        self.rejected.push(partition);
     }
 
-    fn changes(&mut self, at: Mark, partition: PartitionId, mut changes: Vec<Change>) {
+    fn changes(&mut self, at: WalPosition, partition: PartitionId, mut changes: Vec<Change>) {
         let Some((copy, _)) = self.held.get_mut(&partition).filter(|(_, since)| *since <= at) else { return };
-        let Some(stands) = copy.at() else { return };
+        let Some(position) = copy.at() else { return };
         // A checkpoint taken during writes already contains some of them.
-        changes.retain(|change| change.version > stands);
+        changes.retain(|change| change.version > position);
         let Some(last) = changes.last().map(|change| change.version) else { return };
         copy.promise(last.epoch);
-        let apply = copy.fetched(stands, changes);
+        let apply = copy.fetched(position, changes);
         let service = &self.place.parts.service;
         let applied = apply.into_iter().all(|apply| match apply {
             Apply::Changes(changes) => service.copy_changes(partition, &changes).is_ok(),
@@ -233,14 +240,14 @@ impl Replay<'_> {
         });
         if !applied || copy.at() != Some(last) {
             tracing::warn!(%partition, "a write is missing from the write-ahead log: the replica needs a full sync");
-            self.lacks = true;
-            self.refuse(partition);
+            self.is_incomplete = true;
+            self.reject(partition);
         }
     }
 
     /// Converts a logged write time to the clock of the current boot.
-    fn made(&self, made_ns: u64) -> Time {
-        let is_another = |begins: &&Begins| begins.boot.is_empty() || begins.boot != self.boot;
+    fn write_time(&self, made_ns: u64) -> Time {
+        let is_another = |begins: &&WalHeader| begins.boot.is_empty() || begins.boot != self.boot;
         let Some(begins) = self.begins.as_ref().filter(is_another) else {
             return Time::from_nanos(made_ns);
         };
@@ -254,7 +261,7 @@ impl Replay<'_> {
 }
 
 /// Fills `into`. Returns `false` at end of file, which includes a record torn by a kill.
-fn read_whole(from: &mut impl Read, into: &mut [u8]) -> Result<bool, &'static str> {
+fn read_exact_or_eof(from: &mut impl Read, into: &mut [u8]) -> Result<bool, &'static str> {
     match from.read_exact(into) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),

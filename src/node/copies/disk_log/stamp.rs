@@ -12,17 +12,17 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Mark;
+use super::WalPosition;
 
 const BODY_BYTES: usize = 56;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node::copies) struct Stamp {
-    pub(super) life: Uuid,
+    pub(super) incarnation: Uuid,
     /// The incarnation's lease renewal count.
-    pub(super) beat: u64,
+    pub(super) heartbeat: u64,
     /// Logs that end before this position are missing writes.
-    pub(super) synced: Option<Mark>,
+    pub(super) synced: Option<WalPosition>,
 }
 
 impl Stamp {
@@ -47,10 +47,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_stamp_is_read_back_and_an_empty_or_damaged_one_says_nothing() {
+    fn largest_stamp_round_trips_and_empty_or_corrupt_stamp_is_ignored() {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(Stamp::read(&file), None);
-        let stamp = Stamp { life: Uuid::max(), beat: u64::MAX, synced: Some(Mark::NEVER) };
+        let stamp = Stamp { incarnation: Uuid::max(), heartbeat: u64::MAX, synced: Some(WalPosition::NEVER) };
         stamp.write(&file).unwrap();
         assert_eq!(Stamp::read(&file), Some(stamp));
         file.write_all_at(&[1], 12).unwrap();

@@ -11,7 +11,7 @@ const PARTITIONS: u16 = 8;
 const NODES: [&str; 4] = ["n2", "n3", "n4", "n5"];
 const DELAY_MS: u64 = 20 * LEASE_MS;
 
-fn said(node: &str, start: u64, state: MemberState, return_ms: u64) -> (Key, Record) {
+fn member_record(node: &str, start: u64, state: MemberState, return_ms: u64) -> (Key, Record) {
     let since = 1000 + start * 10 + u64::from(node.as_bytes()[1]);
     let (key, Record::Member(record)) = member(node, start, since) else { panic!("a member") };
     (key, Record::Member(crate::coord::Member { state, return_ms, replicates: true, ..record }))
@@ -24,9 +24,9 @@ fn coordinating(consistency: Consistency, evicted_ms: u64) -> Rig {
     (config.cordoned, config.consistency) = (cordoned, consistency);
     let mut records = vec![(Key::Config, Record::Config(Ok(config)))];
     for node in NODES {
-        records.extend([lease(node, 1, 1, LeaseState::Live), said(node, 1, MemberState::Active, evicted_ms)]);
+        records.extend([lease(node, 1, 1, LeaseState::Live), member_record(node, 1, MemberState::Active, evicted_ms)]);
     }
-    let mut rig = Rig::with_copies(PARTITIONS, records);
+    let mut rig = Rig::with_replicas(PARTITIONS, records);
     settle(&mut rig);
     rig
 }
@@ -40,13 +40,13 @@ fn settle(rig: &mut Rig) {
             rig.ack_after_watch("plan");
         }
     }
-    carry_out(rig);
+    apply_plan(rig);
 }
 
 fn live_until(rig: &mut Rig, until: u64, nodes: &[&str]) {
     while rig.ms < until {
         let next = (rig.ms + LEASE_MS / 6).min(until);
-        rig.beat_until(next);
+        rig.heartbeat_until(next);
         for node in nodes {
             let Some(seen) = rig.machine.view.leases.get(&name(node)).map(|seen| seen.record.clone()) else { continue };
             if seen.state == LeaseState::Live {
@@ -62,7 +62,7 @@ fn plan_of(rig: &Rig) -> PlanRecord {
 }
 
 /// Writes claims that match the plan.
-fn carry_out(rig: &mut Rig) {
+fn apply_plan(rig: &mut Rig) {
     let plan = plan_of(rig);
     let id_of = |name: &crate::types::NodeName| {
         plan.members.iter().map(|m: &PlanMember| &m.id).find(|id| id.node == *name).unwrap().clone()
@@ -81,12 +81,12 @@ fn planned(rig: &mut Rig) -> PlanRecord {
     plan_of(rig)
 }
 
-fn had(plan: &PlanRecord, node: &str) -> Vec<PartitionId> {
+fn assignments(plan: &PlanRecord, node: &str) -> Vec<PartitionId> {
     let rows = plan.rows.iter().zip(0..).filter(|(row, _)| row.contains(&name(node)));
     rows.map(|(_, partition)| PartitionId::new(partition)).collect()
 }
 
-fn kept(plan: &PlanRecord) -> Vec<(&str, &[PartitionId])> {
+fn reservations(plan: &PlanRecord) -> Vec<(&str, &[PartitionId])> {
     plan.kept.iter().map(|KeptPlaces { id, partitions, .. }| (id.node.as_str(), &partitions[..])).collect()
 }
 
@@ -109,11 +109,11 @@ fn assert_only_without(before: &PlanRecord, after: &PlanRecord, node: &str) {
 /// Drains `n3` with the intention to return. Returns the plans before and after.
 fn left_to_return(rig: &mut Rig) -> (PlanRecord, PlanRecord) {
     let before = plan_of(rig);
-    rig.see(said("n3", 1, MemberState::Draining, DELAY_MS));
+    rig.see(member_record("n3", 1, MemberState::Draining, DELAY_MS));
     let draining = planned(rig);
-    assert_eq!(kept(&draining), [("n3", &had(&before, "n3")[..])]);
+    assert_eq!(reservations(&draining), [("n3", &assignments(&before, "n3")[..])]);
     assert_only_without(&before, &draining, "n3");
-    carry_out(rig);
+    apply_plan(rig);
     leaves(rig, "n3");
     let left = planned(rig);
     assert_eq!((&left.rows, &left.kept), (&draining.rows, &draining.kept));
@@ -122,10 +122,10 @@ fn left_to_return(rig: &mut Rig) -> (PlanRecord, PlanRecord) {
 }
 
 #[test]
-fn a_node_that_drains_to_come_back_is_not_replaced_before_its_time_is_over() {
+fn a_node_that_drains_to_return_is_not_replaced_before_its_delay() {
     let mut rig = coordinating(Consistency::Quorum, 0);
     let (before, left) = left_to_return(&mut rig);
-    let places = had(&before, "n3").len();
+    let places = assignments(&before, "n3").len();
     let within = std::time::Duration::from_millis(DELAY_MS);
     assert!(rig.events.contains(&Event::PlacesKept { node: name("n3"), places, within }), "{:?}", rig.events);
     let end = rig.ms + DELAY_MS;
@@ -142,18 +142,18 @@ fn a_node_that_drains_to_come_back_is_not_replaced_before_its_time_is_over() {
 }
 
 #[test]
-fn a_node_that_is_back_in_time_gets_the_places_it_had_and_nobody_else_gets_any() {
+fn a_node_that_returns_in_time_regains_its_assignments() {
     let mut rig = coordinating(Consistency::Eventual, 0);
     let (before, left) = left_to_return(&mut rig);
     let nearly = rig.ms + DELAY_MS - 50;
     live_until(&mut rig, nearly, &NODES);
     rig.see(lease("n3", 2, 1, LeaseState::Live));
-    rig.see(said("n3", 2, MemberState::Active, 0));
+    rig.see(member_record("n3", 2, MemberState::Active, 0));
     // The reservation expires while the node is waiting to be planned.
     let until = rig.ms + 600;
     live_until(&mut rig, until, &NODES);
     let back = planned(&mut rig);
-    assert_eq!(had(&back, "n3"), had(&before, "n3"));
+    assert_eq!(assignments(&back, "n3"), assignments(&before, "n3"));
     assert_only_without(&back, &left, "n3");
     assert_eq!(back.kept, left.kept, "it has not caught up yet");
     assert!(rig.events.contains(&Event::PlacesEnded { node: name("n3"), end: PlacesEnd::Returned }));
@@ -162,13 +162,13 @@ fn a_node_that_is_back_in_time_gets_the_places_it_had_and_nobody_else_gets_any()
     rig.machine.coordination.sound_at = None;
     live_until(&mut rig, until + LEASE_MS, &NODES);
     assert!(rig.pending.is_empty(), "{:?}", rig.pending);
-    carry_out(&mut rig);
+    apply_plan(&mut rig);
     let settled = planned(&mut rig);
     assert_eq!((settled.rows, settled.kept.len()), (back.rows, 0));
 }
 
 #[test]
-fn an_evicted_node_is_replaced_at_once_unless_it_said_otherwise() {
+fn an_evicted_node_is_replaced_at_once_unless_it_set_a_return_delay() {
     for (evicted_ms, waits) in [(0, false), (DELAY_MS, true)] {
         let mut rig = coordinating(Consistency::Quorum, evicted_ms);
         let before = plan_of(&rig);
@@ -182,7 +182,7 @@ fn an_evicted_node_is_replaced_at_once_unless_it_said_otherwise() {
         rig.ack("lease.n3");
         let after = planned(&mut rig);
         let full = after.rows.iter().all(|row| row.len() == 3);
-        assert_eq!((kept(&after).is_empty(), full), (!waits, !waits), "{after:?}");
+        assert_eq!((reservations(&after).is_empty(), full), (!waits, !waits), "{after:?}");
         assert!(after.rows.iter().all(|row| row.len() >= 2 && !row.contains(&name("n3"))));
         if waits {
             assert_only_without(&before, &after, "n3");
@@ -192,19 +192,19 @@ fn an_evicted_node_is_replaced_at_once_unless_it_said_otherwise() {
 
 /// A strong write needs every replica.
 #[test]
-fn where_writes_are_strong_nobody_is_waited_for() {
+fn nothing_is_reserved_at_strong_consistency() {
     let mut rig = coordinating(Consistency::Strong, DELAY_MS);
-    rig.see(said("n3", 1, MemberState::Draining, DELAY_MS));
+    rig.see(member_record("n3", 1, MemberState::Draining, DELAY_MS));
     let after = planned(&mut rig);
     assert!(after.kept.is_empty() && after.rows.iter().all(|row| row.len() == 3), "{after:?}");
 }
 
 /// One replica of three cannot form a quorum.
 #[test]
-fn who_goes_second_is_replaced_where_one_copy_would_be_left() {
+fn a_second_departure_is_replaced_if_only_one_replica_would_remain() {
     let mut rig = coordinating(Consistency::Quorum, 0);
     left_to_return(&mut rig);
-    rig.see(said("n4", 1, MemberState::Draining, DELAY_MS));
+    rig.see(member_record("n4", 1, MemberState::Draining, DELAY_MS));
     let after = planned(&mut rig);
     let missing: Vec<usize> = after.rows.iter().map(|row| 3 - row.len()).collect();
     // Two members remain. Each partition has a replica on both, so a reservation would withhold nothing.

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use super::rig::{BEAT_MS, LEASE_MS, Rig, claim, id, lease, member, plan};
+use super::rig::{HEARTBEAT_MS, LEASE_MS, Rig, claim, id, lease, member, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
 use crate::types::guard::{Guard, without};
 
 /// A rig in which `n1` has joined a ring of the given older members.
-fn younger(elders: &[&str]) -> Rig {
+fn younger(older: &[&str]) -> Rig {
     let mut records = Vec::new();
     let mut members = Vec::new();
-    for (age, elder) in (1..).zip(elders) {
+    for (age, elder) in (1..).zip(older) {
         records.push(lease(elder, 1, 1, LeaseState::Live));
         records.push(member(elder, 1, age));
         members.push((id(elder, 1), age));
     }
-    members.push((id("n1", 1), 2 + 2 * elders.len() as u64 + 1));
-    records.push(claim(0, id(elders[0], 1), 1, ClaimState::Held));
-    records.push(plan(1, &members, &[], elders[0]));
+    members.push((id("n1", 1), 2 + 2 * older.len() as u64 + 1));
+    records.push(claim(0, id(older[0], 1), 1, ClaimState::Held));
+    records.push(plan(1, &members, &[], older[0]));
     Rig::joined(1, records)
 }
 
@@ -57,8 +57,8 @@ fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves()
     }];
     assert!(rig.feed(Input::LeaseSnapshot { all: true, leases }).is_empty());
     assert!(rig.ack("member.n1").is_empty(), "newcomers wait for others");
-    assert!(rig.beat_until(499).is_empty());
-    let planned = rig.beat_until(500);
+    assert!(rig.heartbeat_until(499).is_empty());
+    let planned = rig.heartbeat_until(500);
     assert!(planned[0].starts_with("cas plan@0 v1 by n1#1 gone [] rows n1 n1"), "{planned:?}");
     let claims = rig.ack("plan");
     assert_eq!(claims.len(), 128);
@@ -77,7 +77,7 @@ fn the_first_node_takes_its_lease_announces_plans_claims_everything_and_serves()
 #[test]
 fn a_second_node_is_given_exactly_half_and_moves_run_a_few_at_a_time() {
     let mut rig = Rig::joined(64, vec![]);
-    rig.beat_until(500);
+    rig.heartbeat_until(500);
     rig.ack("plan");
     for partition in 0..64 {
         rig.ack(&format!("own.{partition}"));
@@ -85,7 +85,7 @@ fn a_second_node_is_given_exactly_half_and_moves_run_a_few_at_a_time() {
     }
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     rig.see(member("n2", 1, rig.last));
-    let planned = rig.beat_until(rig.ms + 500);
+    let planned = rig.heartbeat_until(rig.ms + 500);
     let rows = planned.iter().find(|action| action.starts_with("cas plan")).expect("a plan");
     assert_eq!(rows.matches(" n2").count(), 32, "{rows}");
     assert!(rig.events.iter().any(|event| matches!(event, Event::Planned { moves: 32, members: 2, .. })));
@@ -98,8 +98,8 @@ fn a_second_node_is_given_exactly_half_and_moves_run_a_few_at_a_time() {
 fn the_next_oldest_evicts_a_silent_coordinator_after_a_full_lease_and_takes_over_by_plan() {
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
-    assert_eq!(evictions(&rig.beat_until(at - 1)), Vec::<&str>::new());
-    assert_eq!(evictions(&rig.beat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
+    assert_eq!(evictions(&rig.heartbeat_until(at - 1)), Vec::<&str>::new());
+    assert_eq!(evictions(&rig.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
     rig.ack("lease.n2");
     let leases = [lease("n2", 1, 1, LeaseState::Evicted)].into_iter().map(|record| rig.put(record)).collect();
     rig.feed(Input::LeaseSnapshot { all: true, leases });
@@ -114,90 +114,90 @@ fn the_next_oldest_evicts_a_silent_coordinator_after_a_full_lease_and_takes_over
 }
 
 #[test]
-fn a_renewal_starts_the_observation_anew() {
+fn a_renewal_restarts_the_expiry_timer() {
     let mut rig = younger(&["n2"]);
-    rig.beat_until(LEASE_MS - BEAT_MS);
+    rig.heartbeat_until(LEASE_MS - HEARTBEAT_MS);
     rig.see(lease("n2", 1, 2, LeaseState::Live));
     let at = expiry(&rig);
-    assert!(evictions(&rig.beat_until(at - 1)).is_empty());
-    assert_eq!(evictions(&rig.beat_until(at)).len(), 1);
+    assert!(evictions(&rig.heartbeat_until(at - 1)).is_empty());
+    assert_eq!(evictions(&rig.heartbeat_until(at)).len(), 1);
 }
 
 #[test]
-fn an_observer_whose_own_beats_failed_for_more_than_a_third_of_a_lease_starts_anew() {
+fn a_heartbeat_gap_over_a_third_of_a_lease_restarts_the_expiry_timers() {
     let mut rig = younger(&["n2"]);
     let start = rig.ms;
-    rig.beat_until(start + LEASE_MS / 2);
+    rig.heartbeat_until(start + LEASE_MS / 2);
     // No acknowledgement for half a lease, then one.
     rig.wake_at(start + LEASE_MS);
     rig.ms = start + LEASE_MS + 10;
     assert!(evictions(&rig.ack("lease.n1")).is_empty(), "it cannot tell whose fault the silence is");
     // It waits a full lease plus the length of its own gap.
     let acknowledged = start + LEASE_MS + 10;
-    assert!(evictions(&rig.beat_until(acknowledged + LEASE_MS + LEASE_MS / 3)).is_empty());
-    assert_eq!(evictions(&rig.beat_until(acknowledged + LEASE_MS * 2)).len(), 1);
+    assert!(evictions(&rig.heartbeat_until(acknowledged + LEASE_MS + LEASE_MS / 3)).is_empty());
+    assert_eq!(evictions(&rig.heartbeat_until(acknowledged + LEASE_MS * 2)).len(), 1);
 }
 
 #[test]
 fn nobody_is_evicted_by_an_observer_without_a_fresh_acknowledgement_of_its_own() {
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
-    rig.beat_until(at - BEAT_MS - 20);
+    rig.heartbeat_until(at - HEARTBEAT_MS - 20);
     // Heartbeats are sent but not acknowledged.
-    for ms in at - BEAT_MS - 20..at + 2 * LEASE_MS {
+    for ms in at - HEARTBEAT_MS - 20..at + 2 * LEASE_MS {
         let actions = rig.wake_at(ms);
-        let fresh = ms <= at - BEAT_MS - 20 + BEAT_MS;
+        let fresh = ms <= at - HEARTBEAT_MS - 20 + HEARTBEAT_MS;
         assert!(fresh || evictions(&actions).is_empty(), "at {ms}: {actions:?}");
     }
 }
 
 #[test]
-fn a_reconnect_and_an_eviction_that_conflicts_start_the_observation_anew() {
+fn a_reconnect_or_an_eviction_conflict_restarts_the_expiry_timers() {
     let mut rig = younger(&["n2"]);
-    rig.beat_until(LEASE_MS / 2);
+    rig.heartbeat_until(LEASE_MS / 2);
     rig.feed(Input::Connection(false));
     rig.feed(Input::Connection(true));
     let reconnected = expiry(&rig);
-    assert!(evictions(&rig.beat_until(reconnected - 1)).is_empty());
-    assert_eq!(evictions(&rig.beat_until(reconnected)).len(), 1);
+    assert!(evictions(&rig.heartbeat_until(reconnected - 1)).is_empty());
+    assert_eq!(evictions(&rig.heartbeat_until(reconnected)).len(), 1);
     rig.fail("lease.n2", CasError::Conflict);
     let conflicted = expiry(&rig);
-    assert!(evictions(&rig.beat_until(conflicted - 1)).is_empty());
-    assert_eq!(evictions(&rig.beat_until(conflicted)).len(), 1);
+    assert!(evictions(&rig.heartbeat_until(conflicted - 1)).is_empty());
+    assert_eq!(evictions(&rig.heartbeat_until(conflicted)).len(), 1);
 }
 
 #[test]
-fn the_third_evicts_both_elders_if_both_are_silent_and_none_while_the_second_lives() {
+fn the_third_node_evicts_both_older_members_only_if_both_are_silent() {
     let mut rig = younger(&["n3", "n2"]);
     let at = expiry(&rig);
-    assert_eq!(evictions(&rig.beat_until(at)), ["cas lease.n3@1 #1 beat 1 Evicted"], "only its lease was watched");
+    assert_eq!(evictions(&rig.heartbeat_until(at)), ["cas lease.n3@1 #1 beat 1 Evicted"], "only its lease was watched");
     let as_known = all_leases(&rig);
     assert_eq!(evictions(&rig.feed(as_known)), ["cas lease.n2@2 #1 beat 1 Evicted"]);
 
     let mut rig = younger(&["n3", "n2"]);
-    rig.beat_until(LEASE_MS / 2);
+    rig.heartbeat_until(LEASE_MS / 2);
     rig.see(lease("n2", 1, 2, LeaseState::Live));
     let at = expiry(&rig);
-    let quiet = rig.beat_until(at - 1);
+    let quiet = rig.heartbeat_until(at - 1);
     assert!(evictions(&quiet).is_empty(), "that is for n2 to do: {quiet:?}");
 }
 
 #[test]
-fn an_elder_whose_lease_was_removed_is_not_waited_for_beyond_a_lease_and_neither_evicted_nor_replaced() {
+fn an_older_member_without_a_lease_is_awaited_for_one_lease_and_not_evicted() {
     // The store has the claim of n2 and a plan that lists it, but not its lease.
     let planned = [(id("n2", 1), 1), (id("n1", 1), 5)];
     let records = [member("n2", 1, 1), claim(0, id("n2", 1), 1, ClaimState::Held), plan(1, &planned, &[], "n2")];
     let mut rig = Rig::joined(1, records.into());
     let at = expiry(&rig);
-    let waits = rig.beat_until(at - 1);
+    let waits = rig.heartbeat_until(at - 1);
     assert_eq!(waits, [""; 0], "n2 may be there: its lease may be on its way");
-    assert_eq!(rig.beat_until(at), ["watch all leases"]);
+    assert_eq!(rig.heartbeat_until(at), ["watch all leases"]);
     let own = rig.put(lease("n1", 1, 9, LeaseState::Live));
     rig.feed(Input::LeaseSnapshot { all: true, leases: vec![own] });
-    rig.beat_until(at + LEASE_MS / 2);
+    rig.heartbeat_until(at + LEASE_MS / 2);
     assert_eq!(planned_for(&rig), ["n2", "n1"], "a member of the plan is planned for during another lease");
     rig.ack("plan");
-    rig.beat_until(at + 2 * LEASE_MS);
+    rig.heartbeat_until(at + 2 * LEASE_MS);
     let Some(Record::Plan(written)) = rig.pending.iter().find(|p| p.key == Key::Plan).map(|p| &p.record) else {
         panic!("nobody plans: {:?}", rig.pending)
     };
@@ -209,70 +209,70 @@ fn an_elder_whose_lease_was_removed_is_not_waited_for_beyond_a_lease_and_neither
 }
 
 #[test]
-fn an_elder_whose_lease_was_seen_and_removed_since_is_not_waited_for_beyond_a_lease_either() {
+fn an_older_member_whose_lease_was_deleted_is_awaited_for_one_lease() {
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
-    assert_eq!(evictions(&rig.beat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
+    assert_eq!(evictions(&rig.heartbeat_until(at)), ["cas lease.n2@1 #1 beat 1 Evicted"]);
     // The eviction fails because the lease was deleted. The snapshot shows that before the conflict arrives.
     let own = rig.own_lease();
     rig.feed(Input::LeaseSnapshot { all: true, leases: vec![own.clone()] });
     rig.fail("lease.n2", CasError::Conflict);
     let conflicted = expiry(&rig);
-    assert_eq!(rig.beat_until(conflicted - 1), [""; 0]);
-    assert_eq!(rig.beat_until(conflicted), ["watch all leases"]);
+    assert_eq!(rig.heartbeat_until(conflicted - 1), [""; 0]);
+    assert_eq!(rig.heartbeat_until(conflicted), ["watch all leases"]);
     rig.feed(Input::LeaseSnapshot { all: true, leases: vec![own] });
     assert_eq!(planned_for(&rig), ["n1"]);
 }
 
 #[test]
-fn an_elder_that_announced_itself_after_the_store_lost_its_lease_is_not_waited_for_beyond_a_lease() {
+fn an_older_member_announced_after_a_rollback_is_awaited_for_one_lease() {
     // A rollback replaced the second incarnation's lease with the first's, while its member record was in flight.
     let first = || lease("n2", 1, 1, LeaseState::Evicted);
     let mut rig = Rig::joined(1, vec![first(), member("n2", 2, 1)]);
     let at = expiry(&rig);
-    assert_eq!(rig.beat_until(at - 1), [""; 0], "n2 may be there: its lease may be on its way");
-    assert_eq!(rig.beat_until(at), ["watch all leases"]);
+    assert_eq!(rig.heartbeat_until(at - 1), [""; 0], "n2 may be there: its lease may be on its way");
+    assert_eq!(rig.heartbeat_until(at), ["watch all leases"]);
     let (own, (key, record)) = (rig.own_lease(), first());
     let as_before = Update { key, revision: Revision(1), record };
     rig.feed(Input::LeaseSnapshot { all: true, leases: vec![as_before, own] });
-    rig.beat_until(at + LEASE_MS / 2);
+    rig.heartbeat_until(at + LEASE_MS / 2);
     assert_eq!(planned_for(&rig), ["n1"]);
 }
 
 #[test]
-fn a_removed_lease_of_an_elder_is_evicted_in_vain_once() {
+fn eviction_of_a_deleted_lease_is_attempted_only_once() {
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
-    assert_eq!(evictions(&rig.beat_until(at)).len(), 1);
+    assert_eq!(evictions(&rig.heartbeat_until(at)).len(), 1);
     // The conflict arrives before the snapshot of all leases, so n1 defers to n2 and watches its lease again.
     rig.fail("lease.n2", CasError::Conflict);
     let own = rig.own_lease();
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![own] });
     let conflicted = expiry(&rig);
-    assert_eq!(rig.beat_until(conflicted), ["watch all leases"]);
+    assert_eq!(rig.heartbeat_until(conflicted), ["watch all leases"]);
 }
 
 #[test]
-fn a_lease_that_was_not_watched_is_judged_only_once_all_leases_are_told() {
+fn an_unwatched_lease_is_checked_only_after_the_snapshot_of_all_leases() {
     // The lease of n2 no longer exists. That of n3 was seen once, and has been renewed since.
     let mut rig = Rig::joined(1, vec![member("n2", 1, 1), lease("n3", 1, 1, LeaseState::Live)]);
     let at = expiry(&rig);
-    assert_eq!(rig.beat_until(at), ["watch all leases"], "evicted in vain, n3 would make n1 wait for n2 anew");
+    assert_eq!(rig.heartbeat_until(at), ["watch all leases"], "evicted in vain, n3 would make n1 wait for n2 anew");
     let renewed = rig.put(lease("n3", 1, 7, LeaseState::Live));
     let leases = vec![renewed, rig.own_lease()];
     rig.feed(Input::LeaseSnapshot { all: true, leases });
-    assert_eq!(evictions(&rig.beat_until(at + LEASE_MS / 2)), [""; 0]);
+    assert_eq!(evictions(&rig.heartbeat_until(at + LEASE_MS / 2)), [""; 0]);
     assert_eq!(planned_for(&rig), ["n1"]);
 }
 
 #[test]
-fn of_eight_elders_that_are_gone_the_last_is_known_after_four_leases() {
+fn eight_failed_older_members_are_detected_within_four_leases() {
     let elders = ["n2", "n3", "n4", "n5", "n6", "n7", "n8", "n9"];
     let ages: Vec<_> = elders.iter().zip(1..).map(|(elder, age)| (id(elder, 1), age)).collect();
     let announced = elders.iter().zip(1..).map(|(elder, age)| member(elder, 1, age));
     let mut rig = Rig::joined(1, announced.chain([plan(1, &ages, &[], "n2")]).collect());
     let begun = rig.ms;
-    while !rig.beat_until(rig.ms + BEAT_MS).iter().any(|action| action == "watch all leases") {
+    while !rig.heartbeat_until(rig.ms + HEARTBEAT_MS).iter().any(|action| action == "watch all leases") {
         assert!(rig.ms < begun + 9 * LEASE_MS);
     }
     let leases = (rig.ms - begun).div_ceil(LEASE_MS);
@@ -280,14 +280,14 @@ fn of_eight_elders_that_are_gone_the_last_is_known_after_four_leases() {
 }
 
 #[test]
-fn a_lease_that_is_looked_for_is_waited_for_anew_after_a_reconnect() {
+fn a_reconnect_restarts_the_wait_for_a_missing_lease() {
     let mut rig = Rig::joined(1, vec![member("n2", 1, 1), plan(1, &[(id("n2", 1), 1)], &[], "n2")]);
-    rig.beat_until(LEASE_MS / 2);
+    rig.heartbeat_until(LEASE_MS / 2);
     rig.feed(Input::Connection(false));
     rig.feed(Input::Connection(true));
     let reconnected = expiry(&rig);
-    assert_eq!(rig.beat_until(reconnected - 1), [""; 0]);
-    assert_eq!(rig.beat_until(reconnected), ["watch all leases"]);
+    assert_eq!(rig.heartbeat_until(reconnected - 1), [""; 0]);
+    assert_eq!(rig.heartbeat_until(reconnected), ["watch all leases"]);
 }
 
 #[test]
@@ -297,14 +297,14 @@ fn nobody_is_planned_before_all_leases_were_seen() {
     rig.feed(Input::RingSnapshot(vec![]));
     rig.ack_after_watch("lease.n1");
     rig.ack_after_watch("member.n1");
-    let planned = rig.beat_until(LEASE_MS);
+    let planned = rig.heartbeat_until(LEASE_MS);
     assert!(!planned.iter().any(|action| action.starts_with("cas plan")), "{planned:?}");
 }
 
 #[test]
-fn a_plan_made_while_somebody_was_frozen_is_made_again_until_the_better_one_is_acknowledged() {
+fn a_plan_made_while_a_member_was_frozen_is_recomputed() {
     let mut rig = Rig::joined(2, vec![]);
-    rig.beat_until(500);
+    rig.heartbeat_until(500);
     rig.ack("plan");
     for partition in ["own.0", "own.1"] {
         rig.ack(partition);
@@ -314,7 +314,7 @@ fn a_plan_made_while_somebody_was_frozen_is_made_again_until_the_better_one_is_a
     let since = rig.last;
     rig.see(member("n2", 1, since));
     // By planning time n2 has been silent for over half a lease, so it gets no partition.
-    rig.beat_until(rig.ms + LEASE_MS / 2 - 101);
+    rig.heartbeat_until(rig.ms + LEASE_MS / 2 - 101);
     rig.pending.retain(|pending| pending.key != Key::Plan);
     let mut frozen = plan(2, &[(id("n1", 1), 1), (id("n2", 1), since)], &[], "n1 n1");
     if let Record::Plan(plan) = &mut frozen.1 {
@@ -329,14 +329,14 @@ fn a_plan_made_while_somebody_was_frozen_is_made_again_until_the_better_one_is_a
 }
 
 #[test]
-fn a_live_lease_that_is_not_among_all_leases_any_more_is_neither_evicted_nor_planned_for() {
+fn a_lease_missing_from_the_snapshot_is_neither_evicted_nor_planned_for() {
     let mut rig = Rig::joined(2, vec![]);
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     let since = rig.last;
     rig.see(member("n2", 1, since));
     // The lease record was deleted, long after its node had stopped.
     rig.feed(Input::LeaseSnapshot { all: true, leases: vec![] });
-    let actions = rig.beat_until(3 * LEASE_MS);
+    let actions = rig.heartbeat_until(3 * LEASE_MS);
     assert!(!actions.iter().any(|action| action.starts_with("cas lease.n2")), "{actions:?}");
     let planned: Vec<_> = rig.pending.iter().filter(|pending| pending.key == Key::Plan).collect();
     let members = planned.iter().filter_map(|pending| match &pending.record {
@@ -358,7 +358,7 @@ fn planned_for(rig: &Rig) -> Vec<String> {
 #[test]
 fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_lease() {
     let mut rig = Rig::joined(2, vec![]);
-    rig.beat_until(500);
+    rig.heartbeat_until(500);
     rig.ack("plan");
     // The younger n2 also wrote a plan. The plan and its member record have arrived, but its lease comes through
     // another watch.
@@ -368,9 +368,9 @@ fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_leas
     assert_eq!(planned_for(&rig), ["n1", "n2"]);
     rig.ack("plan");
     let at = rig.ms + LEASE_MS;
-    rig.beat_until(at - 1);
+    rig.heartbeat_until(at - 1);
     assert_eq!(planned_for(&rig), [""; 0], "nothing else to plan");
-    rig.beat_until(at);
+    rig.heartbeat_until(at);
     assert_eq!(planned_for(&rig), ["n1"], "nobody renews it: it was removed");
 }
 
@@ -378,7 +378,7 @@ fn a_member_of_the_plan_whose_lease_is_not_seen_yet_is_planned_for_during_a_leas
 fn with_a_dead_owner() -> Rig {
     let mut rig = younger(&["n2"]);
     let at = expiry(&rig);
-    rig.beat_until(at);
+    rig.heartbeat_until(at);
     rig.ack("lease.n2");
     let leases = [lease("n2", 1, 1, LeaseState::Evicted)].into_iter().map(|record| rig.put(record)).collect();
     rig.feed(Input::LeaseSnapshot { all: true, leases });
@@ -396,7 +396,7 @@ fn the_records_of_a_dead_owner_stay_for_as_long_as_a_claim_names_it() {
     };
     assert!(matches!(&without()[..], [stale] if stale.node.as_str() == "n2"));
     rig.ack("own.0");
-    rig.beat_until(rig.ms + BEAT_MS);
+    rig.heartbeat_until(rig.ms + HEARTBEAT_MS);
     rig.ack("plan");
     assert_eq!(rig.machine.take_stale(Duration::from_secs(60)), [], "it has only just ended");
     let stale = rig.machine.take_stale(Duration::ZERO);

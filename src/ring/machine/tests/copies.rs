@@ -1,6 +1,6 @@
 //! Tests of in-sync set changes, handoffs to members and replicas on non-owners, asserted as lists of actions.
 
-use super::rig::{LEASE_MS, Rig, id, lease, member, no_answer, plan};
+use super::rig::{LEASE_MS, Rig, id, lease, member, no_response, plan};
 use crate::coord::{CasError, Claim, ClaimState, Key, LeaseState, Record, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Input, Offer, OpId};
@@ -42,7 +42,7 @@ pub(super) fn claim(epoch: u64, set: &[NodeId], state: ClaimState) -> (Key, Reco
 pub(super) fn ring(claim: (Key, Record), plan: (Key, Record)) -> Rig {
     let leases = [lease("n2", 1, 1, LeaseState::Live), lease("n3", 1, 1, LeaseState::Live)];
     let others = [member("n2", 1, 1), member("n3", 1, 2), claim, plan];
-    Rig::with_copies(1, leases.into_iter().chain(others).collect())
+    Rig::with_replicas(1, leases.into_iter().chain(others).collect())
 }
 
 fn offer_to(rig: &mut Rig, set: &[NodeId]) -> Vec<String> {
@@ -75,19 +75,19 @@ fn adds(revision: u64) -> String {
     format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1 n3#1]")
 }
 
-fn heard(rig: &mut Rig, node: &str) -> Vec<String> {
+fn responded(rig: &mut Rig, node: &str) -> Vec<String> {
     rig.feed(Input::Heard { partition: P, epoch: Epoch::new(4), node: id(node, 1) })
 }
 
 #[test]
-fn a_member_that_was_silent_while_nobody_could_record_it_stays_one_once_it_answers() {
+fn a_silent_member_that_responds_before_its_removal_stays_in_the_set() {
     let mut rig = serving();
     // Too little of the lease remains to start a set change.
     rig.ms += LEASE_MS / 2;
     let mut others = silent(&mut rig, "n2");
-    others.extend(heard(&mut rig, "n2"));
+    others.extend(responded(&mut rig, "n2"));
     rig.ack("lease.n1");
-    others.extend(rig.beat_until(rig.ms + LEASE_MS / 4));
+    others.extend(rig.heartbeat_until(rig.ms + LEASE_MS / 4));
     assert!(!others.iter().any(|action| action.starts_with("cas own.0")), "{others:?}");
     // Without a response, it is removed.
     assert!(silent(&mut rig, "n2").iter().any(|action| action.starts_with("cas own.0")));
@@ -111,7 +111,7 @@ fn full() -> Rig {
 }
 
 #[test]
-fn a_learner_that_has_everything_is_recorded_once_both_sets_have_all_that_was_written_before() {
+fn a_caught_up_learner_is_recorded_once_both_sets_have_all_earlier_writes() {
     let (mut rig, _) = adding();
     assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 n3#1 of 3"]);
     assert!(rig.events.contains(&Event::ReplicaAdded { partition: P, node: id("n3", 1).node }));
@@ -119,7 +119,7 @@ fn a_learner_that_has_everything_is_recorded_once_both_sets_have_all_that_was_wr
 }
 
 #[test]
-fn what_a_learner_told_before_it_was_taken_out_and_put_back_does_not_count() {
+fn a_caught_up_report_from_before_a_learner_was_re_added_is_ignored() {
     let mut rig = serving();
     let early = rig.replicated;
     assert_eq!(rig.see(wants(2, "n1,n2")), ["replicate 0 e4 n1#1 n2#1 of 3"]);
@@ -130,10 +130,10 @@ fn what_a_learner_told_before_it_was_taken_out_and_put_back_does_not_count() {
 }
 
 #[test]
-fn a_change_without_an_answer_stays_pending_until_the_watch_or_the_same_write_settles_it() {
+fn a_timed_out_change_stays_pending_until_the_watch_or_a_retry_settles_it() {
     let timed_out = || {
         let (mut rig, revision) = adding();
-        assert!(rig.fail("own.0", no_answer()).is_empty());
+        assert!(rig.fail("own.0", no_response()).is_empty());
         (rig, revision)
     };
     let set = [id("n1", 1), id("n2", 1), id("n3", 1)];
@@ -142,11 +142,11 @@ fn a_change_without_an_answer_stays_pending_until_the_watch_or_the_same_write_se
     assert_eq!(landed.see(claim(4, &set, HELD)), settled);
 
     let (mut repeated, revision) = timed_out();
-    assert_eq!(repeated.beat_until(repeated.ms + 250), [adds(revision)]);
+    assert_eq!(repeated.heartbeat_until(repeated.ms + 250), [adds(revision)]);
     assert_eq!(repeated.ack("own.0"), settled);
 
     let (mut refused, _) = timed_out();
-    refused.beat_until(refused.ms + 250);
+    refused.heartbeat_until(refused.ms + 250);
     assert!(refused.fail("own.0", CasError::Conflict).is_empty(), "its own earlier write may have landed");
     assert_eq!(refused.see(claim(4, &set, HELD)), settled);
 }
@@ -154,7 +154,7 @@ fn a_change_without_an_answer_stays_pending_until_the_watch_or_the_same_write_se
 #[test]
 fn a_change_that_loses_against_a_takeover_ends_with_the_partition() {
     let (mut rig, _) = adding();
-    rig.fail("own.0", no_answer());
+    rig.fail("own.0", no_response());
     let lost = rig.see(claim(5, &[id("n2", 1), id("n1", 1)], ClaimState::Recovering));
     assert_eq!(lost, ["revoke 0", "forward 0", "on_release 0:e4 Lost"]);
     assert_eq!(rig.hook(Ok(())), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
@@ -184,7 +184,7 @@ fn a_learner_that_dies_while_it_is_added_holds_nothing_up() {
 }
 
 #[test]
-fn a_silent_member_leaves_the_set_at_once_and_learns_again_after_a_while() {
+fn a_silent_member_is_removed_at_once_and_becomes_a_learner_after_a_backoff() {
     let mut rig = full();
     let revision = rig.last;
     let removed = [
@@ -195,11 +195,11 @@ fn a_silent_member_leaves_the_set_at_once_and_learns_again_after_a_while() {
     assert_eq!(rig.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3"]);
     let node = id("n3", 1).node;
     assert!(rig.events.contains(&Event::ReplicaRemoved { partition: P, node, why: RemovalReason::Silent }));
-    assert_eq!(rig.beat_until(rig.ms + 101), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+    assert_eq!(rig.heartbeat_until(rig.ms + 101), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
 }
 
 #[test]
-fn who_is_not_wanted_any_more_leaves_only_once_all_are_members_that_are() {
+fn an_unplanned_member_is_removed_only_once_all_planned_ones_are_in_sync() {
     let set = [id("n2", 1), id("n1", 1)];
     let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n3"));
     offer_to(&mut rig, &set);
@@ -235,7 +235,7 @@ fn a_partition_moves_only_to_a_member_and_with_its_set() {
 
 /// The owner acts on a plan that assigns the replica here, after this node has already seen the next plan.
 #[test]
-fn a_copy_that_begins_after_it_was_let_go_of_is_let_go_of_again() {
+fn a_full_sync_that_begins_after_a_drop_is_dropped_again() {
     let set = [id("n3", 1), id("n2", 1)];
     let mut rig = ring(claim(5, &set, HELD), wants(1, "n3,n2,n1"));
     assert_eq!(rig.see(wants(2, "n3,n2")), ["drop copy 0 e5"]);
@@ -246,7 +246,7 @@ fn a_copy_that_begins_after_it_was_let_go_of_is_let_go_of_again() {
 }
 
 #[test]
-fn a_member_that_falls_silent_in_a_move_ends_it_and_is_removed() {
+fn a_member_going_silent_aborts_the_handoff_and_is_removed() {
     let mut parked = full();
     assert_eq!(parked.see(wants(2, "n2,n1,n3")), ["park 0 e4"]);
     let revision = parked.last - 1;
@@ -278,7 +278,7 @@ fn a_member_that_falls_silent_in_a_move_ends_it_and_is_removed() {
 }
 
 #[test]
-fn an_offer_is_refused_by_who_is_not_in_the_set_it_comes_with() {
+fn a_target_outside_the_offered_set_rejects_the_offer() {
     let set = [id("n2", 1), id("n3", 1)];
     let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n2"));
     let refused = offer_to(&mut rig, &set);
@@ -286,7 +286,7 @@ fn an_offer_is_refused_by_who_is_not_in_the_set_it_comes_with() {
 }
 
 #[test]
-fn a_failing_start_gives_the_partition_back_and_says_who_has_copies() {
+fn a_failed_start_releases_the_claim_with_its_in_sync_set() {
     let set = [id("n2", 1), id("n1", 1)];
     let mut rig = ring(claim(3, &set, HELD), wants(1, "n1,n2,n3"));
     offer_to(&mut rig, &set);
@@ -297,7 +297,7 @@ fn a_failing_start_gives_the_partition_back_and_says_who_has_copies() {
 }
 
 #[test]
-fn beside_a_member_that_keeps_no_copies_the_set_shrinks_and_moves_go_as_before() {
+fn with_a_non_replicating_member_handoffs_transfer_the_state() {
     let mut rig = full();
     let (key, Record::Plan(mut plan)) = wants(2, "n2") else { panic!("a plan") };
     plan.members[1].replicates = false;
@@ -314,9 +314,9 @@ fn a_leaving_node_waits_until_no_claim_lists_it() {
     let set = [id("n2", 1), id("n3", 1), id("n1", 1)];
     let mut rig = ring(claim(3, &set, HELD), wants(1, "n2,n3,n1"));
     rig.feed(Input::Drain);
-    assert!(!rig.let_go_asked);
+    assert!(!rig.let_go_requested);
     rig.see(wants(2, "n2,n3"));
-    assert!(!rig.let_go_asked);
+    assert!(!rig.let_go_requested);
     rig.see(claim(3, &set[..2], HELD));
-    assert!(rig.let_go_asked);
+    assert!(rig.let_go_requested);
 }

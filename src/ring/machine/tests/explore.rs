@@ -20,9 +20,9 @@ mod tell;
 
 use std::time::Instant;
 
-use search::{Found, explore};
+use search::{SearchResult, explore};
 use state::{Budget, Scenario, State};
-use tally::{SEEN, Seen};
+use tally::{CoverageEvent, SEEN};
 
 use crate::types::guard::Guard;
 
@@ -64,9 +64,9 @@ fn named(name: &str) -> &'static Scenario {
     SCENARIOS.iter().find(|scenario| scenario.name == name).expect("a scenario")
 }
 
-fn report(scenario: &Scenario, found: &Found, seconds: f64) {
+fn report(scenario: &Scenario, found: &SearchResult, seconds: f64) {
     let (states, moves, depth) = (found.states, found.moves, found.depth);
-    let end = if found.cut { "cut" } else { "exhausted" };
+    let end = if found.truncated { "cut" } else { "exhausted" };
     eprintln!("{:<16} {states:>10} states {moves:>11} moves depth {depth:>4} {seconds:>7.1} s {end}", scenario.name);
     let seen: Vec<String> = SEEN.iter().map(|seen| format!("{seen:?} {}", found.tally.of(*seen))).collect();
     eprintln!("    {}\n    given up: {:?}", seen.join(", "), found.tally.reasons());
@@ -76,13 +76,13 @@ fn report(scenario: &Scenario, found: &Found, seconds: f64) {
     }
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
 /// The wall clock is used only for reporting.
 #[allow(clippy::disallowed_methods)]
-fn run(scenario: &'static Scenario, limit: u64, off: &[Guard]) -> Found {
+fn run(scenario: &'static Scenario, limit: u64, off: &[Guard]) -> SearchResult {
     let start = Instant::now();
     let found = explore(State::settled(scenario), limit, off);
     report(scenario, &found, start.elapsed().as_secs_f64());
@@ -90,46 +90,46 @@ fn run(scenario: &'static Scenario, limit: u64, off: &[Guard]) -> Found {
 }
 
 /// Asserts that the scenario is explored exhaustively with no violation, and that every event in `seen` occurred.
-fn holds_to_the_end(name: &str, seen: &[Seen]) {
+fn assert_exhausted(name: &str, seen: &[CoverageEvent]) {
     let found = run(named(name), u64::MAX, &[]);
     assert_eq!(found.broken, None, "{name}");
-    assert!(!found.cut);
-    for seen in seen.iter().chain(&[Seen::AtRest, Seen::AllDone]) {
+    assert!(!found.truncated);
+    for seen in seen.iter().chain(&[CoverageEvent::AtRest, CoverageEvent::AllDone]) {
         assert!(found.tally.of(*seen) > 0, "{name}: {seen:?} never happened");
     }
 }
 
 #[test]
 fn a_node_joins_and_takes_its_share_in_every_order_of_events() {
-    holds_to_the_end("join", &[Seen::LeaseAcquired, Seen::Planned, Seen::Switched]);
+    assert_exhausted("join", &[CoverageEvent::LeaseAcquired, CoverageEvent::Planned, CoverageEvent::Switched]);
 }
 
 #[test]
 fn one_of_two_crashes_at_any_moment_and_the_other_takes_over() {
-    holds_to_the_end("pair-crash", &[Seen::Crashed, Seen::Evicted, Seen::TakenOver]);
+    assert_exhausted("pair-crash", &[CoverageEvent::Crashed, CoverageEvent::Evicted, CoverageEvent::TakenOver]);
 }
 
 #[test]
 fn a_heartbeat_of_two_is_lost_or_late_at_any_moment() {
-    holds_to_the_end("pair-timeout", &[Seen::TimedOut, Seen::StrayLanded]);
+    assert_exhausted("pair-timeout", &[CoverageEvent::TimedOut, CoverageEvent::StrayLanded]);
 }
 
 /// Scenarios too large to exhaust in a normal test run, and their state limit.
-const BEGINNINGS: (&[&str], u64) = (&["pair-pause", "all"], if cfg!(debug_assertions) { 2_000 } else { 10_000 });
+const PARTIAL_RUNS: (&[&str], u64) = (&["pair-pause", "all"], if cfg!(debug_assertions) { 2_000 } else { 10_000 });
 
 /// State limit for one scenario in a full run: about 2 GB and half an hour.
-const SENSIBLE: u64 = 20_000_000;
+const FULL_RUN_LIMIT: u64 = 20_000_000;
 
 /// `EXPLORE=every` runs all scenarios and `EXPLORE=<name>` runs one. `EXPLORE_LIMIT` sets the state limit.
 #[test]
-fn nothing_breaks_whatever_goes_wrong_as_far_as_is_asked() {
+fn invariants_hold_under_faults_up_to_the_state_limit() {
     let (names, limit) = match std::env::var("EXPLORE").as_deref() {
-        Err(_) | Ok("") => (BEGINNINGS.0.to_vec(), BEGINNINGS.1),
-        Ok("every") => (SCENARIOS.iter().map(|scenario| scenario.name).collect(), SENSIBLE),
-        Ok(name) => (vec![named(name).name], SENSIBLE),
+        Err(_) | Ok("") => (PARTIAL_RUNS.0.to_vec(), PARTIAL_RUNS.1),
+        Ok("every") => (SCENARIOS.iter().map(|scenario| scenario.name).collect(), FULL_RUN_LIMIT),
+        Ok(name) => (vec![named(name).name], FULL_RUN_LIMIT),
     };
     for name in names {
-        assert_eq!(run(named(name), number("EXPLORE_LIMIT").unwrap_or(limit), &[]).broken, None, "{name}");
+        assert_eq!(run(named(name), env_number("EXPLORE_LIMIT").unwrap_or(limit), &[]).broken, None, "{name}");
     }
 }
 
@@ -144,7 +144,7 @@ fn without_a_rule_the_exploration_finds_what_breaks() {
         let found = run(named(name), 100_000, &[*guard]);
         assert!(found.broken.is_some(), "{name} without {} breaks nothing", guard.name());
     }
-    if let Some(limit) = number("EXPLORE_RULES") {
+    if let Some(limit) = env_number("EXPLORE_RULES") {
         Guard::ALL.iter().for_each(|guard| print_where_found(*guard, limit));
     }
 }

@@ -2,13 +2,13 @@
 //! docs/internals/failures.md that can be tested with a single machine.
 
 use super::moves::{idle, moving, offered, refused, ring_of_two, transferred};
-use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_answer, plan};
+use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::io::Input;
 use crate::types::{Epoch, PartitionId};
 
 const HELD: ClaimState = ClaimState::Held;
-const LET_GO: [&str; 3] = ["forward 0", "unsubscribe 0", "discard 0"];
+const RELEASE_ACTIONS: [&str; 3] = ["forward 0", "unsubscribe 0", "discard 0"];
 
 /// The plan after `n2` has died and its lease has ended. All its claims may be taken over.
 fn without_n2(version: u64) -> (Key, Record) {
@@ -16,7 +16,7 @@ fn without_n2(version: u64) -> (Key, Record) {
 }
 
 /// The actions with which `n1` reclaims its partition from an abandoned handoff.
-fn taken_back(revision: u64) -> [String; 3] {
+fn reclaim_actions(revision: u64) -> [String; 3] {
     ["revoke 0".to_owned(), "park 0 e5".to_owned(), format!("cas own.0@{revision} n1#1 e5 Held +subscribe")]
 }
 
@@ -30,30 +30,30 @@ fn about_own_0(actions: Vec<String>) -> Vec<String> {
 }
 
 #[test]
-fn a_target_that_dies_before_on_release_costs_a_pause_and_no_epoch() {
+fn target_crash_before_on_release_resumes_at_the_same_epoch() {
     let mut rig = moving();
     assert_eq!(rig.see(without_n2(3)), ["serve 0 e4"]);
 }
 
 #[test]
-fn a_target_that_dies_while_on_release_runs_is_noticed_once_it_is_done() {
+fn target_crash_during_on_release_is_handled_after_the_hook() {
     let mut rig = moving();
     rig.feed(idle(4));
     assert!(rig.see(without_n2(3)).is_empty(), "calls for one partition never overlap");
     let revision = own_claim(&rig);
     let back = rig.hook(Ok(()));
-    assert_eq!(back[back.len() - 3..], taken_back(revision));
+    assert_eq!(back[back.len() - 3..], reclaim_actions(revision));
     assert_eq!(rig.ack("own.0"), ["on_own 0:e5 Abandoned"]);
 }
 
 #[test]
-fn a_target_that_dies_while_it_is_sent_the_state_or_offered_to_leaves_it_with_the_owner_at_the_next_epoch() {
+fn target_crash_during_transfer_or_offer_leaves_the_owner_at_the_next_epoch() {
     let mut sending = moving();
     sending.feed(idle(4));
     sending.hook(Ok(()));
     for mut rig in [sending, offered().0] {
         let revision = own_claim(&rig);
-        assert_eq!(rig.see(without_n2(3)), taken_back(revision));
+        assert_eq!(rig.see(without_n2(3)), reclaim_actions(revision));
         assert_eq!(rig.ack("own.0"), ["on_own 0:e5 Abandoned"]);
         assert_eq!(rig.hook(Ok(())), ["serve 0 e5"]);
         assert!(rig.feed(transferred(4)).is_empty() && rig.feed(refused(4)).is_empty(), "what comes late is not meant");
@@ -63,7 +63,7 @@ fn a_target_that_dies_while_it_is_sent_the_state_or_offered_to_leaves_it_with_th
 #[test]
 fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
     let (mut rig, _) = offered();
-    assert_eq!(rig.see(claim(0, id("n2", 1), 5, HELD)), LET_GO);
+    assert_eq!(rig.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
     let revision = rig.last;
     let taken = rig.see(without_n2(3));
     assert_eq!(taken, ["park 0 e6".to_owned(), format!("cas own.0@{revision} n1#1 e6 Held +subscribe")]);
@@ -71,7 +71,7 @@ fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
 }
 
 #[test]
-fn an_owner_that_dies_before_its_offer_is_taken_over_and_an_offer_that_comes_later_is_refused() {
+fn owner_crash_before_its_offer_causes_a_takeover_and_a_late_offer_is_rejected() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
     assert_eq!(rig.see(without_n2(2)), ["park 0 e4", "cas own.0@3 n1#1 e4 Held +subscribe"]);
     assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the partition is busy on the target\")"]);
@@ -88,21 +88,21 @@ fn an_owner_that_dies_after_its_offer_leaves_one_claim_and_the_state_with_the_ta
 }
 
 #[test]
-fn a_claim_to_abandon_a_switch_that_has_no_answer_stays_parked_until_one_of_the_two_is_seen() {
+fn unacknowledged_reclaim_stays_parked_until_either_claim_is_seen() {
     let unanswered = || {
         let (mut rig, _) = offered();
         rig.feed(refused(4));
-        assert!(rig.fail("own.0", no_answer()).is_empty());
+        assert!(rig.fail("own.0", no_response()).is_empty());
         rig
     };
     let mut target_won = unanswered();
-    assert_eq!(target_won.see(claim(0, id("n2", 1), 5, HELD)), LET_GO);
+    assert_eq!(target_won.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
     let mut owner_won = unanswered();
     assert_eq!(owner_won.see(claim(0, id("n1", 1), 5, HELD)), ["on_own 0:e5 Abandoned"]);
 }
 
 #[test]
-fn an_owner_evicted_in_a_switch_is_told_that_it_lost_unless_it_was_told_to_release() {
+fn eviction_during_handoff_reports_a_loss_unless_on_release_was_already_called() {
     let evicted = lease("n1", 1, 9, LeaseState::Evicted);
     let mut parked = moving();
     let lost = parked.see(evicted.clone());
@@ -121,7 +121,7 @@ fn an_owner_evicted_in_a_switch_is_told_that_it_lost_unless_it_was_told_to_relea
 }
 
 #[test]
-fn a_transfer_that_breaks_while_nats_is_away_is_abandoned_once_it_is_back_and_nothing_is_served_before() {
+fn transfer_failure_while_nats_is_down_is_abandoned_after_reconnect_without_serving() {
     let mut rig = moving();
     rig.feed(idle(4));
     rig.hook(Ok(()));
@@ -129,24 +129,24 @@ fn a_transfer_that_breaks_while_nats_is_away_is_abandoned_once_it_is_back_and_no
     rig.ms += LEASE_MS;
     let result = Err("no answer".to_owned());
     let broken = Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result };
-    assert_eq!(about_own_0(rig.feed(broken)), taken_back(revision)[..2]);
+    assert_eq!(about_own_0(rig.feed(broken)), reclaim_actions(revision)[..2]);
     let back = rig.ack("lease.n1");
-    assert!(back.contains(&taken_back(revision)[2]), "{back:?}");
+    assert!(back.contains(&reclaim_actions(revision)[2]), "{back:?}");
     assert_eq!(rig.ack("own.0"), ["on_own 0:e5 Abandoned"]);
 }
 
 #[test]
-fn a_claim_refused_because_another_was_first_is_forgotten() {
+fn a_claim_that_loses_the_race_is_dropped() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
     rig.see(without_n2(2));
-    assert_eq!(rig.fail("own.0", CasError::Conflict), LET_GO);
+    assert_eq!(rig.fail("own.0", CasError::Conflict), RELEASE_ACTIONS);
     assert!(rig.see(claim(0, id("n3", 1), 4, HELD)).is_empty(), "it is not gone");
 }
 
 /// `n1` is the coordinator and `n2` has announced that it is joining.
-fn newcomer() -> Rig {
+fn with_joining_node() -> Rig {
     let mut rig = Rig::joined(2, vec![]);
-    rig.beat_until(600);
+    rig.heartbeat_until(600);
     rig.ack("plan");
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     let since = rig.last;
@@ -155,17 +155,17 @@ fn newcomer() -> Rig {
 }
 
 #[test]
-fn a_newcomer_that_dies_before_it_is_planned_moves_nothing() {
-    let mut rig = newcomer();
+fn joining_node_crash_before_the_plan_moves_nothing() {
+    let mut rig = with_joining_node();
     rig.see(lease("n2", 1, 1, LeaseState::Evicted));
-    let quiet = rig.beat_until(rig.ms + LEASE_MS);
+    let quiet = rig.heartbeat_until(rig.ms + LEASE_MS);
     assert!(!quiet.iter().any(|action| action.starts_with("cas plan")), "{quiet:?}");
 }
 
 #[test]
-fn a_newcomer_that_dies_once_it_is_planned_is_planned_away_again() {
-    let mut rig = newcomer();
-    let planned = rig.beat_until(rig.ms + 500);
+fn joining_node_crash_after_the_plan_causes_a_new_plan() {
+    let mut rig = with_joining_node();
+    let planned = rig.heartbeat_until(rig.ms + 500);
     assert!(
         planned.iter().any(|action| action.starts_with("cas plan@") && action.ends_with("rows n1 n2")),
         "{planned:?}"
@@ -179,21 +179,21 @@ fn a_newcomer_that_dies_once_it_is_planned_is_planned_away_again() {
 }
 
 #[test]
-fn a_plan_without_an_answer_that_landed_is_not_written_again() {
-    let mut rig = newcomer();
-    rig.beat_until(rig.ms + 500);
+fn an_unacknowledged_plan_that_was_applied_is_not_rewritten() {
+    let mut rig = with_joining_node();
+    rig.heartbeat_until(rig.ms + 500);
     let at = rig.pending.iter().position(|pending| pending.key == Key::Plan).unwrap();
     let written = rig.pending[at].clone();
-    rig.fail("plan", no_answer());
+    rig.fail("plan", no_response());
     let seen = rig.see((written.key, written.record));
-    let later = rig.beat_until(rig.ms + LEASE_MS / 2);
+    let later = rig.heartbeat_until(rig.ms + LEASE_MS / 2);
     assert!(!seen.iter().chain(&later).any(|action| action.starts_with("cas plan")), "{seen:?} {later:?}");
 }
 
 #[test]
-fn a_lease_given_up_without_an_answer_ends_the_node_all_the_same() {
+fn the_node_stops_even_if_its_lease_release_is_unacknowledged() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n2"));
     let given_up = rig.give_up("told to");
     assert_eq!(given_up[0], "gate closed");
-    assert_eq!(rig.fail("lease.n1", no_answer()).last().unwrap(), "finish GaveUp(\"told to\")");
+    assert_eq!(rig.fail("lease.n1", no_response()).last().unwrap(), "finish GaveUp(\"told to\")");
 }

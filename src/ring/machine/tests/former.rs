@@ -18,7 +18,7 @@ fn knew(version: u64, members: &[NodeId]) -> Option<Former> {
 }
 
 /// The lease of `n2` in this generation.
-fn back(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
+fn rejoined_lease(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
     let (key, Record::Lease(mut of)) = lease("n2", 9, 1, LeaseState::Live) else { panic!("a lease") };
     let knew = knew.map(|(plan, was)| Knew { generation: BEFORE, plan, was });
     of.resumed = Some(Resumed { generation: Generation::new(2), knew });
@@ -26,7 +26,7 @@ fn back(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
 }
 
 /// `n1` acquires its lease in generation 2, in a store with these claims and other nodes' leases.
-fn take_part(rig: &mut Rig, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record)>) {
+fn join_generation(rig: &mut Rig, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record)>) {
     let claims = claims.into_iter().map(|claim| rig.put(claim)).collect();
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     rig.feed(Input::RingSnapshot(claims));
@@ -38,10 +38,10 @@ fn take_part(rig: &mut Rig, claims: Vec<(Key, Record)>, leases: Vec<(Key, Record
     rig.ack_after_watch("member.n1");
 }
 
-/// Like `take_part`, with replication and with `n2` as a member.
-fn begun(former: Option<Former>, leases: Vec<(Key, Record)>) -> Rig {
-    let mut rig = Rig::after_a_reset_with_copies(former);
-    take_part(&mut rig, vec![], leases);
+/// Like `join_generation`, with replication and with `n2` as a member.
+fn joined_with_replicas(former: Option<Former>, leases: Vec<(Key, Record)>) -> Rig {
+    let mut rig = Rig::after_a_reset_with_replicas(former);
+    join_generation(&mut rig, vec![], leases);
     rig.see(member("n2", 9, 100));
     rig
 }
@@ -55,39 +55,39 @@ fn was(node: &str) -> Incarnation {
 }
 
 #[test]
-fn with_everybody_back_it_is_planned_as_soon_as_newcomers_were_waited_for() {
+fn plans_after_the_join_debounce_once_all_members_have_rejoined() {
     let both = [id("n1", 1), id("n2", 1)];
-    let mut rig = begun(knew(3, &both), vec![back(Some((3, was("n2"))))]);
-    rig.beat_until(LEASE_MS * 3 / 2);
+    let mut rig = joined_with_replicas(knew(3, &both), vec![rejoined_lease(Some((3, was("n2"))))]);
+    rig.heartbeat_until(LEASE_MS * 3 / 2);
     assert!(plans(&rig), "{:?}", rig.events);
 }
 
 fn waits(former: Option<Former>, leases: Vec<(Key, Record)>) -> Vec<Event> {
-    let mut rig = begun(former, leases);
-    rig.beat_until(LEASE_MS * 12 - 1);
+    let mut rig = joined_with_replicas(former, leases);
+    rig.heartbeat_until(LEASE_MS * 12 - 1);
     assert!(!plans(&rig));
-    rig.beat_until(LEASE_MS * 12 + 1);
+    rig.heartbeat_until(LEASE_MS * 12 + 1);
     assert!(plans(&rig));
     rig.events.into_iter().filter(|event| matches!(event, Event::FormerSets { .. })).collect()
 }
 
 #[test]
-fn whoever_may_still_serve_cut_off_is_waited_for() {
+fn waits_for_members_that_may_still_be_serving_in_isolation() {
     let both = [id("n1", 1), id("n2", 1)];
-    let told = waits(knew(3, &both), vec![]);
-    assert!(matches!(&told[..], [Event::FormerSets { missing, .. }] if missing.len() == 1), "{told:?}");
+    let events = waits(knew(3, &both), vec![]);
+    assert!(matches!(&events[..], [Event::FormerSets { missing, .. }] if missing.len() == 1), "{events:?}");
     // A process started after the reset is not the old member, and cannot know of a newer plan.
-    assert_eq!(waits(knew(3, &both), vec![back(None)]).len(), 1);
+    assert_eq!(waits(knew(3, &both), vec![rejoined_lease(None)]).len(), 1);
     // Another process with the same name.
-    assert_eq!(waits(knew(3, &both), vec![back(Some((3, id("n2", 5).incarnation)))]).len(), 1);
+    assert_eq!(waits(knew(3, &both), vec![rejoined_lease(Some((3, id("n2", 5).incarnation)))]).len(), 1);
     // `n2` knows a newer plan, which may have members unknown to this node.
-    assert_eq!(waits(knew(3, &both), vec![back(Some((4, was("n2"))))]).len(), 1);
+    assert_eq!(waits(knew(3, &both), vec![rejoined_lease(Some((4, was("n2"))))]).len(), 1);
     // A joining node does not know the former members.
-    assert_eq!(waits(None, vec![back(Some((3, was("n2"))))]).len(), 1);
+    assert_eq!(waits(None, vec![rejoined_lease(Some((3, was("n2"))))]).len(), 1);
 }
 
 #[test]
-fn who_was_evicted_while_claims_name_it_is_remembered_for_its_set_may_serve_on() {
+fn an_evicted_node_with_claims_is_remembered_because_its_set_may_still_serve() {
     let members = [(id("n1", 1), 5)];
     let mut rig = Rig::joined(1, vec![claim(0, id("n2", 1), 3, ClaimState::Held)]);
     rig.see(plan(7, &members, &[id("n2", 1)], "n1"));
@@ -98,16 +98,16 @@ fn who_was_evicted_while_claims_name_it_is_remembered_for_its_set_may_serve_on()
 #[test]
 fn without_that_rule_partitions_are_given_out_at_once() {
     let _off = without(&[Guard::FormerSetsEnd]);
-    let mut rig = begun(None, vec![]);
-    rig.beat_until(LEASE_MS * 3 / 2);
+    let mut rig = joined_with_replicas(None, vec![]);
+    rig.heartbeat_until(LEASE_MS * 3 / 2);
     assert!(plans(&rig));
 }
 
 /// `n1` plans alone in generation 2, without replication.
 fn planned_beside(claim: (Key, Record), leases: Vec<(Key, Record)>) -> Rig {
     let mut rig = Rig::after_a_reset(1);
-    take_part(&mut rig, vec![claim], leases);
-    rig.beat_until(LEASE_MS * 3 / 2);
+    join_generation(&mut rig, vec![claim], leases);
+    rig.heartbeat_until(LEASE_MS * 3 / 2);
     rig
 }
 
@@ -120,7 +120,7 @@ fn gone(rig: &Rig) -> Vec<NodeId> {
 }
 
 #[test]
-fn a_claim_that_landed_after_the_store_went_back_is_taken_over_though_no_lease_tells_of_its_owner() {
+fn a_claim_applied_after_a_rollback_is_taken_over_though_its_owner_has_no_lease() {
     let mut rig = planned_beside(claim(0, id("n2", 1), 1, ClaimState::Held), vec![]);
     assert_eq!(gone(&rig), [id("n2", 1)]);
     assert_eq!(rig.ack("plan"), ["park 0 e4294967297", "cas own.0@1 n1#4294967297 e4294967297 Held +subscribe"]);
@@ -130,7 +130,7 @@ fn a_claim_that_landed_after_the_store_went_back_is_taken_over_though_no_lease_t
 }
 
 #[test]
-fn who_may_still_renew_its_lease_or_owns_in_this_generation_is_not_gone_for_a_former_one() {
+fn an_owner_with_a_live_lease_or_a_current_generation_claim_is_not_marked_gone() {
     let former = claim(0, id("n2", 1), 1, ClaimState::Held);
     assert_eq!(gone(&planned_beside(former, vec![lease("n2", 1, 1, LeaseState::Live)])), []);
     let (key, Record::Own(mut present)) = claim(0, id("n2", 1), 1, ClaimState::Held) else { panic!("a claim") };

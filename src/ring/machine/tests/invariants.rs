@@ -13,14 +13,14 @@ use crate::types::{Epoch, Incarnation, NodeId, NodeName, PartitionId};
 pub(super) type Checked = Result<(), String>;
 
 /// Read access to the authoritative contents of the store.
-pub(super) trait Truth {
+pub(super) trait GroundTruth {
     fn claim(&self, partition: PartitionId) -> Option<&Claim>;
     fn lease(&self, node: &NodeName) -> Option<&Lease>;
 }
 
 /// The last hook called for one partition in one run of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
-enum Calls {
+enum LastHookCall {
     #[default]
     None,
     Owned {
@@ -34,12 +34,12 @@ enum Calls {
 
 #[derive(Debug, Clone, Default, Hash)]
 struct Hooks {
-    calls: Calls,
+    calls: LastHookCall,
     running: Option<OpId>,
 }
 
 /// (process, run of the process, partition).
-pub(super) type Place = (usize, u32, PartitionId);
+pub(super) type HookKey = (usize, u32, PartitionId);
 
 /// The history against which later events are checked.
 #[derive(Debug, Clone, Default, Hash)]
@@ -47,18 +47,18 @@ pub(super) struct Checker {
     executed_by: BTreeMap<(PartitionId, Epoch), Incarnation>,
     offered: BTreeSet<(PartitionId, Epoch, NodeId, NodeId)>,
     given_away: BTreeSet<(PartitionId, Epoch, NodeId)>,
-    hooks: BTreeMap<Place, Hooks>,
+    hooks: BTreeMap<HookKey, Hooks>,
     running: BTreeMap<(usize, u32, OpId), Vec<PartitionId>>,
 }
 
 impl Checker {
     /// Checks that at most one node executes, that it matches the claim, and that no two incarnations share an epoch.
     /// Must hold at every moment.
-    pub(super) fn judge(
+    pub(super) fn check_single_owner(
         &mut self,
         partition: PartitionId,
         mut executing: impl Iterator<Item = (NodeId, Epoch)>,
-        truth: &impl Truth,
+        truth: &impl GroundTruth,
     ) -> Checked {
         let Some((id, epoch)) = executing.next() else { return Ok(()) };
         if let Some((other, theirs)) = executing.next() {
@@ -77,7 +77,12 @@ impl Checker {
 
     /// Checks a claim write: epochs increase, and a held claim passes to another node only if it was offered to that
     /// node or its owner is gone.
-    pub(super) fn claim_follows(&self, truth: &impl Truth, partition: PartitionId, after: &Claim) -> Checked {
+    pub(super) fn check_claim_transition(
+        &self,
+        truth: &impl GroundTruth,
+        partition: PartitionId,
+        after: &Claim,
+    ) -> Checked {
         let Some(before) = truth.claim(partition) else {
             let first = after.epoch == Epoch::new(1);
             return if first {
@@ -114,37 +119,37 @@ impl Checker {
         self.offered.insert((partition, epoch, from, to));
     }
 
-    pub(super) fn on_own(&mut self, place: Place, epoch: Epoch, op: OpId) -> Checked {
+    pub(super) fn on_own(&mut self, place: HookKey, epoch: Epoch, op: OpId) -> Checked {
         let hooks = self.hooks.entry(place).or_default();
         let fits = match hooks.calls {
-            Calls::None => true,
-            Calls::Released { epoch: last } => epoch > last,
-            Calls::Owned { epoch: last, ok } => !ok && epoch >= last,
+            LastHookCall::None => true,
+            LastHookCall::Released { epoch: last } => epoch > last,
+            LastHookCall::Owned { epoch: last, ok } => !ok && epoch >= last,
         };
         if !fits || hooks.running.is_some() {
             return Err(format!("{place:?}: on_own e{epoch} after {hooks:?}"));
         }
-        *hooks = Hooks { calls: Calls::Owned { epoch, ok: false }, running: Some(op) };
+        *hooks = Hooks { calls: LastHookCall::Owned { epoch, ok: false }, running: Some(op) };
         self.running.entry((place.0, place.1, op)).or_default().push(place.2);
         Ok(())
     }
 
-    pub(super) fn on_release(&mut self, place: Place, epoch: Epoch, op: OpId) -> Checked {
+    pub(super) fn on_release(&mut self, place: HookKey, epoch: Epoch, op: OpId) -> Checked {
         let hooks = self.hooks.entry(place).or_default();
-        let owned = matches!(hooks.calls, Calls::Owned { epoch: last, .. } if last == epoch);
+        let owned = matches!(hooks.calls, LastHookCall::Owned { epoch: last, .. } if last == epoch);
         if !owned || hooks.running.is_some() {
             return Err(format!("{place:?}: on_release e{epoch} after {hooks:?}"));
         }
-        *hooks = Hooks { calls: Calls::Released { epoch }, running: Some(op) };
+        *hooks = Hooks { calls: LastHookCall::Released { epoch }, running: Some(op) };
         self.running.entry((place.0, place.1, op)).or_default().push(place.2);
         Ok(())
     }
 
-    pub(super) fn hook_ended(&mut self, process: usize, life: u32, op: OpId, success: bool) {
-        for partition in self.running.remove(&(process, life, op)).unwrap_or_default() {
-            let hooks = self.hooks.entry((process, life, partition)).or_default();
+    pub(super) fn hook_ended(&mut self, process: usize, run_id: u32, op: OpId, success: bool) {
+        for partition in self.running.remove(&(process, run_id, op)).unwrap_or_default() {
+            let hooks = self.hooks.entry((process, run_id, partition)).or_default();
             hooks.running = None;
-            if let Calls::Owned { ok, .. } = &mut hooks.calls {
+            if let LastHookCall::Owned { ok, .. } = &mut hooks.calls {
                 *ok = success;
             }
         }
@@ -152,9 +157,9 @@ impl Checker {
 
     /// Checks that a partition is served only after `on_own` succeeded at this epoch, and never at an epoch that was
     /// already offered.
-    pub(super) fn served(&self, place: Place, epoch: Epoch, id: &NodeId) -> Checked {
+    pub(super) fn served(&self, place: HookKey, epoch: Epoch, id: &NodeId) -> Checked {
         let hooks = self.hooks.get(&place).cloned().unwrap_or_default();
-        if hooks.calls != (Calls::Owned { epoch, ok: true }) || hooks.running.is_some() {
+        if hooks.calls != (LastHookCall::Owned { epoch, ok: true }) || hooks.running.is_some() {
             return Err(format!("{place:?}: served at e{epoch} after {hooks:?}"));
         }
         if self.given_away.contains(&(place.2, epoch, id.clone())) {
@@ -164,17 +169,17 @@ impl Checker {
     }
 
     /// Checks that a finished machine has no running hook and has called `on_release` for every partition it owned.
-    pub(super) fn all_told(&self, process: usize, life: u32) -> Checked {
-        let of_this = |place: &Place| place.0 == process && place.1 == life;
+    pub(super) fn check_all_released(&self, process: usize, run_id: u32) -> Checked {
+        let of_this = |place: &HookKey| place.0 == process && place.1 == run_id;
         let untold = self.hooks.iter().find(|(place, hooks)| {
-            of_this(place) && (hooks.running.is_some() || matches!(hooks.calls, Calls::Owned { ok: true, .. }))
+            of_this(place) && (hooks.running.is_some() || matches!(hooks.calls, LastHookCall::Owned { ok: true, .. }))
         });
         untold.map_or(Ok(()), |(place, hooks)| Err(format!("{place:?}: over, and left at {hooks:?}")))
     }
 
-    pub(super) fn forget_life(&mut self, process: usize, life: u32) {
-        self.hooks.retain(|place, _| (place.0, place.1) != (process, life));
-        self.running.retain(|place, _| (place.0, place.1) != (process, life));
+    pub(super) fn forget_run(&mut self, process: usize, run_id: u32) {
+        self.hooks.retain(|place, _| (place.0, place.1) != (process, run_id));
+        self.running.retain(|place, _| (place.0, place.1) != (process, run_id));
     }
 
     /// Drops history from before the claim's current epoch. Any later event that contradicts that history also
@@ -188,7 +193,7 @@ impl Checker {
 
 /// Checks a lease write: a live lease ends only when its holder releases it, or after `full` without a renewal (by the
 /// fastest clock).
-pub(super) fn lease_follows(before: &Lease, after: &Lease, silent: Duration, full: Duration) -> Checked {
+pub(super) fn check_lease_transition(before: &Lease, after: &Lease, silent: Duration, full: Duration) -> Checked {
     let same = before.incarnation == after.incarnation;
     if same && before.state != LeaseState::Live {
         return Err(format!("lease {before:?} followed by {after:?}"));

@@ -1,6 +1,6 @@
 //! The node's own lease: acquisition, renewal, suspension and loss.
 
-use super::rig::{BEAT_MS, LEASE_MS, Rig, claim, id, lease, member, no_answer, plan};
+use super::rig::{HEARTBEAT_MS, LEASE_MS, Rig, claim, id, lease, member, no_response, plan};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
@@ -16,7 +16,7 @@ fn seeking(records: Vec<(crate::coord::Key, crate::coord::Record)>) -> Rig {
 /// `n1` serves partition 0 of a ring of its own at epoch 1.
 fn serving() -> Rig {
     let mut rig = Rig::joined(1, vec![]);
-    rig.beat_until(600);
+    rig.heartbeat_until(600);
     rig.ack("plan");
     rig.ack("own.0");
     assert_eq!(rig.hook(Ok(())), ["serve 0 e1"]);
@@ -27,11 +27,11 @@ fn serving() -> Rig {
 fn a_creation_that_may_have_landed_earlier_counts_from_the_first_one_sent() {
     let mut rig = seeking(vec![]);
     rig.feed(Input::RingSnapshot(vec![]));
-    for ms in [BEAT_MS, 2 * BEAT_MS] {
+    for ms in [HEARTBEAT_MS, 2 * HEARTBEAT_MS] {
         rig.ms = ms;
-        assert_eq!(rig.fail("lease.n1", no_answer()), ["cas lease.n1@0 #1 beat 0 Live"]);
+        assert_eq!(rig.fail("lease.n1", no_response()), ["cas lease.n1@0 #1 beat 0 Live"]);
     }
-    rig.ms = 3 * BEAT_MS;
+    rig.ms = 3 * HEARTBEAT_MS;
     assert!(rig.fail("lease.n1", CasError::Conflict).is_empty());
     // Any of the three attempts may have been applied, so the gate closes 3/4 of a lease after the first.
     assert_eq!(rig.see(lease("n1", 1, 0, LeaseState::Live))[0], format!("gate until {}", LEASE_MS * 3 / 4));
@@ -49,25 +49,25 @@ fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
 
 /// During a leader change the store can report a spurious conflict, in which case no later revision ever appears.
 #[test]
-fn a_creation_that_was_lost_and_then_refused_without_reason_is_sent_again() {
+fn a_lost_creation_is_retried_after_a_spurious_conflict() {
     let mut rig = seeking(vec![]);
     rig.feed(Input::RingSnapshot(vec![]));
-    rig.ms = BEAT_MS;
-    assert_eq!(rig.fail("lease.n1", no_answer()), ["cas lease.n1@0 #1 beat 0 Live"]);
+    rig.ms = HEARTBEAT_MS;
+    assert_eq!(rig.fail("lease.n1", no_response()), ["cas lease.n1@0 #1 beat 0 Live"]);
     assert!(rig.fail("lease.n1", CasError::Conflict).is_empty());
-    assert_eq!(rig.wake_at(BEAT_MS + BEAT_MS / 4 + 1), ["cas lease.n1@0 #1 beat 0 Live"]);
+    assert_eq!(rig.wake_at(HEARTBEAT_MS + HEARTBEAT_MS / 4 + 1), ["cas lease.n1@0 #1 beat 0 Live"]);
 }
 
 /// The watch lags, so the node has seen an outdated revision of the lease.
 #[test]
-fn a_creation_that_is_refused_is_not_sent_again_at_once_but_by_what_is_seen_then() {
+fn a_rejected_creation_is_retried_after_a_delay_or_on_a_newer_revision() {
     let mut rig = seeking(vec![lease("n1", 1, 3, LeaseState::Left)]);
     let seen = rig.last;
     let sent = rig.feed(Input::RingSnapshot(vec![]));
     assert_eq!(sent, [format!("cas lease.n1@{seen} #2 beat 0 Live")]);
     assert_eq!(rig.fail("lease.n1", CasError::Conflict), [""; 0]);
-    assert_eq!(rig.wake_at(BEAT_MS / 4 - 1), [""; 0]);
-    assert_eq!(rig.wake_at(BEAT_MS / 4), [format!("cas lease.n1@{seen} #2 beat 0 Live")]);
+    assert_eq!(rig.wake_at(HEARTBEAT_MS / 4 - 1), [""; 0]);
+    assert_eq!(rig.wake_at(HEARTBEAT_MS / 4), [format!("cas lease.n1@{seen} #2 beat 0 Live")]);
     assert_eq!(rig.fail("lease.n1", CasError::Conflict), [""; 0]);
     let again = rig.see(lease("n1", 2, 1, LeaseState::Left));
     assert_eq!(again, [format!("cas lease.n1@{} #3 beat 0 Live", rig.last)]);
@@ -81,7 +81,7 @@ fn planned_in(generation: u64) -> (Key, Record) {
 }
 
 #[test]
-fn a_newcomer_right_after_a_reset_takes_no_lease_until_the_gates_of_the_former_generation_are_closed() {
+fn after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_close() {
     let mut rig = Rig::after_a_reset(1);
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     // After a rollback, the previous generation's plan is still in the store.
@@ -93,7 +93,7 @@ fn a_newcomer_right_after_a_reset_takes_no_lease_until_the_gates_of_the_former_g
 }
 
 #[test]
-fn a_newcomer_to_a_generation_that_has_a_plan_waits_for_nothing() {
+fn a_joining_node_does_not_wait_if_the_generation_has_a_plan() {
     let mut rig = Rig::after_a_reset(1);
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     let current = rig.put(planned_in(2));
@@ -101,44 +101,44 @@ fn a_newcomer_to_a_generation_that_has_a_plan_waits_for_nothing() {
 }
 
 #[test]
-fn a_write_that_never_left_is_not_tried_again_at_once() {
+fn an_unsent_write_is_retried_after_a_delay() {
     let not_sent = || CasError::NotSent("not connected".to_owned());
     let mut rig = seeking(vec![]);
     rig.feed(Input::RingSnapshot(vec![]));
     assert!(rig.fail("lease.n1", not_sent()).is_empty());
-    assert_eq!(rig.wake_at(BEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
+    assert_eq!(rig.wake_at(HEARTBEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
 
     let mut rig = serving();
     let beat = rig.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     assert_eq!(rig.wake_at(beat).len(), 1);
     assert!(rig.fail("lease.n1", not_sent()).is_empty());
-    assert_eq!(rig.wake_at(beat + BEAT_MS / 4).len(), 1);
+    assert_eq!(rig.wake_at(beat + HEARTBEAT_MS / 4).len(), 1);
 }
 
 #[test]
-fn a_write_that_nobody_answered_at_once_is_not_tried_again_at_once() {
+fn a_write_that_fails_immediately_without_a_response_is_retried_after_a_delay() {
     let mut rig = seeking(vec![]);
     rig.feed(Input::RingSnapshot(vec![]));
-    assert!(rig.fail("lease.n1", no_answer()).is_empty());
-    assert_eq!(rig.wake_at(BEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
+    assert!(rig.fail("lease.n1", no_response()).is_empty());
+    assert_eq!(rig.wake_at(HEARTBEAT_MS / 4), ["cas lease.n1@0 #1 beat 0 Live"]);
 
     let mut rig = serving();
     let beat = rig.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     assert_eq!(rig.wake_at(beat).len(), 1);
     rig.ms = beat + 1;
-    assert!(rig.fail("lease.n1", no_answer()).is_empty());
-    assert!(rig.wake_at(beat + BEAT_MS / 4 - 1).is_empty());
-    assert_eq!(rig.wake_at(beat + BEAT_MS / 4).len(), 1);
+    assert!(rig.fail("lease.n1", no_response()).is_empty());
+    assert!(rig.wake_at(beat + HEARTBEAT_MS / 4 - 1).is_empty());
+    assert_eq!(rig.wake_at(beat + HEARTBEAT_MS / 4).len(), 1);
 }
 
 #[test]
-fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acknowledged_beat_was_sent_and_opens_with_the_next() {
+fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acked_heartbeat_and_reopens_on_the_next() {
     let mut rig = serving();
     let sent = rig.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     assert!(rig.wake_at(sent)[0].starts_with("cas lease.n1"));
-    rig.ms = sent + BEAT_MS - 1;
+    rig.ms = sent + HEARTBEAT_MS - 1;
     assert_eq!(rig.ack("lease.n1"), [format!("gate until {}", sent + LEASE_MS * 3 / 4)]);
-    rig.wake_at(sent + BEAT_MS);
+    rig.wake_at(sent + HEARTBEAT_MS);
     rig.events.clear();
     let end = sent + LEASE_MS * 3 / 4;
     rig.wake_at(end - 1);
@@ -148,7 +148,7 @@ fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acknowledged_beat_wa
     rig.ms = end + 500;
     // Acknowledging a heartbeat sent too long ago does not open the gate; the next acknowledgement does.
     let late = rig.ack("lease.n1");
-    assert_eq!(late[0], format!("gate until {}", sent + BEAT_MS + LEASE_MS * 3 / 4));
+    assert_eq!(late[0], format!("gate until {}", sent + HEARTBEAT_MS + LEASE_MS * 3 / 4));
     assert!(late[1].starts_with("cas lease.n1") && late.len() == 2, "{late:?}");
     rig.ms += 1;
     // The node was not evicted, so it resumes without a hook call, claim or new epoch.
@@ -157,7 +157,7 @@ fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acknowledged_beat_wa
 }
 
 #[test]
-fn an_evicted_node_tells_its_service_and_ends() {
+fn an_evicted_node_notifies_its_service_and_stops() {
     let mut rig = serving();
     let evicted = rig.see(lease("n1", 1, 9, LeaseState::Evicted));
     assert_eq!(evicted, ["gate closed", "revoke 0", "forward 0", "on_release 0:e1 Lost"]);
@@ -173,8 +173,8 @@ fn a_heartbeat_conflict_is_settled_by_the_watch_of_the_own_lease() {
     // The heartbeat was applied but its acknowledgement was lost.
     let landed = rig.last + 1;
     rig.last += 1;
-    rig.ms = beat + BEAT_MS;
-    assert_eq!(rig.fail("lease.n1", no_answer()).len(), 1, "{first:?}");
+    rig.ms = beat + HEARTBEAT_MS;
+    assert_eq!(rig.fail("lease.n1", no_response()).len(), 1, "{first:?}");
     assert!(rig.fail("lease.n1", CasError::Conflict).is_empty());
     let update = crate::coord::Update {
         key: lease("n1", 1, 1, LeaseState::Live).0,
@@ -182,12 +182,12 @@ fn a_heartbeat_conflict_is_settled_by_the_watch_of_the_own_lease() {
         record: lease("n1", 1, 1, LeaseState::Live).1,
     };
     assert!(rig.see_at(update).is_empty());
-    let next = rig.wake_at(beat + BEAT_MS + BEAT_MS / 4);
+    let next = rig.wake_at(beat + HEARTBEAT_MS + HEARTBEAT_MS / 4);
     assert!(next[0].starts_with(&format!("cas lease.n1@{landed} ")), "{next:?}");
 }
 
 #[test]
-fn beats_stop_half_a_lease_after_the_data_connection_is_cut() {
+fn heartbeats_stop_half_a_lease_after_the_data_connection_is_lost() {
     let mut rig = serving();
     let cut = rig.ms;
     rig.feed(Input::Connection(false));
@@ -199,12 +199,12 @@ fn beats_stop_half_a_lease_after_the_data_connection_is_cut() {
         }
     }
     let half = LEASE_MS / 2;
-    assert!((cut + half - BEAT_MS..cut + half).contains(&last), "cut at {cut}, last beat at {last}");
+    assert!((cut + half - HEARTBEAT_MS..cut + half).contains(&last), "cut at {cut}, last beat at {last}");
     assert_eq!(rig.events.last(), Some(&Event::Suspended));
 }
 
 #[test]
-fn a_name_that_is_renewed_twice_is_refused() {
+fn a_name_whose_lease_is_renewed_twice_is_rejected_as_in_use() {
     let mut rig = seeking(vec![lease("n1", 4, 7, LeaseState::Live)]);
     assert!(rig.feed(Input::RingSnapshot(vec![])).is_empty());
     assert!(rig.see(lease("n1", 4, 8, LeaseState::Live)).is_empty(), "one may have been on its way");
@@ -233,7 +233,7 @@ fn a_dead_name_is_taken_at_once_where_its_lease_says_so() {
 }
 
 #[test]
-fn a_name_is_not_taken_while_cut_off_and_its_lease_is_observed_anew_after_it() {
+fn a_name_is_not_taken_while_disconnected_and_the_wait_restarts_on_reconnect() {
     let mut rig = seeking(vec![lease("n1", 4, 7, LeaseState::Live)]);
     rig.feed(Input::RingSnapshot(vec![]));
     rig.feed(Input::Connection(false));
@@ -244,7 +244,7 @@ fn a_name_is_not_taken_while_cut_off_and_its_lease_is_observed_anew_after_it() {
 }
 
 #[test]
-fn another_life_of_the_store_ends_the_incarnation_after_its_losses_are_told() {
+fn a_store_reset_ends_the_incarnation_after_reporting_its_losses() {
     let mut rig = serving();
     let reset = rig.feed(Input::StoreReset("went back".to_owned()));
     assert_eq!(reset, ["gate closed", "revoke 0", "forward 0", "on_release 0:e1 Lost"]);
@@ -253,7 +253,7 @@ fn another_life_of_the_store_ends_the_incarnation_after_its_losses_are_told() {
 
 /// Otherwise the node would rejoin under the previous generation, which the store no longer knows (seed 10942).
 #[test]
-fn another_life_of_the_store_that_shows_while_an_eviction_is_told_is_not_forgotten() {
+fn a_store_reset_during_eviction_handling_is_not_lost() {
     let mut rig = serving();
     rig.see(lease("n1", 1, 9, LeaseState::Evicted));
     assert_eq!(rig.feed(Input::StoreReset("went back".to_owned())), [""; 0]);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::rig::{BEAT_MS, Rig, claim, id, lease, member, plan, timing};
+use super::rig::{HEARTBEAT_MS, Rig, claim, id, lease, member, plan, timing};
 use crate::coord::{ClaimState, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
@@ -11,7 +11,7 @@ use crate::types::{Epoch, PartitionId};
 /// `n1`, alone, serves both partitions at epoch 1.
 fn alone() -> Rig {
     let mut rig = Rig::joined(2, vec![]);
-    rig.beat_until(600);
+    rig.heartbeat_until(600);
     rig.ack("plan");
     for partition in ["own.0", "own.1"] {
         rig.ack_after_watch(partition);
@@ -42,11 +42,11 @@ fn the_last_node_releases_to_nobody_lingers_and_gives_its_lease_up() {
         );
     }
     let emptied = rig.ms;
-    assert!(rig.let_go_asked, "its subscriptions are let go of");
+    assert!(rig.let_go_requested, "its subscriptions are let go of");
     assert!(rig.feed(Input::LetGone).is_empty(), "it lingers");
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
-    assert!(rig.beat_until(emptied + linger - 1).is_empty());
-    let left = rig.beat_until(emptied + linger);
+    assert!(rig.heartbeat_until(emptied + linger - 1).is_empty());
+    let left = rig.heartbeat_until(emptied + linger);
     assert_eq!(left[0], "gate closed");
     assert!(left.iter().any(|action| action.starts_with("cas member.n1") && action.contains("Left")), "{left:?}");
     let last = rig.pending.iter().filter(|p| p.key.text() == "lease.n1");
@@ -56,7 +56,7 @@ fn the_last_node_releases_to_nobody_lingers_and_gives_its_lease_up() {
 }
 
 #[test]
-fn a_heartbeat_on_its_way_is_waited_for_before_the_lease_is_given_up() {
+fn the_lease_is_released_only_after_an_in_flight_heartbeat_completes() {
     let mut rig = alone();
     let beat = rig.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     assert!(rig.wake_at(beat)[0].starts_with("cas lease.n1"));
@@ -72,7 +72,7 @@ fn a_heartbeat_on_its_way_is_waited_for_before_the_lease_is_given_up() {
 }
 
 #[test]
-fn whoever_gave_up_calls_no_hook_any_more() {
+fn no_hook_is_called_after_giving_up() {
     let mut rig = alone();
     rig.feed(Input::Drain);
     rig.ack("member.n1");
@@ -82,7 +82,7 @@ fn whoever_gave_up_calls_no_hook_any_more() {
 }
 
 #[test]
-fn a_node_beyond_repair_drains_and_says_why_in_the_end() {
+fn an_unrecoverable_node_drains_and_reports_the_reason() {
     let mut rig = alone();
     let drain = rig.feed(Input::GiveUp("a task kept failing".to_owned()));
     assert!(drain[0].starts_with("cas member.n1") && drain[0].contains("Draining"), "{drain:?}");
@@ -95,7 +95,7 @@ fn a_node_beyond_repair_drains_and_says_why_in_the_end() {
     }
     rig.feed(Input::LetGone);
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
-    rig.beat_until(rig.ms + linger);
+    rig.heartbeat_until(rig.ms + linger);
     rig.ack("member.n1");
     assert_eq!(rig.ack("lease.n1").last().unwrap(), "finish GaveUp(\"a task kept failing\")");
 }
@@ -112,7 +112,7 @@ fn two_nodes_that_drain_at_once_give_each_other_nothing() {
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     rig.see((other.0, Record::Member(draining)));
     rig.ack("member.n1");
-    assert!(rig.beat_until(rig.ms + BEAT_MS).iter().all(|action| !action.contains("transfer")));
+    assert!(rig.heartbeat_until(rig.ms + HEARTBEAT_MS).iter().all(|action| !action.contains("transfer")));
     let planned: Vec<&Record> = rig.pending.iter().map(|pending| &pending.record).collect();
     assert!(
         planned
@@ -126,7 +126,7 @@ fn a_drain_that_does_not_finish_in_time_gives_the_lease_up() {
     let mut rig = alone();
     rig.feed(Input::Drain);
     let limit = u64::try_from(timing().drain_timeout.as_millis()).unwrap();
-    rig.beat_until(rig.ms + limit);
+    rig.heartbeat_until(rig.ms + limit);
     rig.ack("member.n1");
     assert!(
         rig.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)),
@@ -145,9 +145,9 @@ fn a_hook_that_meets_its_limit_costs_the_node_its_lease_and_is_reported_once() {
     let updates = [first, second].into_iter().map(|pending| rig.put((pending.key, pending.record))).collect();
     assert_eq!(rig.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
     let began = rig.ms;
-    rig.beat_until(began + 4999);
+    rig.heartbeat_until(began + 4999);
     assert_eq!(rig.events.iter().filter(|event| matches!(event, Event::HookSlow { .. })).count(), 1);
-    let hung = rig.beat_until(began + 5000);
+    let hung = rig.heartbeat_until(began + 5000);
     assert_eq!(hung[0], "gate closed");
     assert_eq!(rig.events.iter().filter(|event| matches!(event, Event::HookHung { .. })).count(), 1);
     while !rig.pending.iter().any(|p| matches!(&p.record, Record::Lease(l) if l.state == LeaseState::Left)) {
@@ -159,7 +159,7 @@ fn a_hook_that_meets_its_limit_costs_the_node_its_lease_and_is_reported_once() {
 #[test]
 fn a_partition_lost_while_it_starts_is_released_after_its_start() {
     let mut rig = Rig::joined(2, vec![]);
-    rig.beat_until(600);
+    rig.heartbeat_until(600);
     rig.ack("plan");
     rig.ack("own.0");
     let lost = rig.see(claim(0, id("n2", 1), 2, ClaimState::Held));
@@ -179,7 +179,7 @@ fn leaving_plan(version: u64, rows: &str, n2_leaves: bool) -> (crate::coord::Key
 /// After a NATS outage all other nodes can look frozen to the coordinator. A draining node that then released its
 /// partitions without a successor would lose their entries.
 #[test]
-fn a_leaving_node_gives_nothing_back_to_nobody_while_a_member_stays_that_was_only_silent() {
+fn a_draining_node_keeps_unassigned_partitions_while_a_silent_member_remains() {
     let members = [(id("n2", 1), 1), (id("n1", 1), 3)];
     let records = vec![lease("n2", 1, 1, LeaseState::Live), member("n2", 1, 1), plan(1, &members, &[], "n1 n1")];
     let mut rig = Rig::joined(2, records);

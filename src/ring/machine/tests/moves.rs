@@ -1,6 +1,6 @@
 //! Claims and planned handoffs, checked as lists of actions.
 
-use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_answer, plan, timing};
+use super::rig::{LEASE_MS, Rig, claim, id, lease, member, no_response, plan, timing};
 use crate::coord::{CasError, ClaimState, Key, LeaseState, Record};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
@@ -89,12 +89,12 @@ fn a_partition_that_comes_ahead_of_its_plan_does_not_go_straight_back() {
     rig.ack("own.0");
     assert_eq!(rig.hook(Ok(())), ["serve 0 e4"]);
     let wait = u64::try_from(timing().backoff.as_millis()).unwrap();
-    assert!(rig.beat_until(wait - 1).is_empty(), "the plan that gives it to this node may be on its way");
-    assert_eq!(rig.beat_until(wait), ["park 0 e4"], "where it is not, the known one holds");
+    assert!(rig.heartbeat_until(wait - 1).is_empty(), "the plan that gives it to this node may be on its way");
+    assert_eq!(rig.heartbeat_until(wait), ["park 0 e4"], "where it is not, the known one holds");
 }
 
 #[test]
-fn an_offer_is_refused_with_less_than_half_a_lease_left_or_when_a_newer_claim_is_known() {
+fn an_offer_is_rejected_with_less_than_half_a_lease_left_or_a_newer_claim_known() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
     rig.see(claim(0, id("n2", 1), 4, HELD));
     assert_eq!(rig.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the target knows a newer claim\")"]);
@@ -104,7 +104,7 @@ fn an_offer_is_refused_with_less_than_half_a_lease_left_or_when_a_newer_claim_is
 }
 
 #[test]
-fn a_refused_offer_is_abandoned_by_a_claim_of_the_next_epoch_at_the_same_revision() {
+fn a_rejected_offer_is_abandoned_by_claiming_the_next_epoch_at_the_same_revision() {
     let (mut rig, revision) = offered();
     let abandoned = rig.feed(refused(4));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
@@ -114,10 +114,10 @@ fn a_refused_offer_is_abandoned_by_a_claim_of_the_next_epoch_at_the_same_revisio
 }
 
 #[test]
-fn a_partition_whose_move_is_given_up_does_not_count_as_served_until_the_store_has_decided() {
+fn an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided() {
     let (mut rig, _) = offered();
     rig.feed(refused(4));
-    rig.fail("own.0", no_answer());
+    rig.fail("own.0", no_response());
     assert_eq!(standing(&rig), Standing::Starting, "its claim still names this node, which holds requests back");
     rig.see(claim(0, id("n1", 1), 5, HELD));
     assert_eq!(rig.hook(Ok(())), ["serve 0 e5"]);
@@ -133,15 +133,15 @@ fn an_abandoned_move_whose_target_won_is_handed_over_after_all() {
 }
 
 #[test]
-fn a_move_that_is_only_parked_is_served_on_at_the_same_epoch_when_requests_pile_up() {
+fn backpressure_while_parked_resumes_serving_at_the_same_epoch() {
     let mut rig = moving();
     assert_eq!(rig.feed(Input::Pressure { partition: PartitionId::new(0) }), ["serve 0 e4"]);
     assert!(rig.feed(idle(4)).is_empty());
-    assert_eq!(rig.beat_until(rig.ms + 101), ["park 0 e4"]);
+    assert_eq!(rig.heartbeat_until(rig.ms + 101), ["park 0 e4"]);
 }
 
 #[test]
-fn requests_that_pile_up_while_on_release_runs_end_the_move_once_it_is_done() {
+fn backpressure_during_on_release_abandons_the_handoff_after_the_hook() {
     let mut rig = moving();
     rig.feed(idle(4));
     assert!(rig.feed(Input::Pressure { partition: PartitionId::new(0) }).is_empty());
@@ -153,7 +153,7 @@ fn requests_that_pile_up_while_on_release_runs_end_the_move_once_it_is_done() {
 #[test]
 fn an_undecided_offer_is_abandoned_at_its_deadline_and_the_epoch_given_away_is_not_served_again() {
     let (mut rig, revision) = offered();
-    let mut later = rig.beat_until(rig.ms + 5000);
+    let mut later = rig.heartbeat_until(rig.ms + 5000);
     // Ignore the unrelated eviction of the silent coordinator.
     later.retain(|action| !action.contains("leases") && !action.contains("lease.n2"));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
@@ -161,7 +161,7 @@ fn an_undecided_offer_is_abandoned_at_its_deadline_and_the_epoch_given_away_is_n
 }
 
 #[test]
-fn a_partition_taken_over_while_it_was_parked_is_lost_and_the_service_is_told() {
+fn a_takeover_while_parked_notifies_the_service_of_the_loss() {
     let mut rig = moving();
     let lost = rig.see(claim(0, id("n2", 1), 5, HELD));
     assert_eq!(lost, ["revoke 0", "forward 0", "on_release 0:e4 Lost"]);
@@ -177,7 +177,7 @@ fn a_partition_taken_over_while_on_release_runs_waits_for_it() {
 }
 
 #[test]
-fn nothing_is_told_still_owner_while_suspended() {
+fn the_handoff_hook_is_deferred_while_suspended() {
     let mut rig = moving();
     rig.ms += LEASE_MS;
     let suspended = rig.feed(idle(4));
@@ -196,11 +196,11 @@ fn nothing_is_started_while_suspended() {
 }
 
 #[test]
-fn a_claim_without_an_answer_stays_parked_until_the_watch_the_same_write_or_another_settles_it() {
+fn an_unacknowledged_claim_stays_parked_until_the_watch_a_retry_or_another_claim_settles_it() {
     let timed_out = || {
         let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
         rig.offer(0, 3, 3, id("n2", 1));
-        let quiet = rig.fail("own.0", no_answer());
+        let quiet = rig.fail("own.0", no_response());
         assert!(quiet.is_empty(), "{quiet:?}");
         rig
     };
@@ -208,11 +208,11 @@ fn a_claim_without_an_answer_stays_parked_until_the_watch_the_same_write_or_anot
     assert_eq!(watched.see(claim(0, id("n1", 1), 4, HELD)), ["on_own 0:e4 Switch"]);
 
     let mut repeated = timed_out();
-    assert_eq!(repeated.beat_until(250), ["cas own.0@3 n1#1 e4 Held +subscribe"]);
+    assert_eq!(repeated.heartbeat_until(250), ["cas own.0@3 n1#1 e4 Held +subscribe"]);
     assert_eq!(repeated.ack("own.0"), ["on_own 0:e4 Switch"]);
 
     let mut refused = timed_out();
-    refused.beat_until(250);
+    refused.heartbeat_until(250);
     assert!(refused.fail("own.0", CasError::Conflict).is_empty(), "its own earlier write may have landed");
     let lost = refused.see(claim(0, id("n2", 1), 4, HELD));
     assert_eq!(lost, ["forward 0", "unsubscribe 0", "discard 0"]);
@@ -246,7 +246,7 @@ fn the_first_snapshot_is_one_unit() {
 }
 
 #[test]
-fn a_failing_start_gives_the_partition_back_and_excludes_it_for_a_while() {
+fn a_failed_on_own_releases_the_partition_and_excludes_it_temporarily() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n1"));
     rig.offer(0, 3, 3, id("n2", 1));
     rig.ack("own.0");
@@ -256,23 +256,23 @@ fn a_failing_start_gives_the_partition_back_and_excludes_it_for_a_while() {
     assert_eq!(standing(&rig), Standing::Starting, "nobody serves it while it is given back");
     let released = rig.ack("own.0");
     assert_eq!(released[..3], ["forward 0", "unsubscribe 0", "discard 0"]);
-    rig.beat_until(399);
+    rig.heartbeat_until(399);
     let excluded = rig
         .pending
         .iter()
         .any(|pending| matches!(&pending.record, Record::Member(member) if member.excluded == [PartitionId::new(0)]));
     assert!(excluded, "{:?}", rig.pending);
     // The plan still assigns it here, but the node must wait for the backoff.
-    assert!(rig.beat_until(399).is_empty());
+    assert!(rig.heartbeat_until(399).is_empty());
     rig.ack_after_watch("member.n1");
-    let again = rig.beat_until(401);
+    let again = rig.heartbeat_until(401);
     assert!(again.iter().any(|action| action.starts_with("cas own.0") && action.contains("e5 Held")), "{again:?}");
 }
 
 #[test]
-fn a_batch_that_fails_is_retried_one_by_one_and_only_those_that_fail_go_back() {
+fn a_failed_batch_is_retried_one_by_one_and_only_the_failures_are_released() {
     let mut rig = Rig::joined(2, vec![]);
-    rig.beat_until(600);
+    rig.heartbeat_until(600);
     rig.ack("plan");
     let [first, second] = [rig.pending[0].clone(), rig.pending[1].clone()];
     // One snapshot delivers both claims in the same step.
@@ -284,7 +284,7 @@ fn a_batch_that_fails_is_retried_one_by_one_and_only_those_that_fail_go_back() {
 }
 
 #[test]
-fn a_failure_is_told_by_the_hook_that_failed() {
+fn a_failure_event_names_the_hook_that_failed() {
     let failed = |rig: &Rig| {
         let hooks = rig.events.iter().filter_map(|event| match event {
             Event::HookFailed { hook, .. } => Some(*hook),

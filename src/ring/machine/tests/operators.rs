@@ -12,7 +12,7 @@ fn config(text: &str) -> (Key, Record) {
 /// `n1` alone owns four partitions, with these `config` fields.
 fn alone(text: &str) -> Rig {
     let mut rig = Rig::joined(4, vec![config(text)]);
-    rig.beat_until(500);
+    rig.heartbeat_until(500);
     rig.ack("plan");
     for partition in 0..4 {
         rig.ack(&format!("own.{partition}"));
@@ -25,15 +25,15 @@ fn alone(text: &str) -> Rig {
 fn second_joins(rig: &mut Rig) -> Vec<String> {
     rig.see(lease("n2", 1, 0, LeaseState::Live));
     rig.see(member("n2", 1, rig.last));
-    let mut actions = rig.beat_until(rig.ms + 500);
+    let mut actions = rig.heartbeat_until(rig.ms + 500);
     actions.extend(rig.ack("plan"));
     actions
 }
 
 /// Writes a config. Returns the rows of the resulting plan and the actions after its acknowledgement.
 fn replanned(rig: &mut Rig, text: &str) -> (String, Vec<String>) {
-    let asked = rig.see(config(text));
-    let rows = asked.iter().find_map(|action| action.split_once("rows ")).map(|(_, rows)| rows.to_owned());
+    let actions = rig.see(config(text));
+    let rows = actions.iter().find_map(|action| action.split_once("rows ")).map(|(_, rows)| rows.to_owned());
     let followed = if rows.is_some() { rig.ack("plan") } else { Vec::new() };
     (rows.unwrap_or_default(), followed)
 }
@@ -73,14 +73,14 @@ fn a_pin_moves_its_partition_even_to_a_cordoned_node_of_a_paused_ring() {
 }
 
 #[test]
-fn a_config_that_says_what_held_before_writes_no_plan() {
+fn an_equivalent_config_writes_no_plan() {
     let mut rig = alone(r#""paused":true"#);
     let (rows, _) = replanned(&mut rig, r#""paused":true,"later":7"#);
     assert_eq!(rows, "");
 }
 
 #[test]
-fn a_malformed_config_leaves_the_last_good_one_in_force_and_is_told_once() {
+fn a_malformed_config_keeps_the_last_good_one_and_is_reported_once() {
     let mut rig = alone(r#""paused":true"#);
     rig.events.clear();
     let bad = rig.put(config(r#""paused":"yes""#));
@@ -104,14 +104,14 @@ fn paused_plan(version: u64, members: &[(crate::types::NodeId, u64)], rows: &str
 }
 
 #[test]
-fn who_comes_to_coordinate_and_cannot_read_the_config_goes_by_the_plan_before() {
+fn a_new_coordinator_without_a_readable_config_uses_the_previous_plans_config() {
     for unreadable in [None, Some(config(r#""paused":3"#))] {
         let mut records = vec![lease("n2", 1, 0, LeaseState::Live), member("n2", 1, 1000)];
         records.extend((0..4).map(|partition| claim(partition, id("n2", 1), 1, ClaimState::Held)));
         records.push(paused_plan(7, &[(id("n2", 1), 1000)], "n2 n2 n2 n2"));
         records.extend(unreadable);
         let mut rig = Rig::joined(4, records);
-        let planned = rig.beat_until(LEASE_MS / 2 - 1);
+        let planned = rig.heartbeat_until(LEASE_MS / 2 - 1);
         assert_eq!(rows(&planned), "n2 n2 n2 n2", "with n1 as a member, and nothing for it");
         assert!(rig.pending.iter().any(|pending| match &pending.record {
             Record::Plan(plan) => plan.config.paused && plan.members.len() == 2,

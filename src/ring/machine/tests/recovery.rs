@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::copies::{HELD, all, claim, planned, ring, wants};
-use super::rig::{LEASE_MS, Rig, id, lease, no_answer};
+use super::rig::{LEASE_MS, Rig, id, lease, no_response};
 use crate::coord::{CasError, ClaimState, LeaseState, OnLoss, Record, RingConfig};
 use crate::ring::event::Event;
 use crate::ring::io::Input;
@@ -28,16 +28,16 @@ fn orphaned_as(set: &[NodeId], gone: &[NodeId], row: &str, config: RingConfig, s
 }
 
 /// How long to wait before starting empty when the whole in-sync set is gone.
-const SET_ENDS: Duration = Duration::from_millis(11 * LEASE_MS);
+const EMPTY_START_DELAY: Duration = Duration::from_millis(11 * LEASE_MS);
 
 /// Advances time while all nodes renew their leases.
-fn pass(rig: &mut Rig, ms: u64) {
+fn advance(rig: &mut Rig, ms: u64) {
     let end = rig.ms + ms;
     for beat in 100.. {
         if rig.ms >= end {
             return;
         }
-        rig.beat_until((rig.ms + LEASE_MS / 4).min(end));
+        rig.heartbeat_until((rig.ms + LEASE_MS / 4).min(end));
         rig.see(lease("n2", 1, beat, LeaseState::Live));
         rig.see(lease("n3", 1, beat, LeaseState::Live));
     }
@@ -61,7 +61,7 @@ fn recovering() -> Rig {
 }
 
 #[test]
-fn a_member_takes_over_recovers_records_who_has_everything_and_serves() {
+fn an_in_sync_replica_takes_over_recovers_records_the_set_and_serves() {
     let mut rig = recovering();
     let revision = rig.last;
     assert_eq!(rig.feed(recovered(&[id("n2", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1]")]);
@@ -71,7 +71,7 @@ fn a_member_takes_over_recovers_records_who_has_everything_and_serves() {
 }
 
 #[test]
-fn a_member_without_a_whole_copy_gives_the_partition_back_to_the_others_of_the_set() {
+fn an_incomplete_replica_releases_the_partition_to_the_rest_of_the_set() {
     let mut rig = recovering();
     let revision = rig.last;
     let nothing = Input::Recovered { partition: P, epoch: Epoch::new(4), result: Err("half a copy".to_owned()) };
@@ -86,7 +86,7 @@ fn a_member_without_a_whole_copy_gives_the_partition_back_to_the_others_of_the_s
 }
 
 #[test]
-fn a_survivor_that_did_not_answer_is_not_recorded_and_nobody_is_that_was_no_member() {
+fn unresponsive_survivors_and_non_members_are_left_out_of_the_recovered_set() {
     let mut rig = recovering();
     let revision = rig.last;
     assert_eq!(rig.feed(recovered(&[id("n3", 1)])), [format!("cas own.0@{revision} n1#1 e4 Held")]);
@@ -94,11 +94,11 @@ fn a_survivor_that_did_not_answer_is_not_recorded_and_nobody_is_that_was_no_memb
 }
 
 #[test]
-fn the_recovered_set_without_an_answer_is_sent_again_until_it_is_settled() {
+fn an_unacknowledged_recovered_set_is_retried_until_settled() {
     let timed_out = || {
         let mut rig = recovering();
         rig.feed(recovered(&[id("n2", 1)]));
-        assert!(rig.fail("own.0", no_answer()).is_empty());
+        assert!(rig.fail("own.0", no_response()).is_empty());
         rig
     };
     let started = ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Takeover"];
@@ -106,11 +106,11 @@ fn the_recovered_set_without_an_answer_is_sent_again_until_it_is_settled() {
     assert_eq!(landed.see(claim(4, &[id("n1", 1), id("n2", 1)], HELD)), started);
 
     let mut repeated = timed_out();
-    repeated.beat_until(repeated.ms + 250);
+    repeated.heartbeat_until(repeated.ms + 250);
     assert_eq!(repeated.ack("own.0"), started);
 
     let mut lost = timed_out();
-    lost.beat_until(lost.ms + 250);
+    lost.heartbeat_until(lost.ms + 250);
     assert!(lost.fail("own.0", CasError::Conflict).is_empty());
     let taken = lost.see(claim(5, &[id("n2", 1), id("n1", 1)], RECOVERING));
     assert_eq!(taken, ["revoke 0", "forward 0", "forward 0", "unsubscribe 0", "keep copy 0 e5"]);
@@ -124,7 +124,7 @@ fn a_recovering_owner_that_dies_is_followed_by_another_survivor() {
 }
 
 #[test]
-fn only_a_member_takes_over_by_incarnation_and_of_several_the_first_that_is_planned() {
+fn only_the_first_planned_in_sync_incarnation_takes_over() {
     // Planned here, but only another node has a replica.
     assert_eq!(claims(&orphaned(&[id("n4", 1), id("n2", 1)], "n1,n2,n3")), 0);
     // An earlier incarnation of this node was in sync, so the other survivor takes over.
@@ -140,7 +140,7 @@ fn only_a_member_takes_over_by_incarnation_and_of_several_the_first_that_is_plan
 }
 
 #[test]
-fn what_was_given_back_goes_to_one_of_those_that_have_copies() {
+fn a_released_partition_goes_to_a_node_with_a_replica() {
     let given_back = |set: &[NodeId]| orphaned_as(set, &[], "n1,n2", RingConfig::default(), ClaimState::Released);
     let mut rig = given_back(&[id("n2", 1), id("n1", 1)]);
     assert_eq!(rig.ack("own.0"), ["recover 0 e4 from n1#1 n2#1"]);
@@ -152,15 +152,15 @@ fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_acc
     let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
     let mut rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
     // If merely isolated from the store, the old set may keep serving for ten leases.
-    assert_eq!(rig.events, [Event::StartsEmptyLater { partition: P, after: SET_ENDS }]);
+    assert_eq!(rig.events, [Event::StartsEmptyLater { partition: P, after: EMPTY_START_DELAY }]);
     let lost: Vec<NodeName> = set.iter().map(|id| id.node.clone()).collect();
     let waits = |rig: &Rig| rig.machine.report().waits;
     let left = |left| vec![(P, WaitReport { wait: Wait::EmptyStart { left }, lost: lost.clone() })];
-    assert_eq!(waits(&rig), left(SET_ENDS));
-    pass(&mut rig, 11 * LEASE_MS - 1);
+    assert_eq!(waits(&rig), left(EMPTY_START_DELAY));
+    advance(&mut rig, 11 * LEASE_MS - 1);
     assert_eq!(claims(&rig), 0);
     assert_eq!(waits(&rig), left(Duration::from_millis(1)));
-    pass(&mut rig, LEASE_MS);
+    advance(&mut rig, LEASE_MS);
     assert_eq!(waits(&rig), []);
     assert_eq!(rig.events[1..], [Event::Lost { partition: P, accepted: true }]);
     let begun = rig.ack("own.0");
@@ -170,11 +170,11 @@ fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_acc
     assert_eq!((claims(&unproven), waits(&unproven)), (0, Vec::new()));
     // Another node will start the partition, but this node reports the same wait.
     let other = orphaned_as(&set, &gone, "n2,n1", RingConfig::default(), HELD);
-    assert_eq!((claims(&other), waits(&other)), (0, left(SET_ENDS)));
+    assert_eq!((claims(&other), waits(&other)), (0, left(EMPTY_START_DELAY)));
 }
 
 #[test]
-fn where_the_whole_set_is_gone_the_partition_waits_if_operators_say_so_and_says_it_once() {
+fn with_on_loss_wait_a_lost_partition_waits_and_is_reported_once() {
     let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
     let mut wait = RingConfig::default();
     wait.on_loss = OnLoss::Wait;
@@ -182,7 +182,7 @@ fn where_the_whole_set_is_gone_the_partition_waits_if_operators_say_so_and_says_
     assert_eq!((claims(&rig), rig.events.clone()), (0, vec![Event::Lost { partition: P, accepted: false }]));
     rig.see(planned(3, &all(), &gone, "n1,n3", wait));
     assert_eq!(rig.events.len(), 1);
-    pass(&mut rig, 12 * LEASE_MS);
+    advance(&mut rig, 12 * LEASE_MS);
     let lost = set.iter().map(|id| id.node.clone()).collect();
     assert_eq!(rig.machine.report().waits, [(P, WaitReport { wait: Wait::Acceptance, lost })]);
     rig.see(planned(4, &all(), &gone, "n1,n3", RingConfig::default()));
@@ -190,7 +190,7 @@ fn where_the_whole_set_is_gone_the_partition_waits_if_operators_say_so_and_says_
 }
 
 #[test]
-fn what_the_last_node_gave_back_as_it_left_waits_if_operators_say_so() {
+fn with_on_loss_wait_a_partition_released_by_the_last_node_waits() {
     let mut wait = RingConfig::default();
     wait.on_loss = OnLoss::Wait;
     let (key, Record::Own(mut last)) = claim(3, &[id("n4", 1)], ClaimState::Released) else { panic!("a claim") };
@@ -204,7 +204,7 @@ fn what_the_last_node_gave_back_as_it_left_waits_if_operators_say_so() {
 }
 
 #[test]
-fn where_the_owner_was_alone_in_its_set_nobody_is_waited_for_but_where_it_was_recovering_others_may_go_on() {
+fn a_lone_owner_is_replaced_at_once_unless_it_was_recovering() {
     let (set, gone) = ([id("n4", 1)], [id("n4", 1)]);
     let rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
     assert_eq!((claims(&rig), rig.events), (1, vec![Event::Lost { partition: P, accepted: true }]));
@@ -212,9 +212,9 @@ fn where_the_owner_was_alone_in_its_set_nobody_is_waited_for_but_where_it_was_re
     let mut rig = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), RECOVERING);
     assert_eq!(
         (claims(&rig), rig.events.clone()),
-        (0, vec![Event::StartsEmptyLater { partition: P, after: SET_ENDS }])
+        (0, vec![Event::StartsEmptyLater { partition: P, after: EMPTY_START_DELAY }])
     );
-    pass(&mut rig, 11 * LEASE_MS);
+    advance(&mut rig, 11 * LEASE_MS);
     assert_eq!(claims(&rig), 1);
 }
 

@@ -6,7 +6,7 @@ use crate::coord::{ClaimState, LeaseState};
 use crate::ring::machine::Standing;
 
 #[test]
-fn a_partition_counts_as_served_neither_while_its_owner_gathers_its_state_nor_once_its_owner_is_evicted() {
+fn a_partition_is_not_reported_as_serving_while_its_owner_is_recovering_or_evicted() {
     let mut rig = Rig::joined(1, ring_of_two("n2", "n2"));
     let standing = |rig: &Rig| rig.machine.report().partitions[0].2;
     assert_eq!(standing(&rig), Standing::Serving);

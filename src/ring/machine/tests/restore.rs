@@ -9,23 +9,23 @@ use crate::types::{Generation, Incarnation, NodeId, PartitionId};
 use uuid::Uuid;
 
 /// An incarnation of `n1` whose UUID has the memory ID `7`.
-fn own(start: u64, life: u64) -> NodeId {
-    NodeId { node: name("n1"), incarnation: Incarnation { start, id: Uuid::from_u64_pair(7, life) } }
+fn own(start: u64, sequence: u64) -> NodeId {
+    NodeId { node: name("n1"), incarnation: Incarnation { start, id: Uuid::from_u64_pair(7, sequence) } }
 }
 
 /// Starts the next incarnation of an `n1` that saw the first list of records in generation 1, against a store that
 /// contains the second.
-fn next_life(seen: Vec<(Key, Record)>, there: Vec<(Key, Record)>) -> (Rig, Vec<String>) {
-    let mut before = Rig::after_a_reset_with_copies(None);
-    before.machine.who.generation = Generation::new(1);
+fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Rig, Vec<String>) {
+    let mut before = Rig::after_a_reset_with_replicas(None);
+    before.machine.identity.generation = Generation::new(1);
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
     before.feed(Input::RingSnapshot(seen));
-    let mut rig = Rig::after_a_reset_with_copies(None);
-    rig.machine.who.incarnation_id = own(0, 2).incarnation.id;
+    let mut rig = Rig::after_a_reset_with_replicas(None);
+    rig.machine.identity.incarnation_id = own(0, 2).incarnation.id;
     rig.remember(before.machine.remembered());
-    let there = there.into_iter().map(|record| rig.put(record)).collect();
+    let stored = stored.into_iter().map(|record| rig.put(record)).collect();
     rig.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
-    rig.feed(Input::RingSnapshot(there));
+    rig.feed(Input::RingSnapshot(stored));
     let actions = rig.wake_at(LEASE_MS / 2);
     (rig, actions)
 }
@@ -36,8 +36,8 @@ fn writes(actions: &[String]) -> Vec<&str> {
 }
 
 #[test]
-fn an_owner_gives_back_its_own_claims_before_it_takes_its_lease() {
-    let (mut rig, actions) = next_life(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![]);
+fn an_owner_restores_its_claims_as_released_before_acquiring_its_lease() {
+    let (mut rig, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![]);
     assert_eq!(writes(&actions), ["cas own.0@0 n1#1 e5 Released"]);
     assert_eq!(writes(&rig.wake_at(LEASE_MS)), [] as [&str; 0], "its lease waits for it");
     rig.ack("own.0");
@@ -45,36 +45,36 @@ fn an_owner_gives_back_its_own_claims_before_it_takes_its_lease() {
 }
 
 #[test]
-fn what_is_there_and_as_new_stays() {
+fn a_newer_stored_claim_is_not_overwritten() {
     let there = claim(0, id("n2", 1), 6, ClaimState::Held);
-    let (_, actions) = next_life(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![there]);
+    let (_, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![there]);
     assert_eq!(writes(&actions), [] as [&str; 0]);
 }
 
 #[test]
-fn what_an_older_disk_has_is_replaced() {
+fn an_older_stored_claim_is_replaced() {
     let there = claim(0, own(1, 1), 4, ClaimState::Held);
-    let (_, actions) = next_life(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![there]);
+    let (_, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![there]);
     assert_eq!(writes(&actions), ["cas own.0@1 n1#1 e5 Released"]);
 }
 
 #[test]
-fn what_another_owned_who_lived_is_put_back_three_leases_later_if_it_was_not_by_then() {
+fn a_live_members_claim_is_restored_after_three_leases_if_still_missing() {
     let members = [(id("n2", 1), 5)];
     let seen = vec![plan(7, &members, &[], "n2"), claim(0, id("n2", 1), 5, ClaimState::Held)];
-    let (mut rig, actions) = next_life(seen, vec![]);
+    let (mut rig, actions) = next_incarnation(seen, vec![]);
     assert!(matches!(writes(&actions)[..], [plan] if plan.starts_with("cas plan@0")), "{actions:?}");
     rig.ack("plan");
     rig.wake_at(LEASE_MS);
     rig.ack_after_watch("lease.n1");
-    let before = rig.beat_until(LEASE_MS * 3 - 1);
+    let before = rig.heartbeat_until(LEASE_MS * 3 - 1);
     assert!(!writes(&before).iter().any(|write| write.starts_with("cas own")), "{before:?}");
-    let after = rig.beat_until(LEASE_MS * 3);
+    let after = rig.heartbeat_until(LEASE_MS * 3);
     assert!(writes(&after).contains(&"cas own.0@0 n2#1 e5 Held"), "{after:?}");
 }
 
 #[test]
-fn a_service_without_copies_has_nothing_to_go_on_from() {
+fn a_service_without_replication_has_nothing_to_restore() {
     let mut rig = Rig::after_a_reset(1);
     rig.remember(Remembered::default());
     assert!(rig.machine.has_restored());

@@ -23,11 +23,11 @@ use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCo
 /// The lease used here, in milliseconds.
 pub(super) const LEASE_MS: u64 = 1200;
 /// Time between heartbeats.
-pub(super) const BEAT_MS: u64 = LEASE_MS / 6;
+pub(super) const HEARTBEAT_MS: u64 = LEASE_MS / 6;
 
 /// A write whose result has not been delivered yet.
 #[derive(Debug, Clone)]
-pub(super) struct Pending {
+pub(super) struct RigWrite {
     pub(super) op: OpId,
     pub(super) key: Key,
     pub(super) record: Record,
@@ -38,10 +38,10 @@ pub(super) struct Rig {
     pub(super) machine: Machine,
     pub(super) ms: u64,
     pub(super) last: u64,
-    pub(super) pending: Vec<Pending>,
+    pub(super) pending: Vec<RigWrite>,
     pub(super) hooks: Vec<OpId>,
     pub(super) events: Vec<Event>,
-    pub(super) let_go_asked: bool,
+    pub(super) let_go_requested: bool,
     /// The operation ID of the last `Replicate` action.
     pub(super) replicated: OpId,
 }
@@ -127,25 +127,25 @@ impl Rig {
     }
 
     pub(super) fn with(partitions: u16, timing: Timing) -> Self {
-        Self::made(partitions, timing, (false, Generation::new(1)))
+        Self::build(partitions, timing, (false, Generation::new(1)))
     }
 
     /// Like `joined`, with replication.
-    pub(super) fn with_copies(partitions: u16, records: Vec<(Key, Record)>) -> Self {
-        let mut rig = Self::made(partitions, timing(), (true, Generation::new(1)));
+    pub(super) fn with_replicas(partitions: u16, records: Vec<(Key, Record)>) -> Self {
+        let mut rig = Self::build(partitions, timing(), (true, Generation::new(1)));
         rig.join(records);
         rig
     }
 
     /// A node in generation 2, after metadata loss.
     pub(super) fn after_a_reset(partitions: u16) -> Self {
-        Self::made(partitions, timing(), (false, Generation::new(2)))
+        Self::build(partitions, timing(), (false, Generation::new(2)))
     }
 
     /// Like `after_a_reset`, with replication. `former` is what the node knew of generation 1.
-    pub(super) fn after_a_reset_with_copies(former: Option<Former>) -> Self {
-        let mut rig = Self::made(1, timing(), (true, Generation::new(2)));
-        rig.machine.who.former = former;
+    pub(super) fn after_a_reset_with_replicas(former: Option<Former>) -> Self {
+        let mut rig = Self::build(1, timing(), (true, Generation::new(2)));
+        rig.machine.identity.former = former;
         rig
     }
 
@@ -160,8 +160,8 @@ impl Rig {
         Update { key: Key::Lease(name("n1")), revision: seen.revision, record: Record::Lease(seen.record.clone()) }
     }
 
-    fn made(partitions: u16, timing: Timing, (replicates, generation): (bool, Generation)) -> Self {
-        let who = Identity {
+    fn build(partitions: u16, timing: Timing, (replicates, generation): (bool, Generation)) -> Self {
+        let identity = Identity {
             node: name("n1"),
             incarnation_id: own_uuid(),
             generation,
@@ -173,7 +173,7 @@ impl Rig {
             replicates,
             former: None,
         };
-        let machine = Machine::new(who, timing, Time::ZERO);
+        let machine = Machine::new(identity, timing, Time::ZERO);
         Self {
             machine,
             ms: 0,
@@ -181,7 +181,7 @@ impl Rig {
             pending: Vec::new(),
             hooks: Vec::new(),
             events: Vec::new(),
-            let_go_asked: false,
+            let_go_requested: false,
             replicated: OpId(0),
         }
     }
@@ -213,7 +213,7 @@ impl Rig {
 
     pub(super) fn feed(&mut self, input: Input) -> Vec<String> {
         let actions = self.machine.step(Time::from_nanos(self.ms * 1_000_000), input);
-        actions.into_iter().filter_map(|action| self.take(action)).collect()
+        actions.into_iter().filter_map(|action| self.record_action(action)).collect()
     }
 
     pub(super) fn wake_at(&mut self, ms: u64) -> Vec<String> {
@@ -232,21 +232,21 @@ impl Rig {
         self.feed(if lease { Input::LeaseChange(update) } else { Input::RingChange(update) })
     }
 
-    fn taken(&mut self, key: &str) -> Pending {
+    fn take_pending(&mut self, key: &str) -> RigWrite {
         let at = self.pending.iter().position(|pending| pending.key.text() == key);
         self.pending.remove(at.unwrap_or_else(|| panic!("no write of {key} is on its way: {:?}", self.pending)))
     }
 
     /// Acknowledges the oldest pending write of `key`.
     pub(super) fn ack(&mut self, key: &str) -> Vec<String> {
-        let Pending { op, key, record } = self.taken(key);
+        let RigWrite { op, key, record } = self.take_pending(key);
         let revision = self.put((key, record)).revision;
         self.feed(Input::Cas { op, result: Ok(revision) })
     }
 
     /// Like `ack`, but the watch delivers the record before the acknowledgement.
     pub(super) fn ack_after_watch(&mut self, key: &str) -> Vec<String> {
-        let Pending { op, key, record } = self.taken(key);
+        let RigWrite { op, key, record } = self.take_pending(key);
         let update = self.put((key, record));
         let revision = update.revision;
         let mut actions = self.see_at(update);
@@ -256,14 +256,14 @@ impl Rig {
 
     /// Like `ack`, but the watch delivers a `later` record before the acknowledgement.
     pub(super) fn ack_after(&mut self, key: &str, later: (Key, Record)) -> Vec<String> {
-        let Pending { op, key, record } = self.taken(key);
+        let RigWrite { op, key, record } = self.take_pending(key);
         let revision = self.put((key, record)).revision;
         self.see(later);
         self.feed(Input::Cas { op, result: Ok(revision) })
     }
 
     pub(super) fn fail(&mut self, key: &str, error: CasError) -> Vec<String> {
-        let op = self.taken(key).op;
+        let op = self.take_pending(key).op;
         self.feed(Input::Cas { op, result: Err(error) })
     }
 
@@ -288,7 +288,7 @@ impl Rig {
     }
 
     /// Advances to `ms`, acknowledging each heartbeat. Returns the actions unrelated to heartbeats.
-    pub(super) fn beat_until(&mut self, ms: u64) -> Vec<String> {
+    pub(super) fn heartbeat_until(&mut self, ms: u64) -> Vec<String> {
         let mut others = Vec::new();
         while let Some(at) = self.machine.next_wake() {
             let at = at.as_nanos().div_ceil(1_000_000);
@@ -306,12 +306,12 @@ impl Rig {
         others
     }
 
-    fn take(&mut self, action: Action) -> Option<String> {
+    fn record_action(&mut self, action: Action) -> Option<String> {
         Some(match action {
             Action::Cas { op, key, expected, record, subscribe, .. } => {
                 let subscribe = if subscribe.is_some() { " +subscribe" } else { "" };
                 let text = format!("cas {}@{} {}{subscribe}", key.text(), expected.0, brief(&record));
-                self.pending.push(Pending { op, key, record });
+                self.pending.push(RigWrite { op, key, record });
                 text
             }
             Action::Emit(event) => {
@@ -349,12 +349,12 @@ impl Rig {
                 format!("on_release {} {why:?}", grants_text(&grants))
             }
             Action::LetGo { .. } => {
-                self.let_go_asked = true;
+                self.let_go_requested = true;
                 return None;
             }
             Action::Replicate { op, partition, epoch, copies } => {
                 self.replicated = op;
-                format!("replicate {partition} e{epoch} {}", copies_text(&copies))
+                format!("replicate {partition} e{epoch} {}", replica_set_text(&copies))
             }
             Action::Recover { partition, epoch, survivors } => {
                 format!("recover {partition} e{epoch} from {}", ids_text(&survivors))
@@ -372,7 +372,7 @@ fn ids_text(ids: &[NodeId]) -> String {
     text.join(" ")
 }
 
-fn copies_text(copies: &CopySet) -> String {
+fn replica_set_text(copies: &CopySet) -> String {
     let CopySet { in_sync, pending, learners, factor, .. } = copies;
     let pending = pending.as_ref().map(|pending| format!(" -> {}", ids_text(pending))).unwrap_or_default();
     let learners = if learners.is_empty() { String::new() } else { format!(" + {}", ids_text(learners)) };
@@ -385,6 +385,6 @@ fn grants_text(grants: &[(PartitionId, Epoch)]) -> String {
 }
 
 /// The error of a write that timed out.
-pub(super) fn no_answer() -> CasError {
+pub(super) fn no_response() -> CasError {
     CasError::Unknown("no answer in time".to_owned())
 }

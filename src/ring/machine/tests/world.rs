@@ -33,8 +33,8 @@ use crate::ring::settings::Timing;
 use crate::types::{NodeId, NodeName, PartitionCount, PartitionId};
 use checker::{Checked, Checker};
 use faults::{Fault, Odds, one_of};
-use process::Process;
-use store::{Kv, Writing};
+use process::WorldProcess;
+use store::{WorldStore, WorldWrite};
 
 pub(super) use store::brief;
 
@@ -47,19 +47,19 @@ const REST_WITHIN: u64 = 40 * LEASE;
 /// How long the ring must stay settled.
 const REST_FOR: u64 = LEASE;
 /// Debug builds run a tenth of the seeds; `make rules` runs them all.
-const PART: u64 = if cfg!(debug_assertions) { 10 } else { 1 };
+const SEED_DIVISOR: u64 = if cfg!(debug_assertions) { 10 } else { 1 };
 /// Default number of seeds.
-const SEEDS: u64 = 2000 / PART;
+const SEEDS: u64 = 2000 / SEED_DIVISOR;
 
 /// Default number of seeds with replication, which is slower.
-const SEEDS_WITH_COPIES: u64 = 1000 / PART;
+const SEEDS_WITH_REPLICAS: u64 = 1000 / SEED_DIVISOR;
 
 /// Default number of seeds with return delays.
-const SEEDS_RETURNING: u64 = 300 / PART;
+const SEEDS_RETURNING: u64 = 300 / SEED_DIVISOR;
 
 /// A scheduled event.
 #[derive(Debug, Clone)]
-enum Due {
+enum WorldEvent {
     /// A machine's timer fires.
     Wake { process: usize, session: u32 },
     /// An input reaches a machine.
@@ -67,7 +67,7 @@ enum Due {
     /// A record reaches a machine, unless a later one overtakes it.
     Change { process: usize, session: u32, update: Update },
     /// A write reaches the store.
-    Arrive(Box<Writing>),
+    Arrive(Box<WorldWrite>),
     /// A process (re)starts its ring watch.
     RingWatch { process: usize, session: u32 },
     /// A process (re)starts its lease watch.
@@ -75,34 +75,34 @@ enum Due {
     /// A parked partition has no running requests left.
     Drained { process: usize, session: u32, partition: PartitionId, parking: u64 },
     /// A hook returns.
-    HookEnds { process: usize, life: u32, session: u32, op: OpId, result: Result<(), String> },
+    HookEnds { process: usize, run_id: u32, session: u32, op: OpId, result: Result<(), String> },
     /// An offer reaches its target.
     Offer { from: usize, session: u32, to: NodeId, offer: Offer },
     /// A replication step.
-    Copying(copying::Step),
+    Copying(copying::SimReplicationStep),
     /// A fault is injected or healed.
     Fault(Fault),
 }
 
 #[derive(Debug)]
-struct Entry {
+struct AgendaEntry {
     at: u64,
     order: u64,
-    due: Due,
+    due: WorldEvent,
 }
 
-impl PartialEq for Entry {
+impl PartialEq for AgendaEntry {
     fn eq(&self, other: &Self) -> bool {
         (self.at, self.order) == (other.at, other.order)
     }
 }
-impl Eq for Entry {}
-impl PartialOrd for Entry {
+impl Eq for AgendaEntry {}
+impl PartialOrd for AgendaEntry {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
-impl Ord for Entry {
+impl Ord for AgendaEntry {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.at, self.order).cmp(&(other.at, other.order))
     }
@@ -113,24 +113,24 @@ struct World {
     rng: StdRng,
     now: u64,
     order: u64,
-    agenda: BinaryHeap<Reverse<Entry>>,
-    kv: Kv,
-    processes: Vec<Process>,
+    agenda: BinaryHeap<Reverse<AgendaEntry>>,
+    kv: WorldStore,
+    processes: Vec<WorldProcess>,
     checker: Checker,
     odds: Odds,
     timing: Timing,
     partitions: PartitionCount,
-    nats_away: bool,
+    nats_down: bool,
     /// Whether the NATS outage dropped connections, or only made JetStream unresponsive.
     connections_dropped: bool,
-    away_since: u64,
+    down_since: u64,
     faulty: bool,
     offers: BTreeMap<OpId, (usize, u32, Offer)>,
     history: Option<Vec<String>>,
     /// Whether partitions are replicated.
     replicates: bool,
     /// Per partition, the writes that the whole in-sync set has acknowledged.
-    committed: Vec<Vec<copying::Version>>,
+    committed: Vec<Vec<copying::SimVersion>>,
 }
 
 impl World {
@@ -144,15 +144,15 @@ impl World {
             now: 0,
             order: 0,
             agenda: BinaryHeap::new(),
-            kv: Kv::default(),
+            kv: WorldStore::default(),
             processes: Vec::new(),
             checker: Checker::default(),
             odds,
             timing: timing(),
             partitions,
-            nats_away: false,
+            nats_down: false,
             connections_dropped: false,
-            away_since: 0,
+            down_since: 0,
             faulty: true,
             offers: BTreeMap::new(),
             history: history.then(Vec::new),
@@ -163,12 +163,12 @@ impl World {
             world.add_process(NodeName::new(format!("n{number}")).expect("a name"));
         }
         world.schedule_faults(nodes);
-        world.schedule_wishes();
-        world.schedule_parting(seed, nodes);
+        world.schedule_config_changes();
+        world.schedule_isolation(seed, nodes);
         world
     }
 
-    fn chance(&mut self, percent: u32) -> bool {
+    fn roll_percent(&mut self, percent: u32) -> bool {
         self.rng.random_range(0..100) < percent
     }
 
@@ -178,13 +178,13 @@ impl World {
         }
     }
 
-    fn due_at(&mut self, at: u64, due: Due) {
+    fn schedule_at(&mut self, at: u64, due: WorldEvent) {
         self.order += 1;
-        self.agenda.push(Reverse(Entry { at: at.max(self.now), order: self.order, due }));
+        self.agenda.push(Reverse(AgendaEntry { at: at.max(self.now), order: self.order, due }));
     }
 
-    fn due_in(&mut self, delay: u64, due: Due) {
-        self.due_at(self.now + delay, due);
+    fn schedule_in(&mut self, delay: u64, due: WorldEvent) {
+        self.schedule_at(self.now + delay, due);
     }
 
     /// Executes the next scheduled event and checks the invariants.
@@ -192,23 +192,23 @@ impl World {
         let Some(Reverse(entry)) = self.agenda.pop() else { return Err("nothing is due any more".to_owned()) };
         self.now = entry.at;
         match entry.due {
-            Due::Wake { process, session } => self.wake(process, session)?,
-            Due::Deliver { process, session, input } => self.deliver(process, session, input)?,
-            Due::Change { process, session, update } => self.change(process, session, update)?,
-            Due::Arrive(writing) => self.arrive(*writing)?,
-            Due::RingWatch { process, session } => self.ring_watch(process, session),
-            Due::LeaseWatch { process, session, watch } => self.lease_watch(process, session, watch),
-            Due::Drained { process, session, partition, parking } => {
+            WorldEvent::Wake { process, session } => self.wake(process, session)?,
+            WorldEvent::Deliver { process, session, input } => self.deliver(process, session, input)?,
+            WorldEvent::Change { process, session, update } => self.change(process, session, update)?,
+            WorldEvent::Arrive(writing) => self.arrive(*writing)?,
+            WorldEvent::RingWatch { process, session } => self.ring_watch(process, session),
+            WorldEvent::LeaseWatch { process, session, watch } => self.lease_watch(process, session, watch),
+            WorldEvent::Drained { process, session, partition, parking } => {
                 self.parked_idle(process, session, partition, parking)?;
             }
-            Due::HookEnds { process, life, session, op, result } => {
+            WorldEvent::HookEnds { process, run_id: life, session, op, result } => {
                 self.hook_ends(process, life, session, op, result)?;
             }
-            Due::Offer { from, session, to, offer } => self.offer_arrives(from, session, &to, offer)?,
-            Due::Copying(step) => self.copying(step)?,
-            Due::Fault(fault) => self.strike(fault)?,
+            WorldEvent::Offer { from, session, to, offer } => self.offer_arrives(from, session, &to, offer)?,
+            WorldEvent::Copying(step) => self.copying(step)?,
+            WorldEvent::Fault(fault) => self.inject(fault)?,
         }
-        self.judge()
+        self.check_invariants()
     }
 
     fn run(&mut self, until: u64) -> Checked {
@@ -220,12 +220,12 @@ impl World {
     }
 
     /// Runs until the ring has stayed settled for `REST_FOR`.
-    fn come_to_rest(&mut self) -> Checked {
+    fn run_until_settled(&mut self) -> Checked {
         let limit = self.now + REST_WITHIN;
         let mut since = None;
         while self.now < limit {
             self.run(self.now + 100 * MS)?;
-            match self.unrest() {
+            match self.unsettled_reason() {
                 None if since.is_some_and(|since| self.now - since >= REST_FOR) => return Ok(()),
                 None => since = since.or(Some(self.now)),
                 Some(_) => since = None,
@@ -234,7 +234,7 @@ impl World {
         Err(format!(
             "not at rest {} leases after the last fault: {}",
             REST_WITHIN / LEASE,
-            self.unrest().unwrap_or_default()
+            self.unsettled_reason().unwrap_or_default()
         ))
     }
 }
@@ -268,7 +268,7 @@ fn play(seed: u64, history: bool) -> (Checked, Vec<String>) {
 }
 
 /// Like `play`, with replication.
-fn play_with_copies(seed: u64, history: bool) -> (Checked, Vec<String>) {
+fn play_with_replicas(seed: u64, history: bool) -> (Checked, Vec<String>) {
     play_in(World::new(seed, history, true))
 }
 
@@ -280,7 +280,7 @@ fn play_returning(seed: u64, history: bool) -> (Checked, Vec<String>) {
 
 fn play_in(mut world: World) -> (Checked, Vec<String>) {
     let troubled = world.odds.trouble_for;
-    let result = world.run(troubled).and_then(|()| world.heal()).and_then(|()| world.come_to_rest());
+    let result = world.run(troubled).and_then(|()| world.heal()).and_then(|()| world.run_until_settled());
     (result, world.history.unwrap_or_default())
 }
 
@@ -300,7 +300,7 @@ fn failures(play: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count: u6
 }
 
 #[test]
-fn whatever_goes_wrong_one_owner_per_partition_and_rest_afterwards() {
+fn under_any_faults_each_partition_has_one_owner_and_the_ring_settles() {
     let first = number("RING_FIRST_SEED").unwrap_or(1);
     let found = failures(play, first, number("RING_SEEDS").unwrap_or(SEEDS));
     let (seed, reason) = found.first().cloned().unwrap_or_default();
@@ -311,9 +311,9 @@ fn whatever_goes_wrong_one_owner_per_partition_and_rest_afterwards() {
 }
 
 #[test]
-fn whatever_goes_wrong_every_recorded_member_has_what_was_committed() {
+fn under_any_faults_every_in_sync_replica_has_the_committed_writes() {
     let first = number("RING_FIRST_SEED").unwrap_or(1);
-    let found = failures(play_with_copies, first, number("RING_SEEDS").unwrap_or(SEEDS_WITH_COPIES));
+    let found = failures(play_with_replicas, first, number("RING_SEEDS").unwrap_or(SEEDS_WITH_REPLICAS));
     let (seed, reason) = found.first().cloned().unwrap_or_default();
     assert!(
         found.is_empty(),
@@ -324,15 +324,15 @@ fn whatever_goes_wrong_every_recorded_member_has_what_was_committed() {
 /// Coverage: the simulation must actually exercise the behaviour that it checks.
 #[test]
 fn the_world_with_copies_adds_removes_recovers_moves_and_loses() {
-    let histories: Vec<String> = (1..=40).flat_map(|seed| play_with_copies(seed, true).1).collect();
+    let histories: Vec<String> = (1..=40).flat_map(|seed| play_with_replicas(seed, true).1).collect();
     let count = |text: &str| histories.iter().filter(|line| line.contains(text)).count();
-    let told = ["ReplicaAdded", "why: Silent", "why: Unplanned", "Recovering {", "Lost {", "SendOffer"];
-    let counts = told.map(|text| (text, count(text)));
+    let expected = ["ReplicaAdded", "why: Silent", "why: Unplanned", "Recovering {", "Lost {", "SendOffer"];
+    let counts = expected.map(|text| (text, count(text)));
     assert!(counts.iter().all(|(_, count)| *count >= 10) && count("why: Gone") > 0, "{counts:?}");
 }
 
 #[test]
-fn whatever_goes_wrong_while_places_are_kept_every_recorded_member_has_what_was_committed() {
+fn with_return_delays_every_in_sync_replica_has_the_committed_writes() {
     let first = number("RING_FIRST_SEED").unwrap_or(1);
     let found = failures(play_returning, first, number("RING_SEEDS").unwrap_or(SEEDS_RETURNING));
     let (seed, reason) = found.first().cloned().unwrap_or_default();
@@ -343,7 +343,7 @@ fn whatever_goes_wrong_while_places_are_kept_every_recorded_member_has_what_was_
 }
 
 #[test]
-fn the_world_where_places_are_kept_keeps_them_and_gives_them_up() {
+fn the_simulation_with_return_delays_reserves_and_releases_assignments() {
     let histories: Vec<String> = (1..=40).flat_map(|seed| play_returning(seed, true).1).collect();
     let count = |text: &str| histories.iter().filter(|line| line.contains(text)).count();
     let counts = ["PlacesKept {", "end: GivenUp"].map(|text| (text, count(text)));
@@ -354,18 +354,18 @@ fn the_world_where_places_are_kept_keeps_them_and_gives_them_up() {
 /// enables return delays.
 #[test]
 fn one_seed_can_be_replayed() {
-    let asked = number("RING_SEED");
+    let seed = number("RING_SEED");
     let play = match std::env::var("RING_COPIES").as_deref() {
         Ok("returning") => play_returning,
-        Ok(_) => play_with_copies,
+        Ok(_) => play_with_replicas,
         Err(_) => play,
     };
-    let (result, history) = play(asked.unwrap_or(1), true);
+    let (result, history) = play(seed.unwrap_or(1), true);
     assert!(!history.is_empty());
-    if asked.is_some() {
+    if seed.is_some() {
         history.iter().for_each(|line| eprintln!("{line}"));
     }
-    let again = play(asked.unwrap_or(1), true).1;
+    let again = play(seed.unwrap_or(1), true).1;
     assert_eq!(history, again, "one seed, one history");
     assert_eq!(result, Ok(()));
 }

@@ -1,11 +1,11 @@
 //! Executes the machines' actions in the model, standing in for the node's event loop, server and hooks, and for the
 //! store.
 
-use super::state::{Mode, Node, Part, Pending, State, Thing, Watched, Writing, follows};
-use super::tally::{Seen, Tally};
+use super::state::{InFlightWrite, InboxItem, Node, Part, SimSlotMode, SimWatchItem, State, TimedDelivery, follows};
+use super::tally::{CoverageEvent, Tally};
 use crate::coord::{CasError, Key, Lease, LeaseState, Record, Update};
 use crate::ring::io::{Action, Input, OpId, Outcome};
-use crate::ring::machine::tests::invariants::{Checked, Truth, lease_follows};
+use crate::ring::machine::tests::invariants::{Checked, GroundTruth, check_lease_transition};
 use crate::types::{Epoch, NodeId, PartitionId, Time};
 
 /// Zeroes a lease's renewal count, which is informational and must not distinguish states.
@@ -27,7 +27,7 @@ impl State {
         // The cached plan inputs are only compared for equality, and never match again once the claims or the plan have
         // changed.
         let (claims, plan) = (machine.view.claims_version, machine.view.plan.as_ref().map(|plan| plan.revision));
-        let right_for = &mut machine.coordination.right_for;
+        let right_for = &mut machine.coordination.verified_inputs;
         right_for.take_if(|then| then.claims_version != claims || then.plan != plan);
         right_for.iter_mut().for_each(|then| then.claims_version = 0);
         machine.view.claims_version = 0;
@@ -35,11 +35,11 @@ impl State {
 
     /// Feeds an input to a machine and executes its actions.
     pub(super) fn step(&mut self, index: usize, input: Input, tally: &mut Tally) -> Checked {
-        self.step_answering(index, input, tally).map(drop)
+        self.step_with_reply(index, input, tally).map(drop)
     }
 
     /// Like `step`, but returns the reason if the machine rejected an offer.
-    pub(super) fn step_answering(
+    pub(super) fn step_with_reply(
         &mut self,
         index: usize,
         input: Input,
@@ -58,20 +58,20 @@ impl State {
                     self.finished(index, &outcome, tally)?;
                     break;
                 }
-                other => self.carry_out(index, other, tally)?,
+                other => self.execute_action(index, other, tally)?,
             }
         }
         Ok(refused)
     }
 
-    fn carry_out(&mut self, index: usize, action: Action, tally: &mut Tally) -> Checked {
+    fn execute_action(&mut self, index: usize, action: Action, tally: &mut Tally) -> Checked {
         match action {
             Action::Cas { op, key, expected, record, timeout, .. } => {
-                let (by, deadline, session) = (self.by(), self.now + timeout, self.nodes[index].session);
-                let renews = self.is_mere_renewal(index, &key, expected, &record);
+                let (by, deadline, session) = (self.delivery_deadline(), self.now + timeout, self.nodes[index].session);
+                let renews = self.is_plain_renewal(index, &key, expected, &record);
                 let record = without_count(record);
                 let writing =
-                    Writing { process: index, session, op, key, expected, record, by, deadline, stray: false };
+                    InFlightWrite { process: index, session, op, key, expected, record, by, deadline, stray: false };
                 if !renews {
                     self.writes.push(writing);
                     return Ok(());
@@ -79,7 +79,7 @@ impl State {
                 // A plain renewal that accompanies other actions completes at once; see `tick`.
                 let revision = self.kv.change().put(&writing.key, &writing.record, self.now);
                 self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
-                let Writing { key, record, .. } = writing;
+                let InFlightWrite { key, record, .. } = writing;
                 return self.publish_lease(&Update { key, revision, record }, true, tally);
             }
             Action::WatchLeases(scope) => self.watch_leases(index, scope),
@@ -87,30 +87,30 @@ impl State {
             Action::CloseGate => self.node(index).gate = Time::from_nanos(super::canon::TIMES),
             Action::Park { partition, epoch } => self.park(index, partition, epoch),
             Action::Serve { partition, epoch } => self.serve(index, partition, epoch)?,
-            Action::Forward { partition } => self.set_mode(index, partition, Mode::Forward),
+            Action::Forward { partition } => self.set_mode(index, partition, SimSlotMode::Forward),
             Action::Revoke { partition } | Action::Discard { partition } => {
                 self.node(index).parts[partition.index()].grant = None;
             }
             Action::OnOwn { op, grants, .. } => self.own(index, op, &grants)?,
             Action::OnRelease { op, grants, .. } => {
-                let life = self.nodes[index].session;
+                let incarnation = self.nodes[index].session;
                 for (partition, epoch) in &grants {
-                    self.checker.change().on_release((index, life, *partition), *epoch, op)?;
+                    self.checker.change().on_release((index, incarnation, *partition), *epoch, op)?;
                 }
-                self.post(index, self.now, Thing::HookEnds { op });
+                self.post(index, self.now, InboxItem::HookEnds { op });
             }
             Action::Transfer { partition, epoch, to, .. } => {
-                self.post(index, self.now, Thing::Transferred { to, partition, epoch });
+                self.post(index, self.now, InboxItem::Transferred { to, partition, epoch });
             }
             Action::SendOffer { to, offer } => {
                 let (from, partition, epoch) = (offer.from.clone(), offer.partition, offer.epoch);
                 self.checker.change().offered(partition, epoch, from, to.clone());
                 match self.nodes.iter().position(|node| node.id().as_ref() == Some(&to)) {
-                    Some(target) => self.post(target, self.now, Thing::Offered(offer)),
+                    Some(target) => self.post(target, self.now, InboxItem::Offered(offer)),
                     None => self.post(
                         index,
                         self.now,
-                        Thing::Refused { partition, epoch, reason: "no responders".to_owned() },
+                        InboxItem::Refused { partition, epoch, reason: "no responders".to_owned() },
                     ),
                 }
             }
@@ -131,20 +131,20 @@ impl State {
         self.nodes[index].change()
     }
 
-    fn set_mode(&mut self, index: usize, partition: PartitionId, mode: Mode) {
+    fn set_mode(&mut self, index: usize, partition: PartitionId, mode: SimSlotMode) {
         let node = self.node(index);
         node.parts[partition.index()].mode = mode;
         // Drop the idle notification of an earlier parking, which would be recognised as stale.
-        node.inbox.retain(|pending| !matches!(&pending.what, Thing::Idle { partition: p, .. } if *p == partition));
+        node.inbox.retain(|pending| !matches!(&pending.what, InboxItem::Idle { partition: p, .. } if *p == partition));
     }
 
     fn park(&mut self, index: usize, partition: PartitionId, epoch: Epoch) {
         let before = self.nodes[index].parts[partition.index()].mode;
-        let running = matches!(before, Mode::Serve | Mode::Park { running: true });
-        self.set_mode(index, partition, Mode::Park { running });
+        let running = matches!(before, SimSlotMode::Serve | SimSlotMode::Park { running: true });
+        self.set_mode(index, partition, SimSlotMode::Park { running });
         // The machine waits for `Idle` only before a handoff, so it needs none if nothing is running.
         if running {
-            self.post(index, self.now, Thing::Idle { partition, epoch });
+            self.post(index, self.now, InboxItem::Idle { partition, epoch });
         }
     }
 
@@ -155,60 +155,60 @@ impl State {
         if node.parts[partition.index()].grant != Some(epoch) {
             return Err(format!("{id}: partition {partition} is to be served at e{epoch} without a grant"));
         }
-        self.set_mode(index, partition, Mode::Serve);
+        self.set_mode(index, partition, SimSlotMode::Serve);
         Ok(())
     }
 
     fn own(&mut self, index: usize, op: OpId, grants: &[(PartitionId, Epoch)]) -> Checked {
-        let life = self.nodes[index].session;
+        let session = self.nodes[index].session;
         for (partition, epoch) in grants {
-            self.checker.change().on_own((index, life, *partition), *epoch, op)?;
+            self.checker.change().on_own((index, session, *partition), *epoch, op)?;
             let part = &mut self.node(index).parts[partition.index()];
             part.grant = Some(*epoch);
-            if let Mode::Park { running } = &mut part.mode {
+            if let SimSlotMode::Park { running } = &mut part.mode {
                 *running = false;
             }
         }
-        self.post(index, self.now, Thing::HookEnds { op });
+        self.post(index, self.now, InboxItem::HookEnds { op });
         Ok(())
     }
 
     /// A write reaches the store.
-    pub(super) fn arrive(&mut self, writing: &Writing, tally: &mut Tally) -> Checked {
-        let Writing { process, session, op, key, expected, record, .. } = writing;
+    pub(super) fn arrive(&mut self, writing: &InFlightWrite, tally: &mut Tally) -> Checked {
+        let InFlightWrite { process, session, op, key, expected, record, .. } = writing;
         let result = if self.kv.revision(key) == *expected {
             if writing.stray {
-                tally.count(Seen::StrayLanded);
+                tally.count(CoverageEvent::StrayLanded);
             }
-            self.may_be_written(key, record)?;
+            self.check_write(key, record)?;
             let revision = self.kv.change().put(key, record, self.now);
-            self.drop_hopeless();
+            self.drop_obsolete_writes();
             self.publish(&Update { key: key.clone(), revision, record: record.clone() }, tally)?;
             Ok(revision)
         } else {
             Err(CasError::Conflict)
         };
         if !writing.stray && self.nodes[*process].session == *session && self.nodes[*process].machine.is_some() {
-            self.post(*process, self.now, Thing::Answer { op: *op, result, deadline: writing.deadline });
+            self.post(*process, self.now, InboxItem::WriteResult { op: *op, result, deadline: writing.deadline });
         }
         Ok(())
     }
 
     /// Drops stray writes that can no longer succeed, since revisions only increase.
-    fn drop_hopeless(&mut self) {
+    fn drop_obsolete_writes(&mut self) {
         let kv = &self.kv;
         self.writes.retain(|writing| !writing.stray || kv.revision(&writing.key) <= writing.expected);
     }
 
-    fn may_be_written(&mut self, key: &Key, record: &Record) -> Checked {
+    fn check_write(&mut self, key: &Key, record: &Record) -> Checked {
         match (key, record) {
             (Key::Own(partition), Record::Own(claim)) => {
-                self.checker.claim_follows(&*self.kv, *partition, claim)?;
+                self.checker.check_claim_transition(&*self.kv, *partition, claim)?;
                 self.checker.change().forget_before(*partition, claim.epoch);
             }
             (Key::Lease(node), Record::Lease(lease)) => {
                 if let (Some(before), Some(at)) = (self.kv.lease(node), self.kv.leases_written.get(node)) {
-                    lease_follows(before, lease, self.now.since(*at), super::state::LEASE)?;
+                    check_lease_transition(before, lease, self.now.since(*at), super::state::LEASE)?;
                 }
             }
             _ => {}
@@ -222,7 +222,7 @@ impl State {
         }
         for index in 0..self.nodes.len() {
             if self.nodes[index].machine.is_some() {
-                self.watch(index, Watched::Change(update.clone()));
+                self.watch(index, SimWatchItem::Change(update.clone()));
             }
         }
         Ok(())
@@ -250,25 +250,25 @@ impl State {
     /// only the newest matters.
     fn queue_lease(&mut self, index: usize, update: &Update) {
         let live = |update: &Update| matches!(&update.record, Record::Lease(lease) if lease.state == LeaseState::Live);
-        let (from, by) = (self.now, self.by());
+        let (from, by) = (self.now, self.delivery_deadline());
         let queue = &mut self.node(index).leases;
         let same = queue.iter_mut().find_map(|pending| match &mut pending.what {
-            Watched::Change(known) if known.key == update.key && live(known) && live(update) => Some(known),
+            SimWatchItem::Change(known) if known.key == update.key && live(known) && live(update) => Some(known),
             _ => None,
         });
         match same {
             Some(known) => *known = update.clone(),
-            None => queue.push_back(Pending { from, by, what: Watched::Change(update.clone()) }),
+            None => queue.push_back(TimedDelivery { from, by, what: SimWatchItem::Change(update.clone()) }),
         }
     }
 
     /// Ends an incarnation. An evicted node may restart.
     fn finished(&mut self, index: usize, outcome: &Outcome, tally: &mut Tally) -> Checked {
-        let life = self.nodes[index].session;
+        let session = self.nodes[index].session;
         let Outcome::Evicted = outcome else {
             return Err(format!("{} ended as {outcome:?}", self.nodes[index].name));
         };
-        self.checker.all_told(index, life)?;
+        self.checker.check_all_released(index, session)?;
         self.end(index);
         if self.scenario.returns { self.start(index, tally) } else { Ok(()) }
     }
@@ -276,16 +276,16 @@ impl State {
     /// Removes a machine and everything in flight to it. Its pending writes may still land.
     pub(super) fn end(&mut self, index: usize) {
         let node = self.node(index);
-        let life = node.session;
+        let session = node.session;
         (node.machine, node.paused, node.scope) = (None, false, None);
         node.gate = Time::from_nanos(super::canon::TIMES);
         node.parts = [Part::default(); super::state::PARTITIONS.get() as usize];
         node.ring.clear();
         node.leases.clear();
         node.inbox.clear();
-        self.checker.change().forget_life(index, life);
+        self.checker.change().forget_run(index, session);
         self.writes.iter_mut().filter(|writing| writing.process == index).for_each(|writing| writing.stray = true);
-        self.drop_hopeless();
+        self.drop_obsolete_writes();
     }
 
     /// The owner of each partition, for diagnostics.

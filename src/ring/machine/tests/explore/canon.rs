@@ -15,11 +15,11 @@ use std::hash::{Hash, Hasher};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::kept::Kept;
-use super::state::{Kv, LEASE, Node, Pending, State, Writing};
+use super::kept::SharedPart;
+use super::state::{InFlightWrite, Kv, LEASE, Node, State, TimedDelivery};
 use crate::coord::{Key, Record};
 use crate::ring::machine::Machine;
-use crate::ring::machine::tests::invariants::{Checker, Truth};
+use crate::ring::machine::tests::invariants::{Checker, GroundTruth};
 use crate::types::Time;
 
 /// Tags a time.
@@ -67,15 +67,15 @@ pub(super) struct Words {
 
 /// The hashed form of one part of a state.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct PartDigest {
     body: Words,
     /// Items whose order is irrelevant, because they may arrive in any order.
     set: Vec<Words>,
 }
 
 /// A part of a state that can be fingerprinted.
-pub(super) trait Tell {
-    fn tell(&self) -> Told;
+pub(super) trait Digestible {
+    fn digest(&self) -> PartDigest;
 }
 
 /// A hasher that records its input, setting tagged words aside.
@@ -85,9 +85,9 @@ struct Recorder {
     marked: Vec<u64>,
 }
 
-fn recorded(tell: impl FnOnce(&mut Recorder)) -> Words {
+fn recorded(feed: impl FnOnce(&mut Recorder)) -> Words {
     let mut words = Recorder { bytes: Vec::with_capacity(4096), marked: Vec::with_capacity(256) };
-    tell(&mut words);
+    feed(&mut words);
     Words { fixed: xxh3_128(&words.bytes), marked: words.marked }
 }
 
@@ -101,7 +101,7 @@ impl Hasher for Recorder {
     }
 
     fn write_u64(&mut self, word: u64) {
-        let told = match word & MARK {
+        let fixed = match word & MARK {
             // A lease's first revision is also the node's age, so it is hashed as it is.
             LEASES if word & COUNT == 0 => word,
             mark @ (TIMES | FUTURES | DUES | REVISIONS | LEASES | OPS | EPOCHS | VERSIONS) => {
@@ -110,7 +110,7 @@ impl Hasher for Recorder {
             }
             _ => word,
         };
-        self.bytes.extend_from_slice(&told.to_le_bytes());
+        self.bytes.extend_from_slice(&fixed.to_le_bytes());
     }
 
     fn write_isize(&mut self, number: isize) {
@@ -123,7 +123,7 @@ impl Hasher for Recorder {
 /// past only if it is due.
 fn hash_machine(machine: &Machine, words: &mut Recorder) {
     let Machine {
-        who,
+        identity: who,
         timing: _,
         now: _,
         view,
@@ -133,21 +133,21 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         lease,
         suspended_at,
         disconnected_at,
-        drain_asked_at,
-        leaves_for_good,
-        leaving_because,
+        drain_requested_at: drain_asked_at,
+        leaves_permanently: leaves_for_good,
+        failure_reason: leaving_because,
         member_op,
         member_retry_at,
-        member_refused_at,
+        member_conflict_at: member_refused_at,
         observer,
         coordination,
         slots,
-        looked_at_with,
+        last_reconcile_context: looked_at_with,
         // These matter only in later generations, which the model does not have.
         began: _,
         restoring: _,
-        former_told: _,
-        reached: _,
+        former_sets_reported: _,
+        store_revision: _,
         last_op: _,
         out: _,
     } = machine;
@@ -158,7 +158,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
 }
 
 /// Hashes a pending item. All overdue times are equivalent.
-fn hash_pending<T: Hash>(pending: &Pending<T>, words: &mut Recorder) {
+fn hash_pending<T: Hash>(pending: &TimedDelivery<T>, words: &mut Recorder) {
     pending.what.hash(words);
     [pending.from, pending.by].iter().for_each(|at| words.write_u64(remarked(*at, FUTURES)));
 }
@@ -167,8 +167,8 @@ fn remarked(at: Time, mark: u64) -> u64 {
     at.as_nanos() & !MARK | mark
 }
 
-impl Tell for Node {
-    fn tell(&self) -> Told {
+impl Digestible for Node {
+    fn digest(&self) -> PartDigest {
         let Self { name: _, session, machine, paused, gate, parts, scope, ring, leases, inbox } = self;
         let body = recorded(|words| {
             (session, paused, gate, parts, scope).hash(words);
@@ -183,25 +183,25 @@ impl Tell for Node {
             }
         });
         let set = inbox.iter().map(|pending| recorded(|words| hash_pending(pending, words))).collect();
-        Told { body, set }
+        PartDigest { body, set }
     }
 }
 
-impl Tell for Kv {
-    fn tell(&self) -> Told {
+impl Digestible for Kv {
+    fn digest(&self) -> PartDigest {
         let body = recorded(|words| (&self.records, &self.leases_written, self.births.len()).hash(words));
-        Told { body, set: Vec::new() }
+        PartDigest { body, set: Vec::new() }
     }
 }
 
-impl Tell for Checker {
-    fn tell(&self) -> Told {
-        Told { body: recorded(|words| self.hash(words)), set: Vec::new() }
+impl Digestible for Checker {
+    fn digest(&self) -> PartDigest {
+        PartDigest { body: recorded(|words| self.hash(words)), set: Vec::new() }
     }
 }
 
-fn tell_writing(writing: &Writing) -> Words {
-    let Writing { process, session, op, key, expected, record, by, deadline, stray } = writing;
+fn digest_write(writing: &InFlightWrite) -> Words {
+    let InFlightWrite { process, session, op, key, expected, record, by, deadline, stray } = writing;
     recorded(|words| {
         (process, session, op, key, expected, record, stray).hash(words);
         if !stray {
@@ -299,9 +299,9 @@ impl State {
     /// 10^-22.
     pub(super) fn fingerprint(&self) -> u128 {
         let Self { now, nodes, kv, writes, left, checker, scenario: _ } = self;
-        let mut parts: Vec<&Told> = nodes.iter().map(Kept::told).collect();
-        parts.extend([kv.told(), checker.told()]);
-        let writes: Vec<Words> = writes.iter().map(tell_writing).collect();
+        let mut parts: Vec<&PartDigest> = nodes.iter().map(SharedPart::cached_digest).collect();
+        parts.extend([kv.cached_digest(), checker.cached_digest()]);
+        let writes: Vec<Words> = writes.iter().map(digest_write).collect();
         let told = parts.iter().flat_map(|told| std::iter::once(&told.body).chain(&told.set)).chain(&writes);
         let revisions = told.flat_map(|words| &words.marked).filter(|word| matches!(**word & MARK, REVISIONS | LEASES));
         let mut canon = Canon::new(kv, *now, revisions.copied().collect());

@@ -4,36 +4,36 @@
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-use super::canon::{Tell, Told};
+use super::canon::{Digestible, PartDigest};
 
 /// A shared part and its cached digest, which mutation invalidates.
 #[derive(Debug, Clone)]
-pub(super) struct Kept<T> {
+pub(super) struct SharedPart<T> {
     part: Arc<T>,
-    told: OnceLock<Arc<Told>>,
+    cached_digest: OnceLock<Arc<PartDigest>>,
 }
 
-impl<T> Kept<T> {
+impl<T> SharedPart<T> {
     pub(super) fn new(part: T) -> Self {
-        Self { part: Arc::new(part), told: OnceLock::new() }
+        Self { part: Arc::new(part), cached_digest: OnceLock::new() }
     }
 }
 
-impl<T: Clone> Kept<T> {
+impl<T: Clone> SharedPart<T> {
     /// Returns a mutable reference, cloning the part first if other states share it.
     pub(super) fn change(&mut self) -> &mut T {
-        self.told = OnceLock::new();
+        self.cached_digest = OnceLock::new();
         Arc::make_mut(&mut self.part)
     }
 }
 
-impl<T: Tell> Kept<T> {
-    pub(super) fn told(&self) -> &Told {
-        self.told.get_or_init(|| Arc::new(self.part.tell()))
+impl<T: Digestible> SharedPart<T> {
+    pub(super) fn cached_digest(&self) -> &PartDigest {
+        self.cached_digest.get_or_init(|| Arc::new(self.part.digest()))
     }
 }
 
-impl<T> Deref for Kept<T> {
+impl<T> Deref for SharedPart<T> {
     type Target = T;
 
     fn deref(&self) -> &T {

@@ -3,9 +3,9 @@
 //! Messages to different destinations arrive in any order, and time advances only when nothing is overdue. Where two
 //! orders certainly lead to the same state, only one is explored; a comment justifies each such reduction.
 
-use super::kept::Kept;
-use super::state::{BEAT, Mode, Node, Pending, State, Thing, Watched, Writing};
-use super::tally::{Seen, Tally};
+use super::kept::SharedPart;
+use super::state::{HEARTBEAT, InFlightWrite, InboxItem, Node, SimSlotMode, SimWatchItem, State, TimedDelivery};
+use super::tally::{CoverageEvent, Tally};
 use crate::coord::{CasError, Key, LeaseState, Record, Update};
 use crate::ring::io::{Action, Input, OpId};
 use crate::types::Time;
@@ -49,7 +49,7 @@ pub(super) enum Move {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Beat {
+enum HeartbeatFate {
     /// Acknowledged at once.
     Acked,
     Deferred,
@@ -68,15 +68,15 @@ impl State {
         if self.scenario.in_turn {
             let mut turn_taken = false;
             moves.retain(|step| {
-                let goes_its_way = !self.is_mishap(*step) && !matches!(step, Move::Resume(_));
-                !goes_its_way || !std::mem::replace(&mut turn_taken, true)
+                let is_ordinary = !self.is_fault(*step) && !matches!(step, Move::Resume(_));
+                !is_ordinary || !std::mem::replace(&mut turn_taken, true)
             });
         }
         moves
     }
 
     /// Whether the move is a fault or an external event.
-    pub(super) fn is_mishap(&self, step: Move) -> bool {
+    pub(super) fn is_fault(&self, step: Move) -> bool {
         match step {
             Move::Unanswered(_) | Move::Defer(_) | Move::TickDeferring(_) | Move::TickPausing(_) => true,
             Move::Join | Move::Crash(_) | Move::Pause(_) | Move::GiveUpOn(..) => true,
@@ -106,7 +106,7 @@ impl State {
                 moves.extend((self.left.pauses > 0).then_some(Move::TickPausing(index)));
             }
         }
-        self.mishaps(idle, &mut moves);
+        self.add_faults(idle, &mut moves);
         moves
     }
 
@@ -122,7 +122,7 @@ impl State {
         for (number, pending) in node.inbox.iter().enumerate().filter(|(_, pending)| self.can_arrive(pending)) {
             overdue |= pending.by <= self.now;
             moves.push(Move::Inbox(index, byte(number)));
-            if matches!(pending.what, Thing::Answer { deadline, .. } if deadline <= self.now && deadline > pending.from)
+            if matches!(pending.what, InboxItem::WriteResult { deadline, .. } if deadline <= self.now && deadline > pending.from)
             {
                 moves.push(Move::GiveUpOn(index, byte(number)));
             }
@@ -152,7 +152,7 @@ impl State {
     ///
     /// Stopping a process slightly earlier or later makes no difference unless something could reach it in between. So
     /// it stops only where something could, or where time would advance.
-    fn mishaps(&self, idle: bool, moves: &mut Vec<Move>) {
+    fn add_faults(&self, idle: bool, moves: &mut Vec<Move>) {
         if self.left.joins > 0 {
             moves.push(Move::Join);
         }
@@ -160,9 +160,9 @@ impl State {
             if node.machine.is_some() && node.paused {
                 moves.push(Move::Resume(byte(index)));
             }
-            let awaited = |other: &Kept<Node>| {
+            let awaited = |other: &SharedPart<Node>| {
                 other.inbox.iter().any(|pending| match &pending.what {
-                    Thing::Transferred { to, .. } => node.id().as_ref() == Some(to),
+                    InboxItem::Transferred { to, .. } => node.id().as_ref() == Some(to),
                     _ => false,
                 })
             };
@@ -178,10 +178,10 @@ impl State {
         }
     }
 
-    fn can_arrive(&self, pending: &Pending<Thing>) -> bool {
+    fn can_arrive(&self, pending: &TimedDelivery<InboxItem>) -> bool {
         let there = match &pending.what {
             // A paused target cannot acknowledge chunks.
-            Thing::Transferred { to, .. } => {
+            InboxItem::Transferred { to, .. } => {
                 !self.nodes.iter().any(|node| node.paused && node.id().as_ref() == Some(to))
             }
             _ => true,
@@ -203,19 +203,19 @@ impl State {
     /// Returns the state after `step`, or the invariant that it violates.
     pub(super) fn after(&self, step: Move, tally: &mut Tally) -> Result<Self, String> {
         let mut next = self.clone();
-        next.carry(step, tally)?;
-        next.judge()?;
+        next.apply_move(step, tally)?;
+        next.check_safety()?;
         Ok(next)
     }
 
-    fn carry(&mut self, step: Move, tally: &mut Tally) -> Result<(), String> {
+    fn apply_move(&mut self, step: Move, tally: &mut Tally) -> Result<(), String> {
         match step {
             Move::Ring(index) => {
                 let node = self.nodes[usize::from(index)].change();
                 let Some(watched) = node.ring.pop_front() else { return Ok(()) };
                 let input = match watched.what {
-                    Watched::Snapshot { updates, .. } => Input::RingSnapshot(updates),
-                    Watched::Change(update) => Input::RingChange(update),
+                    SimWatchItem::Snapshot { updates, .. } => Input::RingSnapshot(updates),
+                    SimWatchItem::Change(update) => Input::RingChange(update),
                 };
                 self.step(usize::from(index), input, tally)
             }
@@ -223,8 +223,8 @@ impl State {
                 let node = self.nodes[usize::from(index)].change();
                 let Some(watched) = node.leases.pop_front() else { return Ok(()) };
                 let input = match watched.what {
-                    Watched::Snapshot { all, updates } => Input::LeaseSnapshot { all, leases: updates },
-                    Watched::Change(update) => Input::LeaseChange(update),
+                    SimWatchItem::Snapshot { all, updates } => Input::LeaseSnapshot { all, leases: updates },
+                    SimWatchItem::Change(update) => Input::LeaseChange(update),
                 };
                 self.step(usize::from(index), input, tally)
             }
@@ -247,15 +247,15 @@ impl State {
                 Ok(())
             }
             Move::Tick => self.tick(None, tally),
-            Move::TickDeferring(index) => self.tick(Some((usize::from(index), Beat::Deferred)), tally),
-            Move::TickPausing(index) => self.tick(Some((usize::from(index), Beat::Pausing)), tally),
+            Move::TickDeferring(index) => self.tick(Some((usize::from(index), HeartbeatFate::Deferred)), tally),
+            Move::TickPausing(index) => self.tick(Some((usize::from(index), HeartbeatFate::Pausing)), tally),
             Move::Join => {
                 self.left.joins -= 1;
                 self.start(self.nodes.len() - 1, tally)
             }
             Move::Crash(index) => {
                 self.left.crashes -= 1;
-                tally.count(Seen::Crashed);
+                tally.count(CoverageEvent::Crashed);
                 self.end(usize::from(index));
                 Ok(())
             }
@@ -272,52 +272,54 @@ impl State {
 
     fn pause(&mut self, index: usize, tally: &mut Tally) {
         self.left.pauses -= 1;
-        tally.count(Seen::Paused);
+        tally.count(CoverageEvent::Paused);
         self.nodes[index].change().paused = true;
     }
 
     /// Times a write out: the machine gets an unknown outcome at the write's deadline.
-    fn time_out(&mut self, mut writing: Writing, tally: &mut Tally) -> Writing {
+    fn time_out(&mut self, mut writing: InFlightWrite, tally: &mut Tally) -> InFlightWrite {
         self.left.timeouts -= 1;
-        tally.count(Seen::TimedOut);
+        tally.count(CoverageEvent::TimedOut);
         writing.stray = true;
         let (op, deadline) = (writing.op, writing.deadline);
         if self.nodes[writing.process].session == writing.session {
             let result = Err(CasError::Unknown(String::new()));
-            self.post(writing.process, deadline, Thing::Answer { op, result, deadline });
+            self.post(writing.process, deadline, InboxItem::WriteResult { op, result, deadline });
         }
         writing
     }
 
     fn receive(&mut self, index: usize, number: usize, too_late: bool, tally: &mut Tally) -> Result<(), String> {
         let node = self.nodes[index].change();
-        let life = node.session;
+        let session = node.session;
         let input = match node.inbox.remove(number).what {
-            Thing::Answer { op, .. } if too_late => Input::Cas { op, result: Err(CasError::Unknown(String::new())) },
-            Thing::Answer { op, result, .. } => Input::Cas { op, result },
-            Thing::HookEnds { op } => {
-                self.checker.change().hook_ended(index, life, op, true);
+            InboxItem::WriteResult { op, .. } if too_late => {
+                Input::Cas { op, result: Err(CasError::Unknown(String::new())) }
+            }
+            InboxItem::WriteResult { op, result, .. } => Input::Cas { op, result },
+            InboxItem::HookEnds { op } => {
+                self.checker.change().hook_ended(index, session, op, true);
                 Input::Hook { op, result: Ok(()) }
             }
-            Thing::Idle { partition, epoch } => {
-                node.parts[partition.index()].mode = Mode::Park { running: false };
+            InboxItem::Idle { partition, epoch } => {
+                node.parts[partition.index()].mode = SimSlotMode::Park { running: false };
                 Input::Idle { partition, epoch }
             }
-            Thing::Transferred { to, partition, epoch } => {
+            InboxItem::Transferred { to, partition, epoch } => {
                 let there = self.nodes.iter().any(|node| node.id().as_ref() == Some(&to));
                 let result = if there { Ok(1) } else { Err("no responders".to_owned()) };
                 Input::Transferred { partition, epoch, result }
             }
-            Thing::Offered(offer) => {
+            InboxItem::Offered(offer) => {
                 let back = self.nodes.iter().position(|node| node.id().as_ref() == Some(&offer.from));
                 let (partition, epoch) = (offer.partition, offer.epoch);
-                let refused = self.step_answering(index, Input::Offered { op: OFFERED, offer }, tally)?;
+                let refused = self.step_with_reply(index, Input::Offered { op: OFFERED, offer }, tally)?;
                 if let Some((from, reason)) = back.zip(refused) {
-                    self.post(from, self.now, Thing::Refused { partition, epoch, reason });
+                    self.post(from, self.now, InboxItem::Refused { partition, epoch, reason });
                 }
                 return Ok(());
             }
-            Thing::Refused { partition, epoch, reason } => Input::OfferRefused { partition, epoch, reason },
+            InboxItem::Refused { partition, epoch, reason } => Input::OfferRefused { partition, epoch, reason },
         };
         self.step(index, input, tally)
     }
@@ -328,14 +330,14 @@ impl State {
     /// Such a renewal changes no decision. For the whole heartbeat interval, it and the previous one agree on whether
     /// the node may act, claim or evict, and on whether others find it silent. Its order relative to other events at
     /// this instant is therefore irrelevant.
-    fn tick(&mut self, special: Option<(usize, Beat)>, tally: &mut Tally) -> Result<(), String> {
+    fn tick(&mut self, special: Option<(usize, HeartbeatFate)>, tally: &mut Tally) -> Result<(), String> {
         let Some(next) = self.next_instant() else { return Ok(()) };
         self.now = next;
         let mut seen = Vec::new();
         for index in 0..self.nodes.len() {
-            let fate = special.filter(|(node, _)| *node == index).map_or(Beat::Acked, |(_, fate)| fate);
+            let fate = special.filter(|(node, _)| *node == index).map_or(HeartbeatFate::Acked, |(_, fate)| fate);
             if self.nodes[index].runs() && self.nodes[index].is_due(self.now) {
-                seen.extend(self.beat_quietly(index, fate, tally)?);
+                seen.extend(self.renew_inline(index, fate, tally)?);
             }
         }
         for update in seen {
@@ -345,24 +347,33 @@ impl State {
     }
 
     /// Performs a node's due action if it is only a plain lease renewal.
-    fn beat_quietly(&mut self, index: usize, fate: Beat, tally: &mut Tally) -> Result<Option<Update>, String> {
+    fn renew_inline(&mut self, index: usize, fate: HeartbeatFate, tally: &mut Tally) -> Result<Option<Update>, String> {
         let mut node = Node::clone(&self.nodes[index]);
         let Some(machine) = &mut node.machine else { return Ok(None) };
         let actions = machine.step(self.now, Input::Wake);
         let [Action::Cas { op, key, expected, record, heartbeat: true, timeout, .. }] = &actions[..] else {
             return Ok(None);
         };
-        if !self.is_mere_renewal(index, key, *expected, record) {
+        if !self.is_plain_renewal(index, key, *expected, record) {
             return Ok(None);
         }
-        if fate != Beat::Acked {
-            let (by, deadline, session) = (self.by(), self.now + *timeout, node.session);
+        if fate != HeartbeatFate::Acked {
+            let (by, deadline, session) = (self.delivery_deadline(), self.now + *timeout, node.session);
             let (op, key, record) = (*op, key.clone(), super::act::without_count(record.clone()));
-            let writing =
-                Writing { process: index, session, op, key, expected: *expected, record, by, deadline, stray: false };
-            self.nodes[index] = Kept::new(node);
+            let writing = InFlightWrite {
+                process: index,
+                session,
+                op,
+                key,
+                expected: *expected,
+                record,
+                by,
+                deadline,
+                stray: false,
+            };
+            self.nodes[index] = SharedPart::new(node);
             self.forget_counts(index);
-            if fate == Beat::Pausing {
+            if fate == HeartbeatFate::Pausing {
                 self.pause(index, tally);
                 self.writes.push(writing);
             } else {
@@ -373,7 +384,7 @@ impl State {
         }
         let record = super::act::without_count(record.clone());
         let (op, key) = (*op, key.clone());
-        self.nodes[index] = Kept::new(node);
+        self.nodes[index] = SharedPart::new(node);
         let revision = self.kv.change().put(&key, &record, self.now);
         self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
         Ok(Some(Update { key, revision, record }))
@@ -381,7 +392,7 @@ impl State {
 
     /// Whether this write renews a lease that its holder renewed one heartbeat ago, with no other write to that key in
     /// flight.
-    pub(super) fn is_mere_renewal(
+    pub(super) fn is_plain_renewal(
         &self,
         index: usize,
         key: &Key,
@@ -389,7 +400,7 @@ impl State {
         record: &Record,
     ) -> bool {
         let (Key::Lease(name), Record::Lease(lease)) = (key, record) else { return false };
-        let fresh = self.kv.leases_written.get(name).is_some_and(|at| self.now.since(*at) <= BEAT);
+        let fresh = self.kv.leases_written.get(name).is_some_and(|at| self.now.since(*at) <= HEARTBEAT);
         let alone = !self.writes.iter().any(|writing| writing.key == *key);
         let own = *name == self.nodes[index].name && lease.state == LeaseState::Live;
         own && fresh && alone && self.kv.revision(key) == expected

@@ -6,25 +6,25 @@ use crate::types::PartitionId;
 
 impl State {
     /// Checks that at most one node executes each partition, and that the store names it as the owner.
-    pub(super) fn judge(&mut self) -> Result<(), String> {
+    pub(super) fn check_safety(&mut self) -> Result<(), String> {
         for partition in PARTITIONS.ids() {
             let executing: Vec<_> = self.nodes.iter().filter_map(|node| node.executes(partition, self.now)).collect();
             if !executing.is_empty() {
-                self.checker.change().judge(partition, executing.into_iter(), &*self.kv)?;
+                self.checker.change().check_single_owner(partition, executing.into_iter(), &*self.kv)?;
             }
         }
         Ok(())
     }
 
     /// The reason why the ring has not converged, if any.
-    pub(super) fn unrest(&self) -> Option<String> {
+    pub(super) fn unconverged_reason(&self) -> Option<String> {
         if self.writes.iter().any(|writing| !writing.stray) {
             return Some("a write is on its way".to_owned());
         }
         let live = || self.nodes.iter().filter(|node| node.machine.is_some());
         for node in live() {
-            let under_way = !node.ring.is_empty() || !node.leases.is_empty() || !node.inbox.is_empty();
-            if node.paused || under_way || node.is_due(self.now) {
+            let in_flight = !node.ring.is_empty() || !node.leases.is_empty() || !node.inbox.is_empty();
+            if node.paused || in_flight || node.is_due(self.now) {
                 return Some(format!("{} is paused, or something is on its way to it", node.name));
             }
         }

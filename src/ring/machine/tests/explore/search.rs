@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use super::moves::Move;
 use super::state::{Budget, State};
-use super::tally::{Seen, Tally};
+use super::tally::{CoverageEvent, Tally};
 use crate::types::guard::{Guard, without};
 
 /// Identity hasher: fingerprints are already hashes.
 #[derive(Default)]
-struct AsItIs(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for AsItIs {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }
@@ -27,7 +27,7 @@ impl Hasher for AsItIs {
     }
 }
 
-type Ids = HashMap<u128, u32, BuildHasherDefault<AsItIs>>;
+type Ids = HashMap<u128, u32, BuildHasherDefault<IdentityHasher>>;
 const SHARDS: usize = 64;
 
 /// The predecessor state and move by which a state was first reached.
@@ -36,40 +36,43 @@ struct Reached {
     from: u32,
     by: Move,
     /// Multi-step operations completed along this path.
-    done: Done,
+    done: Milestones,
 }
 
-const FIRST: Reached = Reached { from: 0, by: Move::Tick, done: Done { switch: false, takeover: false } };
+const FIRST: Reached = Reached { from: 0, by: Move::Tick, done: Milestones { switch: false, takeover: false } };
 
 /// Whether a handoff and a takeover, which each take many moves, have completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Done {
+struct Milestones {
     switch: bool,
     takeover: bool,
 }
 
-impl Done {
-    fn with(self, happened: impl Fn(Seen) -> bool) -> Self {
-        Self { switch: self.switch || happened(Seen::Switched), takeover: self.takeover || happened(Seen::TakenOver) }
+impl Milestones {
+    fn with(self, happened: impl Fn(CoverageEvent) -> bool) -> Self {
+        Self {
+            switch: self.switch || happened(CoverageEvent::Switched),
+            takeover: self.takeover || happened(CoverageEvent::TakenOver),
+        }
     }
 }
 
 /// The visited states, indexed by state ID.
-struct Known {
+struct StateGraph {
     shards: Vec<Mutex<Ids>>,
     count: AtomicU32,
     reached: Vec<Reached>,
     /// Fault-free transitions, as (from, to).
-    ways: Vec<(u32, u32)>,
+    edges: Vec<(u32, u32)>,
     at_rest: Vec<u32>,
 }
 
 /// One worker's results for one level of the search.
 #[derive(Default)]
-struct Harvest {
+struct LevelResult {
     next: Vec<u32>,
     reached: Vec<(u32, Reached)>,
-    ways: Vec<(u32, u32)>,
+    edges: Vec<(u32, u32)>,
     at_rest: Vec<u32>,
     moves: u64,
     tally: Tally,
@@ -78,18 +81,18 @@ struct Harvest {
 
 /// Rebuilds states by replaying their moves, because a whole level would not fit in memory. Consecutive lookups share
 /// most of their path, which is cached.
-struct Way<'a> {
-    known: &'a Known,
-    situations: Vec<(u32, State)>,
+struct PathReplayer<'a> {
+    known: &'a StateGraph,
+    states: Vec<(u32, State)>,
 }
 
-impl Way<'_> {
+impl PathReplayer<'_> {
     fn to(&mut self, id: u32) -> &State {
         let (mut at, mut missing) = (id, Vec::new());
         // A state's ID is always higher than its predecessor's.
         loop {
-            self.situations.truncate(self.situations.partition_point(|(known, _)| *known <= at));
-            if self.situations.last().is_some_and(|(known, _)| *known == at) {
+            self.states.truncate(self.states.partition_point(|(known, _)| *known <= at));
+            if self.states.last().is_some_and(|(known, _)| *known == at) {
                 break;
             }
             let reached = self.known.reached[at as usize];
@@ -97,30 +100,30 @@ impl Way<'_> {
             at = reached.from;
         }
         for (id, step) in missing.into_iter().rev() {
-            let (_, before) = self.situations.last().expect("it begins with the first");
+            let (_, before) = self.states.last().expect("it begins with the first");
             let after = before.after(step, &mut Tally::default()).expect("it went well before");
-            self.situations.push((id, after));
+            self.states.push((id, after));
         }
-        &self.situations.last().expect("it begins with the first").1
+        &self.states.last().expect("it begins with the first").1
     }
 }
 
 /// The result of an exploration.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct SearchResult {
     pub(super) states: u64,
     pub(super) moves: u64,
     pub(super) depth: u32,
     pub(super) tally: Tally,
     /// The search stopped at the state limit, with states left unexplored.
-    pub(super) cut: bool,
+    pub(super) truncated: bool,
     /// The violated invariant and the trace that leads to it.
     pub(super) broken: Option<(String, Vec<String>)>,
 }
 
-impl Known {
+impl StateGraph {
     /// Returns a state's ID and whether the state is new.
-    fn number(&self, fingerprint: u128) -> (u32, bool) {
+    fn intern(&self, fingerprint: u128) -> (u32, bool) {
         let shard = &self.shards[(fingerprint >> 64) as usize % SHARDS];
         let mut ids = shard.lock().expect("nobody panics with it");
         let mut new = false;
@@ -131,16 +134,16 @@ impl Known {
         (id, new)
     }
 
-    fn expand(&self, id: u32, state: &State, harvest: &mut Harvest) {
+    fn expand(&self, id: u32, state: &State, harvest: &mut LevelResult) {
         let done = self.reached[id as usize].done;
-        if state.unrest().is_none() {
+        if state.unconverged_reason().is_none() {
             harvest.at_rest.push(id);
-            harvest.tally.count(Seen::AtRest);
+            harvest.tally.count(CoverageEvent::AtRest);
             if state.left == Budget::default() {
-                harvest.tally.count(Seen::AllDone);
+                harvest.tally.count(CoverageEvent::AllDone);
             }
-            if done == (Done { switch: true, takeover: true }) {
-                harvest.tally.count(Seen::SwitchedAndTakenOver);
+            if done == (Milestones { switch: true, takeover: true }) {
+                harvest.tally.count(CoverageEvent::SwitchedAndTakenOver);
             }
         }
         for step in state.moves() {
@@ -155,9 +158,9 @@ impl Known {
                     continue;
                 }
             };
-            let (to, new) = self.number(next.fingerprint());
-            if !state.is_mishap(step) && to != id {
-                harvest.ways.push((id, to));
+            let (to, new) = self.intern(next.fingerprint());
+            if !state.is_fault(step) && to != id {
+                harvest.edges.push((id, to));
             }
             if new {
                 let done = done.with(|seen| tally.of(seen) > 0);
@@ -167,13 +170,13 @@ impl Known {
         }
     }
 
-    fn level(&self, first: &State, frontier: &[u32], off: &[Guard]) -> Vec<Harvest> {
+    fn level(&self, first: &State, frontier: &[u32], off: &[Guard]) -> Vec<LevelResult> {
         let position = AtomicUsize::new(0);
         let threads = std::thread::available_parallelism().map_or(2, usize::from);
         let work = || {
             let _off = without(off);
-            let mut harvest = Harvest::default();
-            let mut way = Way { known: self, situations: vec![(0, first.clone())] };
+            let mut harvest = LevelResult::default();
+            let mut way = PathReplayer { known: self, states: vec![(0, first.clone())] };
             loop {
                 let from = position.fetch_add(64, Ordering::Relaxed);
                 if from >= frontier.len() || harvest.broken.is_some() {
@@ -190,12 +193,12 @@ impl Known {
     }
 
     /// Merges the results of a level and returns the next frontier.
-    fn take(&mut self, harvests: Vec<Harvest>, found: &mut Found) -> Vec<u32> {
+    fn merge_level(&mut self, harvests: Vec<LevelResult>, found: &mut SearchResult) -> Vec<u32> {
         self.reached.resize(self.count.load(Ordering::Relaxed) as usize, FIRST);
         let mut next = Vec::new();
         for harvest in harvests {
             harvest.reached.into_iter().for_each(|(id, reached)| self.reached[id as usize] = reached);
-            self.ways.extend(harvest.ways);
+            self.edges.extend(harvest.edges);
             self.at_rest.extend(harvest.at_rest);
             next.extend(harvest.next);
             found.moves += harvest.moves;
@@ -205,14 +208,14 @@ impl Known {
     }
 
     /// Finds the shallowest state with no fault-free path to a settled state.
-    fn restless(&self) -> Option<u32> {
+    fn first_stuck_state(&self) -> Option<u32> {
         let count = self.reached.len();
         let mut starts = vec![0_u32; count + 1];
-        self.ways.iter().for_each(|(_, to)| starts[*to as usize + 1] += 1);
+        self.edges.iter().for_each(|(_, to)| starts[*to as usize + 1] += 1);
         (0..count).for_each(|id| starts[id + 1] += starts[id]);
         let mut filled = starts.clone();
-        let mut sources = vec![0_u32; self.ways.len()];
-        for (from, to) in &self.ways {
+        let mut sources = vec![0_u32; self.edges.len()];
+        for (from, to) in &self.edges {
             sources[filled[*to as usize] as usize] = *from;
             filled[*to as usize] += 1;
         }
@@ -230,56 +233,56 @@ impl Known {
     }
 
     /// The moves that lead from the initial state to state `id`.
-    fn way_to(&self, mut id: u32) -> Vec<Move> {
-        let mut way = Vec::new();
+    fn path_to(&self, mut id: u32) -> Vec<Move> {
+        let mut path = Vec::new();
         while id != 0 {
             let reached = self.reached[id as usize];
-            way.push(reached.by);
+            path.push(reached.by);
             id = reached.from;
         }
-        way.reverse();
-        way
+        path.reverse();
+        path
     }
 }
 
 /// Formats a path as one line per move.
-fn told(first: &State, way: &[Move]) -> Vec<String> {
+fn format_trace(first: &State, path: &[Move]) -> Vec<String> {
     let (mut state, mut lines) = (first.clone(), Vec::new());
     let start = state.now;
-    for step in way {
-        lines.push(format!("{:>6.1} {}", state.now.since(start).as_secs_f64() * 1000.0, state.tell(*step)));
+    for step in path {
+        lines.push(format!("{:>6.1} {}", state.now.since(start).as_secs_f64() * 1000.0, state.describe_move(*step)));
         match state.after(*step, &mut Tally::default()) {
             Ok(next) => state = next,
             Err(_) => return lines,
         }
     }
-    lines.push(format!("owners by the store: {:?}; at rest: {:?}", state.owners(), state.unrest()));
+    lines.push(format!("owners by the store: {:?}; at rest: {:?}", state.owners(), state.unconverged_reason()));
     lines
 }
 
 /// Explores until no new state is found, an invariant is broken, or `limit` states have been visited.
-pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> Found {
+pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> SearchResult {
     let _off = without(off);
     let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
     let mut known =
-        Known { shards, count: AtomicU32::new(0), reached: vec![FIRST], ways: Vec::new(), at_rest: Vec::new() };
-    let mut found = Found::default();
-    let (id, _) = known.number(first.fingerprint());
+        StateGraph { shards, count: AtomicU32::new(0), reached: vec![FIRST], edges: Vec::new(), at_rest: Vec::new() };
+    let mut found = SearchResult::default();
+    let (id, _) = known.intern(first.fingerprint());
     let mut frontier = vec![id];
     while !frontier.is_empty() {
         let mut harvests = known.level(&first, &frontier, off);
         let broken = harvests.iter_mut().find_map(|harvest| harvest.broken.take());
-        frontier = known.take(harvests, &mut found);
+        frontier = known.merge_level(harvests, &mut found);
         found.states = u64::from(known.count.load(Ordering::Relaxed));
         if let Some((id, step, reason)) = broken {
-            let mut way = known.way_to(id);
-            way.push(step);
-            found.broken = Some((reason, told(&first, &way)));
+            let mut path = known.path_to(id);
+            path.push(step);
+            found.broken = Some((reason, format_trace(&first, &path)));
             return found;
         }
         if std::env::var_os("EXPLORE_LEVELS").is_some() {
             let (depth, states, new) = (found.depth, found.states, frontier.len());
-            let done = found.tally.of(Seen::SwitchedAndTakenOver);
+            let done = found.tally.of(CoverageEvent::SwitchedAndTakenOver);
             eprintln!(
                 "depth {depth:>4}: {states:>9} situations, {new:>8} of them new; at rest after switch and takeover: {done}"
             );
@@ -289,13 +292,13 @@ pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> Found {
         }
         found.depth += 1;
         if found.states >= limit {
-            found.cut = true;
+            found.truncated = true;
             return found;
         }
     }
-    if let Some(id) = known.restless() {
+    if let Some(id) = known.first_stuck_state() {
         let reason = "from here the ring does not come to rest although nothing goes wrong any more".to_owned();
-        found.broken = Some((reason, told(&first, &known.way_to(id))));
+        found.broken = Some((reason, format_trace(&first, &known.path_to(id))));
     }
     found
 }

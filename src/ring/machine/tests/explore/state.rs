@@ -9,21 +9,21 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::canon::{self, EPOCHS, LEASES, OPS, REVISIONS, TIMES, VERSIONS};
-use super::kept::Kept;
+use super::kept::SharedPart;
 use super::tally::Tally;
 use crate::coord::{
     CasError, Claim, ClaimState, Key, Lease, PlanRecord, Record, Revision, RingConfig, Update, WatchScope,
 };
 use crate::ring::io::{Input, Offer, OpId};
 use crate::ring::machine::Machine;
-use crate::ring::machine::tests::invariants::{Checker, Truth};
+use crate::ring::machine::tests::invariants::{Checker, GroundTruth};
 use crate::ring::settings::{Identity, Timing};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionCount, PartitionId, Time};
 
 /// One millisecond in nanoseconds: the resolution of simulated time.
 pub(super) const MS: u64 = 1_000_000;
 /// Heartbeat interval.
-pub(super) const BEAT: Duration = Duration::from_millis(4);
+pub(super) const HEARTBEAT: Duration = Duration::from_millis(4);
 /// Six heartbeat intervals.
 pub(super) const LEASE: Duration = Duration::from_millis(24);
 /// Two initial nodes and one that joins.
@@ -59,7 +59,7 @@ pub(super) struct Scenario {
 
 /// How the RPC server handles requests for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
-pub(super) enum Mode {
+pub(super) enum SimSlotMode {
     #[default]
     Forward,
     Park {
@@ -71,23 +71,23 @@ pub(super) enum Mode {
 /// A partition's state on one node.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 pub(super) struct Part {
-    pub(super) mode: Mode,
+    pub(super) mode: SimSlotMode,
     pub(super) grant: Option<Epoch>,
 }
 
 /// An item that a watch delivers to a node.
 #[derive(Debug, Clone, Hash)]
 #[allow(clippy::large_enum_variant, reason = "few of them are alive at a time")]
-pub(super) enum Watched {
+pub(super) enum SimWatchItem {
     Snapshot { all: bool, updates: Vec<Update> },
     Change(Update),
 }
 
 /// An input in flight to a node, other than a watch item.
 #[derive(Debug, Clone, Hash)]
-pub(super) enum Thing {
+pub(super) enum InboxItem {
     /// The result of a write. After the deadline the node may already have timed out.
-    Answer {
+    WriteResult {
         op: OpId,
         result: Result<Revision, CasError>,
         deadline: Time,
@@ -117,7 +117,7 @@ pub(super) enum Thing {
 
 /// An item with the earliest and latest time of its delivery.
 #[derive(Debug, Clone, Hash)]
-pub(super) struct Pending<T> {
+pub(super) struct TimedDelivery<T> {
     pub(super) from: Time,
     pub(super) by: Time,
     pub(super) what: T,
@@ -135,10 +135,10 @@ pub(super) struct Node {
     pub(super) parts: [Part; PARTITIONS.get() as usize],
     pub(super) scope: Option<WatchScope>,
     /// Delivered in stream order.
-    pub(super) ring: VecDeque<Pending<Watched>>,
-    pub(super) leases: VecDeque<Pending<Watched>>,
+    pub(super) ring: VecDeque<TimedDelivery<SimWatchItem>>,
+    pub(super) leases: VecDeque<TimedDelivery<SimWatchItem>>,
     /// Delivered in any order.
-    pub(super) inbox: Vec<Pending<Thing>>,
+    pub(super) inbox: Vec<TimedDelivery<InboxItem>>,
 }
 
 impl Node {
@@ -158,7 +158,7 @@ impl Node {
     /// be partly executed.
     pub(super) fn executes(&self, partition: PartitionId, now: Time) -> Option<(NodeId, Epoch)> {
         let part = &self.parts[partition.index()];
-        let runs = matches!(part.mode, Mode::Serve | Mode::Park { running: true });
+        let runs = matches!(part.mode, SimSlotMode::Serve | SimSlotMode::Park { running: true });
         let epoch = part.grant.filter(|_| runs && now < self.gate)?;
         Some((self.id()?, epoch))
     }
@@ -166,7 +166,7 @@ impl Node {
 
 /// A write in flight to the store.
 #[derive(Debug, Clone, Hash)]
-pub(super) struct Writing {
+pub(super) struct InFlightWrite {
     pub(super) process: usize,
     pub(super) session: u32,
     pub(super) op: OpId,
@@ -189,7 +189,7 @@ pub(super) struct Kv {
     pub(super) births: Vec<u64>,
 }
 
-impl Truth for Kv {
+impl GroundTruth for Kv {
     fn claim(&self, partition: PartitionId) -> Option<&Claim> {
         match &self.records.get(&Key::Own(partition))?.1 {
             Record::Own(claim) => Some(claim),
@@ -257,11 +257,11 @@ impl Kv {
 #[derive(Debug, Clone)]
 pub(super) struct State {
     pub(super) now: Time,
-    pub(super) nodes: [Kept<Node>; NODES],
-    pub(super) kv: Kept<Kv>,
-    pub(super) writes: Vec<Writing>,
+    pub(super) nodes: [SharedPart<Node>; NODES],
+    pub(super) kv: SharedPart<Kv>,
+    pub(super) writes: Vec<InFlightWrite>,
     pub(super) left: Budget,
-    pub(super) checker: Kept<Checker>,
+    pub(super) checker: SharedPart<Checker>,
     pub(super) scenario: &'static Scenario,
 }
 
@@ -269,12 +269,12 @@ pub(super) fn timing() -> Timing {
     // Hooks never run long enough to cost the lease here; the `world` simulation covers that.
     let never = Duration::from_secs(1000);
     Timing {
-        join_debounce: BEAT,
-        move_timeout: BEAT * 3,
+        join_debounce: HEARTBEAT,
+        move_timeout: HEARTBEAT * 3,
         hook_slow: never,
         hook_limit: never,
-        backoff: BEAT,
-        backoff_max: BEAT,
+        backoff: HEARTBEAT,
+        backoff_max: HEARTBEAT,
         ..Timing::for_lease(LEASE)
     }
 }
@@ -286,7 +286,7 @@ fn former_owner() -> NodeId {
 
 /// The store of a ring that ran before and released its partitions, so that epochs and plan versions start at their
 /// `canon` base values.
-fn heritage() -> Kv {
+fn initial_store() -> Kv {
     let mut kv = Kv::default();
     let (generation, owner) = (Generation::new(1), former_owner());
     for partition in PARTITIONS.ids() {
@@ -319,11 +319,11 @@ impl State {
         };
         let mut state = Self {
             now: Time::from_nanos(TIMES + 1000 * MS),
-            nodes: std::array::from_fn(|index| Kept::new(node(index + 1))),
-            kv: Kept::new(heritage()),
+            nodes: std::array::from_fn(|index| SharedPart::new(node(index + 1))),
+            kv: SharedPart::new(initial_store()),
             writes: Vec::new(),
             left: Budget::default(),
-            checker: Kept::new(Checker::default()),
+            checker: SharedPart::new(Checker::default()),
             scenario,
         };
         let mut tally = Tally::default();
@@ -334,7 +334,7 @@ impl State {
                 state = state.after(first, &mut tally).expect("no invariant is broken");
             }
         }
-        assert_eq!(state.unrest(), None, "the start is no settled ring");
+        assert_eq!(state.unconverged_reason(), None, "the start is no settled ring");
         state.left = scenario.budget;
         state
     }
@@ -344,10 +344,10 @@ impl State {
         let now = self.now;
         let node = self.nodes[index].change();
         node.session += 1;
-        let life = (index as u64) << 8 | u64::from(node.session);
-        let who = Identity {
+        let incarnation = (index as u64) << 8 | u64::from(node.session);
+        let identity = Identity {
             node: node.name.clone(),
-            incarnation_id: Uuid::from_u128(u128::from(life)),
+            incarnation_id: Uuid::from_u128(u128::from(incarnation)),
             generation: Generation::new(1),
             partitions: PARTITIONS,
             zone: None,
@@ -357,36 +357,36 @@ impl State {
             replicates: false,
             former: None,
         };
-        let mut machine = Machine::new(who, timing(), now);
-        machine.last_op = OPS | life << 32;
+        let mut machine = Machine::new(identity, timing(), now);
+        machine.last_op = OPS | incarnation << 32;
         let scope = machine.first_scope();
         node.machine = Some(machine);
         let updates = self.kv.snapshot(|key| !matches!(key, Key::Lease(_)));
-        self.watch(index, Watched::Snapshot { all: false, updates });
+        self.watch(index, SimWatchItem::Snapshot { all: false, updates });
         self.watch_leases(index, scope);
         self.step(index, Input::Connection(true), tally)
     }
 
     /// The latest delivery time of a message sent now.
-    pub(super) fn by(&self) -> Time {
+    pub(super) fn delivery_deadline(&self) -> Time {
         self.now + Duration::from_millis(self.scenario.lag_ms)
     }
 
-    pub(super) fn watch(&mut self, index: usize, what: Watched) {
-        let (from, by) = (self.now, self.by());
-        self.nodes[index].change().ring.push_back(Pending { from, by, what });
+    pub(super) fn watch(&mut self, index: usize, what: SimWatchItem) {
+        let (from, by) = (self.now, self.delivery_deadline());
+        self.nodes[index].change().ring.push_back(TimedDelivery { from, by, what });
     }
 
     pub(super) fn watch_leases(&mut self, index: usize, scope: WatchScope) {
         let updates = self.kv.snapshot(|key| matches!(key, Key::Lease(node) if follows(&scope, node)));
-        let (from, by, all) = (self.now, self.by(), scope == WatchScope::AllLeases);
+        let (from, by, all) = (self.now, self.delivery_deadline(), scope == WatchScope::AllLeases);
         let node = self.nodes[index].change();
         node.scope = Some(scope);
-        node.leases = VecDeque::from([Pending { from, by, what: Watched::Snapshot { all, updates } }]);
+        node.leases = VecDeque::from([TimedDelivery { from, by, what: SimWatchItem::Snapshot { all, updates } }]);
     }
 
-    pub(super) fn post(&mut self, index: usize, from: Time, what: Thing) {
+    pub(super) fn post(&mut self, index: usize, from: Time, what: InboxItem) {
         let by = from.max(self.now) + Duration::from_millis(self.scenario.lag_ms);
-        self.nodes[index].change().inbox.push(Pending { from, by, what });
+        self.nodes[index].change().inbox.push(TimedDelivery { from, by, what });
     }
 }

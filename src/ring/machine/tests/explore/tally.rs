@@ -7,7 +7,7 @@ use crate::ring::event::{Event, Origin};
 /// An event that is counted once for each step in which it occurs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
-pub(super) enum Seen {
+pub(super) enum CoverageEvent {
     LeaseAcquired,
     Planned,
     MoveStarted,
@@ -30,25 +30,25 @@ pub(super) enum Seen {
     SwitchedAndTakenOver,
 }
 
-pub(super) const SEEN: [Seen; 18] = [
-    Seen::LeaseAcquired,
-    Seen::Planned,
-    Seen::MoveStarted,
-    Seen::Switched,
-    Seen::MoveAbandoned,
-    Seen::KeptByNewEpoch,
-    Seen::TakenOver,
-    Seen::Evicted,
-    Seen::Suspended,
-    Seen::Resumed,
-    Seen::LeaseLost,
-    Seen::Crashed,
-    Seen::Paused,
-    Seen::TimedOut,
-    Seen::StrayLanded,
-    Seen::AtRest,
-    Seen::AllDone,
-    Seen::SwitchedAndTakenOver,
+pub(super) const SEEN: [CoverageEvent; 18] = [
+    CoverageEvent::LeaseAcquired,
+    CoverageEvent::Planned,
+    CoverageEvent::MoveStarted,
+    CoverageEvent::Switched,
+    CoverageEvent::MoveAbandoned,
+    CoverageEvent::KeptByNewEpoch,
+    CoverageEvent::TakenOver,
+    CoverageEvent::Evicted,
+    CoverageEvent::Suspended,
+    CoverageEvent::Resumed,
+    CoverageEvent::LeaseLost,
+    CoverageEvent::Crashed,
+    CoverageEvent::Paused,
+    CoverageEvent::TimedOut,
+    CoverageEvent::StrayLanded,
+    CoverageEvent::AtRest,
+    CoverageEvent::AllDone,
+    CoverageEvent::SwitchedAndTakenOver,
 ];
 
 /// Event counts, and the reasons for abandoned handoffs.
@@ -59,11 +59,11 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    pub(super) fn count(&mut self, seen: Seen) {
+    pub(super) fn count(&mut self, seen: CoverageEvent) {
         self.counts[seen as usize] += 1;
     }
 
-    pub(super) fn of(&self, seen: Seen) -> u64 {
+    pub(super) fn of(&self, seen: CoverageEvent) -> u64 {
         self.counts[seen as usize]
     }
 
@@ -81,20 +81,20 @@ impl Tally {
 
     pub(super) fn event(&mut self, event: &Event) {
         match event {
-            Event::LeaseAcquired { .. } => self.count(Seen::LeaseAcquired),
-            Event::Planned { .. } => self.count(Seen::Planned),
-            Event::MoveStarted { .. } => self.count(Seen::MoveStarted),
+            Event::LeaseAcquired { .. } => self.count(CoverageEvent::LeaseAcquired),
+            Event::Planned { .. } => self.count(CoverageEvent::Planned),
+            Event::MoveStarted { .. } => self.count(CoverageEvent::MoveStarted),
             Event::MoveAbandoned { reason, .. } => {
-                self.count(Seen::MoveAbandoned);
+                self.count(CoverageEvent::MoveAbandoned);
                 *self.reasons.entry(reason.clone()).or_default() += 1;
             }
-            Event::Owned { origin: Origin::Switch, .. } => self.count(Seen::Switched),
-            Event::Owned { origin: Origin::Takeover, .. } => self.count(Seen::TakenOver),
-            Event::Owned { origin: Origin::Abandoned, .. } => self.count(Seen::KeptByNewEpoch),
-            Event::Evicted { .. } => self.count(Seen::Evicted),
-            Event::Suspended => self.count(Seen::Suspended),
-            Event::Resumed { .. } => self.count(Seen::Resumed),
-            Event::LeaseLost { .. } => self.count(Seen::LeaseLost),
+            Event::Owned { origin: Origin::Switch, .. } => self.count(CoverageEvent::Switched),
+            Event::Owned { origin: Origin::Takeover, .. } => self.count(CoverageEvent::TakenOver),
+            Event::Owned { origin: Origin::Abandoned, .. } => self.count(CoverageEvent::KeptByNewEpoch),
+            Event::Evicted { .. } => self.count(CoverageEvent::Evicted),
+            Event::Suspended => self.count(CoverageEvent::Suspended),
+            Event::Resumed { .. } => self.count(CoverageEvent::Resumed),
+            Event::LeaseLost { .. } => self.count(CoverageEvent::LeaseLost),
             _ => {}
         }
     }

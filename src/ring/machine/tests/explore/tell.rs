@@ -1,7 +1,7 @@
 //! Formats moves for counterexample traces.
 
 use super::moves::Move;
-use super::state::{State, Thing, Watched};
+use super::state::{InboxItem, SimWatchItem, State};
 use crate::coord::Update;
 use crate::ring::machine::tests::world::brief;
 
@@ -9,15 +9,15 @@ fn change(update: &Update) -> String {
     format!("{} {}", update.key.text(), brief(&update.record))
 }
 
-fn watched(watched: &Watched) -> String {
+fn watched(watched: &SimWatchItem) -> String {
     match watched {
-        Watched::Snapshot { updates, .. } => format!("all of {} keys", updates.len()),
-        Watched::Change(update) => change(update),
+        SimWatchItem::Snapshot { updates, .. } => format!("all of {} keys", updates.len()),
+        SimWatchItem::Change(update) => change(update),
     }
 }
 
 impl State {
-    pub(super) fn tell(&self, step: Move) -> String {
+    pub(super) fn describe_move(&self, step: Move) -> String {
         let node = |index: u8| &self.nodes[usize::from(index)];
         match step {
             Move::Ring(index) | Move::Leases(index) => {
@@ -28,8 +28,8 @@ impl State {
             Move::Inbox(index, number) | Move::GiveUpOn(index, number) => {
                 let (node, late) = (node(index), matches!(step, Move::GiveUpOn(..)));
                 let what = match &node.inbox[usize::from(number)].what {
-                    Thing::Answer { op, result, .. } => format!("op {}: {result:?}", op.0 & 0xffff),
-                    Thing::HookEnds { op } => format!("hook {} ends", op.0 & 0xffff),
+                    InboxItem::WriteResult { op, result, .. } => format!("op {}: {result:?}", op.0 & 0xffff),
+                    InboxItem::HookEnds { op } => format!("hook {} ends", op.0 & 0xffff),
                     other => format!("{other:?}"),
                 };
                 format!("{} {}{what}", node.name, if late { "is too late for " } else { "<- " })

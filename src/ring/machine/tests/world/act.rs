@@ -3,9 +3,9 @@
 use rand::RngExt;
 
 use super::checker::Checked;
-use super::process::Mode;
-use super::store::Writing;
-use super::{Due, LEASE, MS, World};
+use super::process::WorldSlotMode;
+use super::store::WorldWrite;
+use super::{LEASE, MS, World, WorldEvent};
 use crate::ring::io::{Action, Input, Offer, OpId, Outcome};
 use crate::types::{Epoch, NodeId, PartitionId};
 
@@ -44,7 +44,7 @@ impl World {
             if let Action::Finish(outcome) = action {
                 return self.finished(process, outcome);
             }
-            self.carry_out(process, action)?;
+            self.execute(process, action)?;
         }
         self.plan_wake(process);
         Ok(())
@@ -59,7 +59,7 @@ impl World {
         }
         node.wake_at = at;
         let session = node.session;
-        self.due_at(at, Due::Wake { process, session });
+        self.schedule_at(at, WorldEvent::Wake { process, session });
     }
 
     fn note_input(&mut self, process: usize, input: &Input) {
@@ -81,11 +81,11 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, process: usize, action: Action) -> Checked {
+    fn execute(&mut self, process: usize, action: Action) -> Checked {
         let session = self.processes[process].session;
         match action {
             Action::Cas { op, key, expected, record, heartbeat, timeout, .. } => {
-                let writing = Writing { process, session, op, key, expected, record, answer_by: None };
+                let writing = WorldWrite { process, session, op, key, expected, record, respond_by: None };
                 let timeout = u64::try_from(timeout.as_nanos()).expect("fits");
                 self.send_write(writing, heartbeat, timeout);
             }
@@ -94,7 +94,7 @@ impl World {
             Action::CloseGate => self.processes[process].gate = crate::types::Time::ZERO,
             Action::Park { partition, epoch } => self.park(process, partition, epoch),
             Action::Serve { partition, epoch } => self.serve(process, partition, epoch)?,
-            Action::Forward { partition } => self.set_mode(process, partition, Mode::Forward),
+            Action::Forward { partition } => self.set_mode(process, partition, WorldSlotMode::Forward),
             Action::Revoke { partition } => self.processes[process].parts[partition.index()].grant = None,
             Action::Discard { partition } => {
                 self.processes[process].parts[partition.index()].grant = None;
@@ -105,11 +105,11 @@ impl World {
             Action::Transfer { partition, in_sync: true, .. } => self.transfer_in_sync(process, partition),
             Action::Transfer { partition, epoch, .. } => self.transfer(process, partition, epoch),
             Action::SendOffer { to, offer } => self.send_offer(process, to, offer),
-            Action::AnswerOffer { op, result } => self.answer_offer(op, result),
+            Action::AnswerOffer { op, result } => self.reply_to_offer(op, result),
             Action::LetGo { .. } => {
                 let session = self.processes[process].session;
                 let delay = self.rng.random_range(MS..=100 * MS);
-                self.due_in(delay, Due::Deliver { process, session, input: Input::LetGone });
+                self.schedule_in(delay, WorldEvent::Deliver { process, session, input: Input::LetGone });
             }
             Action::Replicate { op, partition, epoch, copies } => {
                 self.replicate(process, (op, partition, epoch), copies);
@@ -130,10 +130,10 @@ impl World {
         node.lease_live = false;
         let (session, watch) = (node.session, node.lease_watch);
         let delay = self.rng.random_range(MS..=20 * MS);
-        self.due_in(delay, Due::LeaseWatch { process, session, watch });
+        self.schedule_in(delay, WorldEvent::LeaseWatch { process, session, watch });
     }
 
-    fn set_mode(&mut self, process: usize, partition: PartitionId, mode: Mode) {
+    fn set_mode(&mut self, process: usize, partition: PartitionId, mode: WorldSlotMode) {
         let part = &mut self.processes[process].parts[partition.index()];
         part.parking += 1;
         part.mode = mode;
@@ -141,24 +141,24 @@ impl World {
 
     fn park(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
         let before = self.processes[process].parts[partition.index()].mode;
-        let running = matches!(before, Mode::Serve | Mode::Park { running: true });
-        self.set_mode(process, partition, Mode::Park { running });
+        let running = matches!(before, WorldSlotMode::Serve | WorldSlotMode::Park { running: true });
+        self.set_mode(process, partition, WorldSlotMode::Park { running });
         let node = &mut self.processes[process];
         let part = &mut node.parts[partition.index()];
         part.parked_at = epoch;
         let (session, parking) = (node.session, part.parking);
         let longest = if !running {
             MS
-        } else if self.faulty && self.chance(3) {
+        } else if self.faulty && self.roll_percent(3) {
             3 * LEASE
         } else {
             30 * MS
         };
         let delay = self.rng.random_range(MS / 10..=longest);
-        self.due_in(delay, Due::Drained { process, session, partition, parking });
-        if self.faulty && self.chance(5) {
+        self.schedule_in(delay, WorldEvent::Drained { process, session, partition, parking });
+        if self.faulty && self.roll_percent(5) {
             let delay = self.rng.random_range(MS..=LEASE / 2);
-            self.due_in(delay, Due::Deliver { process, session, input: Input::Pressure { partition } });
+            self.schedule_in(delay, WorldEvent::Deliver { process, session, input: Input::Pressure { partition } });
         }
     }
 
@@ -174,7 +174,7 @@ impl World {
         if node.session != session || part.parking != parking {
             return Ok(());
         }
-        part.mode = Mode::Park { running: false };
+        part.mode = WorldSlotMode::Park { running: false };
         let epoch = part.parked_at;
         self.deliver(process, session, Input::Idle { partition, epoch })
     }
@@ -182,22 +182,22 @@ impl World {
     fn serve(&mut self, process: usize, partition: PartitionId, epoch: Epoch) -> Checked {
         let node = &self.processes[process];
         let id = node.machine.as_ref().and_then(|machine| machine.id()).ok_or("served without a lease")?;
-        self.checker.served((process, node.life, partition), epoch, &id)?;
+        self.checker.served((process, node.run_id, partition), epoch, &id)?;
         if node.parts[partition.index()].grant != Some(epoch) {
             return Err(format!("{id}: partition {partition} is to be served at e{epoch} without a grant"));
         }
-        self.set_mode(process, partition, Mode::Serve);
+        self.set_mode(process, partition, WorldSlotMode::Serve);
         self.begin_writes(process, partition, epoch);
         Ok(())
     }
 
     fn own(&mut self, process: usize, op: OpId, grants: &[(PartitionId, Epoch)]) -> Checked {
-        let life = self.processes[process].life;
+        let run_id = self.processes[process].run_id;
         for (partition, epoch) in grants {
-            self.checker.on_own((process, life, *partition), *epoch, op)?;
+            self.checker.on_own((process, run_id, *partition), *epoch, op)?;
             let part = &mut self.processes[process].parts[partition.index()];
             part.grant = Some(*epoch);
-            if let Mode::Park { running } = &mut part.mode {
+            if let WorldSlotMode::Park { running } = &mut part.mode {
                 *running = false;
             }
         }
@@ -206,50 +206,53 @@ impl World {
     }
 
     fn release(&mut self, process: usize, op: OpId, grants: &[(PartitionId, Epoch)]) -> Checked {
-        let life = self.processes[process].life;
+        let run_id = self.processes[process].run_id;
         for (partition, epoch) in grants {
-            self.checker.on_release((process, life, *partition), *epoch, op)?;
+            self.checker.on_release((process, run_id, *partition), *epoch, op)?;
         }
         self.run_hook(process, op);
         Ok(())
     }
 
     fn run_hook(&mut self, process: usize, op: OpId) {
-        let (life, session) = (self.processes[process].life, self.processes[process].session);
+        let (run_id, session) = (self.processes[process].run_id, self.processes[process].session);
         let longest = match self.rng.random_range(0..100) {
             _ if !self.faulty => 20 * MS,
             roll if roll < self.odds.hang => 6 * LEASE,
             roll if roll < self.odds.hang + 6 => 2 * LEASE,
             _ => 60 * MS,
         };
-        let failed = self.faulty && self.chance(self.odds.hook_fails);
+        let failed = self.faulty && self.roll_percent(self.odds.hook_fails);
         let result = if failed { Err("no luck".to_owned()) } else { Ok(()) };
         let delay = self.rng.random_range(MS / 10..=longest);
-        self.due_in(delay, Due::HookEnds { process, life, session, op, result });
+        self.schedule_in(delay, WorldEvent::HookEnds { process, run_id, session, op, result });
     }
 
     pub(super) fn hook_ends(
         &mut self,
         process: usize,
-        life: u32,
+        run_id: u32,
         session: u32,
         op: OpId,
         result: Result<(), String>,
     ) -> Checked {
-        if self.processes[process].life != life {
+        if self.processes[process].run_id != run_id {
             return Ok(());
         }
-        self.checker.hook_ended(process, life, op, result.is_ok());
+        self.checker.hook_ended(process, run_id, op, result.is_ok());
         self.deliver(process, session, Input::Hook { op, result })
     }
 
     fn transfer(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
         let session = self.processes[process].session;
-        let failed = self.faulty && self.chance(self.odds.lost);
+        let failed = self.faulty && self.roll_percent(self.odds.lost);
         let result = if failed { Err("chunk lost".to_owned()) } else { Ok(100) };
-        let longest = if self.faulty && self.chance(5) { 2 * LEASE } else { 40 * MS };
+        let longest = if self.faulty && self.roll_percent(5) { 2 * LEASE } else { 40 * MS };
         let delay = self.rng.random_range(MS..=longest);
-        self.due_in(delay, Due::Deliver { process, session, input: Input::Transferred { partition, epoch, result } });
+        self.schedule_in(
+            delay,
+            WorldEvent::Deliver { process, session, input: Input::Transferred { partition, epoch, result } },
+        );
     }
 
     fn send_offer(&mut self, from: usize, to: NodeId, offer: Offer) {
@@ -261,19 +264,19 @@ impl World {
             _ => 1,
         };
         for _ in 0..copies {
-            let longest = if self.faulty && self.chance(5) { 3 * LEASE } else { 10 * MS };
+            let longest = if self.faulty && self.roll_percent(5) { 3 * LEASE } else { 10 * MS };
             let delay = self.rng.random_range(MS / 10..=longest);
-            self.due_in(delay, Due::Offer { from, session, to: to.clone(), offer: offer.clone() });
+            self.schedule_in(delay, WorldEvent::Offer { from, session, to: to.clone(), offer: offer.clone() });
         }
     }
 
     pub(super) fn offer_arrives(&mut self, from: usize, session: u32, to: &NodeId, offer: Offer) -> Checked {
         let is_target =
-            |node: &super::Process| node.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(to);
+            |node: &super::WorldProcess| node.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(to);
         let Some(target) = self.processes.iter().position(is_target) else {
             let (partition, epoch, reason) = (offer.partition, offer.epoch, "no responders".to_owned());
             let input = Input::OfferRefused { partition, epoch, reason };
-            self.due_in(MS, Due::Deliver { process: from, session, input });
+            self.schedule_in(MS, WorldEvent::Deliver { process: from, session, input });
             return Ok(());
         };
         self.order += 1;
@@ -283,35 +286,35 @@ impl World {
         self.deliver(target, target_session, Input::Offered { op, offer })
     }
 
-    fn answer_offer(&mut self, op: OpId, result: Result<(), String>) {
+    fn reply_to_offer(&mut self, op: OpId, result: Result<(), String>) {
         let Some((process, session, offer)) = self.offers.remove(&op) else { return };
-        let lost = self.faulty && self.chance(self.odds.lost);
+        let lost = self.faulty && self.roll_percent(self.odds.lost);
         if let Err(reason) = result
             && !lost
         {
             let input = Input::OfferRefused { partition: offer.partition, epoch: offer.epoch, reason };
             let delay = self.rng.random_range(MS / 10..=20 * MS);
-            self.due_in(delay, Due::Deliver { process, session, input });
+            self.schedule_in(delay, WorldEvent::Deliver { process, session, input });
         }
     }
 
     /// Ends an incarnation. The outcome decides whether the process rejoins or exits.
     fn finished(&mut self, process: usize, outcome: Outcome) -> Checked {
-        let life = self.processes[process].life;
+        let run_id = self.processes[process].run_id;
         self.end_session(process);
         match outcome {
             Outcome::Evicted | Outcome::StoreReset(_) => {
-                self.checker.all_told(process, life)?;
+                self.checker.check_all_released(process, run_id)?;
                 let delay = self.rng.random_range(MS..=100 * MS);
                 self.start_later(process, delay);
             }
             Outcome::Left => {
-                self.checker.all_told(process, life)?;
-                self.end_life(process, 30);
+                self.checker.check_all_released(process, run_id)?;
+                self.exit_process(process, 30);
             }
-            Outcome::NameLive { .. } => self.end_life(process, 50),
+            Outcome::NameLive { .. } => self.exit_process(process, 50),
             Outcome::HookHung | Outcome::DrainIncomplete | Outcome::GaveUp(_) => {
-                self.end_life(process, super::faults::CRASHED)
+                self.exit_process(process, super::faults::RESTART_PERCENT)
             }
         }
         Ok(())

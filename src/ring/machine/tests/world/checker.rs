@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::super::invariants::{Truth, lease_follows};
-use super::process::Process;
-use super::store::Kv;
+use super::super::invariants::{GroundTruth, check_lease_transition};
+use super::process::WorldProcess;
+use super::store::WorldStore;
 use super::{LEASE, World};
 use crate::coord::{Claim, Key, Lease, LeaseState, Record, RingConfig};
 use crate::types::{NodeName, PartitionId};
 
 pub(super) use super::super::invariants::{Checked, Checker};
 
-impl Truth for Kv {
+impl GroundTruth for WorldStore {
     fn claim(&self, partition: PartitionId) -> Option<&Claim> {
         self.claim(partition)
     }
@@ -23,26 +23,26 @@ impl Truth for Kv {
 
 impl World {
     /// Checks the invariants that must hold at every moment.
-    pub(super) fn judge(&mut self) -> Checked {
+    pub(super) fn check_invariants(&mut self) -> Checked {
         for partition in self.partitions.ids() {
             let executing = self.processes.iter().filter_map(|process| process.executes(partition, self.now));
-            self.checker.judge(partition, executing, &self.kv)?;
-            self.judge_suspended(partition)?;
+            self.checker.check_single_owner(partition, executing, &self.kv)?;
+            self.check_suspended(partition)?;
         }
         Ok(())
     }
 
     /// Checks a write before it is applied.
-    pub(super) fn may_be_written(&self, key: &Key, record: &Record) -> Checked {
+    pub(super) fn check_write(&self, key: &Key, record: &Record) -> Checked {
         let (kv, now) = (&self.kv, self.now);
         match (key, record) {
-            (Key::Own(partition), Record::Own(claim)) => self.checker.claim_follows(kv, *partition, claim),
+            (Key::Own(partition), Record::Own(claim)) => self.checker.check_claim_transition(kv, *partition, claim),
             (Key::Lease(node), Record::Lease(lease)) => match kv.lease(node) {
                 Some(before) => {
                     let written = kv.written.get(key).copied().unwrap_or(0);
                     let silent = Duration::from_nanos(now - written);
-                    lease_follows(before, lease, silent, Duration::from_nanos(LEASE * 100 / 106))?;
-                    not_for_an_outage(kv, lease, written, now)
+                    check_lease_transition(before, lease, silent, Duration::from_nanos(LEASE * 100 / 106))?;
+                    check_not_evicted_by_outage(kv, lease, written, now)
                 }
                 None => Ok(()),
             },
@@ -53,7 +53,7 @@ impl World {
 
 /// A store outage must not cause an eviction: the node must have had a full lease in which to renew, before or after
 /// the outage.
-fn not_for_an_outage(kv: &Kv, lease: &Lease, written: u64, now: u64) -> Checked {
+fn check_not_evicted_by_outage(kv: &WorldStore, lease: &Lease, written: u64, now: u64) -> Checked {
     let Some((from, until)) = kv.outage.filter(|(_, until)| lease.state == LeaseState::Evicted && written < *until)
     else {
         return Ok(());
@@ -68,8 +68,8 @@ fn not_for_an_outage(kv: &Kv, lease: &Lease, written: u64, now: u64) -> Checked 
 
 impl World {
     /// Returns the reason why the ring has not settled, or `None` if it has.
-    pub(super) fn unrest(&self) -> Option<String> {
-        let live: Vec<&Process> = self.processes.iter().filter(|process| process.machine.is_some()).collect();
+    pub(super) fn unsettled_reason(&self) -> Option<String> {
+        let live: Vec<&WorldProcess> = self.processes.iter().filter(|process| process.machine.is_some()).collect();
         for process in &live {
             let report = process.machine.as_ref()?.report();
             if process.draining || report.draining {
@@ -90,10 +90,10 @@ impl World {
             };
             counts[owner] += 1;
         }
-        if let Some(misplaced) = self.misplaced_copy() {
+        if let Some(misplaced) = self.misplaced_replica() {
             return Some(misplaced);
         }
-        if self.wished().is_none_or(|config| config != RingConfig::default()) {
+        if self.current_config().is_none_or(|config| config != RingConfig::default()) {
             return self.unplanned().or_else(|| self.unmet_pin());
         }
         let (least, most) = (counts.iter().min()?, counts.iter().max()?);

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand::RngExt;
 
 use super::checker::Checked;
-use super::process::Mode;
-use super::recovering::Gathering;
-use super::{Due, LEASE, MS, World};
+use super::process::WorldSlotMode;
+use super::recovering::SimRecovery;
+use super::{LEASE, MS, World, WorldEvent};
 use crate::ring::io::{CopySet, Input, OpId};
 use crate::types::{Epoch, NodeId, PartitionId};
 
 /// A write's epoch and its sequence number within the epoch.
-pub(super) type Version = (u64, u64);
+pub(super) type SimVersion = (u64, u64);
 /// An in-sync replica that lags for this long is reported as silent.
 const SILENT_AFTER: u64 = LEASE / 4;
 /// A learner that makes no progress for this long is reported as silent.
@@ -26,48 +26,48 @@ const BATCH: usize = 2;
 
 /// A process's replica of one partition, with its replication state.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Held {
+pub(super) struct SimReplica {
     /// All writes, in order. `None` if there is no complete replica.
-    pub(super) log: Option<Vec<Version>>,
+    pub(super) log: Option<Vec<SimVersion>>,
     pub(super) promised: Epoch,
     /// The epoch of the last log received. Shorter logs from that epoch are stale.
     fed_at: Epoch,
     /// Number of logs received from owners.
     pub(super) fed: u64,
     pub(super) unwanted: Option<Epoch>,
-    pub(super) asking: bool,
-    pub(super) lead: Option<Lead>,
+    pub(super) drop_requested: bool,
+    pub(super) lead: Option<SimLeader>,
 }
 
 /// An owner's replication state.
 #[derive(Debug, Clone)]
-pub(super) struct Lead {
+pub(super) struct SimLeader {
     pub(super) epoch: Epoch,
     op: OpId,
     pub(super) set: CopySet,
-    pub(super) followers: BTreeMap<NodeId, Following>,
+    pub(super) followers: BTreeMap<NodeId, SimFollower>,
     written: u64,
     ticking: bool,
     transfer: bool,
-    pub(super) gathering: Option<Gathering>,
+    pub(super) gathering: Option<SimRecovery>,
 }
 
 /// The owner's view of one follower since it was last added.
 #[derive(Debug, Clone)]
-pub(super) struct Following {
+pub(super) struct SimFollower {
     /// Distinguishes acknowledgements from those sent before the follower was last added.
     term: u64,
     pub(super) acked: Option<usize>,
     behind_since: Option<u64>,
-    told_silent: bool,
-    told_caught_up: bool,
+    reported_silent: bool,
+    reported_caught_up: bool,
     /// For a node being added to the set: the log length it must reach before it is recorded.
     goal: Option<usize>,
 }
 
 /// The process, session, partition and epoch that a step belongs to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct At {
+pub(super) struct StepContext {
     pub(super) process: usize,
     pub(super) session: u32,
     pub(super) partition: PartitionId,
@@ -76,28 +76,28 @@ pub(super) struct At {
 
 /// A scheduled replication step.
 #[derive(Debug, Clone)]
-pub(super) enum Step {
+pub(super) enum SimReplicationStep {
     /// An owner checks its followers' progress.
-    Tick(At),
+    Tick(StepContext),
     /// The owner's log reaches a follower.
-    Feed { at: At, to: NodeId, term: u64, log: Vec<Version> },
+    Feed { at: StepContext, to: NodeId, term: u64, log: Vec<SimVersion> },
     /// A follower's acknowledgement reaches the owner.
-    Ack { at: At, from: NodeId, term: u64, length: usize },
+    Ack { at: StepContext, from: NodeId, term: u64, length: usize },
     /// A client write. Repeats until the partition's mode changes.
-    Write { at: At, parking: u64 },
+    Write { at: StepContext, parking: u64 },
     /// A node with an unwanted replica asks the owner for permission to drop it.
-    AskDrop { at: At },
+    AskDrop { at: StepContext },
     /// Permission to drop arrives. It is void if the replica has received a log since.
-    MayDrop { at: At, fed: u64 },
+    MayDrop { at: StepContext, fed: u64 },
     /// A recovering owner requests a survivor's log.
-    Promise { at: At, to: NodeId },
+    Promise { at: StepContext, to: NodeId },
     /// The survivor's response.
-    Promised { at: At, from: NodeId, log: Option<Vec<Version>> },
+    Promised { at: StepContext, from: NodeId, log: Option<Vec<SimVersion>> },
     /// A recovery phase times out; survivors that have not responded are left out.
-    Gather { at: At, last: bool },
+    Gather { at: StepContext, last: bool },
 }
 
-impl Lead {
+impl SimLeader {
     pub(super) fn new(epoch: Epoch, set: CopySet) -> Self {
         let followers = BTreeMap::new();
         let (ticking, transfer, gathering) = (false, false, None);
@@ -107,8 +107,14 @@ impl Lead {
     /// Sets the followers, keeping the progress of existing ones.
     pub(super) fn follow(&mut self, ids: BTreeSet<NodeId>, term: u64) {
         self.followers.retain(|id, _| ids.contains(id));
-        let fresh =
-            Following { term, acked: None, behind_since: None, told_silent: false, told_caught_up: false, goal: None };
+        let fresh = SimFollower {
+            term,
+            acked: None,
+            behind_since: None,
+            reported_silent: false,
+            reported_caught_up: false,
+            goal: None,
+        };
         for id in ids {
             self.followers.entry(id).or_insert_with(|| fresh.clone());
         }
@@ -122,17 +128,17 @@ impl Lead {
 }
 
 impl World {
-    pub(super) fn held(&mut self, process: usize, partition: PartitionId) -> &mut Held {
+    pub(super) fn held(&mut self, process: usize, partition: PartitionId) -> &mut SimReplica {
         &mut self.processes[process].held[partition.index()]
     }
 
-    pub(super) fn at(&self, process: usize, partition: PartitionId, epoch: Epoch) -> At {
-        At { process, session: self.processes[process].session, partition, epoch }
+    pub(super) fn at(&self, process: usize, partition: PartitionId, epoch: Epoch) -> StepContext {
+        StepContext { process, session: self.processes[process].session, partition, epoch }
     }
 
-    pub(super) fn later(&mut self, from: u64, to: u64, step: Step) {
+    pub(super) fn later(&mut self, from: u64, to: u64, step: SimReplicationStep) {
         let delay = self.rng.random_range(from..=to);
-        self.due_in(delay, Due::Copying(step));
+        self.schedule_in(delay, WorldEvent::Copying(step));
     }
 
     pub(super) fn process_of(&self, id: &NodeId) -> Option<usize> {
@@ -144,16 +150,16 @@ impl World {
     }
 
     /// Executes a step, or postpones it while its process is paused.
-    pub(super) fn copying(&mut self, step: Step) -> Checked {
+    pub(super) fn copying(&mut self, step: SimReplicationStep) -> Checked {
         let here = match &step {
-            Step::Feed { to, .. } | Step::Promise { to, .. } => self.process_of(to),
-            Step::Tick(at)
-            | Step::Ack { at, .. }
-            | Step::Write { at, .. }
-            | Step::AskDrop { at }
-            | Step::MayDrop { at, .. }
-            | Step::Promised { at, .. }
-            | Step::Gather { at, .. } => {
+            SimReplicationStep::Feed { to, .. } | SimReplicationStep::Promise { to, .. } => self.process_of(to),
+            SimReplicationStep::Tick(at)
+            | SimReplicationStep::Ack { at, .. }
+            | SimReplicationStep::Write { at, .. }
+            | SimReplicationStep::AskDrop { at }
+            | SimReplicationStep::MayDrop { at, .. }
+            | SimReplicationStep::Promised { at, .. }
+            | SimReplicationStep::Gather { at, .. } => {
                 Some(at.process).filter(|process| self.processes[*process].session == at.session)
             }
         };
@@ -163,15 +169,15 @@ impl World {
             return Ok(());
         }
         match step {
-            Step::Tick(at) => self.tick(at),
-            Step::Feed { at, to, term, log } => self.fed(process, at, (to, term), log),
-            Step::Ack { at, from, term, length } => self.acked(at, &from, term, length),
-            Step::Write { at, parking } => self.written(at, parking),
-            Step::AskDrop { at } => self.ask_drop(at),
-            Step::MayDrop { at, fed } => self.may_drop(at, fed),
-            Step::Promise { at, to } => self.promise(process, at, to),
-            Step::Promised { at, from, log } => self.promised(at, from, log),
-            Step::Gather { at, last } => self.gather(at, last),
+            SimReplicationStep::Tick(at) => self.tick(at),
+            SimReplicationStep::Feed { at, to, term, log } => self.receive_log(process, at, (to, term), log),
+            SimReplicationStep::Ack { at, from, term, length } => self.acked(at, &from, term, length),
+            SimReplicationStep::Write { at, parking } => self.written(at, parking),
+            SimReplicationStep::AskDrop { at } => self.request_drop(at),
+            SimReplicationStep::MayDrop { at, fed } => self.may_drop(at, fed),
+            SimReplicationStep::Promise { at, to } => self.promise(process, at, to),
+            SimReplicationStep::Promised { at, from, log } => self.promised(at, from, log),
+            SimReplicationStep::Gather { at, last } => self.gather(at, last),
         }
     }
 
@@ -193,7 +199,7 @@ impl World {
         let all = set.in_sync.iter().chain(set.pending.iter().flatten()).chain(&set.learners);
         let all: BTreeSet<NodeId> = all.filter(|id| **id != me).cloned().collect();
         let before = held.lead.take().filter(|lead| lead.epoch == epoch);
-        let mut lead = before.unwrap_or_else(|| Lead::new(epoch, set.clone()));
+        let mut lead = before.unwrap_or_else(|| SimLeader::new(epoch, set.clone()));
         lead.follow(all, op.0);
         let length = held.log.as_ref().map_or(0, Vec::len);
         let added = |id: &NodeId, set: &CopySet| {
@@ -206,15 +212,15 @@ impl World {
         (lead.op, lead.set, lead.gathering) = (op, set, None);
         held.lead = Some(lead);
         let at = self.at(process, partition, epoch);
-        ids.iter().for_each(|id| self.tell_progress(at, id));
+        ids.iter().for_each(|id| self.report_progress(at, id));
         self.start_ticking(process, partition);
     }
 
     pub(super) fn start_ticking(&mut self, process: usize, partition: PartitionId) {
         let Some(lead) = &mut self.held(process, partition).lead else { return };
         if !std::mem::replace(&mut lead.ticking, true) {
-            let at = At { epoch: lead.epoch, ..self.at(process, partition, Epoch::ZERO) };
-            self.later(MS, 5 * MS, Step::Tick(at));
+            let at = StepContext { epoch: lead.epoch, ..self.at(process, partition, Epoch::ZERO) };
+            self.later(MS, 5 * MS, SimReplicationStep::Tick(at));
         }
     }
 
@@ -223,13 +229,13 @@ impl World {
         if self.replicates {
             let parking = self.processes[process].parts[partition.index()].parking;
             let at = self.at(process, partition, epoch);
-            self.later(MS, 50 * MS, Step::Write { at, parking });
+            self.later(MS, 50 * MS, SimReplicationStep::Write { at, parking });
         }
     }
 
-    fn written(&mut self, at: At, parking: u64) -> Checked {
+    fn written(&mut self, at: StepContext, parking: u64) -> Checked {
         let part = &self.processes[at.process].parts[at.partition.index()];
-        if part.parking != parking || part.mode != Mode::Serve {
+        if part.parking != parking || part.mode != WorldSlotMode::Serve {
             return Ok(());
         }
         let executes = self.processes[at.process].executes(at.partition, self.now).is_some();
@@ -243,11 +249,11 @@ impl World {
             self.commit(at.process, at.partition)?;
         }
         let longest = if self.faulty { 250 * MS } else { 900 * MS };
-        self.later(20 * MS, longest, Step::Write { at, parking });
+        self.later(20 * MS, longest, SimReplicationStep::Write { at, parking });
         Ok(())
     }
 
-    fn tick(&mut self, at: At) -> Checked {
+    fn tick(&mut self, at: StepContext) -> Checked {
         let now = self.now;
         let held = self.held(at.process, at.partition);
         let Some(log) = held.log.clone() else { return Ok(()) };
@@ -263,7 +269,9 @@ impl World {
             let since = *follower.behind_since.get_or_insert(now);
             let member = set.in_sync.contains(id) || set.pending.iter().flatten().any(|other| other == id);
             let patience = if member { SILENT_AFTER } else { LEARNER_SILENT_AFTER };
-            if now - since > patience && lead.gathering.is_none() && !std::mem::replace(&mut follower.told_silent, true)
+            if now - since > patience
+                && lead.gathering.is_none()
+                && !std::mem::replace(&mut follower.reported_silent, true)
             {
                 silent.push(id.clone());
             }
@@ -272,17 +280,17 @@ impl World {
         lead.ticking = behind || lead.transfer;
         let again = lead.ticking;
         for (to, term, copy) in sends {
-            let lost = self.faulty && self.chance(self.odds.lost);
+            let lost = self.faulty && self.roll_percent(self.odds.lost);
             if !lost {
                 let longest = if copy { 400 * MS } else { 15 * MS };
-                self.later(MS / 10, longest, Step::Feed { at, to, term, log: log.clone() });
+                self.later(MS / 10, longest, SimReplicationStep::Feed { at, to, term, log: log.clone() });
             }
         }
         for node in silent {
             let (partition, epoch) = (at.partition, at.epoch);
-            self.due_in(
+            self.schedule_in(
                 MS,
-                Due::Deliver {
+                WorldEvent::Deliver {
                     process: at.process,
                     session: at.session,
                     input: Input::Silent { partition, epoch, node },
@@ -290,14 +298,20 @@ impl World {
             );
         }
         if again {
-            self.later(40 * MS, 70 * MS, Step::Tick(at));
+            self.later(40 * MS, 70 * MS, SimReplicationStep::Tick(at));
         }
         self.transfer_done(at);
         Ok(())
     }
 
     /// Handles the arrival of the owner's log at a follower.
-    fn fed(&mut self, process: usize, at: At, (to, term): (NodeId, u64), log: Vec<Version>) -> Checked {
+    fn receive_log(
+        &mut self,
+        process: usize,
+        at: StepContext,
+        (to, term): (NodeId, u64),
+        log: Vec<SimVersion>,
+    ) -> Checked {
         if process == at.process {
             return Ok(());
         }
@@ -314,35 +328,35 @@ impl World {
         (held.promised, held.fed_at) = (at.epoch, at.epoch);
         let length = held.log.as_ref().map_or(0, Vec::len);
         let unwanted = held.unwanted == Some(at.epoch);
-        self.check_copies(at.partition)?;
+        self.check_replicas(at.partition)?;
         if unwanted {
-            self.start_asking(process, at.partition, at.epoch);
+            self.start_drop_requests(process, at.partition, at.epoch);
         }
-        let lost = self.faulty && self.chance(self.odds.lost);
+        let lost = self.faulty && self.roll_percent(self.odds.lost);
         if !lost {
-            let longest = if self.faulty && self.chance(5) { LEASE } else { 15 * MS };
-            self.later(MS / 10, longest, Step::Ack { at, from: to, term, length });
+            let longest = if self.faulty && self.roll_percent(5) { LEASE } else { 15 * MS };
+            self.later(MS / 10, longest, SimReplicationStep::Ack { at, from: to, term, length });
         }
         Ok(())
     }
 
-    fn acked(&mut self, at: At, from: &NodeId, term: u64, length: usize) -> Checked {
+    fn acked(&mut self, at: StepContext, from: &NodeId, term: u64, length: usize) -> Checked {
         let held = self.held(at.process, at.partition);
         let Some(lead) = held.lead.as_mut().filter(|lead| lead.epoch == at.epoch) else { return Ok(()) };
         let Some(follower) = lead.followers.get_mut(from).filter(|follower| follower.term == term) else {
             return Ok(());
         };
         if follower.acked.is_none_or(|acked| acked < length) {
-            (follower.acked, follower.behind_since, follower.told_silent) = (Some(length), None, false);
+            (follower.acked, follower.behind_since, follower.reported_silent) = (Some(length), None, false);
         }
-        self.tell_progress(at, from);
+        self.report_progress(at, from);
         self.transfer_done(at);
         self.commit(at.process, at.partition)
     }
 
     /// Reports `CaughtUp` for a learner that is nearly up to date, or for a new member that has every write from before
     /// it was added.
-    fn tell_progress(&mut self, at: At, from: &NodeId) {
+    fn report_progress(&mut self, at: StepContext, from: &NodeId) {
         let held = self.held(at.process, at.partition);
         let Some(log) = held.log.as_ref().map(Vec::len) else { return };
         let Some(lead) = held.lead.as_mut().filter(|lead| lead.gathering.is_none()) else { return };
@@ -350,21 +364,21 @@ impl World {
         let Some(follower) = lead.followers.get_mut(from) else { return };
         let Some(length) = follower.acked else { return };
         let joined = follower.goal.take_if(|goal| *goal <= length).is_some();
-        let learned = learns && length + BATCH >= log && !std::mem::replace(&mut follower.told_caught_up, true);
+        let learned = learns && length + BATCH >= log && !std::mem::replace(&mut follower.reported_caught_up, true);
         if !joined && !learned {
             return;
         }
         let (partition, epoch, node) = (at.partition, at.epoch, from.clone());
-        let longest = if self.faulty && self.chance(20) { LEASE } else { 10 * MS };
+        let longest = if self.faulty && self.roll_percent(20) { LEASE } else { 10 * MS };
         let delay = self.rng.random_range(MS / 10..=longest);
         let input = Input::CaughtUp { partition, epoch, node, op };
-        self.due_in(delay, Due::Deliver { process: at.process, session: at.session, input });
+        self.schedule_in(delay, WorldEvent::Deliver { process: at.process, session: at.session, input });
     }
 
     /// Commits the writes that both sets have, provided that the owner's gate is open and it is not forwarding.
     pub(super) fn commit(&mut self, process: usize, partition: PartitionId) -> Checked {
         let node = &self.processes[process];
-        if node.local(self.now) >= node.gate || node.parts[partition.index()].mode == Mode::Forward {
+        if node.local(self.now) >= node.gate || node.parts[partition.index()].mode == WorldSlotMode::Forward {
             return Ok(());
         }
         let Some(me) = self.own_id(process) else { return Ok(()) };
@@ -382,7 +396,7 @@ impl World {
             ));
         }
         self.committed[partition.index()] = log[..committed].to_vec();
-        self.check_copies(partition)
+        self.check_replicas(partition)
     }
 
     /// Starts a handoff to an in-sync replica, which completes once every member has every write.
@@ -393,7 +407,7 @@ impl World {
         self.start_ticking(process, partition);
     }
 
-    fn transfer_done(&mut self, at: At) {
+    fn transfer_done(&mut self, at: StepContext) {
         let held = self.held(at.process, at.partition);
         let Some(log) = held.log.as_ref().map(Vec::len) else { return };
         let Some(lead) = held.lead.as_mut().filter(|lead| lead.transfer) else { return };
@@ -402,7 +416,7 @@ impl World {
             lead.transfer = false;
             let (partition, epoch, result) = (at.partition, at.epoch, Ok(0));
             let input = Input::Transferred { partition, epoch, result };
-            self.due_in(MS / 10, Due::Deliver { process: at.process, session: at.session, input });
+            self.schedule_in(MS / 10, WorldEvent::Deliver { process: at.process, session: at.session, input });
         }
     }
 }

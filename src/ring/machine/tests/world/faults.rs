@@ -5,22 +5,22 @@ use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 use super::checker::Checked;
-use super::copying::Held;
-use super::process::{Part, Process};
-use super::{Due, LEASE, MS, World};
+use super::copying::SimReplica;
+use super::process::{WorldPartition, WorldProcess};
+use super::{LEASE, MS, World, WorldEvent};
 use crate::ring::io::Input;
 use crate::ring::machine::Machine;
 use crate::ring::settings::Identity;
 use crate::types::{Generation, NodeName, Time};
 
 /// Probability, in percent, that a crashed process restarts.
-pub(super) const CRASHED: u32 = 70;
+pub(super) const RESTART_PERCENT: u32 = 70;
 
 /// One in this many replicated simulations has a network partition that outlasts a suspended owner's time limit.
-const PARTED: u64 = 10;
+const ISOLATION_ONE_IN: u64 = 10;
 /// Length of the fault phase in such a simulation: long enough for the other nodes to stop waiting and start without
 /// the isolated ones.
-const PARTED_FOR: u64 = 18 * LEASE;
+const ISOLATION_DURATION: u64 = 18 * LEASE;
 
 /// Fault probabilities, in percent, and delays. Generated once per seed.
 #[derive(Debug, Clone)]
@@ -65,14 +65,14 @@ pub(super) enum Fault {
     Drain(usize),
     Cut(usize),
     /// Disconnects a process until everything heals.
-    Part(usize),
-    Mend(usize),
-    NatsAway,
-    NatsBack,
+    Isolate(usize),
+    Reconnect(usize),
+    NatsDown,
+    NatsUp,
     /// Starts a second process with the name of a live node.
-    Twin(usize),
+    DuplicateName(usize),
     /// Operators change the configuration.
-    Wish,
+    Reconfigure,
 }
 
 impl World {
@@ -80,9 +80,9 @@ impl World {
         // Clock drift is less than 5% in either direction.
         let rate = self.rng.random_range(955_000..=1_045_000);
         let offset = self.rng.random_range(1..=1000) * LEASE;
-        self.processes.push(Process {
+        self.processes.push(WorldProcess {
             name,
-            life: 1,
+            run_id: 1,
             session: 0,
             machine: None,
             rate,
@@ -90,10 +90,10 @@ impl World {
             paused: false,
             backlog: std::collections::VecDeque::new(),
             data_up: true,
-            told_up: true,
+            reported_up: true,
             gate: Time::ZERO,
-            parts: vec![Part::default(); usize::from(self.partitions.get())],
-            held: vec![Held::default(); usize::from(self.partitions.get())],
+            parts: vec![WorldPartition::default(); usize::from(self.partitions.get())],
+            held: vec![SimReplica::default(); usize::from(self.partitions.get())],
             scope: None,
             lease_watch: 0,
             ring_live: false,
@@ -110,9 +110,9 @@ impl World {
     pub(super) fn schedule_faults(&mut self, nodes: usize) {
         let end = self.odds.trouble_for;
         for process in 0..nodes {
-            let latest = if self.chance(60) { LEASE / 4 } else { end };
+            let latest = if self.roll_percent(60) { LEASE / 4 } else { end };
             let at = self.rng.random_range(0..latest);
-            self.due_at(at, Due::Fault(Fault::Start(process)));
+            self.schedule_at(at, WorldEvent::Fault(Fault::Start(process)));
         }
         for _ in 0..self.rng.random_range(0..=6) {
             let process = self.rng.random_range(0..nodes);
@@ -122,47 +122,47 @@ impl World {
                 4..=6 => Fault::Crash(process),
                 7..=8 => Fault::Drain(process),
                 9..=10 => Fault::Cut(process),
-                11..=12 => Fault::NatsAway,
-                _ => Fault::Twin(process),
+                11..=12 => Fault::NatsDown,
+                _ => Fault::DuplicateName(process),
             };
-            self.due_at(at, Due::Fault(fault));
+            self.schedule_at(at, WorldEvent::Fault(fault));
         }
     }
 
     /// Isolates a group of nodes, possibly whole in-sync sets, from the store but not from each other. Uses a separate
     /// RNG so that other seeds are unaffected.
-    pub(super) fn schedule_parting(&mut self, seed: u64, nodes: usize) {
-        if !self.replicates || !seed.is_multiple_of(PARTED) || nodes < 2 {
+    pub(super) fn schedule_isolation(&mut self, seed: u64, nodes: usize) {
+        if !self.replicates || !seed.is_multiple_of(ISOLATION_ONE_IN) || nodes < 2 {
             return;
         }
         let mut rng = StdRng::seed_from_u64(seed);
-        self.odds.trouble_for = PARTED_FOR;
+        self.odds.trouble_for = ISOLATION_DURATION;
         let at = rng.random_range(LEASE..3 * LEASE);
         let (from, parted) = (rng.random_range(0..nodes), rng.random_range(1..nodes));
         for process in (from..from + parted).map(|process| process % nodes) {
-            self.due_at(at + rng.random_range(0..MS), Due::Fault(Fault::Part(process)));
+            self.schedule_at(at + rng.random_range(0..MS), WorldEvent::Fault(Fault::Isolate(process)));
         }
     }
 
     pub(super) fn is_linked(&self, process: usize) -> bool {
-        self.processes[process].data_up && !self.nats_away
+        self.processes[process].data_up && !self.nats_down
     }
 
-    pub(super) fn strike(&mut self, fault: Fault) -> Checked {
+    pub(super) fn inject(&mut self, fault: Fault) -> Checked {
         self.note(|| format!("!! {fault:?}"));
         let far = self.rng.random_range(LEASE / 10..=5 * LEASE / 2);
         match fault {
             Fault::Start(process) => self.start(process),
             Fault::Pause(process) if self.faulty && !self.processes[process].paused => {
                 self.processes[process].paused = true;
-                let life = self.processes[process].life;
-                self.due_in(far, Due::Fault(Fault::Resume(process, life)));
+                let run_id = self.processes[process].run_id;
+                self.schedule_in(far, WorldEvent::Fault(Fault::Resume(process, run_id)));
                 Ok(())
             }
-            Fault::Resume(process, life) if self.processes[process].life == life => self.resume(process),
+            Fault::Resume(process, run_id) if self.processes[process].run_id == run_id => self.resume(process),
             Fault::Crash(process) if self.faulty && self.processes[process].machine.is_some() => {
                 self.end_session(process);
-                self.end_life(process, CRASHED);
+                self.exit_process(process, RESTART_PERCENT);
                 Ok(())
             }
             Fault::Drain(process) if self.processes[process].machine.is_some() => {
@@ -171,27 +171,27 @@ impl World {
                 self.deliver(process, session, Input::Drain)
             }
             Fault::Cut(process) if self.faulty => {
-                self.due_in(far, Due::Fault(Fault::Mend(process)));
+                self.schedule_in(far, WorldEvent::Fault(Fault::Reconnect(process)));
                 self.link(process, false)
             }
-            Fault::Part(process) => self.link(process, false),
-            Fault::Mend(process) => self.link(process, true),
-            Fault::NatsAway if self.faulty => {
-                self.due_in(far, Due::Fault(Fault::NatsBack));
+            Fault::Isolate(process) => self.link(process, false),
+            Fault::Reconnect(process) => self.link(process, true),
+            Fault::NatsDown if self.faulty => {
+                self.schedule_in(far, WorldEvent::Fault(Fault::NatsUp));
                 self.nats(false)
             }
-            Fault::NatsBack => self.nats(true),
-            Fault::Twin(process) if self.faulty => {
+            Fault::NatsUp => self.nats(true),
+            Fault::DuplicateName(process) if self.faulty => {
                 self.add_process(self.processes[process].name.clone());
                 self.start(self.processes.len() - 1)
             }
-            Fault::Wish => self.wish(),
+            Fault::Reconfigure => self.write_random_config(),
             _ => Ok(()),
         }
     }
 
     pub(super) fn start_later(&mut self, process: usize, delay: u64) {
-        self.due_in(delay, Due::Fault(Fault::Start(process)));
+        self.schedule_in(delay, WorldEvent::Fault(Fault::Start(process)));
     }
 
     /// Starts a new incarnation.
@@ -199,7 +199,7 @@ impl World {
         if self.processes[process].machine.is_some() {
             return Ok(());
         }
-        let who = Identity {
+        let identity = Identity {
             node: self.processes[process].name.clone(),
             incarnation_id: Uuid::from_u128(self.rng.random()),
             generation: Generation::new(1),
@@ -213,12 +213,12 @@ impl World {
         };
         let lags = std::array::from_fn(|_| one_of(&mut self.rng, &[2, 2, 20, 200, 800]) * MS);
         let node = &mut self.processes[process];
-        let machine = Machine::new(who, self.timing.clone(), node.local(self.now));
+        let machine = Machine::new(identity, self.timing.clone(), node.local(self.now));
         let scope = machine.first_scope();
         (node.machine, node.lags) = (Some(machine), lags);
         (node.session, node.wake_at) = (node.session + 1, 0);
-        let (session, up, drain) = (node.session, node.told_up, node.draining);
-        self.due_in(MS, Due::RingWatch { process, session });
+        let (session, up, drain) = (node.session, node.reported_up, node.draining);
+        self.schedule_in(MS, WorldEvent::RingWatch { process, session });
         self.watch_leases(process, Some(scope));
         self.deliver(process, session, Input::Connection(up))?;
         // A drain request carries over to the process's next session.
@@ -231,8 +231,8 @@ impl World {
         node.machine = None;
         node.session += 1;
         node.gate = Time::ZERO;
-        node.parts.fill(Part::default());
-        node.held.fill(Held::default());
+        node.parts.fill(WorldPartition::default());
+        node.held.fill(SimReplica::default());
         node.backlog.clear();
         (node.ring_live, node.lease_live) = (false, false);
         node.delivered.clear();
@@ -240,16 +240,16 @@ impl World {
     }
 
     /// Ends the process, and restarts it with probability `percent`, possibly under a new name.
-    pub(super) fn end_life(&mut self, process: usize, percent: u32) {
+    pub(super) fn exit_process(&mut self, process: usize, percent: u32) {
         let node = &mut self.processes[process];
-        node.life += 1;
+        node.run_id += 1;
         (node.paused, node.draining) = (false, false);
         // After healing, only processes that exited involuntarily restart.
-        let returns = if self.faulty { self.chance(percent) } else { percent >= CRASHED };
+        let returns = if self.faulty { self.roll_percent(percent) } else { percent >= RESTART_PERCENT };
         if !returns {
             return;
         }
-        if self.faulty && self.chance(20) {
+        if self.faulty && self.roll_percent(20) {
             let name = NodeName::new(format!("m{}", self.processes.len() + 1)).expect("a name");
             self.processes[process].name = name;
         }
@@ -262,7 +262,7 @@ impl World {
         node.paused = false;
         let session = node.session;
         let mut backlog = std::mem::take(&mut node.backlog);
-        if self.chance(50) {
+        if self.roll_percent(50) {
             backlog.push_front(Input::Wake);
         }
         backlog.push_back(Input::Wake);
@@ -287,8 +287,8 @@ impl World {
     fn link_changed(&mut self, process: usize) -> Checked {
         self.watches_changed(process);
         let node = &mut self.processes[process];
-        let up = node.data_up && !(self.nats_away && self.connections_dropped);
-        if std::mem::replace(&mut node.told_up, up) == up {
+        let up = node.data_up && !(self.nats_down && self.connections_dropped);
+        if std::mem::replace(&mut node.reported_up, up) == up {
             return Ok(());
         }
         let session = node.session;
@@ -303,21 +303,21 @@ impl World {
         (node.ring_live, node.lease_live) = (false, false);
         if up && node.machine.is_some() {
             let delay = self.rng.random_range(MS..=200 * MS);
-            self.due_in(delay, Due::RingWatch { process, session });
+            self.schedule_in(delay, WorldEvent::RingWatch { process, session });
             self.watch_leases(process, None);
         }
     }
 
     fn nats(&mut self, back: bool) -> Checked {
-        if self.nats_away != back {
+        if self.nats_down != back {
             return Ok(());
         }
-        self.nats_away = !back;
+        self.nats_down = !back;
         if !back {
-            self.connections_dropped = self.chance(50);
-            self.away_since = self.now;
-        } else if self.now - self.away_since > LEASE / 2 {
-            self.kv.outage = Some((self.away_since, self.now));
+            self.connections_dropped = self.roll_percent(50);
+            self.down_since = self.now;
+        } else if self.now - self.down_since > LEASE / 2 {
+            self.kv.outage = Some((self.down_since, self.now));
         }
         for process in 0..self.processes.len() {
             self.link_changed(process)?;
@@ -330,7 +330,7 @@ impl World {
         self.note(|| "!! everything heals".to_owned());
         self.faulty = false;
         self.nats(true)?;
-        self.wish_no_more()?;
+        self.heal_config()?;
         for process in 0..self.processes.len() {
             self.link(process, true)?;
             if self.processes[process].paused {
@@ -338,8 +338,8 @@ impl World {
             }
         }
         // A node that is still waiting for its lease does not count: its name may turn out to be in use.
-        let holds = |node: &Process| node.machine.as_ref().is_some_and(|machine| machine.id().is_some());
-        let stays = |node: &Process| holds(node) && !node.draining;
+        let holds = |node: &WorldProcess| node.machine.as_ref().is_some_and(|machine| machine.id().is_some());
+        let stays = |node: &WorldProcess| holds(node) && !node.draining;
         if !self.processes.iter().any(stays) {
             self.add_process(NodeName::new("last").expect("a name"));
             self.start(self.processes.len() - 1)?;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::{Checked, number, play, play_with_copies};
+use super::{Checked, number, play, play_with_replicas};
 use crate::types::guard::{Guard, without};
 
 type Play = fn(u64, bool) -> (Checked, Vec<String>);
@@ -49,7 +49,7 @@ const CAUGHT: &[(Guard, u64)] = &[
 ];
 
 /// Like `CAUGHT`, with replication.
-const CAUGHT_WITH_COPIES: &[(Guard, u64)] = &[
+const CAUGHT_WITH_REPLICAS: &[(Guard, u64)] = &[
     (Guard::TakeoverByMember, 25),
     (Guard::MemberByIncarnation, 138),
     (Guard::PendingBeforeChange, 1),
@@ -63,13 +63,13 @@ const CAUGHT_WITH_COPIES: &[(Guard, u64)] = &[
 
 #[test]
 fn without_a_guard_of_the_in_sync_set_a_seed_breaks_that_is_sound_with_it() {
-    for (guard, seed) in CAUGHT_WITH_COPIES {
+    for (guard, seed) in CAUGHT_WITH_REPLICAS {
         let broken = {
             let _off = without(&[*guard]);
-            play_with_copies(*seed, false).0
+            play_with_replicas(*seed, false).0
         };
         assert!(broken.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
-        assert_eq!(play_with_copies(*seed, false).0, Ok(()), "seed {seed}");
+        assert_eq!(play_with_replicas(*seed, false).0, Ok(()), "seed {seed}");
     }
 }
 
@@ -101,8 +101,8 @@ fn search_for_seeds_that_show_a_guard_to_be_needed() {
 fn search_for_seeds_that_show_a_guard_of_the_in_sync_set_to_be_needed() {
     let Some(seeds) = number("RING_GUARDS") else { return };
     let only = std::env::var("RING_GUARD").ok();
-    let asked = |guard: &Guard| only.as_deref().is_none_or(|only| only == guard.name());
-    for (guard, _) in CAUGHT_WITH_COPIES.iter().filter(|(guard, _)| asked(guard)) {
-        eprintln!("{:24} {:?} with copies", guard.name(), caught(play_with_copies, &[*guard], seeds));
+    let selected = |guard: &Guard| only.as_deref().is_none_or(|only| only == guard.name());
+    for (guard, _) in CAUGHT_WITH_REPLICAS.iter().filter(|(guard, _)| selected(guard)) {
+        eprintln!("{:24} {:?} with copies", guard.name(), caught(play_with_replicas, &[*guard], seeds));
     }
 }

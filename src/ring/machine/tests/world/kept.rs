@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 
 use super::checker::Checked;
-use super::copying::{At, Step};
+use super::copying::{SimReplicationStep, StepContext};
 use super::{MS, World};
 use crate::coord::{Claim, ClaimState, Key, LeaseState, Record};
 use crate::types::{Epoch, PartitionId};
 
 impl World {
     /// Checks that every live member recorded in the claim has all committed writes.
-    pub(super) fn check_copies(&self, partition: PartitionId) -> Checked {
+    pub(super) fn check_replicas(&self, partition: PartitionId) -> Checked {
         let Some(claim) = self.kv.claim(partition).filter(|_| self.replicates) else { return Ok(()) };
         let committed = &self.committed[partition.index()];
         for id in &claim.replicas {
@@ -68,24 +68,24 @@ impl World {
         }
         if held.promised < epoch {
             held.log = None;
-            return self.check_copies(partition);
+            return self.check_replicas(partition);
         }
-        self.start_asking(process, partition, epoch);
+        self.start_drop_requests(process, partition, epoch);
         Ok(())
     }
 
-    pub(super) fn start_asking(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
-        if !std::mem::replace(&mut self.held(process, partition).asking, true) {
+    pub(super) fn start_drop_requests(&mut self, process: usize, partition: PartitionId, epoch: Epoch) {
+        if !std::mem::replace(&mut self.held(process, partition).drop_requested, true) {
             let at = self.at(process, partition, epoch);
-            self.later(MS, 200 * MS, Step::AskDrop { at });
+            self.later(MS, 200 * MS, SimReplicationStep::AskDrop { at });
         }
     }
 
-    pub(super) fn ask_drop(&mut self, at: At) -> Checked {
+    pub(super) fn request_drop(&mut self, at: StepContext) -> Checked {
         let held = self.held(at.process, at.partition);
         let (fed, asks) = (held.fed, held.unwanted == Some(at.epoch) && held.log.is_some());
         if !asks {
-            held.asking = false;
+            held.drop_requested = false;
             return Ok(());
         }
         let Some(me) = self.own_id(at.process) else { return Ok(()) };
@@ -94,22 +94,22 @@ impl World {
             owner.and_then(|claim| self.process_of(&claim.owner)).filter(|owner| !self.processes[*owner].paused);
         let lead = owner.and_then(|owner| self.processes[owner].held[at.partition.index()].lead.as_ref());
         if lead.is_some_and(|lead| lead.epoch == at.epoch && !lead.followers.contains_key(&me)) {
-            self.later(MS / 10, 100 * MS, Step::MayDrop { at, fed });
+            self.later(MS / 10, 100 * MS, SimReplicationStep::MayDrop { at, fed });
         }
-        self.later(200 * MS, 400 * MS, Step::AskDrop { at });
+        self.later(200 * MS, 400 * MS, SimReplicationStep::AskDrop { at });
         Ok(())
     }
 
-    pub(super) fn may_drop(&mut self, at: At, fed: u64) -> Checked {
+    pub(super) fn may_drop(&mut self, at: StepContext, fed: u64) -> Checked {
         let held = self.held(at.process, at.partition);
         if held.unwanted == Some(at.epoch) && held.fed == fed && held.promised == at.epoch {
             held.log = None;
         }
-        self.check_copies(at.partition)
+        self.check_replicas(at.partition)
     }
 
     /// Describes a partition whose replicas differ from the plan or are fewer than possible.
-    pub(super) fn misplaced_copy(&self) -> Option<String> {
+    pub(super) fn misplaced_replica(&self) -> Option<String> {
         let Some((_, Record::Plan(plan))) = self.kv.records.get(&Key::Plan) else {
             return None;
         };

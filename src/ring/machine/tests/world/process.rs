@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::copying::Held;
+use super::copying::SimReplica;
 use crate::coord::{Key, WatchScope};
 use crate::ring::io::Input;
 use crate::ring::machine::Machine;
@@ -10,7 +10,7 @@ use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time};
 
 /// How the server handles requests for a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Mode {
+pub(super) enum WorldSlotMode {
     /// Forwards requests, if it receives any.
     #[default]
     Forward,
@@ -22,8 +22,8 @@ pub(super) enum Mode {
 
 /// A partition's state in one process.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Part {
-    pub(super) mode: Mode,
+pub(super) struct WorldPartition {
+    pub(super) mode: WorldSlotMode,
     /// Incremented on each mode change, so that events from an earlier mode can be ignored.
     pub(super) parking: u64,
     /// The epoch at which the partition was last parked.
@@ -34,9 +34,9 @@ pub(super) struct Part {
 
 /// A simulated process. Each run lasts until a crash or exit, and consists of sessions with one machine each.
 #[derive(Debug)]
-pub(super) struct Process {
+pub(super) struct WorldProcess {
     pub(super) name: NodeName,
-    pub(super) life: u32,
+    pub(super) run_id: u32,
     pub(super) session: u32,
     pub(super) machine: Option<Machine>,
     /// Local clock ticks per million nanoseconds of global time.
@@ -46,10 +46,10 @@ pub(super) struct Process {
     pub(super) backlog: VecDeque<Input>,
     pub(super) data_up: bool,
     /// The connection state last reported to the machine.
-    pub(super) told_up: bool,
+    pub(super) reported_up: bool,
     pub(super) gate: Time,
-    pub(super) parts: Vec<Part>,
-    pub(super) held: Vec<Held>,
+    pub(super) parts: Vec<WorldPartition>,
+    pub(super) held: Vec<SimReplica>,
     pub(super) scope: Option<WatchScope>,
     pub(super) lease_watch: u32,
     pub(super) ring_live: bool,
@@ -63,7 +63,7 @@ pub(super) struct Process {
     pub(super) draining: bool,
 }
 
-impl Process {
+impl WorldProcess {
     /// Converts global time to this process's clock.
     pub(super) fn local(&self, real: u64) -> Time {
         let ticks = u128::from(real) * u128::from(self.rate) / 1_000_000;
@@ -80,7 +80,7 @@ impl Process {
     /// may be partly executed.
     pub(super) fn executes(&self, partition: PartitionId, real: u64) -> Option<(NodeId, Epoch)> {
         let part = &self.parts[partition.index()];
-        let runs = matches!(part.mode, Mode::Serve | Mode::Park { running: true });
+        let runs = matches!(part.mode, WorldSlotMode::Serve | WorldSlotMode::Park { running: true });
         let epoch = part.grant.filter(|_| runs && self.local(real) < self.gate)?;
         Some((self.machine.as_ref()?.id()?, epoch))
     }

@@ -7,15 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::checker::Checked;
-use super::copying::{At, Lead, Step, Version};
-use super::{Due, MS, World};
+use super::copying::{SimLeader, SimReplicationStep, SimVersion, StepContext};
+use super::{MS, World, WorldEvent};
 use crate::ring::io::{CopySet, Input};
 use crate::types::{Consistency, Epoch, NodeId, PartitionId};
 
 /// Progress of a recovery.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Gathering {
-    answers: BTreeMap<NodeId, Option<Vec<Version>>>,
+pub(super) struct SimRecovery {
+    responses: BTreeMap<NodeId, Option<Vec<SimVersion>>>,
     feeding: bool,
 }
 
@@ -33,21 +33,21 @@ impl World {
             factor: 1,
             consistency: Consistency::Eventual,
         };
-        let mut lead = Lead::new(epoch, set);
-        lead.gathering = Some(Gathering::default());
+        let mut lead = SimLeader::new(epoch, set);
+        lead.gathering = Some(SimRecovery::default());
         held.lead = Some(lead);
         let at = self.at(process, partition, epoch);
         for to in survivors.iter().skip(1) {
-            let lost = self.faulty && self.chance(self.odds.lost);
+            let lost = self.faulty && self.roll_percent(self.odds.lost);
             if !lost {
-                self.later(MS / 10, 20 * MS, Step::Promise { at, to: to.clone() });
+                self.later(MS / 10, 20 * MS, SimReplicationStep::Promise { at, to: to.clone() });
             }
         }
         let wait = if survivors.len() > 1 { 100 * MS } else { MS };
-        self.later(wait, wait, Step::Gather { at, last: false });
+        self.later(wait, wait, SimReplicationStep::Gather { at, last: false });
     }
 
-    pub(super) fn promise(&mut self, process: usize, at: At, to: NodeId) -> Checked {
+    pub(super) fn promise(&mut self, process: usize, at: StepContext, to: NodeId) -> Checked {
         let held = self.held(process, at.partition);
         if held.promised > at.epoch || process == at.process {
             return Ok(());
@@ -55,25 +55,25 @@ impl World {
         held.promised = at.epoch;
         held.lead = None;
         let log = held.log.clone();
-        self.later(MS / 10, 20 * MS, Step::Promised { at, from: to, log });
+        self.later(MS / 10, 20 * MS, SimReplicationStep::Promised { at, from: to, log });
         Ok(())
     }
 
-    fn gathering(&mut self, at: At) -> Option<&mut Lead> {
+    fn gathering(&mut self, at: StepContext) -> Option<&mut SimLeader> {
         let lead = self.held(at.process, at.partition).lead.as_mut()?;
         (lead.epoch == at.epoch && lead.gathering.is_some()).then_some(lead)
     }
 
-    pub(super) fn promised(&mut self, at: At, from: NodeId, log: Option<Vec<Version>>) -> Checked {
+    pub(super) fn promised(&mut self, at: StepContext, from: NodeId, log: Option<Vec<SimVersion>>) -> Checked {
         if let Some(gathering) = self.gathering(at).and_then(|lead| lead.gathering.as_mut())
             && !gathering.feeding
         {
-            gathering.answers.insert(from, log);
+            gathering.responses.insert(from, log);
         }
         Ok(())
     }
 
-    pub(super) fn gather(&mut self, at: At, last: bool) -> Checked {
+    pub(super) fn gather(&mut self, at: StepContext, last: bool) -> Checked {
         let Some(lead) = self.gathering(at) else { return Ok(()) };
         if last {
             let everything = lead.followers.clone();
@@ -85,20 +85,20 @@ impl World {
         }
         let Some(gathering) = &mut lead.gathering else { return Ok(()) };
         gathering.feeding = true;
-        let answers = gathering.answers.clone();
+        let responses = gathering.responses.clone();
         let held = self.held(at.process, at.partition);
         let own = held.log.take().unwrap_or_default();
-        let all = answers.values().flatten().cloned().chain([own]);
+        let all = responses.values().flatten().cloned().chain([own]);
         let longest = all.max_by_key(|log| (log.last().copied(), log.len())).unwrap_or_default();
-        let begins = |log: &Option<Vec<Version>>| log.as_ref().is_some_and(|log| longest.starts_with(log));
-        let fed: BTreeSet<NodeId> = answers.iter().filter(|(_, log)| begins(log)).map(|(id, _)| id.clone()).collect();
+        let begins = |log: &Option<Vec<SimVersion>>| log.as_ref().is_some_and(|log| longest.starts_with(log));
+        let fed: BTreeSet<NodeId> = responses.iter().filter(|(_, log)| begins(log)).map(|(id, _)| id.clone()).collect();
         held.log = Some(longest);
         let wait = if fed.is_empty() { MS } else { 150 * MS };
         if let Some(lead) = &mut held.lead {
             lead.follow(fed, 0);
         }
         self.start_ticking(at.process, at.partition);
-        self.due_in(wait, Due::Copying(Step::Gather { at, last: true }));
-        self.check_copies(at.partition)
+        self.schedule_in(wait, WorldEvent::Copying(SimReplicationStep::Gather { at, last: true }));
+        self.check_replicas(at.partition)
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use rand::RngExt;
 
 use super::checker::Checked;
-use super::{Due, MS, World};
+use super::{MS, World, WorldEvent};
 use crate::coord::Update;
 use crate::coord::{CasError, Claim, Key, Lease, Record, Revision, WatchScope};
 use crate::ring::io::{Input, OpId};
@@ -17,7 +17,7 @@ use crate::types::{NodeName, PartitionId};
 
 /// The records, and when they were written.
 #[derive(Debug, Default)]
-pub(super) struct Kv {
+pub(super) struct WorldStore {
     pub(super) last: u64,
     pub(super) records: BTreeMap<Key, (Revision, Record)>,
     pub(super) written: BTreeMap<Key, u64>,
@@ -25,7 +25,7 @@ pub(super) struct Kv {
     pub(super) outage: Option<(u64, u64)>,
 }
 
-impl Kv {
+impl WorldStore {
     pub(super) fn claim(&self, partition: PartitionId) -> Option<&Claim> {
         match &self.records.get(&Key::Own(partition))?.1 {
             Record::Own(claim) => Some(claim),
@@ -54,7 +54,7 @@ impl Kv {
 
 /// A write in flight to the store.
 #[derive(Debug, Clone)]
-pub(super) struct Writing {
+pub(super) struct WorldWrite {
     pub(super) process: usize,
     pub(super) session: u32,
     pub(super) op: OpId,
@@ -62,7 +62,7 @@ pub(super) struct Writing {
     pub(super) expected: Revision,
     pub(super) record: Record,
     /// The response deadline. `None` if the writer has been given a timeout instead.
-    pub(super) answer_by: Option<u64>,
+    pub(super) respond_by: Option<u64>,
 }
 
 /// Whether a watch of `scope` follows `key`.
@@ -105,19 +105,19 @@ impl World {
         self.rng.random_range(MS / 10..=most)
     }
 
-    fn answer(&mut self, writing: &Writing, at: u64, result: Result<Revision, CasError>) {
-        let Writing { process, session, op, .. } = *writing;
-        self.due_at(at, Due::Deliver { process, session, input: Input::Cas { op, result } });
+    fn respond(&mut self, writing: &WorldWrite, at: u64, result: Result<Revision, CasError>) {
+        let WorldWrite { process, session, op, .. } = *writing;
+        self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::Cas { op, result } });
     }
 
     /// Sends a machine's write. `timeout` is in global time.
-    pub(super) fn send_write(&mut self, mut writing: Writing, heartbeat: bool, timeout: u64) {
+    pub(super) fn send_write(&mut self, mut writing: WorldWrite, heartbeat: bool, timeout: u64) {
         let deadline = self.now + timeout;
-        let linked = !self.nats_away && (heartbeat || self.processes[writing.process].data_up);
+        let linked = !self.nats_down && (heartbeat || self.processes[writing.process].data_up);
         if !linked {
-            if self.chance(50) {
+            if self.roll_percent(50) {
                 let soon = self.now + self.rng.random_range(MS..=5 * MS);
-                return self.answer(&writing, soon, Err(CasError::NotSent("not connected".to_owned())));
+                return self.respond(&writing, soon, Err(CasError::NotSent("not connected".to_owned())));
             }
             return self.send_late(writing, deadline, 30);
         }
@@ -125,34 +125,34 @@ impl World {
         if fate < self.odds.unsure {
             return self.send_late(writing, deadline, 60);
         }
-        let lost_answer = fate < 2 * self.odds.unsure;
-        if lost_answer {
-            self.answer(&writing, deadline, unknown());
+        let response_lost = fate < 2 * self.odds.unsure;
+        if response_lost {
+            self.respond(&writing, deadline, unknown());
         }
-        writing.answer_by = (!lost_answer).then_some(deadline);
+        writing.respond_by = (!response_lost).then_some(deadline);
         let delay = self.rng.random_range(MS / 10..=self.odds.trip);
-        self.due_in(delay, Due::Arrive(Box::new(writing)));
+        self.schedule_in(delay, WorldEvent::Arrive(Box::new(writing)));
     }
 
     /// Times the write out. With probability `percent` it still arrives later.
-    fn send_late(&mut self, mut writing: Writing, deadline: u64, percent: u32) {
-        self.answer(&writing, deadline, unknown());
-        if self.chance(percent) {
+    fn send_late(&mut self, mut writing: WorldWrite, deadline: u64, percent: u32) {
+        self.respond(&writing, deadline, unknown());
+        if self.roll_percent(percent) {
             let late = deadline + self.rng.random_range(0..=3 * super::LEASE);
-            writing.answer_by = None;
-            self.due_at(late, Due::Arrive(Box::new(writing)));
+            writing.respond_by = None;
+            self.schedule_at(late, WorldEvent::Arrive(Box::new(writing)));
         }
     }
 
     /// A write reaches the store.
-    pub(super) fn arrive(&mut self, writing: Writing) -> Checked {
-        if self.nats_away {
-            if let Some(deadline) = writing.answer_by {
-                self.answer(&writing, deadline.max(self.now), unknown());
+    pub(super) fn arrive(&mut self, writing: WorldWrite) -> Checked {
+        if self.nats_down {
+            if let Some(deadline) = writing.respond_by {
+                self.respond(&writing, deadline.max(self.now), unknown());
             }
-            if self.chance(50) {
+            if self.roll_percent(50) {
                 let later = self.rng.random_range(MS..=super::LEASE);
-                self.due_in(later, Due::Arrive(Box::new(Writing { answer_by: None, ..writing })));
+                self.schedule_in(later, WorldEvent::Arrive(Box::new(WorldWrite { respond_by: None, ..writing })));
             }
             return Ok(());
         }
@@ -166,17 +166,17 @@ impl World {
             let (by, key) = (writing.process + 1, writing.key.text());
             format!("store: p{by} {key}@{} {} -> {result:?}", writing.expected.0, brief(&writing.record))
         });
-        if let Some(deadline) = writing.answer_by {
+        if let Some(deadline) = writing.respond_by {
             let back = self.now + self.rng.random_range(MS / 10..=self.odds.trip);
             let result = if back < deadline { result } else { unknown() };
-            self.answer(&writing, back.min(deadline), result);
+            self.respond(&writing, back.min(deadline), result);
         }
         Ok(())
     }
 
-    pub(super) fn write(&mut self, writing: &Writing) -> Result<Revision, String> {
+    pub(super) fn write(&mut self, writing: &WorldWrite) -> Result<Revision, String> {
         let (key, record) = (&writing.key, &writing.record);
-        self.may_be_written(key, record)?;
+        self.check_write(key, record)?;
         if let (Key::Own(partition), Record::Own(claim)) = (key, record) {
             self.record_claim(*partition, claim)?;
         }
@@ -185,7 +185,7 @@ impl World {
         self.kv.records.insert(key.clone(), (revision, record.clone()));
         self.kv.written.insert(key.clone(), self.now);
         if let Key::Own(partition) = key {
-            self.check_copies(*partition)?;
+            self.check_replicas(*partition)?;
         }
         for process in 0..self.processes.len() {
             self.publish(process, Update { key: key.clone(), revision, record: record.clone() });
@@ -208,7 +208,7 @@ impl World {
         let last = watcher.delivered.entry(update.key.clone()).or_default();
         let at = (self.now + lag).max(*last).max(floor);
         *last = at;
-        self.due_at(at, Due::Change { process, session, update });
+        self.schedule_at(at, WorldEvent::Change { process, session, update });
     }
 
     /// Delivers a watch update. A superseded record may be skipped, because the bucket keeps only one record per key.
@@ -217,7 +217,7 @@ impl World {
         let lease = matches!(update.key, Key::Lease(_));
         let live = if lease { watcher.lease_live } else { watcher.ring_live };
         let overtaken = self.kv.records.get(&update.key).is_some_and(|(revision, _)| *revision > update.revision);
-        if overtaken && live && self.faulty && self.chance(30) {
+        if overtaken && live && self.faulty && self.roll_percent(30) {
             return Ok(());
         }
         let input = if lease { Input::LeaseChange(update) } else { Input::RingChange(update) };
@@ -233,7 +233,7 @@ impl World {
         let updates = self.kv.snapshot(|key| follows(&WatchScope::Ring, key));
         let watcher = &mut self.processes[process];
         (watcher.ring_live, watcher.ring_floor) = (true, at);
-        self.due_at(at, Due::Deliver { process, session, input: Input::RingSnapshot(updates) });
+        self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::RingSnapshot(updates) });
     }
 
     /// Starts the lease watch.
@@ -248,7 +248,7 @@ impl World {
         let watcher = &mut self.processes[process];
         (watcher.lease_live, watcher.lease_floor) = (true, at);
         let all = scope == WatchScope::AllLeases;
-        self.due_at(at, Due::Deliver { process, session, input: Input::LeaseSnapshot { all, leases } });
+        self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::LeaseSnapshot { all, leases } });
     }
 }
 

@@ -4,7 +4,7 @@
 //! The check ignores the network, because nodes isolated from the store may still reach each other.
 
 use super::checker::Checked;
-use super::process::{Mode, Process};
+use super::process::{WorldProcess, WorldSlotMode};
 use super::{LEASE, World};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, PartitionId};
@@ -12,19 +12,19 @@ use crate::types::{Epoch, PartitionId};
 /// Time from the gate closing to the ten-lease suspension limit.
 const SUSPENDED: u64 = LEASE * 10 - LEASE * 3 / 4;
 
-impl Process {
+impl WorldProcess {
     /// The epoch at which this process would still execute requests that its followers confirm.
     fn may_be_confirmed(&self, partition: PartitionId, now: u64) -> Option<Epoch> {
         let part = &self.parts[partition.index()];
         let limit = if holds(Guard::SuspendLimit) { SUSPENDED } else { SUSPENDED * 1000 };
         let until = self.gate.as_nanos();
         let within = until > 0 && self.local(now).as_nanos() < until + limit;
-        part.grant.filter(|_| within && part.mode == Mode::Serve && self.machine.is_some())
+        part.grant.filter(|_| within && part.mode == WorldSlotMode::Serve && self.machine.is_some())
     }
 }
 
 impl World {
-    pub(super) fn judge_suspended(&self, partition: PartitionId) -> Checked {
+    pub(super) fn check_suspended(&self, partition: PartitionId) -> Checked {
         for process in self.processes.iter().filter(|_| self.replicates) {
             let Some(epoch) = process.may_be_confirmed(partition, self.now) else { continue };
             let Some(lead) = process.held[partition.index()].lead.as_ref().filter(|lead| lead.epoch == epoch) else {
@@ -32,10 +32,11 @@ impl World {
             };
             let sets = || std::iter::once(&lead.set.in_sync).chain(&lead.set.pending);
             let me = process.machine.as_ref().and_then(|machine| machine.id());
-            let confirms = |other: &Process| other.held[partition.index()].promised <= epoch;
+            let confirms = |other: &WorldProcess| other.held[partition.index()].promised <= epoch;
             let all = sets().flatten().filter(|id| me.as_ref() != Some(id)).all(|id| {
-                let of =
-                    |other: &&Process| other.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(id);
+                let of = |other: &&WorldProcess| {
+                    other.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(id)
+                };
                 self.processes.iter().find(of).is_some_and(confirms)
             });
             if !all || sets().any(|set| set.len() < 2) {

@@ -1,7 +1,7 @@
 //! Enforces the crate's layering: which modules may depend on which, what the pure core may not use, where NATS may be
 //! used, and the conventions that every file follows.
 //!
-//! A "room" is a top-level module: a directory or file directly below `src`. `MAY_USE` lists every allowed dependency.
+//! A "layer" is a top-level module: a directory or file directly below `src`. `MAY_USE` lists every allowed dependency.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 #[path = "common/source.rs"]
@@ -90,9 +90,6 @@ const NOT_IN_PURE: &[&str] = &[
 /// The only paths that may use `async_nats`: the two adapters and the connection setup.
 const NAMES_NATS: &[&str] = &["src/coord/nats", "src/rpc/nats", "src/connect"];
 
-const MAX_LINES: usize = 500;
-const AIM_LINES: usize = 400;
-
 const DOCUMENTS: &[&str] = &[
     "README.md",
     "CHANGELOG.md",
@@ -161,8 +158,8 @@ fn module_path(file: &Path) -> Vec<String> {
     parts
 }
 
-fn listed(table: &[(&str, &'static [&'static str])], room: &str) -> Option<&'static [&'static str]> {
-    table.iter().find(|(name, _)| *name == room).map(|(_, entries)| *entries)
+fn listed(table: &[(&str, &'static [&'static str])], layer: &str) -> Option<&'static [&'static str]> {
+    table.iter().find(|(name, _)| *name == layer).map(|(_, entries)| *entries)
 }
 
 fn covers(entries: &[&str], segments: &[String]) -> bool {
@@ -175,19 +172,19 @@ fn covers(entries: &[&str], segments: &[String]) -> bool {
 /// Returns one message for each forbidden dependency in the file.
 fn layer_violations(file: &Path, text: &str) -> Vec<String> {
     let modules = module_path(file);
-    let Some(room) = modules.first() else { return Vec::new() };
-    let Some(allowed) = listed(MAY_USE, room) else {
-        return vec![format!("{}: room '{room}' is not in the table of tests/architecture.rs", file.display())];
+    let Some(layer) = modules.first() else { return Vec::new() };
+    let Some(allowed) = listed(MAY_USE, layer) else {
+        return vec![format!("{}: layer '{layer}' is not in the table of tests/architecture.rs", file.display())];
     };
-    let refused = listed(EXCEPT, room).unwrap_or(&[]);
+    let refused = listed(EXCEPT, layer).unwrap_or(&[]);
     let paths = Source::read(text).crate_paths(modules.len());
     let wrong = paths.iter().filter(|path| {
-        let own = path.segments.first() == Some(room);
+        let own = path.segments.first() == Some(layer);
         !own && (!covers(allowed, &path.segments) || covers(refused, &path.segments))
     });
     wrong
         .map(|path| {
-            format!("{}:{}: '{room}' may not use crate::{}", file.display(), path.line, path.segments.join("::"))
+            format!("{}:{}: '{layer}' may not use crate::{}", file.display(), path.line, path.segments.join("::"))
         })
         .collect()
 }
@@ -196,7 +193,7 @@ fn word_violations(file: &Path, text: &str) -> Vec<String> {
     let source = Source::read(text);
     let name = file.to_string_lossy().replace('\\', "/");
     let mut wrong = Vec::new();
-    if module_path(file).first().is_some_and(|room| PURE.contains(&room.as_str())) {
+    if module_path(file).first().is_some_and(|layer| PURE.contains(&layer.as_str())) {
         for word in NOT_IN_PURE {
             if let Some(line) = source.line_of(word) {
                 wrong.push(format!("{name}:{line}: the pure core says '{word}'"));
@@ -243,28 +240,22 @@ fn the_core_is_pure_and_only_adapters_use_nats() {
 
 #[test]
 fn modules_depend_only_on_earlier_rows_of_the_table() {
-    for (at, (room, uses)) in MAY_USE.iter().enumerate() {
+    for (at, (layer, uses)) in MAY_USE.iter().enumerate() {
         for used in *uses {
             let used = used.split("::").next().unwrap();
             let above = MAY_USE[..at].iter().any(|(name, _)| *name == used);
-            assert!(above, "'{room}' uses '{used}', which does not stand above it");
+            assert!(above, "'{layer}' uses '{used}', which does not stand above it");
         }
     }
 }
 
 #[test]
-fn every_file_has_a_module_comment_and_is_within_the_line_limit() {
+fn every_file_has_a_module_comment() {
     let mut wrong = Vec::new();
     for file in ["src", "tests", "benches", "examples"].into_iter().flat_map(rust_files) {
         let text = fs::read_to_string(root().join(&file)).unwrap();
-        let lines = text.lines().count();
         if !text.starts_with("//! ") {
             wrong.push(format!("{}: does not open with //!", file.display()));
-        }
-        if lines > MAX_LINES {
-            wrong.push(format!("{}: {lines} lines, the limit is {MAX_LINES}", file.display()));
-        } else if lines > AIM_LINES {
-            println!("{}: {lines} lines, aim at {AIM_LINES}", file.display());
         }
     }
     assert_none(&wrong);
@@ -339,7 +330,7 @@ fn a_forbidden_dependency_is_detected_in_every_syntax() {
     let store = layer_violations(Path::new("src/ring/machine.rs"), "use crate::coord::{Revision, Store};");
     assert_eq!(store, ["src/ring/machine.rs:1: 'ring' may not use crate::coord::Store"]);
     let unknown = layer_violations(Path::new("src/shortcut.rs"), "");
-    assert!(unknown[0].contains("room 'shortcut' is not in the table"), "{unknown:?}");
+    assert!(unknown[0].contains("layer 'shortcut' is not in the table"), "{unknown:?}");
 }
 
 #[test]

@@ -53,6 +53,7 @@ async fn the_nats_cli_lists_two_instances_and_shows_their_stats() {
             if listed.contains("one") && listed.contains("two") {
                 return listed;
             }
+            tokio::task::yield_now().await; // lets the timeout fire
         }
     };
     let listed = tokio::time::timeout(Duration::from_secs(20), both).await.expect("not both listed");

@@ -189,7 +189,7 @@ mod tests {
     }
 
     /// Returns the steps of a drain of `a`, the only partition's owner, when the watch reports just the end of its
-    /// lease. The bucket already names `owner_by_now` as the owner.
+    /// lease. The bucket already names `current_owner` as the owner.
     async fn lease_seen_to_end(current_owner: NodeId) -> Vec<Result<DrainStep, AdminError>> {
         let a = id("a");
         let store = MemStore::new(1);

@@ -156,7 +156,7 @@ pub(super) fn replica_sync_reason(seen: &Overview) -> Option<Reason> {
     (!seen.copying.is_empty()).then(|| Reason { code: "copying", message: message() })
 }
 
-/// Lists the reasons why the ring has not converged, ignoring replicas. Node `but` is allowed to be draining.
+/// Lists the reasons why the ring has not converged, ignoring replicas. Node `except` is allowed to be draining.
 pub(super) fn convergence_blockers(seen: &Overview, except: Option<&NodeName>) -> Vec<Reason> {
     let mut reasons = Vec::new();
     let mut because = |code, message: String| reasons.push(Reason { code, message });

@@ -49,8 +49,8 @@ impl Budget {
         (self.bound / (self.capacities.len().max(1) as u64) / STEPS_PER_SHARE).max(1)
     }
 
-    /// Grows a partition towards `wanted` as far as is fair, and to `must` even at the expense of smaller partitions.
-    /// Returns the partitions that must first shrink to their new [`Budget::capacity`].
+    /// Grows a partition towards `wanted` as far as is fair, and to `required` even at the expense of smaller
+    /// partitions. Returns the partitions that must first shrink to their new [`Budget::capacity`].
     pub(super) fn grow(&mut self, partition: PartitionId, wanted: u64, required: u64) -> Vec<PartitionId> {
         let Some(&before) = self.capacities.get(&partition) else { return Vec::new() };
         let step = self.step();

@@ -78,7 +78,7 @@ pub(super) fn bits_for(entries: usize) -> u8 {
 }
 
 impl Partition {
-    /// Calls `see` for each live entry, releasing the lock between small batches.
+    /// Calls `visit` for each live entry, releasing the lock between small batches.
     fn for_each_live(&self, now: Time, mut visit: impl FnMut(KeyDigest, &Item<'_>)) {
         let digests = self.read().map.digests();
         let mut left = digests.iter().peekable();

@@ -49,7 +49,7 @@ impl Deadlines {
         self.heap.len() > 2 * self.live + STALE_IGNORED
     }
 
-    /// Compacts the heap, keeping the deadlines for which `counts` returns true.
+    /// Compacts the heap, keeping the deadlines for which `is_live` returns true.
     pub(super) fn retain(&mut self, is_live: impl Fn(Time, KeyDigest) -> bool) {
         let mut all = std::mem::take(&mut self.heap).into_vec();
         all.retain(|Reverse((deadline, digest))| is_live(*deadline, *digest));

@@ -14,7 +14,7 @@ use crate::service::{ServiceError, UNKNOWN};
 use crate::types::{Time, Version};
 
 impl CacheStore {
-    /// Reads the live entry, or stores `value` if there is none. Returns the result of `answer` for a found entry or
+    /// Reads the live entry, or stores `value` if there is none. Returns the result of `respond` for a found entry or
     /// `None` if the value was stored, and the version that the result depends on.
     pub(super) fn get_or_set<T>(
         &self,

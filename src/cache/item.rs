@@ -70,7 +70,7 @@ fn take_numbers(bytes: &mut &[u8], widths: Widths) -> [u64; 5] {
 pub(super) struct Item<'a> {
     pub(super) key: &'a [u8],
     pub(super) value: &'a [u8],
-    /// As [`ContentType::stored`](super::ContentType::stored) gives it: empty for JSON.
+    /// The stored form of the content type (empty for JSON), followed by any tags.
     pub(super) content_type: &'a [u8],
     pub(super) version: Version,
     /// Expiry time; [`NEVER`] if it has no TTL.

@@ -209,7 +209,7 @@ impl BoundedMap {
         self.invalidations.is_full()
     }
 
-    /// Scans up to `max_looked_at` entries, removes the invalidated ones, and returns the number scanned. A complete
+    /// Scans up to `max_scanned` entries, removes the invalidated ones, and returns the number scanned. A complete
     /// pass retires all invalidations that existed when it began.
     pub(super) fn sweep_invalidated(&mut self, now: Time, max_scanned: usize) -> usize {
         if self.invalidations.is_empty() || now < self.sweep_not_before {

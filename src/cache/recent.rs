@@ -63,8 +63,8 @@ impl RecentWrites {
         self.0 = None;
     }
 
-    /// Returns the hashes of the keys written since `place`, or `None` if they are unknown or `place` is not in this
-    /// history. Starts or extends tracking.
+    /// Returns the hashes of the keys written since `position`, or `None` if they are unknown or `position` is not in
+    /// this history. Starts or extends tracking.
     fn since(&mut self, position: Option<Version>, last: Version, now: Time) -> Option<Vec<u64>> {
         let until = now + TRACK_AFTER_POLL;
         let Some(recent) = self.0.as_mut().filter(|recent| now <= recent.until) else {
@@ -94,7 +94,7 @@ impl PartitionData {
 }
 
 impl CacheStore {
-    /// Returns the keys written to a partition since `place`, and the current position.
+    /// Returns the keys written to a partition since `position`, and the current position.
     pub(super) fn changes_since(
         &self,
         grant: &Grant,

@@ -185,8 +185,8 @@ impl CacheService {
         Ok(repaired)
     }
 
-    /// Installs the owner's entries, unless the replica has applied a write since `place`: that write may have replaced
-    /// or deleted one of them.
+    /// Installs the owner's entries, unless the replica has applied a write since `position`: that write may have
+    /// replaced or deleted one of them.
     fn install_entries(
         &self,
         (partition, position): (&Arc<Partition>, Version),

@@ -86,7 +86,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// Stores a value, replacing any existing one.
     ///
     /// # Errors
-    /// As [`ReplicatedMap::get`].
+    /// The errors of any routed call, or a failure to encode the value.
     pub async fn insert(&self, key: &str, value: &V) -> Result<(), CallError> {
         self.store(key, value, Condition::NONE).await.map(drop)
     }
@@ -94,7 +94,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// Stores a value if the key has none, and returns whether it did. Among concurrent callers, only one succeeds.
     ///
     /// # Errors
-    /// As [`ReplicatedMap::get`].
+    /// The errors of any routed call, or a failure to encode the value.
     pub async fn insert_new(&self, key: &str, value: &V) -> Result<bool, CallError> {
         was_applied(self.store(key, value, Condition::if_absent()).await)
     }

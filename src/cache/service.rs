@@ -294,7 +294,7 @@ fn chunks(writer: snapshot::SnapshotWriter) -> Chunks {
     futures::stream::iter(writer).map(|chunk| chunk.map_err(BoxError::from)).boxed()
 }
 
-/// `waited` is the age of the chunks at the time `asked`.
+/// `waited` is the age of the chunks at the time `received_at`.
 fn restore(
     store: &CacheStore,
     grant: &Grant,

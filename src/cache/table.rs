@@ -350,7 +350,7 @@ impl Spec {
     /// Builds the command from a request's arguments.
     ///
     /// # Errors
-    /// `bad_request` if a required argument is missing, or a significant one would be ignored.
+    /// `bad_request` if a required argument is missing, or the command cannot honour an argument that was given.
     pub(crate) fn command<'a>(&self, given: CommandInput<'a>) -> Result<Command<'a>, ServiceError> {
         let name = self.name;
         if self.takes == Takes::Value && given.value.is_none() {

@@ -11,15 +11,15 @@ use crate::container::resident_bytes;
 /// system needs them.
 #[cfg(feature = "jemalloc")]
 const DECAYS: [&str; 2] = ["dirty_decay_ms", "muzzy_decay_ms"];
-/// How long freed pages are retained while there is headroom. Releasing them at once accounted for two fifths of the
+/// How long freed pages are retained while there is headroom. Releasing them at once accounted for 40% of the
 /// cost of a batch of reads.
 const RETAIN_MS: isize = 1000;
-/// Headroom needed below the memory limit: more than a node can take in between two checks.
+/// Headroom needed below the memory limit: more than a node can allocate between two checks.
 const HEADROOM_BYTES: u64 = 192 * 1024 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Growth between two checks that indicates that the cache is filling. Hash tables double meanwhile, and their unused
-/// half costs no memory only on fresh pages.
+/// Growth between two checks that indicates that the cache is filling. Growing hash tables need fresh pages, which are
+/// not resident until they are written. Reused pages are resident already.
 const FILLING_BYTES: u64 = 256 * 1024;
 /// jemalloc releases pages only during allocator calls, so an idle node needs a periodic purge.
 const PURGE_EVERY_CHECKS: u64 = 50;

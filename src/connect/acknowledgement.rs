@@ -14,7 +14,7 @@ struct Acknowledgement {
     _sequence: u64,
 }
 
-/// Returns the stream's name if `answer` is a publish acknowledgement, whether positive or negative.
+/// Returns the stream's name if `response` is a publish acknowledgement, whether positive or negative.
 pub(super) fn acknowledging_stream(response: &[u8]) -> Option<String> {
     // Responses between nodes do not start with `{`, and JSON responses to clients have different fields.
     if response.first() != Some(&b'{') || response.len() > LENGTH_MAX {

@@ -102,7 +102,7 @@ impl Follower {
         None
     }
 
-    /// Takes up to `most` claim changes that are already queued, so that a lagging consumer can batch them.
+    /// Takes up to `max` claim changes that are already queued, so that a lagging consumer can batch them.
     pub(crate) fn waiting_claims(&mut self, max: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));

@@ -178,7 +178,7 @@ pub(super) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiErro
     Ok(revalidating.max(failing))
 }
 
-/// Parses the durations of two `Cache-Control` directives. Each must be at least `least` seconds.
+/// Parses the durations of two `Cache-Control` directives. Each must be at least `min` seconds.
 fn directive_durations(headers: &HeaderMap, names: [&str; 2], min: u64) -> Result<[Option<Duration>; 2], ApiError> {
     let invalid = |what: String| Err(ApiError::bad_request(format!("header cache-control: {what}")));
     let mut spans = [None; 2];

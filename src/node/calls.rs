@@ -13,7 +13,7 @@ use crate::service::{Form, Request};
 use crate::types::Epoch;
 
 impl Ingress {
-    /// Handles a routed request. `again` marks a retry, which may already have been executed.
+    /// Handles a routed request. `is_retry` marks a retry, which may already have been executed.
     pub(super) async fn call(&self, message: Message, is_retry: bool) {
         let (head, payload) = match open::<CallHead>(&message.payload) {
             Ok(opened) => opened,

@@ -105,7 +105,7 @@ fn is_from_other_domain(bus: &dyn Bus, message: &Message) -> bool {
     from.zip(bus.domain().as_ref()).is_some_and(|(from, own)| from != own)
 }
 
-/// Returns the identity from the first node that responds, or `None` if there is none. Waits up to `patience` for nodes
+/// Returns the identity from the first node that responds, or `None` if there is none. Waits up to `max_wait` for nodes
 /// that are subscribed but silent, because they may be paused and resume serving later.
 pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<RingShape> {
     let subject = subject::identity(ring);

@@ -1,6 +1,6 @@
 //! Replication messages between the replicas of one partition.
 //!
-//! They are encoded with postcard and sealed by `rpc::envelope`, whose compatibility rules for fields apply here.
+//! They are encoded with postcard and framed by `rpc::envelope`, whose compatibility rules for fields apply here.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub enum Ask {
         epoch: Epoch,
         /// Identifies the full sync. Taken from the same counter as the `number` of [`Ask::Append`].
         stream: u64,
-        /// The owner's tail before its snapshot began.
+        /// The owner's latest version before its snapshot began.
         since: Version,
     },
     /// One chunk of a full sync. Chunks may arrive out of order within the window, but are applied in order. A
@@ -65,7 +65,7 @@ pub enum Ask {
         stream: u64,
         /// The total number of chunks.
         chunks: u32,
-        /// The owner's tail after its snapshot ended. The chunks may reflect writes up to this version.
+        /// The owner's latest version after its snapshot ended. The chunks may reflect writes up to this version.
         until: Version,
     },
     /// Takeover: the replica must reject all lower epochs from now on, and report its position.

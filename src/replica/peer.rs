@@ -105,7 +105,7 @@ impl Peer {
         after.filter(|version| log.contains(*version))
     }
 
-    /// The earliest time to send, or `None` if nothing is due. Only a reply to a message numbered above `asked`
+    /// The earliest time to send, or `None` if nothing is due. Only a reply to a message numbered above `confirm_after`
     /// satisfies the current confirmation round.
     pub(super) fn sends_at(&self, tail: Version, confirm_after: Option<u64>) -> Option<Time> {
         if self.in_flight.is_some() {

@@ -51,7 +51,7 @@
 //!     ring.add_node("node-2", two.clone()).await;
 //!     ring.settled().await;
 //!
-//!     // From outside, through any node; `ring.node("node-2")` is the handle of that one.
+//!     // Call as an external client. `ring.node("node-2")` returns the handle of one node.
 //!     let caller = ring.caller();
 //!     let reply = caller.call("key".into(), "read", Bytes::new(), Duration::from_secs(2)).await.unwrap();
 //!     assert_eq!((reply.node.as_str(), &reply.payload[..]), ("node-1", &b"epoch 1"[..]));
@@ -132,10 +132,10 @@
 //! [`TestRing::fired`] counts the injected faults. [`TestRing::store`] and [`TestRing::switch`] return the fakes.
 //!
 //! # Observing a ring
-//! An [`Observer`], set with [`TestRingBuilder::observer`], sees each write as it is sent, decided and acknowledged,
-//! each published message, and each change of a connection or process. Events arrive in order, with the true time and
-//! the node's own clock reading. The nodes are unaware of the observer, and it does not rely on their own view of their
-//! state.
+//! An [`Observer`], set with [`TestRingBuilder::observer`], sees each write as it is sent, applied or rejected, and
+//! acknowledged, each published message, and each change of a connection or process. Events arrive in order, with the
+//! true time and the node's own clock reading. The nodes are unaware of the observer, and it does not rely on their own
+//! view of their state.
 //!
 //! # Caveats
 //! - **Use a current-thread runtime**, the default of `#[tokio::test]`. All rings in one test share one clock.

@@ -124,7 +124,7 @@ struct Nodes<'a> {
 }
 
 impl<'a> Summary<'a> {
-    /// `nodes_answer` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
+    /// `nodes_respond` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
     fn of(overview: &'a Overview, reports: &'a Told, nodes_respond: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
         let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();

@@ -49,7 +49,7 @@ pub(in crate::cli) struct WatchArgs {
     client: ClientArgs,
 }
 
-/// One line of `watch --json`: an event and the local time at which it was received.
+/// One line of `watch --json`: an event and the UTC time at which this process received it.
 #[derive(Serialize)]
 struct TimestampedEvent<'a> {
     at: &'a str,

@@ -219,7 +219,7 @@ impl Fleet {
     }
 
     /// Drains all nodes, then kills any that remain after the timeout or once `hurry` completes. Passes event lines to
-    /// `say`.
+    /// `report`.
     pub(super) async fn shut_down(&mut self, hurry: impl Future<Output = ()>, mut report: impl FnMut(String)) {
         for at in 0..self.members.len() {
             self.members[at].restart_pending = false;

@@ -114,7 +114,7 @@ impl DevNode {
         line
     }
 
-    /// Records that the node was sent SIGTERM (`in_order`) or SIGKILL.
+    /// Records that the node was sent SIGTERM (`graceful`) or SIGKILL.
     pub(super) fn on_stop_requested(&mut self, graceful: bool) {
         self.stop_requested = true;
         if graceful {

@@ -97,8 +97,8 @@ fn parse_version(output: &str) -> Option<&str> {
     version.starts_with(|c: char| c.is_ascii_digit()).then_some(version)
 }
 
-/// Returns the first free port among `asked`, `asked + 100`, `asked + 200` and so on. Port 0 is returned unchanged, for
-/// the server to pick one.
+/// Returns the first free port among `requested`, `requested + 100`, `requested + 200` and so on. Port 0 is returned
+/// unchanged, for the server to pick one.
 pub(super) fn choose_port(requested: u16) -> Result<u16, Failure> {
     let mut candidates = (0..).map_while(|step: u16| requested.checked_add(step.checked_mul(PORT_STEP)?));
     candidates.find(|port| *port == 0 || is_free(*port)).ok_or_else(|| {

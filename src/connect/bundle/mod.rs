@@ -134,7 +134,7 @@ impl Bundler {
     /// Sends an unbundled message after everything queued earlier. Callers rely on this order: a round trip, or the
     /// response to a leave notification, proves that all earlier messages have arrived.
     ///
-    /// Without `patience`, waits until it is known whether the message was sent, which takes at most twice
+    /// Without `timeout`, waits until it is known whether the message was sent, which takes at most twice
     /// [`SEND_TIMEOUT`].
     pub(crate) async fn send_single(&self, message: Outbound, timeout: Option<Duration>) -> Result<(), InboxError> {
         if !self.outgoing.has_unsent.load(Ordering::Acquire) {

@@ -182,7 +182,7 @@ pub(super) struct World {
 }
 
 pub(super) fn id(node: usize, start: u64) -> NodeId {
-    let incarnation = Incarnation { start: start, id: Uuid::from_u128(u128::from(start) << 8 | node as u128) };
+    let incarnation = Incarnation { start, id: Uuid::from_u128(u128::from(start) << 8 | node as u128) };
     NodeId { node: NodeName::new(format!("n{node}")).unwrap(), incarnation }
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct StaleRecords {
 }
 
 impl Machine {
-    /// Removes from the view, and returns, the records of ended leases that have not been written for `kept`. If
+    /// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. If
     /// deleting one fails, the next watch delivers it again and its timer restarts.
     pub(crate) fn take_stale(&mut self, retention: Duration) -> Vec<StaleRecords> {
         let stale = self.stale(retention);

@@ -15,7 +15,7 @@ use super::super::Message;
 use super::interest::Subscriber;
 use super::{HashMap, MemSwitch, Port, SwitchShared, SwitchState, inbox_of};
 
-/// Faults to inject, all off by default. They apply to responses too.
+/// Faults to inject, all off by default. Delay and loss also apply to responses.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct BusFaults {
     /// Maximum random delay from a bus to the switch, in whole milliseconds. Order is preserved only among messages

@@ -71,7 +71,7 @@ impl DemoCluster {
         print(&format!("{:>6.1} s  {text}", BootClock.now().since(self.started).as_secs_f64()));
     }
 
-    /// Processes node events until `is_so` holds, and returns the time taken.
+    /// Processes node events until `condition` holds, and returns the time taken.
     ///
     /// Fails if a node exits unexpectedly, or on timeout, with a description of the cluster's state.
     pub(super) async fn wait_until(

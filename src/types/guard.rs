@@ -111,7 +111,7 @@ guards! {
     ///
     /// Without it: requests that arrive during a handoff fail.
     ForwardAfterSwitch = "forward-after-switch",
-    /// A closing subscription is read until no message can be in flight (`node::ingress`).
+    /// A closing subscription is read until no message can be in flight (`node::entrance`).
     ///
     /// Without it: requests in flight to an old owner or a leaving node are lost.
     LetGoWithoutLoss = "let-go-without-loss",

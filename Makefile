@@ -79,7 +79,7 @@ guards-table: ### generate the table in docs/internals/guards.md from src/types/
 	NATS_RING_WRITE_GUARDS=1 $(TEST_CARGO) test --locked --test architecture table_of_guards
 
 explore: ### model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default
-	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib as_far_as_is_asked -- --nocapture
+	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib up_to_the_state_limit -- --nocapture
 
 bench: table ## `make table`, then all other benchmarks
 	$(CARGO) bench --benches

@@ -273,6 +273,28 @@ fn no_test_is_ignored() {
     assert_none(&files.filter(ignores).map(|file| file.display().to_string()).collect::<Vec<_>>());
 }
 
+/// `cargo test` succeeds when its filter matches nothing, so a renamed test would silently disable its target.
+#[test]
+fn every_test_filter_in_the_makefile_matches_a_name() {
+    let mut names = Vec::new();
+    for file in ["src", "tests"].into_iter().flat_map(rust_files) {
+        let code = blank_comments_and_literals(&fs::read_to_string(root().join(file)).unwrap());
+        let words: Vec<&str> = code.split_whitespace().collect();
+        names.extend(words.windows(2).filter(|pair| matches!(pair[0], "fn" | "mod")).map(|pair| pair[1].to_owned()));
+    }
+    let makefile = fs::read_to_string(root().join("Makefile")).unwrap();
+    let commands = makefile.lines().filter_map(|line| line.split_once("CARGO) test "));
+    let mut filters = Vec::new();
+    for (_, arguments) in commands.filter(|(_, arguments)| !arguments.contains("--no-run")) {
+        let words: Vec<&str> = arguments.split_whitespace().collect();
+        let free = words.windows(2).filter(|pair| pair[0] != "--test" && !pair[1].starts_with(['-', '$']));
+        filters.extend(free.flat_map(|pair| pair[1].split("::")));
+    }
+    assert!(filters.len() > 10, "{filters:?}");
+    filters.retain(|filter| !names.iter().any(|name| name.contains(filter)));
+    assert!(filters.is_empty(), "no test or module matches {filters:?}");
+}
+
 #[test]
 fn files_named_in_the_architecture_page_exist() {
     let page = fs::read_to_string(root().join("docs/internals/architecture.md")).unwrap();

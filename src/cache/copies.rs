@@ -43,7 +43,7 @@ impl CacheStore {
         for Change { version, made, body } in changes {
             let (effect, dedup, behind) = Effect::decode(body)?;
             if let Some(prefix_len) = behind {
-                record_pending(&mut partition.write().outbox, &effect, (usize::from(prefix_len), *version));
+                record_pending(&mut partition.write().outbox, &effect, usize::from(prefix_len), *version);
             }
             self.apply_change(&partition, effect, (*version, now.since(*made)), now);
             let memory = &mut partition.write().dedup;
@@ -195,7 +195,7 @@ impl CacheStore {
 }
 
 /// Records a replicated write, or its rejection, in the outbox, so that a later owner can flush it to the database.
-fn record_pending(outbox: &mut Outbox, effect: &Effect<'_>, (prefix_len, version): (usize, Version)) {
+fn record_pending(outbox: &mut Outbox, effect: &Effect<'_>, prefix_len: usize, version: Version) {
     let (key, entry) = match *effect {
         Effect::Set { key, value, content_type, .. } => (key, Some((value, content_type))),
         Effect::Delete { key } => (key, None),

@@ -84,8 +84,7 @@ impl CacheStore {
             }
             Command::GetAndTouch { ttl_ms } => self.get_and_touch(write, Duration::from_millis(ttl_ms), encode),
             Command::List { selector, after, limit } => {
-                let page = (after, limit as usize, limits.max_value_bytes / 2);
-                Ok(self.list(grant, selector, page, encode)?)
+                Ok(self.list(grant, selector, after, limit as usize, limits.max_value_bytes / 2, encode)?)
             }
             Command::Count(selector) => Ok(self.count(grant, selector, encode)?),
             Command::Hot => Ok(self.hot_keys(grant, encode)?),

@@ -78,7 +78,9 @@ impl CacheStore {
         &self,
         grant: &Grant,
         selector: Selector<'_>,
-        (after, limit, max_bytes): (Option<ListCursor>, usize, usize),
+        after: Option<ListCursor>,
+        limit: usize,
+        max_bytes: usize,
         encode: &Encode<'_>,
     ) -> Result<(Bytes, Version), ServiceError> {
         let (now, partition) = (self.clock().now(), self.owned(grant)?);

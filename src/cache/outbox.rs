@@ -63,7 +63,7 @@ impl PendingWrites {
         }
     }
 
-    fn release(&self, (share, bytes): (&AtomicU64, u64)) {
+    fn release(&self, share: &AtomicU64, bytes: u64) {
         share.fetch_sub(bytes, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.shrunk.notify_waiters();
@@ -182,16 +182,16 @@ impl Outbox {
 
     /// Queues a write at the owner and schedules a flush.
     pub(super) fn add(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
-        self.enqueue(prefix, (version, version), key, entry);
+        self.enqueue(prefix, version, version, key, entry);
         self.all.schedule_flush(self.partition);
     }
 
     /// Queues a write at a replica, without scheduling a flush.
     pub(super) fn follow(&mut self, prefix: &[u8], (version, key): (Version, &[u8]), entry: Written<'_>) {
-        self.enqueue(prefix, (version, version), key, entry);
+        self.enqueue(prefix, version, version, key, entry);
     }
 
-    fn enqueue(&mut self, prefix: &[u8], (version, since): (Version, Version), key: &[u8], entry: Written<'_>) {
+    fn enqueue(&mut self, prefix: &[u8], version: Version, since: Version, key: &[u8], entry: Written<'_>) {
         if !self.queues.contains_key(prefix) {
             self.queues.insert(prefix.into(), Queue { share: self.all.share(prefix), ..Queue::default() });
         }
@@ -255,7 +255,7 @@ impl Outbox {
             queue.by_key.remove(&pending.key);
             bytes += pending.bytes();
         }
-        self.all.release((&queue.share, bytes));
+        self.all.release(&queue.share, bytes);
         self.settled.notify_waiters();
     }
 
@@ -288,7 +288,7 @@ impl Outbox {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
         if let Some(pending) = queue.pending.remove(&version) {
             queue.by_key.remove(&pending.key);
-            self.all.release((&queue.share, pending.bytes()));
+            self.all.release(&queue.share, pending.bytes());
             queue.recent_rejections.truncate(REJECTIONS_MAX - 1);
             queue.recent_rejections.push_front((pending.key, pending.since, version, reason.to_owned()));
         }
@@ -335,14 +335,14 @@ impl Outbox {
     /// Adds a pending write received in a full sync.
     pub(super) fn add_synced(&mut self, write: &PendingWrite<'_>) {
         let entry = write.exists.then_some((write.value, write.content_type));
-        self.enqueue(write.prefix, (write.version, write.since), write.key, entry);
+        self.enqueue(write.prefix, write.version, write.since, write.key, entry);
     }
 }
 
 impl Drop for Outbox {
     fn drop(&mut self) {
         for queue in self.queues.values() {
-            self.all.release((&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum()));
+            self.all.release(&queue.share, queue.pending.values().map(QueuedWrite::bytes).sum());
         }
         // Wake the waiters, which then find that the partition is gone.
         self.settled.notify_waiters();

@@ -316,7 +316,7 @@ impl CacheService {
         request: &Request,
     ) -> Option<BoxFuture<'static, Result<(), ServiceError>>> {
         let (source, now) = (self.loads.source_of(&request.key)?, self.now());
-        let need = self.store().key_need((grant.partition, &request.key), source, now);
+        let need = self.store().key_need(grant.partition, &request.key, source, now);
         if matches!(need, KeyNeed::Nothing) && source.store.writer.is_none() {
             return None;
         }
@@ -353,7 +353,7 @@ impl CacheService {
 }
 
 impl CacheStore {
-    fn key_need(&self, (id, key): (PartitionId, &[u8]), source: &BackingSource, now: Time) -> KeyNeed {
+    fn key_need(&self, id: PartitionId, key: &[u8], source: &BackingSource, now: Time) -> KeyNeed {
         let Some(partition) = self.partition(id) else { return KeyNeed::Nothing };
         let held = partition.read();
         let pending = held.outbox.pending(key);

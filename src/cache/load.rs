@@ -30,7 +30,7 @@ pub(crate) const DEFAULT_PERMIT_TTL: Duration = Duration::from_secs(10);
 /// Maximum wait at the owner. Kept short, because a handoff waits for requests in flight.
 const MAX_WAIT_AT_OWNER: Duration = Duration::from_millis(200);
 
-/// Maximum number of waiting requests per node. Further ones are told at once to retry.
+/// Maximum number of waiting requests per node. Further requests return at once and must retry.
 const MAX_WAITERS: usize = 4096;
 /// Delay between the retries of a caller that waits for another's load.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

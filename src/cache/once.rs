@@ -139,7 +139,7 @@ impl DedupTable {
         let unknown_until = self.dropped_until.max(self.unrecorded_until);
         let too_old = match again {
             true => unknown_until.is_some_and(|until| first_sent <= until + TRANSIT_TIME_MAX),
-            // A first attempt can be delayed for so long that a retry has been executed and its record dropped.
+            // A delayed first attempt can arrive after its retry was executed and the record was dropped.
             false => self.dropped_until.is_some_and(|until| first_sent < until),
         };
         if too_old {

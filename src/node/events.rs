@@ -8,7 +8,7 @@ use tokio::sync::broadcast;
 use crate::ring::{Event, MemberChange, PlacesEnd};
 use crate::types::NodeName;
 
-/// Events buffered per subscriber. A subscriber that falls further behind loses the oldest, and is told how many.
+/// Events buffered per subscriber. A subscriber that falls further behind loses the oldest, and receives their count.
 const CAPACITY: usize = 1024;
 
 /// Full syncs below both thresholds are logged at debug level, because dozens run when a node joins.

@@ -77,7 +77,7 @@ pub struct CreatedWith {
     pub replicas: Option<Factor>,
     /// Consistency level for requests that do not specify one.
     pub consistency: Option<Consistency>,
-    /// What happens to a partition that has lost all its replicas.
+    /// The policy for a partition that has lost all its replicas.
     pub on_loss: Option<OnLoss>,
 }
 

@@ -19,7 +19,7 @@ impl Ring {
         self.shared_machine().is_some_and(|driven| driven.machine().was_evicted(node))
     }
 
-    /// What the partition is waiting for, if all its replicas are lost.
+    /// The reason why the partition is waiting, if all its replicas are lost.
     pub fn waits(&self, partition: PartitionId) -> Option<Waits> {
         if !self.inner.shape.partitions.contains(partition) {
             return None;

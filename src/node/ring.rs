@@ -221,7 +221,7 @@ impl Ring {
         status.members.iter().any(|member| member.node != status.node && matches!(member.state, "active" | "joining"))
     }
 
-    /// Subscribes to future events. A slow subscriber loses the oldest events and is told how many.
+    /// Subscribes to future events. A slow subscriber loses the oldest events and receives their count.
     pub fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.inner.events.subscribe()
     }

@@ -26,7 +26,7 @@ fn class_of(program: &str) -> Class {
 }
 
 pub struct Test {
-    /// The program and the test, such as `processes::admin::a_drain_ends`.
+    /// The program and the test, such as `processes::admin::<test>`.
     pub name: String,
     pub class: Class,
     arguments: Vec<OsString>,

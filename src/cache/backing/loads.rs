@@ -76,7 +76,7 @@ pub(in crate::cache) struct Loads {
     release_deadline: Mutex<Time>,
 }
 
-/// What a key needs before a request can execute.
+/// The preparation that a key needs before a request can execute.
 enum KeyNeed {
     Nothing,
     Entry,

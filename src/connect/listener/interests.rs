@@ -29,7 +29,7 @@ pub(super) struct ListenerSubscriptions {
     waiting: Vec<oneshot::Sender<()>>,
 }
 
-/// What a PONG confirms.
+/// The operation that a PONG confirms.
 enum PingPurpose {
     /// The server is alive.
     Keepalive,

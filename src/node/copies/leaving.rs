@@ -18,7 +18,7 @@ const LEAVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const LEAVE_FAST_ATTEMPTS: u32 = 20;
 const LEAVE_SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What to do with a replica that is no longer assigned to this node.
+/// The action for a replica that is no longer assigned to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) enum DropDecision {
     Drop,

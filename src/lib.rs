@@ -40,6 +40,7 @@
 //! # Layout
 //! Each layer uses only earlier ones. `tests/architecture.rs` enforces this.
 //! - [`types`]: identifiers, time and the key hash.
+//! - `host`: the container's resource limits, and PEM and text files.
 //! - [`health`]: load measurement and alerts.
 //! - [`metrics`]: counters and their Prometheus text format.
 //! - [`config`]: the program's settings and their validation.
@@ -85,16 +86,15 @@ pub mod client;
 #[cfg(feature = "cli")]
 pub mod config;
 pub mod connect;
-mod container;
 pub mod coord;
 pub mod health;
+mod host;
 #[cfg(feature = "http")]
 pub mod http;
 pub mod journal;
 #[cfg(feature = "http")]
 pub mod metrics;
 pub mod node;
-mod pem;
 pub mod replica;
 pub mod ring;
 pub mod rpc;
@@ -103,8 +103,6 @@ pub mod service;
 pub mod sql;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(any(feature = "nkeys", feature = "cli"))]
-mod text_file;
 pub mod types;
 
 pub use async_trait::async_trait;

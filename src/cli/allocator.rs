@@ -5,7 +5,7 @@ use std::time::Duration;
 #[cfg(feature = "jemalloc")]
 use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
 
-use crate::container::resident_bytes;
+use crate::host::container::resident_bytes;
 
 /// The jemalloc options for freed pages. By default, the process retains them for ten seconds, and then until the
 /// system needs them.

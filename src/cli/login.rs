@@ -8,7 +8,7 @@ use nkeys::KeyPair;
 use super::exit::{Code, Failure};
 use crate::config::{NatsConfig, NatsLogin};
 use crate::connect::{ConnectOptions, Credentials, Tls};
-use crate::text_file;
+use crate::host::text_file;
 
 /// Minimum length of an NKey seed.
 const SEED_CHARS_MIN: usize = 50;

@@ -1,7 +1,7 @@
 //! Fits `--memory` to the container's memory limit: lowers the default, and warns if the setting is too high. A
 //! container that exceeds its limit is killed without warning.
 
-use crate::container::{limit_for, memory_limit, memory_within};
+use crate::host::container::{limit_for, memory_limit, memory_within};
 
 const MIB: u64 = 1024 * 1024;
 /// Default for `--memory`. `MIN_MIB` is the minimum.

@@ -25,7 +25,7 @@ use super::start::{self, StartedNode};
 use super::stores;
 use crate::cache::CacheClient;
 use crate::config::{AddedConfig, Config, HttpLogin};
-use crate::container::is_container;
+use crate::host::container::is_container;
 use crate::http::front::{Answers, Front, count_events};
 use crate::http::{
     self, Access, App, AppSlot, AppState, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub,

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::{ConfigError, Settings};
-use crate::text_file;
+use crate::host::text_file;
 
 /// File format of `nats context`, without the fields that do not affect the connection.
 #[derive(Deserialize, Default)]

@@ -7,7 +7,7 @@ use config::{File, FileFormat, Map, Source, Value};
 use serde::Deserialize;
 
 use super::{AddedSettings, ConfigError, is_same_value, store, text};
-use crate::text_file;
+use crate::host::text_file;
 
 /// Settings whose values are always strings, even if they look like numbers or booleans.
 const STRING_SETTINGS: [&str; 10] = [

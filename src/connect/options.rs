@@ -9,7 +9,7 @@ use async_nats::ServerAddr;
 
 use super::{ConnectError, Tls};
 #[cfg(feature = "nkeys")]
-use crate::text_file;
+use crate::host::text_file;
 
 /// Credentials for authenticating to NATS.
 #[derive(Clone, Default, PartialEq, Eq)]

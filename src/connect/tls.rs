@@ -9,7 +9,7 @@ use std::sync::Arc;
 use async_nats::rustls::{self, ClientConfig, RootCertStore};
 
 use super::ConnectError;
-use crate::pem;
+use crate::host::pem;
 
 /// Marker of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::container;
+use crate::host::container;
 use crate::types::Time;
 
 /// Limits are reread, because a container's limits can change while it runs.

@@ -10,7 +10,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
-use crate::pem;
+use crate::host::pem;
 
 /// Minimum interval between checks for changed files. A check runs only when a connection arrives.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);

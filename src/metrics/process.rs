@@ -9,7 +9,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::PREFIX;
-use crate::container::resident_bytes;
+use crate::host::container::resident_bytes;
 
 /// Builds the registry. Only the build information has the `nats_ring` prefix.
 pub(super) fn registry() -> Registry {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::super::Credentials;
 #[cfg(feature = "nkeys")]
-use crate::text_file;
+use crate::host::text_file;
 
 /// The listener's credentials. As for the other connections, a `.creds` file is read only once.
 pub(super) enum Login {

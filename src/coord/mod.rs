@@ -4,8 +4,8 @@
 //! and `mem` is an in-memory fake. One conformance suite runs against both. [`Follower`] keeps a watch open and decodes
 //! its records.
 
-mod ended;
-mod follow;
+mod revoke;
+mod record_watcher;
 pub mod mem;
 pub mod nats;
 mod records;
@@ -21,11 +21,11 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
-pub use ended::end_lease;
+pub use revoke::end_lease;
 #[cfg(feature = "cli")]
-pub(crate) use ended::revoke_lease;
-pub use follow::{Followed, Follower, ReadMetaError, Update, read_meta};
-pub(crate) use follow::{read_entry, read_leases, read_records};
+pub(crate) use revoke::revoke_lease;
+pub use record_watcher::{Followed, Follower, ReadMetaError, Update, read_meta};
+pub(crate) use record_watcher::{read_entry, read_leases, read_records};
 pub use records::{
     Claim, ClaimState, FORMAT, KeptPlaces, Key, Knew, Lease, LeaseState, Member, MemberState, Meta, PlanMember,
     PlanRecord, Record, RecordError, Resumed,

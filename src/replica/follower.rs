@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::incoming::{IncomingSync, SyncChunk};
+use super::incoming_sync::{IncomingSync, SyncChunk};
 use super::log::follows;
 use super::{Ask, Bounds, Change, Leader, Log, Told};
 use crate::types::guard::{Guard, holds};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::away::OfflineReplicas;
+use super::offline::OfflineReplicas;
 use super::confirm::ConfirmationState;
 use super::peer::{InFlightRequest, Peer, PeerPosition};
 use super::{Ask, Bounds, Change, Log, Progress, Told};

@@ -11,10 +11,10 @@
 //! service to apply, and the committed version. There is no I/O, clock or randomness, so the node and the simulation
 //! drive the same code.
 
-mod away;
+mod offline;
 mod confirm;
 mod follower;
-mod incoming;
+mod incoming_sync;
 mod leader;
 mod log;
 mod message;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::changes::ChangeLog;
+use super::change_log::ChangeLog;
 use crate::types::guard::{self, Guard};
 use crate::types::{Clock, Epoch, FencingToken, PartitionId, Time};
 

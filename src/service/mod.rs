@@ -1,9 +1,9 @@
 //! The interface between the ring and a service: ownership hooks, request handling and grants. Start at `Service`.
 
-mod changes;
+mod change_log;
 mod error;
 mod grant;
-mod notes;
+mod journal_buffer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use changes::{ChangeLog, Copies, NotCommitted};
+pub use change_log::{ChangeLog, Copies, NotCommitted};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
-pub use notes::Notes;
+pub use journal_buffer::Notes;
 
 use crate::health::Vitals;
 use crate::replica::Change;

@@ -153,18 +153,18 @@
 
 mod builder;
 mod clock;
-mod faults;
+mod fault_injection;
 mod link;
 mod member;
 mod observer;
 mod ring;
 mod settle;
-mod watching;
-mod wire;
-mod world;
+mod delayed_watch;
+mod store_connection;
+mod environment;
 
 pub use builder::{TestNode, TestRingBuilder};
-pub use faults::{FaultKind, StoreFaults};
+pub use fault_injection::{FaultKind, StoreFaults};
 pub use link::Link;
 pub use observer::{NodeProcess, Observed, Observer, ProcessChange, StoreChange, Write};
 pub use ring::{TestRing, Unsettled};

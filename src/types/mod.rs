@@ -3,8 +3,8 @@
 //! This module does no I/O. Identifiers are validated on construction, so they can be used unescaped in a subject, a KV
 //! key or a URL.
 
-mod chance;
-mod copies;
+mod random;
+mod replication;
 mod decimal;
 mod error_code;
 #[doc(hidden)]
@@ -19,10 +19,10 @@ mod striped;
 mod throttle;
 mod time;
 mod version;
-mod within;
+mod timeout;
 
-pub use chance::Chance;
-pub use copies::{Consistency, CopyRules, Factor, InvalidFactor, OnLoss, UnknownConsistency, UnknownOnLoss};
+pub use random::Chance;
+pub use replication::{Consistency, CopyRules, Factor, InvalidFactor, OnLoss, UnknownConsistency, UnknownOnLoss};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};
@@ -39,4 +39,4 @@ pub(crate) use striped::Striped;
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub use version::{Version, VersionError};
-pub(crate) use within::within;
+pub(crate) use timeout::within;

@@ -3,7 +3,7 @@
 //! All handles share one state, but each handle from [`MemStore::connect`] can be disconnected independently. Nothing
 //! sleeps: a timeout is an immediate [`CasError::Unknown`]. All randomness derives from one seed.
 
-mod follower;
+mod watch;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -344,7 +344,7 @@ impl Store for MemStore {
         if !self.is_connected() {
             return Err(StoreError("not connected".to_owned()));
         }
-        Ok(follower::start(self.clone(), scope, position))
+        Ok(watch::start(self.clone(), scope, position))
     }
 
     async fn identity(&self) -> Result<StoreIdentity, StoreError> {

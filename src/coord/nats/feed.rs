@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::super::{Entry, Revision, WatchScope};
 use super::leader;
 use super::listing::FeedListing;
-use super::threats::BucketWarnings;
+use super::warnings::BucketWarnings;
 use crate::connect::Connection;
 
 /// The server deletes a consumer that has had no subscriber for this long.

@@ -5,9 +5,9 @@
 //!
 //! - `bucket` finds or creates the bucket.
 //! - `feed` runs the ordered consumers of one scope, and `listing` collects their initial state.
-//! - `watch` keeps a watch alive across feeds, reconnects and server restarts, with backoff from `load`.
-//! - `threats` warns of a full bucket or a server version that loses data.
-//! - `streams` finds other streams that capture the ring's requests.
+//! - `watch` keeps a watch alive across feeds, reconnects and server restarts, with backoff from `backoff`.
+//! - `warnings` warns of a full bucket or a server version that loses data.
+//! - `capturing_streams` finds other streams that capture the ring's requests.
 //! - `journal` is the separate stream of ring events.
 #![allow(clippy::disallowed_methods)] // These timers never decide ownership, and the fake has none.
 
@@ -16,9 +16,9 @@ mod feed;
 pub(crate) mod journal;
 mod leader;
 mod listing;
-mod load;
-mod streams;
-mod threats;
+mod backoff;
+mod capturing_streams;
+mod warnings;
 mod watch;
 
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub(crate) async fn answering_stream(
     subjects: &[String],
 ) -> Result<Option<AnsweringStream>, StoreError> {
     let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
-    streams::find_capturing(connection, &jetstream, subjects).await
+    capturing_streams::find_capturing(connection, &jetstream, subjects).await
 }
 
 /// Timeout for one JetStream API request.
@@ -72,7 +72,7 @@ pub struct NatsStore {
     /// reload the ring.
     for_node: bool,
     tuning: WatchTuning,
-    threats: threats::BucketWarnings,
+    threats: warnings::BucketWarnings,
     is_large: Arc<AtomicBool>,
 }
 
@@ -86,7 +86,7 @@ impl NatsStore {
         let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
         let (connection, tuning, threats) =
-            (connection.clone(), WatchTuning::default(), threats::BucketWarnings::default());
+            (connection.clone(), WatchTuning::default(), warnings::BucketWarnings::default());
         Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, threats, is_large: Arc::default() })
     }
 
@@ -104,7 +104,7 @@ impl NatsStore {
             replicas: None,
             for_node: false,
             tuning: WatchTuning::default(),
-            threats: threats::BucketWarnings::default(),
+            threats: warnings::BucketWarnings::default(),
             is_large: Arc::default(),
         };
         Ok(bucket.map(store))
@@ -324,7 +324,7 @@ impl Store for NatsStore {
     }
 
     async fn answering_stream(&self, subjects: &[String]) -> Result<Option<AnsweringStream>, StoreError> {
-        streams::find_capturing(&self.connection, &self.jetstream, subjects).await
+        capturing_streams::find_capturing(&self.connection, &self.jetstream, subjects).await
     }
 
     async fn ensure(&self) -> Result<(), StoreError> {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::super::{Entry, Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
 use super::feed::{Delivery, FeedEvent, FeedSource, KvFeed, OpenError, OpenedFeed};
-use super::load::WatchBackoff;
+use super::backoff::WatchBackoff;
 
 /// Capacity of the channel to the reader. The feed blocks when it is full.
 const ITEMS_MAX: usize = 256;

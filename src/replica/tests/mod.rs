@@ -1,12 +1,12 @@
 //! Replication tests: a seeded simulation of one partition's replicas, and unit tests of each rule.
 
 mod asking;
-mod confirming;
+mod confirmation;
 mod copying;
-mod following;
+mod follower;
 mod guards;
-mod judge;
-mod leading;
+mod checker;
+mod leader;
 mod network;
 mod owner;
 mod service;

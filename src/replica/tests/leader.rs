@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::following::{change, v};
+use super::follower::{change, v};
 use super::world::{BOUNDS, id};
 use crate::replica::{Ask, Change, Due, Failure, Follower, Leader, Log, Members, Report, Send, Standing, Told};
 use crate::types::{Epoch, NodeId, Time, Version};

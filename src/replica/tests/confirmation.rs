@@ -1,7 +1,7 @@
 //! Epoch confirmation: which followers must confirm, which replies count, and when confirmation is impossible.
 
-use super::following::{change, v};
-use super::leading::{leader, members, ms, nodes};
+use super::follower::{change, v};
+use super::leader::{leader, members, ms, nodes};
 use super::world::{BOUNDS, id};
 use crate::replica::{Failure, Leader, Report, Told};
 use crate::types::{Epoch, NodeId, Version};

@@ -13,8 +13,8 @@ use tokio::sync::{Notify, oneshot};
 use super::clock::SimulatedClock;
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, Write};
-use super::watching;
-use super::world::{World, WriteFate};
+use super::delayed_watch;
+use super::environment::{World, WriteFate};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream};
 use crate::rpc::mem::MemBus;
@@ -199,7 +199,7 @@ impl Store for SimulatedStore {
     async fn watch_from(&self, scope: WatchScope, position: Position) -> Result<WatchStream, StoreError> {
         self.reach().await?;
         let changes = self.store.watch_from(scope, position).await?;
-        Ok(watching::over(Arc::clone(&self.world), Arc::clone(&self.line), changes))
+        Ok(delayed_watch::over(Arc::clone(&self.world), Arc::clone(&self.line), changes))
     }
 
     async fn remove(&self, key: &str, revision: Revision) -> Result<(), StoreError> {

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 use super::copying::SimFullSync;
-use super::judge::HistoryChecker;
+use super::checker::HistoryChecker;
 use super::service::SimService;
 use crate::replica::{Ask, Bounds, Follower, Leader, Log, Ticket, Told};
 use crate::types::{Epoch, Incarnation, NodeId, NodeName, Time, Version};

@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::clock::SimulatedClock;
-use super::faults::{FaultKind, StoreFaults};
+use super::fault_injection::{FaultKind, StoreFaults};
 use super::observer::{Observed, OptionalObserver, StoreChange, Write};
-use super::wire::StoreConnection;
+use super::store_connection::StoreConnection;
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Revision, Store, StoreError};
 use crate::types::{Chance, Clock, Process};

@@ -11,10 +11,8 @@ use std::time::Duration;
 use futures::stream::Peekable;
 use futures::{FutureExt, StreamExt};
 
-use super::{
-    Entry, Key, Lease, Meta, Position, Record, RecordError, Revision, Store, StoreIdentity, WatchItem, WatchScope,
-    WatchStream,
-};
+use super::records::{Key, Lease, Meta, Record, RecordError};
+use super::store::{Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream};
 use crate::types::Chance;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(50);

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-use super::{Revision, RingConfig};
+use super::ring_config::RingConfig;
+use super::store::Revision;
 use crate::types::{Epoch, Generation, Incarnation, KeyHash, NodeId, NodeName, PartitionCount, PartitionId};
 
 /// The format this release writes, and the only one it reads.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{CasError, Key, Lease, LeaseState, Record, Store, StoreError};
+use super::records::{Key, Lease, LeaseState, Record};
+use super::store::{CasError, Store, StoreError};
 use crate::types::NodeId;
 
 /// In-flight heartbeats of the exited process may still land, and each causes a conflict.

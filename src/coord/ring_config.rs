@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub use crate::types::OnLoss;
-use crate::types::{Consistency, CopyRules, Factor, NodeName, PartitionId, ReadFrom};
+use crate::types::{Consistency, CopyRules, Factor, NodeName, OnLoss, PartitionId, ReadFrom};
 
 /// Operator settings of a ring. A missing record means all defaults: nothing paused, cordoned or pinned.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //! and rejects this epoch before it serves, so no successor was serving when the request was executed. One round of
 //! messages confirms all earlier tickets.
 
-use super::Leader;
+use super::leader::Leader;
 use super::peer::Peer;
 use crate::types::Version;
 use crate::types::guard::{Guard, holds};

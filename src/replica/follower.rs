@@ -8,9 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::bounds::Bounds;
 use super::incoming_sync::{IncomingSync, SyncChunk};
-use super::log::follows;
-use super::{Ask, Bounds, Change, Leader, Log, Told};
+use super::leader::Leader;
+use super::log::{Change, Log, follows};
+use super::message::{Ask, Told};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, Time, Version};
 

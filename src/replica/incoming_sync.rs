@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::CHUNK_WINDOW;
+use super::message::CHUNK_WINDOW;
 use crate::types::{Time, Version};
 
 /// A chunk to pass to the service.

@@ -5,10 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::offline::OfflineReplicas;
+use super::bounds::Bounds;
 use super::confirm::ConfirmationState;
-use super::peer::{InFlightRequest, Peer, PeerPosition};
-use super::{Ask, Bounds, Change, Log, Progress, Told};
+use super::log::{Change, Log};
+use super::message::{Ask, Told};
+use super::offline::OfflineReplicas;
+use super::peer::{InFlightRequest, Peer, PeerPosition, Progress};
 use crate::types::{Epoch, NodeId, Time, Version};
 
 /// The partition's replicas, excluding the owner.

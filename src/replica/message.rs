@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Change;
+use super::log::Change;
 use crate::types::{Epoch, NodeId, Version};
 
 /// Maximum number of full-sync chunks in flight. A chunk beyond this window is rejected.

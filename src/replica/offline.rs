@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::Log;
+use super::log::Log;
 use crate::types::{NodeName, Time, Version};
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Bounds, Log};
+use super::bounds::Bounds;
+use super::log::Log;
 use crate::types::guard::{Guard, holds};
 use crate::types::{NodeId, Time, Version};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 
-use super::store_connection::StoreConnection;
 use super::environment::World;
+use super::store_connection::StoreConnection;
 use crate::coord::{WatchItem, WatchStream};
 
 /// Maximum number of changes in flight. Beyond this, a later change of a key replaces an earlier one, as in the real

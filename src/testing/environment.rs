@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::clock::SimulatedClock;
-use super::fault_injection::{FaultKind, StoreFaults};
+use super::faults::{FaultKind, StoreFaults};
 use super::observer::{Observed, OptionalObserver, StoreChange, Write};
 use super::store_connection::StoreConnection;
 use crate::coord::mem::MemStore;

@@ -1,8 +1,9 @@
-//! Fault injection for the store, the bus and connections, with counts of the injected faults.
+//! The methods of `TestRing` that inject faults into the store, the bus and connections, and count them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::faults::{FaultKind, StoreFaults};
 use super::link::Link;
 use super::observer::{Observed, StoreChange};
 use super::ring::TestRing;
@@ -11,94 +12,6 @@ use crate::node::Ring;
 use crate::ring::StaleRecords;
 use crate::rpc::mem::BusFaults;
 use crate::types::NodeName;
-
-/// Random faults of store writes and watches. All are off by default. Probabilities range from 0 to 1.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct StoreFaults {
-    /// Probability that a write is lost before it reaches the store.
-    pub write_lost: f64,
-    /// Probability that the store processes a write but the response is lost.
-    pub write_unanswered: f64,
-    /// Probability that a write is delayed by up to [`StoreFaults::late_by`]. It is still applied if its revision
-    /// matches, even if the sender has crashed.
-    pub write_late: f64,
-    /// See [`StoreFaults::write_late`].
-    pub late_by: Duration,
-    /// Probability that a write is rejected with a spurious conflict, as can happen with a replicated stream.
-    pub write_conflict: f64,
-    /// Maximum delay of a change to each watch, in whole milliseconds. Each watch stays in order.
-    pub watch_lag: Duration,
-    /// Probability that a change is delivered twice.
-    pub watch_repeat: f64,
-    /// Probability that a change is replaced by a gap and a new snapshot.
-    pub watch_gap: f64,
-}
-
-/// The kinds of injected fault, for counting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[allow(missing_docs)] // Each fault is documented on the method or field that injects it.
-pub enum FaultKind {
-    Crash,
-    Pause,
-    Wedge,
-    LinkDown,
-    LinkMute,
-    LinkDeaf,
-    LinkSilent,
-    DataLinkAlone,
-    HeartbeatLinkAlone,
-    NatsAway,
-    JetStreamSilent,
-    WriteLost,
-    WriteUnanswered,
-    WriteLate,
-    WriteConflict,
-    WatchLagged,
-    WatchRepeated,
-    WatchGap,
-    Rollback,
-    StoreRecreated,
-    CleanUp,
-    MessageDelayed,
-    MessageReordered,
-    MessageDuplicated,
-    MessageLost,
-    MessageSwallowed,
-    SubscribedLate,
-}
-
-impl FaultKind {
-    /// All kinds.
-    pub const ALL: [Self; 27] = [
-        Self::Crash,
-        Self::Pause,
-        Self::Wedge,
-        Self::LinkDown,
-        Self::LinkMute,
-        Self::LinkDeaf,
-        Self::LinkSilent,
-        Self::DataLinkAlone,
-        Self::HeartbeatLinkAlone,
-        Self::NatsAway,
-        Self::JetStreamSilent,
-        Self::WriteLost,
-        Self::WriteUnanswered,
-        Self::WriteLate,
-        Self::WriteConflict,
-        Self::WatchLagged,
-        Self::WatchRepeated,
-        Self::WatchGap,
-        Self::Rollback,
-        Self::StoreRecreated,
-        Self::CleanUp,
-        Self::MessageDelayed,
-        Self::MessageReordered,
-        Self::MessageDuplicated,
-        Self::MessageLost,
-        Self::MessageSwallowed,
-        Self::SubscribedLate,
-    ];
-}
 
 impl TestRing {
     /// Sets the faults for later writes and watches of all nodes.

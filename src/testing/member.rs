@@ -8,11 +8,11 @@ use tokio::sync::watch;
 
 use super::builder::{TestNode, TestRingBuilder};
 use super::clock::SimulatedClock;
-use super::fault_injection::FaultKind;
+use super::environment::World;
+use super::faults::FaultKind;
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, ProcessChange};
 use super::store_connection::{SimulatedStore, StoreConnection};
-use super::environment::World;
 use crate::coord::mem::MemStore;
 use crate::node::{CreatedWith, NodeParts, Ring};
 use crate::rpc::Message;

@@ -153,18 +153,19 @@
 
 mod builder;
 mod clock;
+mod delayed_watch;
+mod environment;
 mod fault_injection;
+mod faults;
 mod link;
 mod member;
 mod observer;
 mod ring;
 mod settle;
-mod delayed_watch;
 mod store_connection;
-mod environment;
 
 pub use builder::{TestNode, TestRingBuilder};
-pub use fault_injection::{FaultKind, StoreFaults};
+pub use faults::{FaultKind, StoreFaults};
 pub use link::Link;
 pub use observer::{NodeProcess, Observed, Observer, ProcessChange, StoreChange, Write};
 pub use ring::{TestRing, Unsettled};

@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 use super::builder::{TestNode, TestRingBuilder, node_name};
 use super::clock::SimulatedClock;
-use super::fault_injection::FaultKind;
+use super::environment::World;
+use super::faults::FaultKind;
 use super::link::Link;
 use super::member::{TestMember, build_fakes, tapped};
 use super::observer::{OptionalObserver, ProcessChange};
 use super::settle;
-use super::environment::World;
 use crate::coord::mem::MemStore;
 use crate::coord::{Key, Record, end_lease};
 use crate::node::{NodeError, Ring};

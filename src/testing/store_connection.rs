@@ -11,10 +11,10 @@ use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
 use super::clock::SimulatedClock;
-use super::link::Link;
-use super::observer::{NodeProcess, Observed, Write};
 use super::delayed_watch;
 use super::environment::{World, WriteFate};
+use super::link::Link;
+use super::observer::{NodeProcess, Observed, Write};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream};
 use crate::rpc::mem::MemBus;

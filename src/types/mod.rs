@@ -3,8 +3,6 @@
 //! This module does no I/O. Identifiers are validated on construction, so they can be used unescaped in a subject, a KV
 //! key or a URL.
 
-mod random;
-mod replication;
 mod decimal;
 mod error_code;
 #[doc(hidden)]
@@ -12,17 +10,17 @@ pub mod guard;
 mod hash;
 mod ids;
 mod process;
+mod random;
 mod read_from;
+mod replication;
 mod request_id;
 mod restart;
 mod striped;
 mod throttle;
 mod time;
-mod version;
 mod timeout;
+mod version;
 
-pub use random::Chance;
-pub use replication::{Consistency, CopyRules, Factor, InvalidFactor, OnLoss, UnknownConsistency, UnknownOnLoss};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};
@@ -32,11 +30,13 @@ pub use ids::{
     PartitionId, RingName,
 };
 pub use process::Process;
+pub use random::Chance;
 pub use read_from::{ReadFrom, UnknownReadFrom};
+pub use replication::{Consistency, CopyRules, Factor, InvalidFactor, OnLoss, UnknownConsistency, UnknownOnLoss};
 pub use request_id::{InvalidRequestName, Once, REQUEST_NAME_MAX_BYTES, RequestId};
 pub(crate) use restart::panics;
 pub(crate) use striped::Striped;
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
-pub use version::{Version, VersionError};
 pub(crate) use timeout::within;
+pub use version::{Version, VersionError};

@@ -16,7 +16,10 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 
-use super::{CasError, Entry, Key, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream};
+use crate::coord::records::Key;
+use crate::coord::store::{
+    CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream,
+};
 use crate::types::guard::{self, Guard};
 
 /// Maximum number of writes that [`MemStore::rollback`] can undo.

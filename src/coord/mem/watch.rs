@@ -5,8 +5,8 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use super::super::{Entry, Position, Revision, WatchItem, WatchScope, WatchStream};
 use super::{MemStore, MemStoreState, hits};
+use crate::coord::store::{Entry, Position, Revision, WatchItem, WatchScope, WatchStream};
 
 impl MemStoreState {
     fn watch_gap(&mut self) -> bool {

@@ -11,12 +11,12 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy, Info, RetentionPolicy
 use async_nats::jetstream::{ErrorCode, kv};
 use tokio::time::Instant;
 
-use super::super::StoreError;
 use crate::connect::Connection;
+use crate::coord::store::StoreError;
 use crate::types::RingName;
 
-/// Default number of bucket replicas on a JetStream cluster.
-const CLUSTER_REPLICAS: usize = 3;
+/// Default number of stream replicas on a JetStream cluster.
+pub(super) const CLUSTER_REPLICAS: usize = 3;
 /// Bucket size limit for accounts that require one. The server reserves it once per replica. A ring of 4,096 partitions
 /// on a hundred nodes uses a third of it.
 const BYTES_IF_LIMITED: i64 = 8 * 1024 * 1024;

@@ -6,8 +6,8 @@ use async_nats::jetstream::context::Context;
 use async_nats::jetstream::response::Response;
 use serde::{Deserialize, Serialize};
 
-use super::super::{AnsweringStream, StoreError};
 use crate::connect::Connection;
+use crate::coord::store::{AnsweringStream, StoreError};
 
 const NAMES: &str = "STREAM.NAMES";
 

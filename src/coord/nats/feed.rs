@@ -22,11 +22,11 @@ use futures::future::{try_join, try_join_all};
 use futures::stream::{BoxStream, SelectAll};
 use tokio::time::Instant;
 
-use super::super::{Entry, Revision, WatchScope};
 use super::leader;
 use super::listing::FeedListing;
 use super::warnings::BucketWarnings;
 use crate::connect::Connection;
+use crate::coord::store::{Entry, Revision, WatchScope};
 
 /// The server deletes a consumer that has had no subscriber for this long.
 const INACTIVE_THRESHOLD: Duration = Duration::from_secs(10);

@@ -8,25 +8,22 @@ use std::time::{Duration, SystemTime};
 use async_nats::HeaderMap;
 use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
-use async_nats::jetstream::context::{
-    Context, ContextBuilder, CreateStreamError, CreateStreamErrorKind, GetStreamErrorKind,
-};
+use async_nats::jetstream::context::{Context, CreateStreamError, CreateStreamErrorKind, GetStreamErrorKind};
 use async_nats::jetstream::stream::{Config, DiscardPolicy, StorageType};
 use async_nats::jetstream::{ErrorCode, Message};
 use bytes::Bytes;
 use futures::StreamExt;
 
-use super::super::StoreError;
-use super::API_TIMEOUT;
+use super::bucket::CLUSTER_REPLICAS;
+use super::jetstream_context;
 use crate::connect::Connection;
+use crate::coord::store::StoreError;
 use crate::types::RingName;
 
 /// Size limit of the stream: a few hundred thousand entries.
 const BYTES_MAX: i64 = 64 * 1024 * 1024;
 /// Limit per entry type, so that frequent samples and rejections do not push out rare events.
 const ENTRIES_PER_TYPE_MAX: i64 = 20_000;
-/// Default number of replicas on a JetStream cluster.
-const CLUSTER_REPLICAS: usize = 3;
 /// Entries read at once.
 const BATCH: usize = 500;
 /// The server deletes a reader's consumer after this much inactivity.
@@ -72,7 +69,7 @@ pub(crate) enum JournalStart {
 
 impl JournalStream {
     pub(crate) fn new(connection: &Connection, ring: &RingName) -> Self {
-        let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
+        let jetstream = jetstream_context(connection);
         let replicas = if connection.is_clustered() { CLUSTER_REPLICAS } else { 1 };
         Self { jetstream, connection: connection.clone(), ring: ring.clone(), replicas }
     }

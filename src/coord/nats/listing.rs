@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::super::Revision;
 use super::feed::Delivery;
+use crate::coord::store::Revision;
 
 /// How long to wait for missing initial keys once newer writes arrive. They may be rewritten continually, or have been
 /// purged.
@@ -110,8 +110,8 @@ fn matches(filter: &str, key: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::Entry;
     use super::*;
+    use crate::coord::store::Entry;
 
     fn delivery(key: &str, revision: u64) -> Delivery {
         let entry = Entry { key: key.to_owned(), value: None, revision: Revision(revision) };

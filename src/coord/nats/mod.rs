@@ -6,18 +6,19 @@
 //! - `bucket` finds or creates the bucket.
 //! - `feed` runs the ordered consumers of one scope, and `listing` collects their initial state.
 //! - `watch` keeps a watch alive across feeds, reconnects and server restarts, with backoff from `backoff`.
+//! - `leader` decides whether a stream's info is authoritative.
 //! - `warnings` warns of a full bucket or a server version that loses data.
 //! - `capturing_streams` finds other streams that capture the ring's requests.
 //! - `journal` is the separate stream of ring events.
 #![allow(clippy::disallowed_methods)] // These timers never decide ownership, and the fake has none.
 
+mod backoff;
 mod bucket;
+mod capturing_streams;
 mod feed;
 pub(crate) mod journal;
 mod leader;
 mod listing;
-mod backoff;
-mod capturing_streams;
 mod warnings;
 mod watch;
 
@@ -38,11 +39,12 @@ use futures::StreamExt;
 use time::OffsetDateTime;
 use tokio::time::Instant;
 
-use super::{
-    AnsweringStream, CasError, Entry, Key, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,
+use crate::connect::{Connection, ExpectedResponder, InboxError, loses_keys};
+use crate::coord::records::Key;
+use crate::coord::store::{
+    AnsweringStream, CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,
     WatchStream,
 };
-use crate::connect::{Connection, ExpectedResponder, InboxError, loses_keys};
 use crate::types::RingName;
 
 pub use bucket::bucket_name;
@@ -54,12 +56,16 @@ pub(crate) async fn answering_stream(
     connection: &Connection,
     subjects: &[String],
 ) -> Result<Option<AnsweringStream>, StoreError> {
-    let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
+    let jetstream = jetstream_context(connection);
     capturing_streams::find_capturing(connection, &jetstream, subjects).await
 }
 
 /// Timeout for one JetStream API request.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn jetstream_context(connection: &Connection) -> Context {
+    ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone())
+}
 
 /// [`Store`] on a JetStream KV bucket.
 #[derive(Clone)]
@@ -83,7 +89,7 @@ impl NatsStore {
     /// # Errors
     /// [`StoreError`] if the bucket cannot be created or has unsafe settings. The message suggests a remedy.
     pub async fn open(connection: &Connection, ring: &RingName, replicas: Option<usize>) -> Result<Self, StoreError> {
-        let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
+        let jetstream = jetstream_context(connection);
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
         let (connection, tuning, threats) =
             (connection.clone(), WatchTuning::default(), warnings::BucketWarnings::default());
@@ -95,7 +101,7 @@ impl NatsStore {
     /// # Errors
     /// [`StoreError`] if JetStream does not respond.
     pub async fn find(connection: &Connection, ring: &RingName) -> Result<Option<Self>, StoreError> {
-        let jetstream = ContextBuilder::new().timeout(API_TIMEOUT).build(connection.client().clone());
+        let jetstream = jetstream_context(connection);
         let bucket = bucket::find_existing(connection, &jetstream, &bucket_name(ring)).await?;
         let store = |bucket| Self {
             connection: connection.clone(),

@@ -13,9 +13,9 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::super::{Entry, Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
-use super::feed::{Delivery, FeedEvent, FeedSource, KvFeed, OpenError, OpenedFeed};
 use super::backoff::WatchBackoff;
+use super::feed::{Delivery, FeedEvent, FeedSource, KvFeed, OpenError, OpenedFeed};
+use crate::coord::store::{Entry, Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
 
 /// Capacity of the channel to the reader. The feed blocks when it is full.
 const ITEMS_MAX: usize = 256;

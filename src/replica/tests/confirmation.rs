@@ -1,14 +1,8 @@
 //! Epoch confirmation: which followers must confirm, which replies count, and when confirmation is impossible.
 
-use super::follower::{change, v};
-use super::leader::{leader, members, ms, nodes};
-use super::world::{BOUNDS, id};
+use super::fixtures::{BOUNDS, change, due, id, leader, members, ms, nodes, v};
 use crate::replica::{Failure, Leader, Report, Told};
 use crate::types::{Epoch, NodeId, Version};
-
-fn due(leader: &mut Leader, at_ms: u64) -> Vec<(NodeId, u64)> {
-    leader.due(ms(at_ms)).into_iter().map(|due| (due.to, due.number)).collect()
-}
 
 fn all_at(leader: &mut Leader, sent: &[(NodeId, u64)], at: Version) {
     sent.iter().for_each(|(to, number)| leader.told(ms(1), to, *number, Ok(Told::At(at))));

@@ -4,17 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::world::BOUNDS;
+use super::fixtures::{BOUNDS, change, v};
 use crate::replica::{Apply, Ask, Change, Follower, Log, Told};
 use crate::types::{Epoch, Time, Version};
-
-pub(super) fn v(epoch: u64, sequence: u64) -> Version {
-    Version { epoch: Epoch::new(epoch), sequence }
-}
-
-pub(super) fn change(epoch: u64, sequence: u64) -> Change {
-    Change { version: v(epoch, sequence), made: Time::ZERO, body: Bytes::from_static(b"body") }
-}
 
 fn append(epoch: u64, number: u64, prev: Version, changes: &[Change]) -> Ask {
     let committed = Version::default();

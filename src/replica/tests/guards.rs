@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{env_number, run_seed};
+use super::sim::{env_number, run_seed};
 use crate::types::guard::{Guard, without};
 
 /// The guards of this module and of its service contract, each with the lowest seed that fails without it.

@@ -1,38 +1,8 @@
 //! Unit tests of the leader.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-use super::follower::{change, v};
-use super::world::{BOUNDS, id};
-use crate::replica::{Ask, Change, Due, Failure, Follower, Leader, Log, Members, Report, Send, Standing, Told};
-use crate::types::{Epoch, NodeId, Time, Version};
-
-pub(super) fn ms(ms: u64) -> Time {
-    Time::ZERO + Duration::from_millis(ms)
-}
-
-pub(super) fn nodes(numbers: &[usize]) -> BTreeSet<NodeId> {
-    numbers.iter().map(|number| id(*number, 1)).collect()
-}
-
-pub(super) fn members(in_sync: &[usize], pending: Option<&[usize]>, learners: &[usize]) -> Members {
-    Members { in_sync: nodes(in_sync), pending: pending.map(nodes), learners: nodes(learners) }
-}
-
-/// The owner of epoch 2, which has everything up to 1.5.
-pub(super) fn leader(of: &Members) -> Leader {
-    let mut log = Log::starting_at(v(1, 0), BOUNDS.log_bytes);
-    (1..=5).for_each(|sequence| log.push(change(1, sequence)));
-    let mut leader = Leader::new(Epoch::new(2), log, BOUNDS);
-    leader.forget_absent();
-    leader.set_members(of);
-    leader
-}
-
-fn due(leader: &mut Leader, at_ms: u64) -> Vec<(NodeId, u64)> {
-    leader.due(ms(at_ms)).into_iter().map(|due| (due.to, due.number)).collect()
-}
+use super::fixtures::{BOUNDS, change, due, id, leader, members, ms, v};
+use crate::replica::{Ask, Change, Due, Failure, Follower, Leader, Log, Report, Send, Standing, Told};
+use crate::types::{Epoch, Time, Version};
 
 /// Probes every follower, and has each one reply with position `at`.
 fn probe_all(leader: &mut Leader, at: Version) {

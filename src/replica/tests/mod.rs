@@ -1,56 +1,8 @@
 //! Replication tests: a seeded simulation of one partition's replicas, and unit tests of each rule.
 
-mod asking;
 mod confirmation;
-mod copying;
+mod fixtures;
 mod follower;
 mod guards;
-mod checker;
 mod leader;
-mod network;
-mod owner;
-mod service;
-mod takeover;
-mod world;
-
-use std::collections::BTreeMap;
-
-use world::World;
-
-/// Default number of seeds. Debug builds, which check every change, run a tenth; `make rules` runs them all.
-const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 300 };
-
-fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
-fn run_seed(seed: u64) -> Result<BTreeMap<&'static str, u64>, String> {
-    let mut world = World::new(seed, false);
-    world.run()?;
-    let commits = world.checker.commits;
-    world.counts.insert("commit", commits);
-    Ok(world.counts)
-}
-
-/// `REPLICA_SEEDS=<n>` sets the number of seeds.
-#[test]
-fn committed_writes_survive_and_replicas_converge() {
-    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for seed in 1..=env_number("REPLICA_SEEDS").unwrap_or(SEEDS) {
-        match run_seed(seed) {
-            Ok(played) => played.into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count),
-            Err(why) => panic!("{why}\nREPLICA_SEED={seed} cargo test --lib replica::tests::one_seed -- --nocapture"),
-        }
-    }
-    eprintln!("{counts:#?}");
-}
-
-/// `REPLICA_SEED=<n> cargo test --lib replica::tests::one_seed -- --nocapture` replays one seed with its history.
-#[test]
-fn one_seed() {
-    let Some(seed) = env_number("REPLICA_SEED") else { return };
-    let mut world = World::new(seed, true);
-    let result = world.run();
-    world.history.iter().flatten().for_each(|line| eprintln!("{line}"));
-    assert_eq!(result, Ok(()));
-}
+mod sim;

@@ -1,17 +1,26 @@
-//! A simulated owner: it writes, drives its `Leader`, and changes the in-sync set by the ring's rules.
+//! A simulated owner: it writes, drives its `Leader`, sends full syncs, serves requests while suspended, and changes the
+//! in-sync set by the ring's rules.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use bytes::Bytes;
 use rand::RngExt;
 
-use super::asking::UnconfirmedRequest;
 use super::service::Op;
-use super::world::{BOUNDS, Claim, Requester, Role, SimEvent, Tag, World};
-use crate::replica::{Ask, Change, Failure, Follower, Leader, Members, Report, Send, Told};
-use crate::types::{NodeId, Time, Version};
+use super::world::{Claim, Requester, Role, SimEvent, Tag, World};
+use crate::replica::tests::fixtures::BOUNDS;
+use crate::replica::{Ask, CHUNK_WINDOW, Change, Failure, Follower, Leader, Members, Report, Send, Ticket, Told};
+use crate::types::guard::{Guard, holds};
+use crate::types::{Epoch, NodeId, Time, Version};
 
 const TICK_MS: u64 = 4;
 const PARK_MS: u64 = 60;
+/// Retries allowed in one full sync.
+const TRIES_MAX: u32 = 8;
+/// Maximum delay before a request is executed, and the timeout for its response.
+const UNTIL_EXECUTED_MS: u64 = 25;
+const RESPONSE_TIMEOUT_MS: u64 = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -60,6 +69,35 @@ impl SimOwner {
     }
 }
 
+#[derive(Debug, Clone)]
+struct UnackedChunk {
+    body: Bytes,
+    made_ms: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct SimFullSync {
+    stream: u64,
+    since: Version,
+    begun: bool,
+    /// The next key to send.
+    cursor: Option<u8>,
+    next: u32,
+    sent: BTreeMap<u32, UnackedChunk>,
+    ending: Option<Version>,
+    tries: u32,
+}
+
+/// An executed request whose response awaits confirmation.
+#[derive(Debug)]
+pub(super) struct UnconfirmedRequest {
+    ticket: Ticket,
+    executed_ms: u64,
+    /// The owner's tail at execution.
+    tail: Version,
+}
+
+/// Writes, replication, changes of the in-sync set, and handoffs.
 impl World {
     pub(super) fn start_owner(&mut self, id: &NodeId) {
         self.at(0, SimEvent::Tick { id: id.clone() });
@@ -109,7 +147,7 @@ impl World {
     }
 
     /// Sends the leader's due messages and processes its reports.
-    pub(super) fn drive(&mut self, node: usize) -> Result<(), String> {
+    fn drive(&mut self, node: usize) -> Result<(), String> {
         let (now, id) = (self.time(), self.nodes[node].id.clone());
         let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let me = Requester { id, epoch: owner.leader.epoch() };
@@ -393,7 +431,7 @@ impl World {
     }
 
     /// A former owner sees that its handoff succeeded, and keeps its replica as a follower.
-    pub(super) fn superseded(&mut self, id: &NodeId, epoch: crate::types::Epoch) -> Result<(), String> {
+    pub(super) fn superseded(&mut self, id: &NodeId, epoch: Epoch) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
         match std::mem::replace(&mut self.nodes[node].role, Role::Between) {
             Role::Owner(owner) if owner.leader.epoch() < epoch => {
@@ -403,5 +441,175 @@ impl World {
             role => self.nodes[node].role = role,
         }
         self.check(node)
+    }
+}
+
+/// The sending side of a full sync: chunks are created concurrently with writes, with a window of them in flight.
+impl World {
+    fn begin_full_sync(&mut self, node: usize, from: &Requester, to: &NodeId, stream: u64) -> Result<(), String> {
+        self.count("copy begun");
+        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let Some(since) = owner.leader.copy_begins(to, stream) else {
+            return Err(format!("a copy is wanted as it is asked for: to {to}"));
+        };
+        let (begun, cursor, next, ending, tries) = (false, Some(0), 0, None, 0);
+        let outgoing = SimFullSync { stream, since, begun, cursor, next, sent: BTreeMap::new(), ending, tries };
+        self.nodes[node].full_syncs.insert(to.clone(), outgoing);
+        self.request(from, to, Tag::Begin(stream), Ask::CopyBegin { epoch: from.epoch, stream, since });
+        Ok(())
+    }
+
+    /// Handles the response to a full-sync message, or its absence.
+    fn on_full_sync_response(&mut self, node: usize, me: &Requester, from: &NodeId, tag: Tag, answer: Option<Told>) {
+        let Some(outgoing) = self.nodes[node].full_syncs.get_mut(from) else { return };
+        match (tag, answer) {
+            (Tag::Begin(stream), Some(Told::Accepted)) if stream == outgoing.stream => outgoing.begun = true,
+            (Tag::Chunk(stream, number), Some(Told::Accepted)) if stream == outgoing.stream => {
+                outgoing.sent.remove(&number);
+            }
+            (Tag::End(stream), Some(Told::At(_))) if stream == outgoing.stream => {
+                return self.end_full_sync(node, from, Ok(()));
+            }
+            (_, Some(told @ Told::Stale { .. })) => return self.end_full_sync(node, from, Err(Failure::Told(told))),
+            (Tag::Begin(stream) | Tag::Chunk(stream, _) | Tag::End(stream), _) if stream == outgoing.stream => {
+                let open = match tag {
+                    Tag::Begin(_) => !outgoing.begun,
+                    Tag::Chunk(_, number) => outgoing.sent.contains_key(&number),
+                    _ => true,
+                };
+                if !open {
+                    return;
+                }
+                outgoing.tries += 1;
+                if outgoing.tries > TRIES_MAX {
+                    return self.end_full_sync(node, from, Err(Failure::Timeout));
+                }
+                return self.send_again(node, me, from, tag);
+            }
+            _ => return,
+        }
+        self.continue_full_sync(node, me, from);
+    }
+
+    fn send_again(&mut self, node: usize, me: &Requester, to: &NodeId, tag: Tag) {
+        let (epoch, now) = (me.epoch, self.now_ms);
+        let Some(outgoing) = self.nodes[node].full_syncs.get(to) else { return };
+        let ask = match tag {
+            Tag::Begin(stream) => Ask::CopyBegin { epoch, stream, since: outgoing.since },
+            Tag::End(stream) => {
+                let Some(until) = outgoing.ending else { return };
+                Ask::CopyEnd { epoch, stream, chunks: outgoing.next, until }
+            }
+            Tag::Chunk(stream, number) => {
+                let Some(sent) = outgoing.sent.get(&number) else { return };
+                Ask::chunk(epoch, stream, number, Duration::from_millis(now - sent.made_ms), sent.body.clone())
+            }
+            _ => return,
+        };
+        self.request(me, to, tag, ask);
+    }
+
+    fn continue_full_sync(&mut self, node: usize, me: &Requester, to: &NodeId) {
+        loop {
+            let most = self.rng.random_range(1..=2);
+            let (now, at) = (self.now_ms, &mut self.nodes[node]);
+            let (Role::Owner(owner), Some(outgoing)) = (&at.role, at.full_syncs.get_mut(to)) else { return };
+            if !outgoing.begun || outgoing.ending.is_some() {
+                return;
+            }
+            let Some(tail) = owner.leader.copy_tail(to, outgoing.stream) else {
+                return self.end_full_sync(node, to, Err(Failure::Timeout));
+            };
+            let stream = outgoing.stream;
+            let Some(cursor) = outgoing.cursor else {
+                if outgoing.sent.is_empty() {
+                    outgoing.ending = Some(tail);
+                    let ask = Ask::CopyEnd { epoch: me.epoch, stream, chunks: outgoing.next, until: tail };
+                    self.request(me, to, Tag::End(stream), ask);
+                }
+                return;
+            };
+            let first = outgoing.sent.keys().next().copied();
+            if first.is_some_and(|first| outgoing.next - first >= CHUNK_WINDOW) {
+                return;
+            }
+            let number = outgoing.next;
+            let (body, next) = at.service.chunk(cursor, most);
+            (outgoing.cursor, outgoing.next) = (next, number + 1);
+            outgoing.sent.insert(number, UnackedChunk { body: body.clone(), made_ms: now });
+            let mut ask = Ask::chunk(me.epoch, stream, number, Duration::ZERO, body);
+            if self.faults_enabled() && self.chance(0.02) {
+                self.count("chunk corrupted");
+                let Ask::CopyChunk { checksum, .. } = &mut ask else { return };
+                *checksum ^= 1;
+            }
+            self.request(me, to, Tag::Chunk(stream, number), ask);
+        }
+    }
+
+    fn end_full_sync(&mut self, node: usize, to: &NodeId, result: Result<(), Failure>) {
+        let (now, at) = (self.time(), &mut self.nodes[node]);
+        let (Some(outgoing), Role::Owner(owner)) = (at.full_syncs.remove(to), &mut at.role) else { return };
+        owner.leader.copied(now, to, outgoing.stream, result.clone());
+        self.count(if result.is_ok() { "copy done" } else { "copy failed" });
+    }
+}
+
+/// Requests to a suspended owner, which executes each one but responds only after all members confirm its epoch.
+impl World {
+    pub(super) fn arrives(&mut self, id: &NodeId) -> Result<(), String> {
+        let Some(node) = self.index(id) else { return Ok(()) };
+        let (again, takes) = (self.rng.random_range(3..=60), self.rng.random_range(0..=UNTIL_EXECUTED_MS));
+        let goes_on = self.writes_enabled();
+        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        if goes_on {
+            let early = if holds(Guard::ConfirmAfterExecution) { None } else { owner.leader.ticket() };
+            let by = Requester { id: id.clone(), epoch: owner.leader.epoch() };
+            self.at(takes, SimEvent::Executes { by, early });
+            self.at(again, SimEvent::Arrives { id: id.clone() });
+        }
+        self.drive(node)
+    }
+
+    pub(super) fn executes(&mut self, by: &Requester, early: Option<Ticket>) -> Result<(), String> {
+        let (now, Some(node)) = (self.now_ms, self.index(&by.id)) else { return Ok(()) };
+        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        if owner.leader.epoch() != by.epoch || owner.phase != Phase::Serving {
+            return Ok(());
+        }
+        let tail = owner.leader.tail();
+        match early.or_else(|| owner.leader.ticket()) {
+            Some(ticket) => owner.unconfirmed.push(UnconfirmedRequest { ticket, executed_ms: now, tail }),
+            None => self.count("nobody to confirm"),
+        }
+        self.drive(node)
+    }
+
+    /// Responds to the requests that have been confirmed.
+    fn confirmed(&mut self, node: usize) -> Result<(), String> {
+        let now = self.now_ms;
+        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let (epoch, confirmed) = (owner.leader.epoch(), owner.leader.confirmed());
+        let before = owner.unconfirmed.len();
+        owner.unconfirmed.retain(|question| now < question.executed_ms + RESPONSE_TIMEOUT_MS);
+        let late = before - owner.unconfirmed.len();
+        let (covered, open) = std::mem::take(&mut owner.unconfirmed)
+            .into_iter()
+            .partition::<Vec<_>, _>(|question| confirmed.covers(question.ticket));
+        owner.unconfirmed = open;
+        if late > 0 {
+            self.count("not confirmed in time");
+        }
+        // The checker normally learns of commits with the reports, which may not have been processed yet.
+        let Role::Owner(owner) = &self.nodes[node].role else { return Ok(()) };
+        let committed = owner.leader.committed();
+        if !covered.is_empty() && committed > owner.committed {
+            self.checker.committed(committed)?;
+        }
+        for question in covered {
+            self.count("confirmed");
+            self.checker.check_response(epoch, question.executed_ms, question.tail)?;
+        }
+        Ok(())
     }
 }

@@ -6,7 +6,8 @@ use rand::RngExt;
 
 use super::owner::{Phase, SimOwner};
 use super::service::SimService;
-use super::world::{BOUNDS, Claim, Requester, Role, SimEvent, Tag, World, id};
+use super::world::{Claim, Requester, Role, SimEvent, Tag, World};
+use crate::replica::tests::fixtures::{BOUNDS, id};
 use crate::replica::{Ask, Follower, Leader, Log, Told};
 use crate::types::{Epoch, NodeId, Version};
 

@@ -1,8 +1,4 @@
-//! Deterministic simulation of one partition: its nodes, its claim, and a network that drops, delays, duplicates and
-//! reorders messages.
-//!
-//! A run is determined by its seed and returns the first violated invariant. Faults are injected first; then everything
-//! heals, and all replicas must converge. Start at `World::run`.
+//! The state and event loop of the simulation: the nodes, the claim, the network and the invariant checks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -10,27 +6,17 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use uuid::Uuid;
 
-use super::copying::SimFullSync;
 use super::checker::HistoryChecker;
+use super::owner::{SimFullSync, SimOwner};
 use super::service::SimService;
-use crate::replica::{Ask, Bounds, Follower, Leader, Log, Ticket, Told};
-use crate::types::{Epoch, Incarnation, NodeId, NodeName, Time, Version};
+use super::takeover::Recovery;
+use crate::replica::tests::fixtures::{BOUNDS, id};
+use crate::replica::{Apply, Ask, Follower, Leader, Log, Ticket, Told};
+use crate::types::{Epoch, NodeId, Time, Version};
 
-pub(super) const BOUNDS: Bounds = Bounds {
-    batch_max_bytes: 300,
-    log_bytes: 500,
-    pinned_max_bytes: 2500,
-    held_max_bytes: 120,
-    silent_after: Duration::from_millis(120),
-    resend_after: Duration::from_millis(8),
-    copy_pause: Duration::from_millis(10),
-    copy_pause_max: Duration::from_millis(100),
-    return_delay: Duration::from_millis(200),
-};
 /// Request timeout.
-pub(super) const TIMEOUT_MS: u64 = 30;
+const TIMEOUT_MS: u64 = 30;
 const FAULTS_UNTIL_MS: u64 = 2500;
 const WRITES_UNTIL_MS: u64 = 3200;
 const END_MS: u64 = 6000;
@@ -124,8 +110,8 @@ pub(super) enum SimEvent {
 #[allow(clippy::large_enum_variant)] // There are only a few of these, in tests.
 pub(super) enum Role {
     Follower(Follower),
-    Recovering(super::takeover::Recovery),
-    Owner(super::owner::SimOwner),
+    Recovering(Recovery),
+    Owner(SimOwner),
     /// Placeholder while the role is being replaced.
     Between,
 }
@@ -176,14 +162,9 @@ pub(super) struct World {
     pub(super) factor: usize,
     pub(super) checker: HistoryChecker,
     pub(super) counts: BTreeMap<&'static str, u64>,
-    pub(super) loss: f64,
+    loss: f64,
     pub(super) fault_interval_ms: u64,
     pub(super) history: Option<Vec<String>>,
-}
-
-pub(super) fn id(node: usize, start: u64) -> NodeId {
-    let incarnation = Incarnation { start, id: Uuid::from_u128(u128::from(start) << 8 | node as u128) };
-    NodeId { node: NodeName::new(format!("n{node}")).unwrap(), incarnation }
 }
 
 impl World {
@@ -228,7 +209,7 @@ impl World {
             history: history.then(Vec::new),
         };
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
-        world.nodes[0].role = Role::Owner(super::owner::SimOwner::new(leader, BTreeSet::new()));
+        world.nodes[0].role = Role::Owner(SimOwner::new(leader, BTreeSet::new()));
         world.start_owner(&owner);
         world.at(40, SimEvent::InjectFault);
         world
@@ -345,6 +326,80 @@ impl World {
         match behind {
             Some(id) => Err(format!("at rest all copies are equal: {id} is not at {tail}")),
             None => (0..self.nodes.len()).try_for_each(|node| self.check(node)),
+        }
+    }
+}
+
+/// The network, which drops, duplicates and delays messages, and the handling of delivered requests.
+impl World {
+    /// A delivery delay: usually short, but sometimes longer than the sender's timeout.
+    fn delay(&mut self) -> u64 {
+        if self.faults_enabled() && self.chance(0.05) {
+            return self.rng.random_range(20..=400);
+        }
+        self.rng.random_range(1..=6)
+    }
+
+    pub(super) fn request(&mut self, from: &Requester, to: &NodeId, tag: Tag, ask: Ask) {
+        if self.index(to).is_none() {
+            let answer = if self.chance(0.5) { Some(None) } else { None };
+            let wait = if answer.is_some() { 1 } else { TIMEOUT_MS };
+            return self.at(wait, SimEvent::Answer { to: from.clone(), from: to.clone(), tag, answer });
+        }
+        let unanswered = SimEvent::Answer { to: from.clone(), from: to.clone(), tag, answer: None };
+        self.at(TIMEOUT_MS, unanswered);
+        for _ in 0..self.delivery_count() {
+            let delay = self.delay();
+            self.at(delay, SimEvent::Ask { from: from.clone(), to: to.clone(), tag, ask: ask.clone() });
+        }
+    }
+
+    /// How many times a message is delivered.
+    fn delivery_count(&mut self) -> usize {
+        let loss = self.loss;
+        match self.faults_enabled() {
+            true if self.chance(loss) => 0,
+            true if self.chance(loss) => 2,
+            _ => 1,
+        }
+    }
+
+    fn on_request(&mut self, from: &Requester, to: &NodeId, tag: Tag, ask: Ask) -> Result<(), String> {
+        let (now, Some(node)) = (self.time(), self.index(to)) else { return Ok(()) };
+        let fails = self.faults_enabled() && self.chance(0.004);
+        let told = match &mut self.nodes[node].role {
+            Role::Owner(owner) => owner.leader.answer(&ask),
+            Role::Between => return Err("it is asked while it changes".to_owned()),
+            Role::Follower(follower) | Role::Recovering(Recovery { follower, .. }) => {
+                let (apply, told) = follower.ask(now, ask.clone());
+                let (chunks, bytes) = follower.waiting();
+                if chunks >= 8 || bytes > BOUNDS.held_max_bytes {
+                    return Err(format!("what waits is bounded: {chunks} chunks, {bytes} bytes"));
+                }
+                let told = if fails && !apply.is_empty() { follower.failed() } else { told };
+                self.apply_to_service(node, &ask, &apply, fails);
+                told
+            }
+        };
+        self.note(|| format!("{to} <- {ask:?}: {told:?}"));
+        for _ in 0..self.delivery_count() {
+            let delay = self.delay();
+            let answer = Some(Some(told.clone()));
+            self.at(delay, SimEvent::Answer { to: from.clone(), from: to.clone(), tag, answer });
+        }
+        self.check(node)
+    }
+
+    /// Applies the changes to the service, omitting the last one if `fails`.
+    fn apply_to_service(&mut self, node: usize, ask: &Ask, apply: &[Apply], fails: bool) {
+        let at = &mut self.nodes[node];
+        let done = if fails { apply.len().saturating_sub(1) } else { apply.len() };
+        apply[..done].iter().for_each(|apply| at.service.apply(apply));
+        if fails && !apply.is_empty() {
+            at.failed = true;
+            self.count("service failed");
+        } else if matches!(ask, Ask::CopyEnd { .. }) && at.at().is_some() {
+            at.failed = false;
         }
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::clock::SimulatedClock;
 use super::faults::{FaultKind, StoreFaults};
 use super::observer::{Observed, OptionalObserver, StoreChange, Write};
-use super::store_connection::StoreConnection;
+use super::store_connection::{DelayRange, StoreConnection};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Revision, Store, StoreError};
 use crate::types::{Chance, Clock, Process};
@@ -148,7 +148,7 @@ impl World {
 
     /// Draws the fate of a write sent now, and the delay of its response.
     pub(super) fn fate(&self, line: &StoreConnection) -> (WriteFate, Duration) {
-        let (from, to) = line.delay();
+        let DelayRange { min, max } = line.delay();
         let faults = locked(&self.faults).clone();
         let likely = [
             (FaultKind::WriteLost, faults.write_lost),
@@ -159,8 +159,8 @@ impl World {
         let fault = likely.into_iter().find(|(_, probability)| self.rng.hits(*probability)).map(|(kind, _)| kind);
         let late = fault == Some(FaultKind::WriteLate);
         let longer = if late { self.random_delay(Duration::from_millis(1), faults.late_by) } else { Duration::ZERO };
-        let way_out = self.random_delay(from, to) + longer;
-        (WriteFate { outbound_delay: way_out, fault }, self.random_delay(from, to))
+        let way_out = self.random_delay(min, max) + longer;
+        (WriteFate { outbound_delay: way_out, fault }, self.random_delay(min, max))
     }
 
     /// Processes a write that has reached the store. Returns `None` if the write or its response is lost.

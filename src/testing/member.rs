@@ -12,7 +12,7 @@ use super::environment::World;
 use super::faults::FaultKind;
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, ProcessChange};
-use super::store_connection::{SimulatedStore, StoreConnection};
+use super::store_connection::{DelayRange, SimulatedStore, StoreConnection};
 use crate::coord::mem::MemStore;
 use crate::node::{CreatedWith, NodeParts, Ring};
 use crate::rpc::Message;
@@ -91,8 +91,10 @@ impl RequestObserver for ParkedReporter {
 /// Builds a node's parts from fakes, and returns them with their controls.
 pub(super) fn build_fakes(
     settings: &TestRingBuilder,
-    (world, switch): (&Arc<World>, &MemSwitch),
-    (node, number): (TestNode, u32),
+    world: &Arc<World>,
+    switch: &MemSwitch,
+    node: TestNode,
+    number: u32,
     service: Arc<dyn Service>,
     rng: Chance,
 ) -> (NodeParts, NodeControls) {
@@ -101,7 +103,7 @@ pub(super) fn build_fakes(
     let (sender, connected) = watch::channel(true);
     let stores = [world.store.connect(), world.store.connect()];
     let line = |heartbeat| {
-        let delay = (Duration::ZERO, settings.store_delay);
+        let delay = DelayRange { min: Duration::ZERO, max: settings.store_delay };
         let line = Arc::new(StoreConnection::new(of.clone(), heartbeat, clock.clone(), delay));
         world.add_line(&line);
         line

@@ -117,8 +117,8 @@ impl TestRing {
             self.crash(name.as_str()).await;
         }
         let number = self.next_process(&name);
-        let around = (&self.world, &self.switch);
-        let (parts, mut controls) = build_fakes(&self.settings, around, (node, number), service, self.rng.fork());
+        let (parts, mut controls) =
+            build_fakes(&self.settings, &self.world, &self.switch, node, number, service, self.rng.fork());
         controls.set_outage(self.outage());
         controls.report(ProcessChange::Started);
         let ring = Ring::start_with_checkpoints(parts, self.settings.keep_every).await?;

@@ -39,12 +39,18 @@ struct LineState {
     link: Link,
     /// Number of times the connection was closed. Each close drops everything in flight.
     drops: u64,
-    /// Minimum and maximum one-way delay.
-    delay: (Duration, Duration),
+    delay: DelayRange,
+}
+
+/// The minimum and maximum one-way delay.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DelayRange {
+    pub(super) min: Duration,
+    pub(super) max: Duration,
 }
 
 impl StoreConnection {
-    pub(super) fn new(of: NodeProcess, heartbeat: bool, clock: SimulatedClock, delay: (Duration, Duration)) -> Self {
+    pub(super) fn new(of: NodeProcess, heartbeat: bool, clock: SimulatedClock, delay: DelayRange) -> Self {
         let state = Mutex::new(LineState { link: Link::Up, drops: 0, delay });
         Self { of, heartbeat, clock, state, changed: Notify::new() }
     }
@@ -61,12 +67,12 @@ impl StoreConnection {
         self.state().drops
     }
 
-    pub(super) fn delay(&self) -> (Duration, Duration) {
+    pub(super) fn delay(&self) -> DelayRange {
         self.state().delay
     }
 
-    pub(super) fn set_delay(&self, from: Duration, to: Duration) {
-        self.state().delay = (from, to.max(from));
+    pub(super) fn set_delay(&self, min: Duration, max: Duration) {
+        self.state().delay = DelayRange { min, max: max.max(min) };
     }
 
     pub(super) fn set_link(&self, link: Link) {

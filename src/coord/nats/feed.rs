@@ -23,7 +23,7 @@ use futures::stream::{BoxStream, SelectAll};
 use tokio::time::Instant;
 
 use super::leader;
-use super::listing::FeedListing;
+use super::listing::{ExpectedKeys, FeedListing};
 use super::warnings::BucketWarnings;
 use crate::connect::Connection;
 use crate::coord::store::{Entry, Revision, WatchScope};
@@ -144,17 +144,19 @@ impl FeedSource {
             return Err(OpenError::Transient(doubt));
         }
         let (created, head) = (info.created.to_string(), Revision(info.state.last_sequence));
-        let counted = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
-        let made = try_join_all(self.filters.iter().map(|filter| self.create_consumer(filter)));
-        let (counted, made) = try_join(counted, made).await?;
+        let counts = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
+        let consumers = try_join_all(self.filters.iter().map(|filter| self.create_consumer(filter)));
+        let (counts, consumers) = try_join(counts, consumers).await?;
         let server = |cluster: Option<&ClusterInfo>| cluster.and_then(|cluster| cluster.leader.clone());
-        let at_leader = |made: &CreatedConsumer| server(info.cluster.as_ref()) == server(made.info.cluster.as_ref());
-        let expected = made
-            .iter()
-            .zip(counted)
-            .map(|(made, keys)| (keys.max(made.info.num_pending), at_leader(made).then_some(head)));
-        let mut state = FeedListing::new(self.filters.iter().cloned().zip(expected), head);
-        let mut feed = self.feed(made, silence_max);
+        let at_leader =
+            |consumer: &CreatedConsumer| server(info.cluster.as_ref()) == server(consumer.info.cluster.as_ref());
+        let expected = self.filters.iter().zip(&consumers).zip(counts).map(|((filter, consumer), keys)| ExpectedKeys {
+            filter: filter.clone(),
+            count: keys.max(consumer.info.num_pending),
+            leader_at: at_leader(consumer).then_some(head),
+        });
+        let mut state = FeedListing::new(expected, head);
+        let mut feed = self.feed(consumers, silence_max);
         feed.list(&mut state).await.map_err(OpenError::Transient)?;
         Ok(OpenedFeed { feed, idle_heartbeat: self.idle_heartbeat, created, head, state })
     }

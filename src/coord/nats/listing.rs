@@ -22,6 +22,15 @@ pub(super) struct FeedListing {
     head: Revision,
 }
 
+/// What one consumer must deliver before the listing is complete.
+pub(super) struct ExpectedKeys {
+    pub(super) filter: String,
+    /// Number of keys that match the filter.
+    pub(super) count: u64,
+    /// The stream's last revision, if the consumer is on the stream leader.
+    pub(super) leader_at: Option<Revision>,
+}
+
 /// Progress of one consumer.
 struct FilterProgress {
     filter: String,
@@ -37,10 +46,9 @@ struct FilterProgress {
 }
 
 impl FeedListing {
-    /// Takes each filter with its key count and, if its consumer is on the leader, the stream's last revision. `head`
-    /// is the last revision before the consumers were created.
-    pub(super) fn new(parts: impl Iterator<Item = (String, (u64, Option<Revision>))>, head: Revision) -> Self {
-        let part = |(filter, (missing, leader_at))| FilterProgress {
+    /// Takes the expected keys of each consumer. `head` is the last revision before the consumers were created.
+    pub(super) fn new(parts: impl Iterator<Item = ExpectedKeys>, head: Revision) -> Self {
+        let part = |ExpectedKeys { filter, count: missing, leader_at }| FilterProgress {
             filter,
             missing,
             last: Revision::NONE,
@@ -119,7 +127,7 @@ mod tests {
     }
 
     fn listing(keys: u64) -> FeedListing {
-        let part = ("own.*".to_owned(), (keys, Some(Revision(9))));
+        let part = ExpectedKeys { filter: "own.*".to_owned(), count: keys, leader_at: Some(Revision(9)) };
         FeedListing::new(std::iter::once(part), Revision(9))
     }
 

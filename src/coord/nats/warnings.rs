@@ -41,10 +41,9 @@ impl BucketWarnings {
         if let Some(warning) = loses_keys(server_version).filter(|_| self.key_loss.pass(BootClock.now()).is_some()) {
             tracing::warn!("{warning}");
         }
-        let limits = (stream.config.max_bytes, stream.config.max_messages);
-        let Some(warning) =
-            nearly_full_warning(&stream.config.name, limits, (stream.state.bytes, stream.state.messages))
-        else {
+        let bytes = LimitUsage { used: stream.state.bytes, limit: stream.config.max_bytes };
+        let records = LimitUsage { used: stream.state.messages, limit: stream.config.max_messages };
+        let Some(warning) = nearly_full_warning(&stream.config.name, bytes, records) else {
             return;
         };
         if self.nearly_full.pass(BootClock.now()).is_some() {
@@ -83,18 +82,30 @@ fn raise_limit_command(stream: &str) -> String {
     format!("nats kv edit {} --max-bucket-size=64MiB", stream.trim_start_matches("KV_"))
 }
 
-fn nearly_full_warning(stream: &str, limits: (i64, i64), holds: (u64, u64)) -> Option<String> {
-    let near = |limit: i64, holds: u64| {
-        let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;
-        (holds.saturating_mul(100) >= limit.saturating_mul(WARN_AT_PERCENT)).then_some(limit)
-    };
-    let (what, holds, limit, command) = match (near(limits.0, holds.0), near(limits.1, holds.1)) {
-        (Some(limit), _) => ("bytes", holds.0, limit, raise_limit_command(stream)),
-        (None, Some(limit)) => ("records", holds.1, limit, format!("nats stream edit {stream} --max-msgs=-1")),
+/// Usage of one of a stream's limits.
+#[derive(Clone, Copy)]
+struct LimitUsage {
+    used: u64,
+    /// Zero or negative if there is no limit.
+    limit: i64,
+}
+
+impl LimitUsage {
+    /// Returns the limit if enough of it is used to warn.
+    fn nearly_reached(self) -> Option<u64> {
+        let limit = u64::try_from(self.limit).ok().filter(|limit| *limit > 0)?;
+        (self.used.saturating_mul(100) >= limit.saturating_mul(WARN_AT_PERCENT)).then_some(limit)
+    }
+}
+
+fn nearly_full_warning(stream: &str, bytes: LimitUsage, records: LimitUsage) -> Option<String> {
+    let (unit, used, limit, command) = match (bytes.nearly_reached(), records.nearly_reached()) {
+        (Some(limit), _) => ("bytes", bytes.used, limit, raise_limit_command(stream)),
+        (None, Some(limit)) => ("records", records.used, limit, format!("nats stream edit {stream} --max-msgs=-1")),
         (None, None) => return None,
     };
     Some(format!(
-        "the ring's bucket has {holds} {what} and its limit is {limit}: once it is full, no node can renew its lease; \
+        "the ring's bucket has {used} {unit} and its limit is {limit}: once it is full, no node can renew its lease; \
          run: {command}"
     ))
 }
@@ -105,14 +116,12 @@ mod tests {
 
     #[test]
     fn a_bucket_warns_at_80_percent_of_a_limit() {
-        let near = |limits, holds| nearly_full_warning("KV_ring-x", limits, holds).is_some();
-        assert!(!near((-1, -1), (u64::MAX, u64::MAX)) && !near((1000, 100), (799, 79)));
-        assert!(near((1000, -1), (800, 1)) && near((-1, 100), (1, 80)));
-        assert!(
-            nearly_full_warning("KV_ring-x", (1000, -1), (900, 1))
-                .unwrap()
-                .contains("has 900 bytes and its limit is 1000")
-        );
+        let usage = |used, limit| LimitUsage { used, limit };
+        let warns = |bytes, records| nearly_full_warning("KV_ring-x", bytes, records).is_some();
+        assert!(!warns(usage(u64::MAX, -1), usage(u64::MAX, -1)) && !warns(usage(799, 1000), usage(79, 100)));
+        assert!(warns(usage(800, 1000), usage(1, -1)) && warns(usage(1, -1), usage(80, 100)));
+        let warning = nearly_full_warning("KV_ring-x", usage(900, 1000), usage(1, -1)).unwrap();
+        assert!(warning.contains("has 900 bytes and its limit is 1000"));
     }
 
     #[test]

@@ -84,8 +84,8 @@ pub(super) async fn start(
     tuning: WatchTuning,
     position: Position,
 ) -> Result<WatchStream, StoreError> {
-    let (opening_from, patience) = (position.get(), WatchBackoff::new(tuning.idle_heartbeat));
-    let opened = open(&source, patience.silence_max()).await;
+    let (opening_from, backoff) = (position.get(), WatchBackoff::new(tuning.idle_heartbeat));
+    let opened = open(&source, backoff.silence_max()).await;
     let opened = opened.map_err(|error| StoreError(format!("watch of '{}': {}", source.stream, describe(&error))))?;
     let (items, reader) = mpsc::channel(ITEMS_MAX);
     let watch = KvWatch {
@@ -98,7 +98,7 @@ pub(super) async fn start(
         opening_from,
         idle_heartbeat: opened.idle_heartbeat,
         lag: LagTracker::default(),
-        backoff: patience,
+        backoff,
         suspicions: 0,
     };
     // Dropping the stream closes the channel, which ends the task.
@@ -188,8 +188,8 @@ impl KvWatch {
         match event {
             Ok(FeedEvent::Delivery(delivery)) => self.forward(delivery).await.map(|()| None),
             Ok(FeedEvent::Heartbeat(at)) => {
-                let (now, patience) = (Instant::now(), self.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
-                let due = self.lag.due((now, self.position.get()), patience).filter(|due| at < *due);
+                let (now, max_lag) = (Instant::now(), self.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
+                let due = self.lag.due(now, self.position.get(), max_lag).filter(|due| at < *due);
                 let behind = |due: Revision| {
                     format!(
                         "the server for this watch is lagging: it is at revision {}, but {} was written long ago",
@@ -336,10 +336,10 @@ impl KvWatch {
 struct LagTracker(VecDeque<(Instant, Revision)>);
 
 impl LagTracker {
-    /// Records the current revision, and returns one at least `backoff` old, which the server must have reached.
-    fn due(&mut self, written: (Instant, Revision), patience: Duration) -> Option<Revision> {
-        self.0.push_back(written);
-        let (_, due) = *self.0.front().filter(|(then, _)| written.0 - *then >= patience)?;
+    /// Records the current revision, and returns one at least `max_lag` old, which the server must have reached.
+    fn due(&mut self, now: Instant, written: Revision, max_lag: Duration) -> Option<Revision> {
+        self.0.push_back((now, written));
+        let (_, due) = *self.0.front().filter(|(then, _)| now - *then >= max_lag)?;
         self.0.pop_front();
         Some(due)
     }
@@ -372,10 +372,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_due_revision_is_three_heartbeats_old_even_after_a_reader_stall() {
-        let (mut pace, began) = (LagTracker::default(), Instant::now());
+        let (mut lag, began) = (LagTracker::default(), Instant::now());
         let mut due = |ms: u64, written: u64| {
-            let written = (began + Duration::from_millis(ms), Revision(written));
-            pace.due(written, Duration::from_millis(1500)).map(|due| due.0)
+            lag.due(began + Duration::from_millis(ms), Revision(written), Duration::from_millis(1500)).map(|due| due.0)
         };
         assert_eq!([due(0, 6), due(500, 7), due(1000, 8)], [None; 3]);
         assert_eq!([due(1500, 9), due(2000, 10)], [Some(6), Some(7)]);

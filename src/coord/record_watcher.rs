@@ -89,12 +89,12 @@ impl Follower {
                     }
                 },
             };
-            let followed = match item {
+            let event = match item {
                 Some(item) => self.read(item),
                 None => self.on_watch_lost().await,
             };
-            if followed.is_some() {
-                return followed;
+            if event.is_some() {
+                return event;
             }
         }
         None

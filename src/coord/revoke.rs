@@ -7,7 +7,7 @@ use super::store::{CasError, Store, StoreError};
 use crate::types::NodeId;
 
 /// In-flight heartbeats of the exited process may still land, and each causes a conflict.
-const TRIES: u32 = 8;
+const ATTEMPTS_MAX: u32 = 8;
 
 /// Revokes the lease of exactly this incarnation. Returns `false` if the node has already left, was evicted, or has a
 /// newer incarnation.
@@ -21,32 +21,32 @@ pub async fn end_lease(store: &dyn Store, node: &NodeId, timeout: Duration) -> R
     revoke_lease(store, node, timeout, &mut false).await
 }
 
-/// [`end_lease`], which also sets `tried` once a write has had no response: after an error the outcome is then unknown.
+/// [`end_lease`], which also sets `maybe_applied` once a write has had no response: after an error the outcome is then unknown.
 pub(crate) async fn revoke_lease(
     store: &dyn Store,
     node: &NodeId,
     timeout: Duration,
-    tried: &mut bool,
+    maybe_applied: &mut bool,
 ) -> Result<bool, StoreError> {
     let key = Key::Lease(node.node.clone());
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         let Some(entry) = store.get_latest(&key.text()).await? else { return Ok(false) };
         let Some(Ok(Record::Lease(lease))) = entry.value.map(|value| Record::decode(&key, &value)) else {
             return Ok(false);
         };
         if lease.incarnation != node.incarnation || lease.state != LeaseState::Live {
             // An earlier write that got no response may have been applied.
-            return Ok(*tried && lease.incarnation == node.incarnation && lease.state == LeaseState::Evicted);
+            return Ok(*maybe_applied && lease.incarnation == node.incarnation && lease.state == LeaseState::Evicted);
         }
-        let ended = Record::Lease(Lease { state: LeaseState::Evicted, ..lease }).encode();
-        match store.cas(&key.text(), entry.revision, ended, timeout).await {
+        let revoked = Record::Lease(Lease { state: LeaseState::Evicted, ..lease }).encode();
+        match store.cas(&key.text(), entry.revision, revoked, timeout).await {
             Ok(_) => return Ok(true),
             Err(CasError::Conflict) => {}
-            Err(CasError::Unknown(_)) => *tried = true,
+            Err(CasError::Unknown(_)) => *maybe_applied = true,
             Err(error) => return Err(StoreError(error.to_string())),
         }
     }
-    Err(StoreError(format!("the lease of {} changed {TRIES} times in a row", node.node)))
+    Err(StoreError(format!("the lease of {} changed {ATTEMPTS_MAX} times in a row", node.node)))
 }
 
 #[cfg(test)]
@@ -59,7 +59,7 @@ mod tests {
     use crate::coord::mem::MemStore;
     use crate::types::{Incarnation, NodeName};
 
-    const SOON: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
 
     #[tokio::test]
     async fn only_the_lease_of_the_given_incarnation_is_revoked() {
@@ -74,17 +74,17 @@ mod tests {
                 lease_ms: 9,
                 resumed: None,
             };
-            store.cas("lease.a", expected, Record::Lease(lease).encode(), SOON).await.unwrap()
+            store.cas("lease.a", expected, Record::Lease(lease).encode(), TIMEOUT).await.unwrap()
         };
-        assert_eq!(end_lease(&store, &node_id(1), SOON).await, Ok(false), "there is none");
+        assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "there is none");
         write(2, Revision::NONE).await;
-        assert_eq!(end_lease(&store, &node_id(1), SOON).await, Ok(false), "that is over already");
-        assert_eq!(end_lease(&store, &node_id(2), SOON).await, Ok(true));
+        assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "that is over already");
+        assert_eq!(end_lease(&store, &node_id(2), TIMEOUT).await, Ok(true));
         let last = store.get("lease.a").await.unwrap().unwrap();
         let Record::Lease(lease) = Record::decode(&Key::Lease(node_id(2).node), &last.value.unwrap()).unwrap() else {
             panic!()
         };
         assert_eq!((lease.incarnation, lease.state), (node_id(2).incarnation, LeaseState::Evicted));
-        assert_eq!(end_lease(&store, &node_id(2), SOON).await, Ok(false), "once is enough");
+        assert_eq!(end_lease(&store, &node_id(2), TIMEOUT).await, Ok(false), "once is enough");
     }
 }

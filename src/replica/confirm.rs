@@ -69,13 +69,13 @@ impl Leader {
             true => (counted.min(), self.committed()),
             false => (counted.max(), self.log.tail()),
         };
-        let answers = !self.replaced && !self.is_alone();
-        Confirmed { number: number.filter(|_| answers).unwrap_or_default(), committed, replaced: self.replaced }
+        let can_confirm = !self.replaced && !self.is_alone();
+        Confirmed { number: number.filter(|_| can_confirm).unwrap_or_default(), committed, replaced: self.replaced }
     }
 
     /// Whether the current or the pending set contains only the owner.
     fn is_alone(&self) -> bool {
-        let nobody = |of: fn(&Peer) -> bool| !self.peers.values().any(of);
-        nobody(|peer| peer.in_sync) || (self.confirming.is_changing && nobody(|peer| peer.pending))
+        let no_peer = |of: fn(&Peer) -> bool| !self.peers.values().any(of);
+        no_peer(|peer| peer.in_sync) || (self.confirming.is_changing && no_peer(|peer| peer.pending))
     }
 }

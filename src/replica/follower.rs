@@ -97,23 +97,23 @@ impl Follower {
         let committed = leader.committed();
         let (mut log, bounds) = leader.into_log();
         pin_uncommitted(&mut log, committed, &bounds);
-        let whole = CompleteReplica { log, fuzzy_until: None, stream: None };
-        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(whole), last_received: None }
+        let replica = CompleteReplica { log, fuzzy_until: None, stream: None };
+        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(replica), last_received: None }
     }
 
     /// Creates a follower for retained data that contains all writes up to `at`.
     pub fn kept(promised: Epoch, at: Version, bounds: Bounds) -> Self {
-        let whole = CompleteReplica { log: Log::starting_at(at, bounds.log_bytes), fuzzy_until: None, stream: None };
-        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(whole), last_received: None }
+        let replica = CompleteReplica { log: Log::starting_at(at, bounds.log_bytes), fuzzy_until: None, stream: None };
+        Self { bounds, promised, newest: 0, state: ReplicaState::Complete(replica), last_received: None }
     }
 
     /// Carries the replica into the node's next incarnation, which cannot receive messages sent to this one. Returns
     /// `None` unless the replica is consistent, because no other owner could resume from it.
     pub fn into_next(self) -> Option<Self> {
         match self.state {
-            ReplicaState::Complete(whole) if whole.is_consistent() => {
-                let whole = CompleteReplica { fuzzy_until: None, stream: None, ..whole };
-                Some(Self { newest: 0, state: ReplicaState::Complete(whole), ..self })
+            ReplicaState::Complete(replica) if replica.is_consistent() => {
+                let replica = CompleteReplica { fuzzy_until: None, stream: None, ..replica };
+                Some(Self { newest: 0, state: ReplicaState::Complete(replica), ..self })
             }
             _ => None,
         }
@@ -124,7 +124,9 @@ impl Follower {
     pub fn into_leader(mut self, epoch: Epoch) -> Option<Leader> {
         self.follow(epoch);
         match self.state {
-            ReplicaState::Complete(whole) if self.promised <= epoch => Some(Leader::new(epoch, whole.log, self.bounds)),
+            ReplicaState::Complete(replica) if self.promised <= epoch => {
+                Some(Leader::new(epoch, replica.log, self.bounds))
+            }
             _ => None,
         }
     }
@@ -132,7 +134,7 @@ impl Follower {
     /// The replica's position, or `None` if it is incomplete.
     pub fn at(&self) -> Option<Version> {
         match &self.state {
-            ReplicaState::Complete(whole) => Some(whole.log.tail()),
+            ReplicaState::Complete(replica) => Some(replica.log.tail()),
             _ => None,
         }
     }
@@ -142,14 +144,14 @@ impl Follower {
         match &self.state {
             ReplicaState::Empty => 0,
             ReplicaState::Syncing(incoming) => incoming.buffered_bytes(),
-            ReplicaState::Complete(whole) => whole.log.memory_bytes(),
+            ReplicaState::Complete(replica) => replica.log.memory_bytes(),
         }
     }
 
     /// Whether the replica holds exactly the writes up to [`Follower::at`]. After a full sync, this requires all writes
     /// made during the sync.
     pub fn is_sharp(&self) -> bool {
-        matches!(&self.state, ReplicaState::Complete(whole) if whole.is_consistent())
+        matches!(&self.state, ReplicaState::Complete(replica) if replica.is_consistent())
     }
 
     /// The highest message number received from the current owner.
@@ -192,26 +194,26 @@ impl Follower {
     }
 
     /// Handles a request. Returns the operations to apply, and the response to send afterwards.
-    pub fn ask(&mut self, now: Time, ask: Ask) -> (Vec<Apply>, Told) {
-        let epoch = ask.epoch();
+    pub fn ask(&mut self, now: Time, request: Ask) -> (Vec<Apply>, Told) {
+        let epoch = request.epoch();
         if epoch < self.promised && holds(Guard::ReplicaEpoch) {
             return respond_only(Told::Stale { promised: self.promised });
         }
-        if let Ask::Leave { .. } = ask {
+        if let Ask::Leave { .. } = request {
             return respond_only(rejected("this node does not own the partition"));
         }
-        if let Ask::Promise { epoch } = ask {
+        if let Ask::Promise { epoch } = request {
             return respond_only(Told::Promised { at: self.promise(epoch) });
         }
         self.follow(epoch);
-        match ask {
+        match request {
             Ask::Append { number, prev, changes, committed, .. } => match self.check_order(number) {
                 Ok(()) => {
                     if let Some(newest) = changes.last() {
                         self.last_received = Some((now, now.since(newest.made)));
                     }
-                    if let ReplicaState::Complete(whole) = &mut self.state {
-                        pin_uncommitted(&mut whole.log, committed, &self.bounds);
+                    if let ReplicaState::Complete(replica) = &mut self.state {
+                        pin_uncommitted(&mut replica.log, committed, &self.bounds);
                     }
                     self.append(epoch, prev, changes)
                 }
@@ -242,8 +244,8 @@ impl Follower {
         }
         (self.promised, self.newest) = (epoch, 0);
         match &mut self.state {
-            ReplicaState::Complete(whole) if whole.is_consistent() || !holds(Guard::ReplicaWhole) => {
-                (whole.fuzzy_until, whole.stream) = (None, None)
+            ReplicaState::Complete(replica) if replica.is_consistent() || !holds(Guard::ReplicaWhole) => {
+                (replica.fuzzy_until, replica.stream) = (None, None)
             }
             _ => self.state = ReplicaState::Empty,
         }
@@ -267,8 +269,10 @@ impl Follower {
                 "write {next} cannot directly follow {before}: this is a bug in the sender"
             )));
         }
-        let ReplicaState::Complete(whole) = &mut self.state else { return respond_only(Told::Elsewhere { at: None }) };
-        let at = whole.log.tail();
+        let ReplicaState::Complete(replica) = &mut self.state else {
+            return respond_only(Told::Elsewhere { at: None });
+        };
+        let at = replica.log.tail();
         let last = changes.last().map_or(prev, |change| change.version);
         let already = match versions().position(|version| version == at) {
             Some(already) => already,
@@ -280,7 +284,7 @@ impl Follower {
         };
         changes.drain(..already);
         for change in &changes {
-            whole.log.push(change.clone());
+            replica.log.push(change.clone());
         }
         let apply = if changes.is_empty() { Vec::new() } else { vec![Apply::Changes(changes)] };
         (apply, Told::At(last))
@@ -289,7 +293,7 @@ impl Follower {
     fn begin(&mut self, stream: u64, since: Version) -> (Vec<Apply>, Told) {
         let is_duplicate = match &self.state {
             ReplicaState::Syncing(incoming) => incoming.stream == stream,
-            ReplicaState::Complete(whole) => whole.stream == Some(stream),
+            ReplicaState::Complete(replica) => replica.stream == Some(stream),
             ReplicaState::Empty => false,
         };
         if is_duplicate {
@@ -311,7 +315,7 @@ impl Follower {
                     Err(why) => respond_only(rejected(&why)),
                 }
             }
-            ReplicaState::Complete(whole) if whole.stream == Some(stream) => respond_only(Told::Accepted),
+            ReplicaState::Complete(replica) if replica.stream == Some(stream) => respond_only(Told::Accepted),
             _ => respond_only(unknown_full_sync()),
         }
     }
@@ -328,14 +332,14 @@ impl Follower {
                     ReplicaState::Complete(CompleteReplica { log, fuzzy_until: Some(until), stream: Some(stream) });
                 Told::At(at)
             }
-            ReplicaState::Complete(whole) if whole.stream == Some(stream) => Told::At(whole.log.tail()),
+            ReplicaState::Complete(replica) if replica.stream == Some(stream) => Told::At(replica.log.tail()),
             _ => unknown_full_sync(),
         }
     }
 
     fn fetch(&self, after: Version) -> Vec<Change> {
-        let ReplicaState::Complete(whole) = &self.state else { return Vec::new() };
-        whole.log.after(after, self.bounds.batch_max_bytes).unwrap_or_default()
+        let ReplicaState::Complete(replica) = &self.state else { return Vec::new() };
+        replica.log.after(after, self.bounds.batch_max_bytes).unwrap_or_default()
     }
 
     #[cfg(test)]

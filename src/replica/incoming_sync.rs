@@ -36,15 +36,8 @@ pub(super) struct IncomingSync {
 }
 
 impl IncomingSync {
-    pub(super) fn new(stream: u64, since: Version, held_max_bytes: usize) -> Self {
-        Self {
-            stream,
-            since,
-            next: 0,
-            buffered: BTreeMap::new(),
-            buffered_bytes: 0,
-            max_buffered_bytes: held_max_bytes,
-        }
+    pub(super) fn new(stream: u64, since: Version, max_buffered_bytes: usize) -> Self {
+        Self { stream, since, next: 0, buffered: BTreeMap::new(), buffered_bytes: 0, max_buffered_bytes }
     }
 
     /// Accepts a chunk, and returns those now ready to apply, in order. Duplicates are ignored.
@@ -58,9 +51,9 @@ impl IncomingSync {
         }
         let mut due = vec![chunk];
         self.next += 1;
-        while let Some(held) = self.buffered.remove(&self.next) {
-            self.buffered_bytes -= held.chunk.body.len();
-            due.push(SyncChunk { age: held.chunk.age + now.since(held.arrived), ..held.chunk });
+        while let Some(buffered) = self.buffered.remove(&self.next) {
+            self.buffered_bytes -= buffered.chunk.body.len();
+            due.push(SyncChunk { age: buffered.chunk.age + now.since(buffered.arrived), ..buffered.chunk });
             self.next += 1;
         }
         Ok(due)

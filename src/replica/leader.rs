@@ -100,17 +100,17 @@ pub struct Leader {
 impl Leader {
     /// Creates the leader for `epoch`, whose data is at the log's tail. Nothing is committed until the set is known.
     pub fn new(epoch: Epoch, log: Log, bounds: Bounds) -> Self {
-        let mut away = OfflineReplicas::default();
+        let mut offline = OfflineReplicas::default();
         if !bounds.return_delay.is_zero() {
             // This is the previous owner's position, unless it had unreplicated writes.
-            away.record_departure(None, log.tail());
+            offline.record_departure(None, log.tail());
         }
         Self {
             epoch,
             log,
             bounds,
             peers: BTreeMap::new(),
-            offline: away,
+            offline,
             committed: Version::default(),
             last_number: 0,
             replaced: false,
@@ -233,19 +233,19 @@ impl Leader {
         self.last_number = number;
         // Until the set is known, report the log's base: followers need not retain writes that this node no longer has.
         let committed = if self.committed == Version::default() { self.log.base() } else { self.committed };
-        let ask = Ask::Append { epoch: self.epoch, number, prev, changes, committed };
-        Some(Due { to, number, send: Send::Append(ask) })
+        let request = Ask::Append { epoch: self.epoch, number, prev, changes, committed };
+        Some(Due { to, number, send: Send::Append(request) })
     }
 
     /// Handles the outcome of a [`Send::Append`]. Ignores a response that is no longer awaited.
-    pub fn told(&mut self, now: Time, from: &NodeId, number: u64, answer: Result<Told, Failure>) {
+    pub fn told(&mut self, now: Time, from: &NodeId, number: u64, response: Result<Told, Failure>) {
         let Some(peer) =
             self.peers.get_mut(from).filter(|peer| peer.in_flight == Some(InFlightRequest::Append { number }))
         else {
             return;
         };
         peer.in_flight = None;
-        match answer {
+        match response {
             Ok(Told::At(at)) => {
                 self.record_position(from, at);
                 let peer = self.peers.get_mut(from).filter(|peer| peer.acknowledged() == Some(at));
@@ -353,11 +353,11 @@ impl Leader {
     }
 
     /// Responds to a request that treats this owner as a follower.
-    pub fn answer(&self, ask: &Ask) -> Told {
-        if ask.epoch() < self.epoch {
+    pub fn answer(&self, request: &Ask) -> Told {
+        if request.epoch() < self.epoch {
             return Told::Stale { promised: self.epoch };
         }
-        let (own, later) = (self.epoch, ask.epoch());
+        let (own, later) = (self.epoch, request.epoch());
         Told::Refused(format!(
             "this node owns the partition at epoch {own} and has not yet seen the claim for epoch {later}: retry"
         ))
@@ -377,7 +377,7 @@ impl Leader {
     /// An earlier response does not count, because the replica may have been dropped since.
     pub fn joined(&self) -> impl Iterator<Item = &NodeId> {
         let has_all = |peer: &Peer| peer.acknowledged().is_some_and(|at| at >= self.committed);
-        let since = |peer: &Peer| peer.added_after.is_some_and(|named_after| peer.last_acked_number > named_after);
+        let since = |peer: &Peer| peer.added_after.is_some_and(|added_after| peer.last_acked_number > added_after);
         self.peers.iter().filter(move |(_, peer)| since(peer) && has_all(peer)).map(|(node, _)| node)
     }
 

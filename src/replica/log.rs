@@ -116,9 +116,9 @@ impl Log {
     pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<Change>> {
         let start = self.index_after(version)?;
         let limit = self.up_to(start).saturating_add(max_bytes as u64);
-        let fits = |(nth, kept): &(usize, &LogEntry)| *nth == 0 || kept.up_to <= limit;
+        let fits = |(nth, entry): &(usize, &LogEntry)| *nth == 0 || entry.up_to <= limit;
         let batch = self.entries.range(start..).enumerate().take_while(fits);
-        Some(batch.map(|(_, kept)| kept.change.clone()).collect())
+        Some(batch.map(|(_, entry)| entry.change.clone()).collect())
     }
 
     /// Total weight of the writes after `version`, or `None` if the log does not contain it.
@@ -150,7 +150,7 @@ impl Log {
 
     /// The running byte total just before index `start`.
     fn up_to(&self, start: usize) -> u64 {
-        start.checked_sub(1).and_then(|at| self.entries.get(at)).map_or(self.up_to_base, |kept| kept.up_to)
+        start.checked_sub(1).and_then(|at| self.entries.get(at)).map_or(self.up_to_base, |entry| entry.up_to)
     }
 
     fn up_to_tail(&self) -> u64 {
@@ -171,6 +171,6 @@ impl Log {
                 .checked_sub(usize::try_from(tail.sequence.checked_sub(version.sequence)?).ok()?.checked_add(1)?)?;
             return (self.entries[at].change.version == version).then_some(at + 1);
         }
-        self.entries.binary_search_by(|kept| kept.change.version.cmp(&version)).ok().map(|at| at + 1)
+        self.entries.binary_search_by(|entry| entry.change.version.cmp(&version)).ok().map(|at| at + 1)
     }
 }

@@ -23,12 +23,12 @@ pub(super) struct OfflineReplicas {
 impl OfflineReplicas {
     /// Records that a node left at version `at`, replacing any earlier record for it.
     pub(super) fn record_departure(&mut self, node: Option<NodeName>, at: Version) {
-        self.replicas.retain(|left| left.node != node);
+        self.replicas.retain(|replica| replica.node != node);
         self.replicas.push(OfflineReplica { node, at, until: None });
     }
 
     pub(super) fn returned(&mut self, node: &NodeName) {
-        self.replicas.retain(|left| left.node.as_ref() != Some(node));
+        self.replicas.retain(|replica| replica.node.as_ref() != Some(node));
     }
 
     pub(super) fn clear(&mut self) {
@@ -38,18 +38,18 @@ impl OfflineReplicas {
     /// Removes the nodes that have not returned within `delay`, and returns whether there were any.
     pub(super) fn expire(&mut self, now: Time, delay: Duration) -> bool {
         let before = self.replicas.len();
-        self.replicas.iter_mut().for_each(|left| _ = left.until.get_or_insert(now + delay));
-        self.replicas.retain(|left| left.until.is_none_or(|until| now < until));
+        self.replicas.iter_mut().for_each(|replica| _ = replica.until.get_or_insert(now + delay));
+        self.replicas.retain(|replica| replica.until.is_none_or(|until| now < until));
         self.replicas.len() != before
     }
 
     /// The earliest return deadline.
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.replicas.iter().filter_map(|left| left.until).min()
+        self.replicas.iter().filter_map(|replica| replica.until).min()
     }
 
     /// The version after which the log must be retained for these nodes.
     pub(super) fn retain_after(&self, log: &Log) -> Option<Version> {
-        self.replicas.iter().map(|left| left.at).filter(|at| log.contains(*at)).min()
+        self.replicas.iter().map(|replica| replica.at).filter(|at| log.contains(*at)).min()
     }
 }

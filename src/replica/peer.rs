@@ -115,10 +115,11 @@ impl Peer {
         match self.position {
             PeerPosition::Unknown => Some(self.not_before),
             PeerPosition::At(version) => {
-                let owes = self.required_for_commit()
+                let must_confirm = self.required_for_commit()
                     && confirm_after.is_some_and(|confirm_after| self.last_acked_number <= confirm_after);
-                let owes_place = self.added_after.is_some_and(|named_after| self.last_acked_number <= named_after);
-                (version != tail || owes || owes_place).then_some(self.not_before)
+                let must_prove_replica =
+                    self.added_after.is_some_and(|added_after| self.last_acked_number <= added_after);
+                (version != tail || must_confirm || must_prove_replica).then_some(self.not_before)
             }
             PeerPosition::NeedsFullSync => {
                 self.may_be_cleared().then_some(self.not_before.max(self.full_sync_not_before))

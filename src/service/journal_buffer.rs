@@ -18,16 +18,16 @@ const EXPECTED_CODES: [ErrorCode; 2] = [ErrorCode::PreconditionFailed, ErrorCode
 /// A type is two lowercase words joined by a dot, such as `job.failed`. The fields are a JSON object of up to 32 KiB.
 /// Invalid entries are also counted as missed.
 #[derive(Debug, Default)]
-pub struct Notes(Mutex<BTreeMap<&'static str, NotesOfType>>);
+pub struct Notes(Mutex<BTreeMap<&'static str, EntriesOfType>>);
 
 #[derive(Debug, Default)]
-struct NotesOfType {
+struct EntriesOfType {
     single: Vec<Value>,
     counted: BTreeMap<String, (Value, u64)>,
     missed: u64,
 }
 
-impl NotesOfType {
+impl EntriesOfType {
     fn try_admit(&mut self) -> bool {
         let has_room = self.single.len() + self.counted.len() < ENTRIES_PER_TYPE_MAX;
         self.missed += u64::from(!has_room);
@@ -36,16 +36,16 @@ impl NotesOfType {
 }
 
 impl Notes {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, NotesOfType>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, EntriesOfType>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds one entry.
     pub fn add(&self, kind: &'static str, fields: Value) {
         let mut all = self.lock();
-        let notes = all.entry(kind).or_default();
-        if notes.try_admit() {
-            notes.single.push(fields);
+        let entries = all.entry(kind).or_default();
+        if entries.try_admit() {
+            entries.single.push(fields);
         }
     }
 
@@ -53,11 +53,11 @@ impl Notes {
     /// first call and a `count`.
     pub fn count(&self, kind: &'static str, topic: &str, fields: impl FnOnce() -> Value) {
         let mut all = self.lock();
-        let notes = all.entry(kind).or_default();
-        if let Some((_, count)) = notes.counted.get_mut(topic) {
+        let entries = all.entry(kind).or_default();
+        if let Some((_, count)) = entries.counted.get_mut(topic) {
             *count += 1;
-        } else if notes.try_admit() {
-            notes.counted.insert(topic.to_owned(), (fields(), 1));
+        } else if entries.try_admit() {
+            entries.counted.insert(topic.to_owned(), (fields(), 1));
         }
     }
 
@@ -68,7 +68,7 @@ impl Notes {
         code: &str,
         reason: &dyn std::fmt::Display,
     ) {
-        if EXPECTED_CODES.iter().all(|usual| usual.as_str() != code) {
+        if EXPECTED_CODES.iter().all(|expected| expected.as_str() != code) {
             self.count("request.refused", code, || {
                 let (operation, reason) = (format!("{operation:.64}"), format!("{:.300}", reason.to_string()));
                 json!({ "code": code, "operation": operation, "partition": partition, "reason": reason })
@@ -79,18 +79,18 @@ impl Notes {
     /// Removes and returns all entries, with the number that did not fit.
     pub(crate) fn take(&self) -> (Vec<(&'static str, Value)>, u64) {
         let all = std::mem::take(&mut *self.lock());
-        let missed = all.values().map(|notes| notes.missed).sum();
+        let missed = all.values().map(|entries| entries.missed).sum();
         let with_count = |(mut fields, count): (Value, u64)| {
             if let Some(fields) = fields.as_object_mut() {
                 fields.insert("count".to_owned(), count.into());
             }
             fields
         };
-        let entries = all.into_iter().flat_map(|(kind, notes)| {
-            notes
+        let entries = all.into_iter().flat_map(|(kind, entries)| {
+            entries
                 .single
                 .into_iter()
-                .chain(notes.counted.into_values().map(with_count))
+                .chain(entries.counted.into_values().map(with_count))
                 .map(move |fields| (kind, fields))
         });
         (entries.collect(), missed)
@@ -103,14 +103,14 @@ mod tests {
 
     #[test]
     fn repeats_are_counted_and_a_flood_of_one_type_leaves_room_for_others() {
-        let notes = Notes::default();
+        let buffer = Notes::default();
         for number in 0..1000 {
-            notes.add("b.flood", json!({}));
-            notes.count("a.repeats", "same", || json!({ "first": number }));
+            buffer.add("b.flood", json!({}));
+            buffer.count("a.repeats", "same", || json!({ "first": number }));
         }
-        let (entries, missed) = notes.take();
+        let (entries, missed) = buffer.take();
         assert_eq!(entries[0], ("a.repeats", json!({ "first": 0, "count": 1000 })));
         assert_eq!((entries.len(), missed), (257, 744));
-        assert_eq!(notes.take(), (Vec::new(), 0));
+        assert_eq!(buffer.take(), (Vec::new(), 0));
     }
 }

@@ -309,13 +309,18 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Serves a read-only request from the local replica, for example while the owner is not responding. The result may
-    /// lack the owner's latest writes. `usual` is the consistency level for requests that specify none; a replica may
+    /// lack the owner's latest writes. `default_level` is the consistency level for requests that specify none; a replica may
     /// respond only at `eventual`.
     ///
     /// # Errors
     /// Fails if a replica cannot serve the request. The default always fails.
-    fn read_copy(&self, partition: PartitionId, request: &Request, usual: Consistency) -> Result<Bytes, ServiceError> {
-        let _ = (partition, request, usual);
+    fn read_copy(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+        default_level: Consistency,
+    ) -> Result<Bytes, ServiceError> {
+        let _ = (partition, request, default_level);
         Err(ServiceError::new(ErrorCode::Unavailable, "only the partition's owner can serve this request"))
     }
 
@@ -342,8 +347,8 @@ pub trait Service: Send + Sync + 'static {
     /// Reports that the ring holds `retained_bytes` of replication backlog: writes that replicas or offline nodes still
     /// lack. A service with a memory limit makes room for the backlog and returns its allowed size, so that both
     /// together stay within the limit. Must not block. With the default, `None`, the ring's own limits apply.
-    fn share_memory(&self, kept_bytes: u64) -> Option<u64> {
-        let _ = kept_bytes;
+    fn share_memory(&self, retained_bytes: u64) -> Option<u64> {
+        let _ = retained_bytes;
         None
     }
 
@@ -353,8 +358,8 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Provides the collector for journal entries. Called once at startup, if the node keeps a journal.
-    fn note_in(&self, notes: Arc<Notes>) {
-        let _ = notes;
+    fn note_in(&self, journal: Arc<Notes>) {
+        let _ = journal;
     }
 
     /// Called when a handoff or loss is complete and the partition's state can be dropped. A replicated service gets

@@ -137,7 +137,7 @@ impl TestRingBuilder {
     /// # Panics
     /// Outside a current-thread tokio runtime.
     pub fn build(self) -> TestRing {
-        TestRing::make(self, SimulatedClock::start())
+        TestRing::from_settings(self, SimulatedClock::start())
     }
 }
 
@@ -156,8 +156,8 @@ fn ring_name(name: &str) -> RingName {
 }
 
 fn partition_count(count: u16) -> PartitionCount {
-    let most = PartitionCount::MAX;
-    PartitionCount::new(count).unwrap_or_else(|| panic!("a ring has 1 to {most} partitions, not {count}"))
+    let max = PartitionCount::MAX;
+    PartitionCount::new(count).unwrap_or_else(|| panic!("a ring has 1 to {max} partitions, not {count}"))
 }
 
 /// The name and settings of a node to add to a [`TestRing`]. `"node-1".into()` gives the defaults.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 
-use super::environment::World;
+use super::environment::SimEnvironment;
 use super::store_connection::StoreConnection;
 use crate::coord::{WatchItem, WatchStream};
 
@@ -16,33 +16,32 @@ use crate::coord::{WatchItem, WatchStream};
 const IN_FLIGHT_MAX: usize = 4096;
 
 struct DelayedWatch {
-    world: Arc<World>,
-    line: Arc<StoreConnection>,
+    env: Arc<SimEnvironment>,
+    connection: Arc<StoreConnection>,
     changes: WatchStream,
     in_flight: VecDeque<(Duration, WatchItem)>,
     last_due: Duration,
-    drops: u64,
+    disconnects: u64,
     ended: bool,
 }
 
-/// Delivers `changes` with the delays and faults of `line`.
-pub(super) fn over(world: Arc<World>, line: Arc<StoreConnection>, changes: WatchStream) -> WatchStream {
-    let drops = line.drops();
+/// Delivers `changes` with the delays and faults of `connection`.
+pub(super) fn start(env: Arc<SimEnvironment>, connection: Arc<StoreConnection>, changes: WatchStream) -> WatchStream {
+    let disconnects = connection.disconnects();
     let in_flight = VecDeque::new();
-    let watching = DelayedWatch { world, line, changes, in_flight, last_due: Duration::ZERO, drops, ended: false };
-    Box::pin(futures::stream::unfold(watching, |mut watching| async move {
-        watching.next().await.map(|item| (item, watching))
-    }))
+    let watch =
+        DelayedWatch { env, connection, changes, in_flight, last_due: Duration::ZERO, disconnects, ended: false };
+    Box::pin(futures::stream::unfold(watch, |mut watch| async move { watch.next().await.map(|item| (item, watch)) }))
 }
 
 impl DelayedWatch {
     async fn next(&mut self) -> Option<WatchItem> {
-        let line = Arc::clone(&self.line);
+        let connection = Arc::clone(&self.connection);
         loop {
-            let changed = line.changed.notified();
+            let changed = connection.changed.notified();
             self.clear_if_disconnected();
-            let open = line.link().carries_in() && !self.world.is_silent();
-            let now = self.world.clock.elapsed();
+            let open = connection.link().carries_in() && !self.env.is_silent();
+            let now = self.env.clock.elapsed();
             if open && self.in_flight.front().is_some_and(|(due, _)| *due <= now) {
                 return self.in_flight.pop_front().map(|(_, item)| item);
             }
@@ -62,8 +61,8 @@ impl DelayedWatch {
 
     /// Drops the items that were in flight when the connection closed. The store restarts the watch with a snapshot.
     fn clear_if_disconnected(&mut self) {
-        let drops = self.line.drops();
-        if std::mem::replace(&mut self.drops, drops) != drops {
+        let disconnects = self.connection.disconnects();
+        if std::mem::replace(&mut self.disconnects, disconnects) != disconnects {
             self.in_flight.clear();
         }
     }
@@ -76,7 +75,7 @@ impl DelayedWatch {
             self.ended = true;
             return;
         };
-        let due = self.world.clock.elapsed() + self.world.watch_lag();
+        let due = self.env.clock.elapsed() + self.env.watch_lag();
         self.last_due = self.last_due.max(due);
         self.in_flight.push_back((self.last_due, item));
     }

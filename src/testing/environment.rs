@@ -17,7 +17,7 @@ use crate::types::{Chance, Clock, Process};
 
 /// See the [module](self).
 #[derive(Debug)]
-pub(super) struct World {
+pub(super) struct SimEnvironment {
     pub(super) clock: SimulatedClock,
     pub(super) store: MemStore,
     /// Runs in-flight operations, which belong to no node.
@@ -27,9 +27,9 @@ pub(super) struct World {
     faults: Mutex<StoreFaults>,
     /// Whether JetStream is unresponsive: no write is acknowledged and watches stall.
     silent: AtomicBool,
-    fired: Mutex<BTreeMap<FaultKind, u64>>,
+    fault_counts: Mutex<BTreeMap<FaultKind, u64>>,
     writes: AtomicU64,
-    lines: Mutex<Vec<Weak<StoreConnection>>>,
+    connections: Mutex<Vec<Weak<StoreConnection>>>,
 }
 
 /// The delay and fault of one write, chosen when it is sent.
@@ -43,29 +43,29 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl World {
-    pub(super) fn new(clock: SimulatedClock, store: MemStore, chance: Chance, watched: OptionalObserver) -> Arc<Self> {
+impl SimEnvironment {
+    pub(super) fn new(clock: SimulatedClock, store: MemStore, rng: Chance, observer: OptionalObserver) -> Arc<Self> {
         Arc::new(Self {
             clock,
             store,
             process: Process::simulated(),
-            rng: chance,
-            observer: watched,
+            rng,
+            observer,
             faults: Mutex::default(),
             silent: AtomicBool::new(false),
-            fired: Mutex::default(),
+            fault_counts: Mutex::default(),
             writes: AtomicU64::new(0),
-            lines: Mutex::default(),
+            connections: Mutex::default(),
         })
     }
 
-    pub(super) fn saw(&self, what: &Observed<'_>) {
+    pub(super) fn observe(&self, what: &Observed<'_>) {
         if self.observer.0.is_some() {
             self.observer.saw(self.clock.elapsed(), what);
         }
     }
 
-    pub(super) fn saw_at(&self, at: Duration, what: &Observed<'_>) {
+    pub(super) fn observe_at(&self, at: Duration, what: &Observed<'_>) {
         self.observer.saw(at, what);
     }
 
@@ -73,38 +73,38 @@ impl World {
         &self.observer
     }
 
-    pub(super) fn fired(&self) -> BTreeMap<FaultKind, u64> {
-        locked(&self.fired).clone()
+    pub(super) fn fault_counts(&self) -> BTreeMap<FaultKind, u64> {
+        locked(&self.fault_counts).clone()
     }
 
-    pub(super) fn fire(&self, kind: FaultKind) {
-        *locked(&self.fired).entry(kind).or_default() += 1;
+    pub(super) fn count_fault(&self, kind: FaultKind) {
+        *locked(&self.fault_counts).entry(kind).or_default() += 1;
     }
 
     /// Removes a record if it is still at this revision.
     pub(super) async fn remove(&self, key: &str, revision: Revision) -> Result<(), StoreError> {
-        let there = self.store.get(key).await?.is_some_and(|entry| entry.revision == revision);
+        let exists = self.store.get(key).await?.is_some_and(|entry| entry.revision == revision);
         self.store.remove(key, revision).await?;
-        if there {
-            self.saw(&Observed::Store(StoreChange::Removed { key: key.to_owned() }));
+        if exists {
+            self.observe(&Observed::Store(StoreChange::Removed { key: key.to_owned() }));
         }
         Ok(())
     }
 
     pub(super) fn set_faults(&self, faults: StoreFaults) {
-        let of_watches = crate::coord::mem::Faults {
+        let watch_faults = crate::coord::mem::Faults {
             cas: Vec::new(),
             watch_repeat: faults.watch_repeat,
             watch_gap: faults.watch_gap,
         };
-        self.store.set_faults(of_watches);
+        self.store.set_faults(watch_faults);
         *locked(&self.faults) = faults;
     }
 
-    pub(super) fn add_line(&self, line: &Arc<StoreConnection>) {
-        let mut lines = locked(&self.lines);
-        lines.retain(|line| line.strong_count() > 0);
-        lines.push(Arc::downgrade(line));
+    pub(super) fn add_connection(&self, connection: &Arc<StoreConnection>) {
+        let mut connections = locked(&self.connections);
+        connections.retain(|connection| connection.strong_count() > 0);
+        connections.push(Arc::downgrade(connection));
     }
 
     pub(super) fn is_silent(&self) -> bool {
@@ -113,8 +113,9 @@ impl World {
 
     pub(super) fn set_silent(&self, silent: bool) {
         self.silent.store(silent, Ordering::SeqCst);
-        let lines: Vec<Arc<StoreConnection>> = locked(&self.lines).iter().filter_map(Weak::upgrade).collect();
-        lines.iter().for_each(|line| line.changed.notify_waiters());
+        let connections: Vec<Arc<StoreConnection>> =
+            locked(&self.connections).iter().filter_map(Weak::upgrade).collect();
+        connections.iter().for_each(|connection| connection.changed.notify_waiters());
     }
 
     fn random_delay(&self, from: Duration, to: Duration) -> Duration {
@@ -125,52 +126,54 @@ impl World {
 
     /// Draws the delay of one change to a watch.
     pub(super) fn watch_lag(&self) -> Duration {
-        let most = locked(&self.faults).watch_lag;
-        let lag = self.random_delay(Duration::ZERO, most);
+        let max_lag = locked(&self.faults).watch_lag;
+        let lag = self.random_delay(Duration::ZERO, max_lag);
         if !lag.is_zero() {
-            self.fire(FaultKind::WatchLagged);
+            self.count_fault(FaultKind::WatchLagged);
         }
         lag
     }
 
-    pub(super) fn write(&self, line: &StoreConnection, key: &str, expected: Revision, value: Bytes) -> Write {
+    pub(super) fn write(&self, connection: &StoreConnection, key: &str, expected: Revision, value: Bytes) -> Write {
         Write {
             number: self.writes.fetch_add(1, Ordering::SeqCst) + 1,
-            by: line.of.clone(),
-            heartbeat: line.heartbeat,
+            by: connection.node_process.clone(),
+            heartbeat: connection.heartbeat,
             key: key.to_owned(),
             expected,
             value,
             sent_at: self.clock.elapsed(),
-            sent_local: line.clock.now(),
+            sent_local: connection.clock.now(),
         }
     }
 
     /// Draws the fate of a write sent now, and the delay of its response.
-    pub(super) fn fate(&self, line: &StoreConnection) -> (WriteFate, Duration) {
-        let DelayRange { min, max } = line.delay();
+    pub(super) fn fate(&self, connection: &StoreConnection) -> (WriteFate, Duration) {
+        let DelayRange { min, max } = connection.delay();
         let faults = locked(&self.faults).clone();
-        let likely = [
+        let probabilities = [
             (FaultKind::WriteLost, faults.write_lost),
             (FaultKind::WriteUnanswered, faults.write_unanswered),
             (FaultKind::WriteLate, faults.write_late),
             (FaultKind::WriteConflict, faults.write_conflict),
         ];
-        let fault = likely.into_iter().find(|(_, probability)| self.rng.hits(*probability)).map(|(kind, _)| kind);
+        let fault =
+            probabilities.into_iter().find(|(_, probability)| self.rng.hits(*probability)).map(|(kind, _)| kind);
         let late = fault == Some(FaultKind::WriteLate);
-        let longer = if late { self.random_delay(Duration::from_millis(1), faults.late_by) } else { Duration::ZERO };
-        let way_out = self.random_delay(min, max) + longer;
-        (WriteFate { outbound_delay: way_out, fault }, self.random_delay(min, max))
+        let extra_delay =
+            if late { self.random_delay(Duration::from_millis(1), faults.late_by) } else { Duration::ZERO };
+        let outbound_delay = self.random_delay(min, max) + extra_delay;
+        (WriteFate { outbound_delay, fault }, self.random_delay(min, max))
     }
 
     /// Processes a write that has reached the store. Returns `None` if the write or its response is lost.
     pub(super) async fn decide(&self, write: &Write, fate: &WriteFate) -> Option<Result<Revision, CasError>> {
         let mut fault = fate.fault;
         if self.is_silent() {
-            self.fire(FaultKind::JetStreamSilent);
+            self.count_fault(FaultKind::JetStreamSilent);
             fault = Some(if self.rng.hits(0.5) { FaultKind::WriteLost } else { FaultKind::WriteUnanswered });
         } else if let Some(fault) = fault {
-            self.fire(fault);
+            self.count_fault(fault);
         }
         if fault == Some(FaultKind::WriteLost) {
             return None;
@@ -180,7 +183,7 @@ impl World {
             // The fake store uses the timeout only in the messages of its own injected faults.
             _ => self.store.cas(&write.key, write.expected, write.value.clone(), Duration::ZERO).await,
         };
-        self.saw(&Observed::Decided { write, outcome: &outcome });
+        self.observe(&Observed::Decided { write, outcome: &outcome });
         (fault != Some(FaultKind::WriteUnanswered)).then_some(outcome)
     }
 }

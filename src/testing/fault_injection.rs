@@ -16,7 +16,7 @@ use crate::types::NodeName;
 impl TestRing {
     /// Sets the faults for later writes and watches of all nodes.
     pub fn set_store_faults(&self, faults: StoreFaults) {
-        self.world.set_faults(faults);
+        self.env.set_faults(faults);
     }
 
     /// Sets the faults for later messages.
@@ -29,61 +29,63 @@ impl TestRing {
     /// # Panics
     /// If no node of this name is running. The same applies to the other methods that take a node name.
     pub fn set_link(&self, name: &str, link: Link) {
-        let away = self.outage();
-        self.with(name, |member| member.set_link(link, away));
+        let outage = self.outage();
+        self.with_member(name, |member| member.set_link(link, outage));
     }
 
     /// Sets the state of a node's data connection, which carries everything but heartbeats. Combines with
     /// [`TestRing::set_link`].
     pub fn set_data_link(&self, name: &str, link: Link) {
-        let away = self.outage();
-        self.with(name, |member| member.set_individual_link(false, link, away));
+        let outage = self.outage();
+        self.with_member(name, |member| member.set_individual_link(false, link, outage));
     }
 
     /// Like `set_data_link`, for the heartbeat connection.
     pub fn set_heartbeat_link(&self, name: &str, link: Link) {
-        let away = self.outage();
-        self.with(name, |member| member.set_individual_link(true, link, away));
+        let outage = self.outage();
+        self.with_member(name, |member| member.set_individual_link(true, link, outage));
     }
 
     /// Simulates a NATS outage for all nodes, including those added later. Combines with each node's own link state.
     pub fn set_away(&self, link: Link) {
         if link != Link::Up && self.outage() == Link::Up {
-            self.world.fire(FaultKind::NatsAway);
+            self.env.count_fault(FaultKind::NatsAway);
         }
-        self.store_outage(link);
+        self.record_outage(link);
         self.members().values_mut().for_each(|member| member.set_outage(link));
     }
 
     /// Sets the range of this node's one-way delay to the store. Each delay is a random whole number of simulated
     /// milliseconds.
     pub fn set_store_delay(&self, name: &str, from: Duration, to: Duration) {
-        self.with(name, |member| member.lines.iter().for_each(|line| line.set_delay(from, to)));
+        self.with_member(name, |member| {
+            member.connections.iter().for_each(|connection| connection.set_delay(from, to))
+        });
     }
 
     /// Sets the maximum delay of each message to or from this node, in addition to [`BusFaults::delay`].
     pub fn set_bus_delay(&self, name: &str, up_to: Duration) {
-        self.with(name, |member| member.bus.set_delay(up_to));
+        self.with_member(name, |member| member.bus.set_delay(up_to));
     }
 
     /// Makes JetStream unresponsive, as when it has no leader, while core NATS keeps working. Until this is reset, no
     /// write is acknowledged, pending and new writes are either applied or lost, watches stall, and reads fail.
     pub fn set_jetstream_silent(&self, silent: bool) {
-        self.world.set_silent(silent);
+        self.env.set_silent(silent);
     }
 
     /// Makes the store lose its last `writes` writes (at most 4096), including acknowledged ones.
     pub fn roll_back(&self, writes: usize) {
-        self.world.fire(FaultKind::Rollback);
+        self.env.count_fault(FaultKind::Rollback);
         self.store().rollback(writes);
-        self.world.saw(&Observed::Store(StoreChange::RolledBack { writes }));
+        self.env.observe(&Observed::Store(StoreChange::RolledBack { writes }));
     }
 
     /// Deletes the store and recreates it empty.
     pub fn recreate_store(&self) {
-        self.world.fire(FaultKind::StoreRecreated);
+        self.env.count_fault(FaultKind::StoreRecreated);
         self.store().reset();
-        self.world.saw(&Observed::Store(StoreChange::Recreated));
+        self.env.observe(&Observed::Store(StoreChange::Recreated));
     }
 
     /// Removes a key as expiry would, leaving a delete marker. Returns false if the key does not exist.
@@ -91,29 +93,29 @@ impl TestRing {
         if !matches!(self.store().get(key).await, Ok(Some(entry)) if entry.value.is_some()) {
             return false;
         }
-        self.world.fire(FaultKind::CleanUp);
+        self.env.count_fault(FaultKind::CleanUp);
         self.store().delete(key);
-        self.world.saw(&Observed::Store(StoreChange::Removed { key: key.to_owned() }));
+        self.env.observe(&Observed::Store(StoreChange::Removed { key: key.to_owned() }));
         true
     }
 
     /// Runs the garbage collection that nodes run every few minutes: the coordinator removes the records of stopped
-    /// nodes that have not been written for `kept` (an hour in production). Returns the names of those nodes.
-    pub async fn tidy(&self, kept: Duration) -> Vec<NodeName> {
-        let here: Vec<Ring> = self
+    /// nodes that have not been written for `max_age` (an hour in production). Returns the names of those nodes.
+    pub async fn tidy(&self, max_age: Duration) -> Vec<NodeName> {
+        let nodes: Vec<Ring> = self
             .members()
             .values()
             .filter(|member| member.is_participating())
             .map(|member| member.ring.clone())
             .collect();
-        let stale: Vec<StaleRecords> = here.iter().flat_map(|ring| ring.take_stale(kept)).collect();
+        let stale: Vec<StaleRecords> = nodes.iter().flat_map(|ring| ring.take_stale(max_age)).collect();
         let names = stale.iter().map(|stale| stale.node.clone()).collect();
         for StaleRecords { node, lease, member } in stale {
             let keys = [(Key::Member(node.clone()), member), (Key::Lease(node), Some(lease))];
             for (key, revision) in keys.into_iter().filter_map(|(key, revision)| Some((key, revision?))) {
-                self.world.fire(FaultKind::CleanUp);
+                self.env.count_fault(FaultKind::CleanUp);
                 // This accesses the fake store directly, which is always available.
-                let _ = self.world.remove(&key.text(), revision).await;
+                let _ = self.env.remove(&key.text(), revision).await;
             }
         }
         names
@@ -136,9 +138,9 @@ impl TestRing {
     /// Returns how often each kind of fault has occurred, including zero counts.
     pub fn fired(&self) -> BTreeMap<FaultKind, u64> {
         let (bus, watches) = (self.switch.fired(), self.store().fired());
-        let mut fired: BTreeMap<FaultKind, u64> = FaultKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
-        fired.extend(self.world.fired());
-        fired.extend([
+        let mut counts: BTreeMap<FaultKind, u64> = FaultKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
+        counts.extend(self.env.fault_counts());
+        counts.extend([
             (FaultKind::WatchRepeated, watches.watch_repeat),
             (FaultKind::WatchGap, watches.watch_gap),
             (FaultKind::MessageDelayed, bus.delayed),
@@ -148,6 +150,6 @@ impl TestRing {
             (FaultKind::MessageSwallowed, bus.swallowed),
             (FaultKind::SubscribedLate, bus.subscribed_late),
         ]);
-        fired
+        counts
     }
 }

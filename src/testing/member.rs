@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::builder::{TestNode, TestRingBuilder};
 use super::clock::SimulatedClock;
-use super::environment::World;
+use super::environment::SimEnvironment;
 use super::faults::FaultKind;
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, ProcessChange};
@@ -34,11 +34,11 @@ pub(super) struct TestMember {
 
 /// Handles to a node's fakes. Each pair is ordered data connection, heartbeat connection.
 pub(super) struct NodeControls {
-    world: Arc<World>,
-    pub(super) of: NodeProcess,
+    env: Arc<SimEnvironment>,
+    pub(super) node_process: NodeProcess,
     pub(super) process: Process,
     stores: [MemStore; 2],
-    pub(super) lines: [Arc<StoreConnection>; 2],
+    pub(super) connections: [Arc<StoreConnection>; 2],
     pub(super) bus: MemBus,
     connected: watch::Sender<bool>,
     /// The fault set for both connections. `individual_links` holds the faults set for each one individually.
@@ -57,26 +57,26 @@ impl std::ops::Deref for TestMember {
 
 /// Reports the messages that a node or client publishes to the observer.
 pub(super) struct PublishTap {
-    pub(super) world: Arc<World>,
+    pub(super) env: Arc<SimEnvironment>,
     pub(super) by: Option<NodeProcess>,
     pub(super) clock: SimulatedClock,
 }
 
 impl Tap for PublishTap {
     fn published(&self, message: &Message) {
-        let at = self.world.clock.elapsed();
+        let at = self.env.clock.elapsed();
         let local = self.clock.at(at);
-        self.world.saw_at(at, &Observed::Published { by: self.by.as_ref(), local, message });
+        self.env.observe_at(at, &Observed::Published { by: self.by.as_ref(), local, message });
     }
 
     fn unheard(&self, message: &Message) {
-        self.world.saw(&Observed::Unheard { by: self.by.as_ref(), message });
+        self.env.observe(&Observed::Unheard { by: self.by.as_ref(), message });
     }
 }
 
 /// Reports a node's number of parked requests to the observer.
 struct ParkedReporter {
-    world: Arc<World>,
+    env: Arc<SimEnvironment>,
     by: NodeProcess,
 }
 
@@ -84,35 +84,35 @@ impl RequestObserver for ParkedReporter {
     fn answered(&self, _: &str, _: &str, _: Duration) {}
 
     fn held_back(&self, partition: PartitionId, held: usize) {
-        self.world.saw(&Observed::HeldBack { by: &self.by, partition, held });
+        self.env.observe(&Observed::HeldBack { by: &self.by, partition, held });
     }
 }
 
 /// Builds a node's parts from fakes, and returns them with their controls.
 pub(super) fn build_fakes(
     settings: &TestRingBuilder,
-    world: &Arc<World>,
+    env: &Arc<SimEnvironment>,
     switch: &MemSwitch,
     node: TestNode,
     number: u32,
     service: Arc<dyn Service>,
     rng: Chance,
 ) -> (NodeParts, NodeControls) {
-    let of = NodeProcess { node: node.name.clone(), number };
-    let clock = world.clock.at_rate(node.clock_rate);
+    let node_process = NodeProcess { node: node.name.clone(), number };
+    let clock = env.clock.at_rate(node.clock_rate);
     let (sender, connected) = watch::channel(true);
-    let stores = [world.store.connect(), world.store.connect()];
-    let line = |heartbeat| {
+    let stores = [env.store.connect(), env.store.connect()];
+    let connection = |heartbeat| {
         let delay = DelayRange { min: Duration::ZERO, max: settings.store_delay };
-        let line = Arc::new(StoreConnection::new(of.clone(), heartbeat, clock.clone(), delay));
-        world.add_line(&line);
-        line
+        let connection = Arc::new(StoreConnection::new(node_process.clone(), heartbeat, clock.clone(), delay));
+        env.add_connection(&connection);
+        connection
     };
-    let lines = [line(false), line(true)];
-    let bus = tapped(world, switch, Some(of.clone()), clock.clone());
-    let wired = |n: usize, bus: Option<MemBus>| SimulatedStore {
-        world: Arc::clone(world),
-        line: Arc::clone(&lines[n]),
+    let connections = [connection(false), connection(true)];
+    let bus = observed_bus(env, switch, Some(node_process.clone()), clock.clone());
+    let simulated_store = |n: usize, bus: Option<MemBus>| SimulatedStore {
+        env: Arc::clone(env),
+        connection: Arc::clone(&connections[n]),
         store: stores[n].clone(),
         bus,
     };
@@ -128,43 +128,48 @@ pub(super) fn build_fakes(
         created_with: CreatedWith::default(),
         timing: settings.timing.clone(),
         service,
-        store: Arc::new(wired(0, Some(bus.clone()))),
-        heartbeat_store: Arc::new(wired(1, None)),
+        store: Arc::new(simulated_store(0, Some(bus.clone()))),
+        heartbeat_store: Arc::new(simulated_store(1, None)),
         bus: Arc::new(bus.clone()),
         connected,
         clock: Arc::new(clock),
         process: process.clone(),
         chance: rng,
         limits: node.limits,
-        observer: Arc::new(ParkedReporter { world: Arc::clone(world), by: of.clone() }),
+        observer: Arc::new(ParkedReporter { env: Arc::clone(env), by: node_process.clone() }),
         staging_bytes: STAGING_BYTES,
         copying: settings.copying,
         returning: settings.returning.clone(),
         queries: Vec::new(),
     };
-    let world = Arc::clone(world);
-    let (own, alone, links) = (Link::Up, [Link::Up; 2], [Link::Up; 2]);
+    let env = Arc::clone(env);
+
     (
         parts,
         NodeControls {
-            world,
-            of,
+            env,
+            node_process,
             process,
             stores,
-            lines,
+            connections,
             bus,
             connected: sender,
-            shared_link: own,
-            individual_links: alone,
-            links,
+            shared_link: Link::Up,
+            individual_links: [Link::Up; 2],
+            links: [Link::Up; 2],
         },
     )
 }
 
 /// Creates a bus that reports its messages to the observer, if there is one.
-pub(super) fn tapped(world: &Arc<World>, switch: &MemSwitch, by: Option<NodeProcess>, clock: SimulatedClock) -> MemBus {
-    match world.observer().0 {
-        Some(_) => switch.tapped_bus(Arc::new(PublishTap { world: Arc::clone(world), by, clock })),
+pub(super) fn observed_bus(
+    env: &Arc<SimEnvironment>,
+    switch: &MemSwitch,
+    by: Option<NodeProcess>,
+    clock: SimulatedClock,
+) -> MemBus {
+    match env.observer().0 {
+        Some(_) => switch.tapped_bus(Arc::new(PublishTap { env: Arc::clone(env), by, clock })),
         None => switch.bus(),
     }
 }
@@ -172,7 +177,7 @@ pub(super) fn tapped(world: &Arc<World>, switch: &MemSwitch, by: Option<NodeProc
 impl NodeControls {
     /// Reports a change of this process to the observer.
     pub(super) fn report(&self, change: ProcessChange) {
-        self.world.saw(&Observed::Process { of: &self.of, change });
+        self.env.observe(&Observed::Process { of: &self.node_process, change });
     }
 
     fn apply(&mut self, links: [Link; 2]) {
@@ -181,7 +186,7 @@ impl NodeControls {
         }
         self.links = links;
         for (n, link) in links.into_iter().enumerate() {
-            self.lines[n].set_link(link);
+            self.connections[n].set_link(link);
             self.stores[n].set_connected(link != Link::Down);
         }
         let [link, heartbeat] = links;
@@ -189,14 +194,18 @@ impl NodeControls {
         self.bus.set_connected(connected);
         self.bus.set_carries(link.carries_out(), link.carries_in());
         self.connected.send_if_modified(|known| std::mem::replace(known, connected) != connected);
-        self.world.saw(&Observed::Connection { of: &self.of, link, heartbeat });
+        self.env.observe(&Observed::Connection { of: &self.node_process, link, heartbeat });
     }
 
     /// A store connection for the supervisor, which sees this process exit and writes on its behalf.
     pub(super) fn supervisor_store(&self) -> SimulatedStore {
-        let line =
-            Arc::new(StoreConnection::new(self.of.clone(), true, self.lines[1].clock.clone(), self.lines[1].delay()));
-        SimulatedStore { world: Arc::clone(&self.world), line, store: self.world.store.connect(), bus: None }
+        let connection = Arc::new(StoreConnection::new(
+            self.node_process.clone(),
+            true,
+            self.connections[1].clock.clone(),
+            self.connections[1].delay(),
+        ));
+        SimulatedStore { env: Arc::clone(&self.env), connection, store: self.env.store.connect(), bus: None }
     }
 
     /// Simulates SIGKILL, which also closes the connections.
@@ -206,13 +215,13 @@ impl NodeControls {
     }
 
     pub(super) fn set_outage(&mut self, outage: Link) {
-        self.apply(self.individual_links.map(|alone| alone.and(self.shared_link).and(outage)));
+        self.apply(self.individual_links.map(|individual| individual.and(self.shared_link).and(outage)));
     }
 }
 
 impl TestMember {
-    pub(super) fn new(ring: Ring, ends: NodeControls) -> Self {
-        Self { ring, controls: ends, frozen: false, wedged: false }
+    pub(super) fn new(ring: Ring, controls: NodeControls) -> Self {
+        Self { ring, controls, frozen: false, wedged: false }
     }
 
     pub(super) fn set_link(&mut self, link: Link, outage: Link) {
@@ -224,7 +233,7 @@ impl TestMember {
             Link::Down => Some(FaultKind::LinkDown),
         };
         if let Some(kind) = kind.filter(|_| link != self.shared_link) {
-            self.world.fire(kind);
+            self.env.count_fault(kind);
         }
         self.controls.shared_link = link;
         self.controls.set_outage(outage);
@@ -234,7 +243,7 @@ impl TestMember {
     pub(super) fn set_individual_link(&mut self, heartbeat: bool, link: Link, outage: Link) {
         let known = &mut self.controls.individual_links[usize::from(heartbeat)];
         if std::mem::replace(known, link) != link && link != Link::Up {
-            self.world.fire(if heartbeat { FaultKind::HeartbeatLinkAlone } else { FaultKind::DataLinkAlone });
+            self.env.count_fault(if heartbeat { FaultKind::HeartbeatLinkAlone } else { FaultKind::DataLinkAlone });
         }
         self.controls.set_outage(outage);
     }
@@ -248,7 +257,7 @@ impl TestMember {
             return;
         }
         if frozen {
-            self.world.fire(FaultKind::Pause);
+            self.env.count_fault(FaultKind::Pause);
             self.process.freeze();
             self.report(ProcessChange::Paused);
         } else {
@@ -263,7 +272,7 @@ impl TestMember {
         }
         self.process.set_wedged(wedged);
         if wedged {
-            self.world.fire(FaultKind::Wedge);
+            self.env.count_fault(FaultKind::Wedge);
         }
         self.report(if wedged { ProcessChange::Wedged } else { ProcessChange::Unwedged });
     }

@@ -10,10 +10,10 @@ use bytes::Bytes;
 
 use super::builder::{TestNode, TestRingBuilder, node_name};
 use super::clock::SimulatedClock;
-use super::environment::World;
+use super::environment::SimEnvironment;
 use super::faults::FaultKind;
 use super::link::Link;
-use super::member::{TestMember, build_fakes, tapped};
+use super::member::{TestMember, build_fakes, observed_bus};
 use super::observer::{OptionalObserver, ProcessChange};
 use super::settle;
 use crate::coord::mem::MemStore;
@@ -38,7 +38,7 @@ const KILL_YIELDS_MAX: usize = 1000;
 /// An in-memory ring whose time advances only while the test waits. See the [module](super).
 pub struct TestRing {
     settings: TestRingBuilder,
-    pub(super) world: Arc<World>,
+    pub(super) env: Arc<SimEnvironment>,
     pub(super) switch: MemSwitch,
     members: TestMembers,
     /// The number of processes started so far under each name.
@@ -78,13 +78,13 @@ impl TestRing {
         TestRingBuilder::default()
     }
 
-    pub(super) fn make(settings: TestRingBuilder, clock: SimulatedClock) -> Self {
-        let chance = Chance::seeded(settings.seed);
-        let watched = OptionalObserver(settings.observer.clone());
-        let world = World::new(clock, MemStore::new(chance.number()), chance.fork(), watched);
-        let switch = MemSwitch::under(chance.number(), world.process.clone());
-        let (members, processes, away) = (TestMembers::default(), Mutex::default(), Mutex::new(Link::Up));
-        Self { settings, world, switch, members, processes, outage: away, rng: chance, records: Mutex::default() }
+    pub(super) fn from_settings(settings: TestRingBuilder, clock: SimulatedClock) -> Self {
+        let rng = Chance::seeded(settings.seed);
+        let observer = OptionalObserver(settings.observer.clone());
+        let env = SimEnvironment::new(clock, MemStore::new(rng.number()), rng.fork(), observer);
+        let switch = MemSwitch::under(rng.number(), env.process.clone());
+        let (members, processes, outage) = (TestMembers::default(), Mutex::default(), Mutex::new(Link::Up));
+        Self { settings, env, switch, members, processes, outage, rng, records: Mutex::default() }
     }
 
     /// Starts a node with this service. It owns partitions once the ring has [settled](TestRing::settled). Reusing the
@@ -118,7 +118,7 @@ impl TestRing {
         }
         let number = self.next_process(&name);
         let (parts, mut controls) =
-            build_fakes(&self.settings, &self.world, &self.switch, node, number, service, self.rng.fork());
+            build_fakes(&self.settings, &self.env, &self.switch, node, number, service, self.rng.fork());
         controls.set_outage(self.outage());
         controls.report(ProcessChange::Started);
         let ring = Ring::start_with_checkpoints(parts, self.settings.keep_every).await?;
@@ -143,7 +143,7 @@ impl TestRing {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn with<T>(&self, name: &str, act: impl FnOnce(&mut TestMember) -> T) -> T {
+    pub(super) fn with_member<T>(&self, name: &str, act: impl FnOnce(&mut TestMember) -> T) -> T {
         let mut members = self.members();
         match members.get_mut(&node_name(name)) {
             Some(member) => act(member),
@@ -160,7 +160,7 @@ impl TestRing {
     /// # Panics
     /// If no node of this name is running. The same applies to the other methods that take a node name.
     pub fn node(&self, name: &str) -> Ring {
-        self.with(name, |member| member.ring.clone())
+        self.with_member(name, |member| member.ring.clone())
     }
 
     /// The names of all nodes that have neither crashed nor left.
@@ -180,12 +180,12 @@ impl TestRing {
 
     /// Simulated time since the ring was built.
     pub fn elapsed(&self) -> Duration {
-        self.world.clock.elapsed()
+        self.env.clock.elapsed()
     }
 
     /// Simulated time, for services that take a clock.
     pub fn clock(&self) -> Arc<dyn Clock> {
-        Arc::new(self.world.clock.clone())
+        Arc::new(self.env.clock.clone())
     }
 
     /// Waits until every partition is owned and served as planned, no handoff is in progress, and all nodes agree.
@@ -223,9 +223,9 @@ impl TestRing {
         }
         let records = std::mem::take(&mut *self.records());
         let mut checker = settle::SettleCheck { store: self.store(), records };
-        let rest = checker.check(self.settings.partitions, &nodes);
+        let result = checker.check(self.settings.partitions, &nodes);
         *self.records() = checker.records;
-        rest
+        result
     }
 
     /// The owner and epoch of each partition, according to the store. Unowned partitions are omitted.
@@ -255,7 +255,7 @@ impl TestRing {
     /// # Panics
     /// If the node is still running long after the drain timeout, because it is frozen or has a bug.
     pub async fn leave(&self, name: &str) -> Result<(), NodeError> {
-        let ring = self.with(name, |member| {
+        let ring = self.with_member(name, |member| {
             member.report(ProcessChange::Leaving);
             member.ring.clone()
         });
@@ -271,9 +271,9 @@ impl TestRing {
     /// Kills a node as SIGKILL does: no hook is called, and its lease expires. Existing handles to the node stop
     /// working.
     pub async fn crash(&self, name: &str) {
-        let process = self.with(name, |member| {
+        let process = self.with_member(name, |member| {
             if !member.has_ended() {
-                self.world.fire(FaultKind::Crash);
+                self.env.count_fault(FaultKind::Crash);
                 member.report(ProcessChange::Crashed);
             }
             member.kill();
@@ -291,35 +291,36 @@ impl TestRing {
 
     /// Like `crash`, but a supervisor sees the exit and ends the node's lease.
     pub async fn crash_seen(&self, name: &str) {
-        let seen = self.with(name, |member| member.ring.life().map(|life| (life, member.supervisor_store())));
+        let seen =
+            self.with_member(name, |member| member.ring.life().map(|node_id| (node_id, member.supervisor_store())));
         self.crash(name).await;
-        if let Some((life, store)) = seen {
-            self.world.process.spawn(async move {
+        if let Some((node_id, store)) = seen {
+            self.env.process.spawn(async move {
                 // If this fails, the lease expires normally.
-                let _ = end_lease(&store, &life, END_LEASE_TIMEOUT).await;
+                let _ = end_lease(&store, &node_id, END_LEASE_TIMEOUT).await;
             });
         }
     }
 
     /// Freezes a node as SIGSTOP does: its tasks stop, but its clock keeps running.
     pub fn pause(&self, name: &str) {
-        self.with(name, |member| member.set_frozen(true));
+        self.with_member(name, |member| member.set_frozen(true));
     }
 
     /// Ends [`TestRing::pause`].
     pub fn resume(&self, name: &str) {
-        self.with(name, |member| member.set_frozen(false));
+        self.with_member(name, |member| member.set_frozen(false));
     }
 
     /// Stops a node's main loop, as a bug might, while its other tasks continue. The node keeps serving but stops
     /// renewing its lease.
     pub fn wedge(&self, name: &str) {
-        self.with(name, |member| member.set_wedged(true));
+        self.with_member(name, |member| member.set_wedged(true));
     }
 
     /// Ends [`TestRing::wedge`].
     pub fn unwedge(&self, name: &str) {
-        self.with(name, |member| member.set_wedged(false));
+        self.with_member(name, |member| member.set_wedged(false));
     }
 
     /// Disconnects a node from the store and all other nodes, visibly to both ends. See [`TestRing::set_link`] for
@@ -343,7 +344,7 @@ impl TestRing {
     /// # Errors
     /// [`RequestError`] if no node responds.
     pub async fn plain(&self, operation: &str, payload: impl Into<Bytes> + Send) -> Result<Bytes, RequestError> {
-        self.plain_message(operation, payload).await.map(|answer| answer.payload)
+        self.plain_message(operation, payload).await.map(|response| response.payload)
     }
 
     /// Like `plain`, but returns the whole message, including headers.
@@ -361,7 +362,7 @@ impl TestRing {
 
     /// Opens a new client connection to the ring's bus.
     pub fn bus(&self) -> MemBus {
-        tapped(&self.world, &self.switch, None, self.world.clock.clone())
+        observed_bus(&self.env, &self.switch, None, self.env.clock.clone())
     }
 
     /// The switch that connects all of the ring's buses. Use it to drop messages.
@@ -371,12 +372,12 @@ impl TestRing {
 
     /// The ring's store. Use it to fail writes, stall watches, and simulate rollback or loss.
     pub fn store(&self) -> &MemStore {
-        &self.world.store
+        &self.env.store
     }
 
     /// The simulated process for services such as the cache. It runs blocking work inline, in a deterministic order.
     pub fn process(&self) -> Process {
-        self.world.process.clone()
+        self.env.process.clone()
     }
 
     /// An RNG derived from the ring's seed, for services and workloads. Drawing from it does not affect the ring.
@@ -388,7 +389,7 @@ impl TestRing {
         *self.outage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn store_outage(&self, link: Link) {
+    pub(super) fn record_outage(&self, link: Link) {
         *self.outage.lock().unwrap_or_else(PoisonError::into_inner) = link;
     }
 
@@ -425,7 +426,7 @@ impl Drop for TestRing {
     fn drop(&mut self) {
         let mut members = std::mem::take(&mut *self.members());
         members.values_mut().for_each(TestMember::kill);
-        self.world.process.kill();
+        self.env.process.kill();
     }
 }
 

@@ -82,24 +82,24 @@ fn check_idle(node: &Status) -> Result<(), String> {
 /// Runs first because it is cheap, and because nothing else changes until a dead node is evicted.
 fn check_names(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     let planned: BTreeSet<&NodeName> = plan.members.iter().map(|member| &member.id.node).collect();
-    let there: BTreeSet<&NodeName> = nodes.iter().map(Ring::name).collect();
-    if planned == there {
+    let running: BTreeSet<&NodeName> = nodes.iter().map(Ring::name).collect();
+    if planned == running {
         return Ok(());
     }
     let names = |of: &BTreeSet<&NodeName>| of.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&there)))
+    Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
 fn check_incarnations(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String> {
     let planned: BTreeMap<_, _> = plan.members.iter().map(|m| (&m.id.node, m.id.incarnation.start)).collect();
-    let there: BTreeMap<_, _> = nodes.iter().map(|node| (&node.node, node.start)).collect();
-    if planned == there {
+    let running: BTreeMap<_, _> = nodes.iter().map(|node| (&node.node, node.start)).collect();
+    if planned == running {
         return Ok(());
     }
     let names = |map: &BTreeMap<&crate::types::NodeName, u64>| {
         map.iter().map(|(node, start)| format!("{node} (start {start})")).collect::<Vec<_>>().join(", ")
     };
-    Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&there)))
+    Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
 fn check_claim(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Result<(), String> {

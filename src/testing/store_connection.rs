@@ -12,7 +12,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::clock::SimulatedClock;
 use super::delayed_watch;
-use super::environment::{World, WriteFate};
+use super::environment::{SimEnvironment, WriteFate};
 use super::link::Link;
 use super::observer::{NodeProcess, Observed, Write};
 use crate::coord::mem::MemStore;
@@ -26,19 +26,19 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The state of a connection, shared by both ends and the fault injector.
 #[derive(Debug)]
 pub(super) struct StoreConnection {
-    pub(super) of: NodeProcess,
+    pub(super) node_process: NodeProcess,
     pub(super) heartbeat: bool,
     pub(super) clock: SimulatedClock,
-    state: Mutex<LineState>,
+    state: Mutex<StoreConnectionState>,
     /// Wakes in-flight operations so that they recheck the state.
     pub(super) changed: Notify,
 }
 
 #[derive(Debug, Clone)]
-struct LineState {
+struct StoreConnectionState {
     link: Link,
     /// Number of times the connection was closed. Each close drops everything in flight.
-    drops: u64,
+    disconnects: u64,
     delay: DelayRange,
 }
 
@@ -50,12 +50,12 @@ pub(super) struct DelayRange {
 }
 
 impl StoreConnection {
-    pub(super) fn new(of: NodeProcess, heartbeat: bool, clock: SimulatedClock, delay: DelayRange) -> Self {
-        let state = Mutex::new(LineState { link: Link::Up, drops: 0, delay });
-        Self { of, heartbeat, clock, state, changed: Notify::new() }
+    pub(super) fn new(node_process: NodeProcess, heartbeat: bool, clock: SimulatedClock, delay: DelayRange) -> Self {
+        let state = Mutex::new(StoreConnectionState { link: Link::Up, disconnects: 0, delay });
+        Self { node_process, heartbeat, clock, state, changed: Notify::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, LineState> {
+    fn state(&self) -> MutexGuard<'_, StoreConnectionState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -63,8 +63,8 @@ impl StoreConnection {
         self.state().link
     }
 
-    pub(super) fn drops(&self) -> u64 {
-        self.state().drops
+    pub(super) fn disconnects(&self) -> u64 {
+        self.state().disconnects
     }
 
     pub(super) fn delay(&self) -> DelayRange {
@@ -78,19 +78,19 @@ impl StoreConnection {
     pub(super) fn set_link(&self, link: Link) {
         let mut state = self.state();
         if link == Link::Down && state.link != Link::Down {
-            state.drops += 1;
+            state.disconnects += 1;
         }
         state.link = link;
         drop(state);
         self.changed.notify_waiters();
     }
 
-    /// Waits until the link satisfies `carries`. Returns false if the connection has closed since `drops` was read.
-    async fn until(&self, drops: u64, carries: impl Fn(Link) -> bool) -> bool {
+    /// Waits until the link satisfies `carries`. Returns false if the connection has closed since `disconnects` was read.
+    async fn until(&self, disconnects: u64, carries: impl Fn(Link) -> bool) -> bool {
         loop {
             let changed = self.changed.notified();
             let state = self.state().clone();
-            if state.drops != drops {
+            if state.disconnects != disconnects {
                 return false;
             }
             if carries(state.link) {
@@ -104,8 +104,8 @@ impl StoreConnection {
 /// A node's [`Store`], accessed over a [`StoreConnection`].
 #[derive(Debug, Clone)]
 pub(super) struct SimulatedStore {
-    pub(super) world: Arc<World>,
-    pub(super) line: Arc<StoreConnection>,
+    pub(super) env: Arc<SimEnvironment>,
+    pub(super) connection: Arc<StoreConnection>,
     /// The store handle for this connection. Its watches are interrupted when the connection closes.
     pub(super) store: MemStore,
     /// The bus that shares this connection, if any.
@@ -116,30 +116,30 @@ type CasOutcome = Result<Revision, CasError>;
 
 impl SimulatedStore {
     /// Simulates a write's round trip. Returns `None` if the sender never gets a response.
-    async fn round_trip(self, write: Arc<Write>, fate: WriteFate, back: Duration) -> Option<CasOutcome> {
-        let drops = self.line.drops();
+    async fn round_trip(self, write: Arc<Write>, fate: WriteFate, response_delay: Duration) -> Option<CasOutcome> {
+        let disconnects = self.connection.disconnects();
         // Data sent during a silent outage arrives once it ends, unless the connection was closed.
-        if !self.line.until(drops, Link::carries_out).await {
+        if !self.connection.until(disconnects, Link::carries_out).await {
             return None;
         }
         wait(fate.outbound_delay).await;
         if let Some(bus) = &self.bus {
             bus.made_round_trip();
         }
-        let outcome = self.world.decide(&write, &fate).await?;
-        wait(back).await;
-        let arrives = self.line.until(drops, Link::carries_in).await;
-        (arrives && !self.world.is_silent()).then_some(outcome)
+        let outcome = self.env.decide(&write, &fate).await?;
+        wait(response_delay).await;
+        let arrives = self.connection.until(disconnects, Link::carries_in).await;
+        (arrives && !self.env.is_silent()).then_some(outcome)
     }
 
     async fn outcome(&self, write: &Arc<Write>) -> Option<CasOutcome> {
-        let (fate, back) = self.world.fate(&self.line);
-        let trip = self.clone().round_trip(Arc::clone(write), fate, back);
-        if fate.outbound_delay.is_zero() && back.is_zero() && self.line.link() == Link::Up {
+        let (fate, response_delay) = self.env.fate(&self.connection);
+        let trip = self.clone().round_trip(Arc::clone(write), fate, response_delay);
+        if fate.outbound_delay.is_zero() && response_delay.is_zero() && self.connection.link() == Link::Up {
             return trip.await;
         }
         let (sender, receiver) = oneshot::channel();
-        self.world.process.spawn(async move {
+        self.env.process.spawn(async move {
             if let Some(outcome) = trip.await {
                 // The sender may have timed out or crashed.
                 let _ = sender.send(outcome);
@@ -150,18 +150,18 @@ impl SimulatedStore {
 
     /// Waits until a read can proceed, which is immediately if the link is up. A read issued while JetStream is
     /// unresponsive always times out.
-    async fn reach(&self) -> Result<(), StoreError> {
-        let drops = self.line.drops();
-        if self.line.link() == Link::Down {
+    async fn wait_until_readable(&self) -> Result<(), StoreError> {
+        let disconnects = self.connection.disconnects();
+        if self.connection.link() == Link::Down {
             return Err(StoreError("not connected".to_owned()));
         }
-        let answered = async {
-            if self.world.is_silent() {
+        let readable = async {
+            if self.env.is_silent() {
                 std::future::pending::<()>().await;
             }
-            self.line.until(drops, |link| link == Link::Up).await
+            self.connection.until(disconnects, |link| link == Link::Up).await
         };
-        match tokio::time::timeout(READ_TIMEOUT, answered).await {
+        match tokio::time::timeout(READ_TIMEOUT, readable).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(StoreError("the connection was lost".to_owned())),
             Err(_) => Err(StoreError(format!("no response within {READ_TIMEOUT:?}"))),
@@ -178,11 +178,11 @@ async fn wait(span: Duration) {
 #[async_trait]
 impl Store for SimulatedStore {
     async fn cas(&self, key: &str, expected: Revision, value: Bytes, timeout: Duration) -> CasOutcome {
-        if self.line.link() == Link::Down {
+        if self.connection.link() == Link::Down {
             return Err(CasError::NotSent("not connected".to_owned()));
         }
-        let write = Arc::new(self.world.write(&self.line, key, expected, value));
-        self.world.saw(&Observed::Sent(&write));
+        let write = Arc::new(self.env.write(&self.connection, key, expected, value));
+        self.env.observe(&Observed::Sent(&write));
         let response = async {
             match self.outcome(&write).await {
                 Some(outcome) => outcome,
@@ -192,29 +192,29 @@ impl Store for SimulatedStore {
         let outcome = tokio::time::timeout(timeout, response).await;
         let outcome =
             outcome.unwrap_or_else(|_| Err(CasError::Unknown(format!("no acknowledgement within {timeout:?}"))));
-        let local = self.line.clock.now();
-        self.world.saw(&Observed::Answered { write: &write, outcome: &outcome, local });
+        let local = self.connection.clock.now();
+        self.env.observe(&Observed::Answered { write: &write, outcome: &outcome, local });
         outcome
     }
 
     async fn get(&self, key: &str) -> Result<Option<Entry>, StoreError> {
-        self.reach().await?;
+        self.wait_until_readable().await?;
         self.store.get(key).await
     }
 
     async fn watch_from(&self, scope: WatchScope, position: Position) -> Result<WatchStream, StoreError> {
-        self.reach().await?;
+        self.wait_until_readable().await?;
         let changes = self.store.watch_from(scope, position).await?;
-        Ok(delayed_watch::over(Arc::clone(&self.world), Arc::clone(&self.line), changes))
+        Ok(delayed_watch::start(Arc::clone(&self.env), Arc::clone(&self.connection), changes))
     }
 
     async fn remove(&self, key: &str, revision: Revision) -> Result<(), StoreError> {
-        self.reach().await?;
-        self.world.remove(key, revision).await
+        self.wait_until_readable().await?;
+        self.env.remove(key, revision).await
     }
 
     async fn identity(&self) -> Result<StoreIdentity, StoreError> {
-        self.reach().await?;
+        self.wait_until_readable().await?;
         self.store.identity().await
     }
 }

@@ -139,9 +139,9 @@ mod tests {
         ] {
             assert_eq!(decimal(a).checked_add(decimal(b)).map(|sum| sum.to_string()).as_deref(), Some(sum));
         }
-        let most = decimal("9999999999999999999999999999");
-        assert_eq!(most.checked_add(decimal("1")), None);
-        assert_eq!((decimal("-7").to_i64(), decimal("7.5").to_i64(), most.to_i64()), (Some(-7), None, None));
+        let max = decimal("9999999999999999999999999999");
+        assert_eq!(max.checked_add(decimal("1")), None);
+        assert_eq!((decimal("-7").to_i64(), decimal("7.5").to_i64(), max.to_i64()), (Some(-7), None, None));
     }
 
     #[test]

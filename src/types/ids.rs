@@ -320,17 +320,17 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// Whether this incarnation inherits the replicas of `former`, another incarnation of the same name. The first half
+    /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. The first half
     /// of `id` identifies the memory that holds the replicas, so incarnations that share it share them. Earlier
     /// versions randomise the whole ID on every start.
-    pub fn continues(&self, former: &Self) -> bool {
-        let (ours, theirs) = (self.id.as_u64_pair().0, former.id.as_u64_pair().0);
-        self == former || (ours == theirs && ours != 0)
+    pub fn continues(&self, previous: &Self) -> bool {
+        let (ours, theirs) = (self.id.as_u64_pair().0, previous.id.as_u64_pair().0);
+        self == previous || (ours == theirs && ours != 0)
     }
 
-    /// Builds the `id` of an incarnation that inherits the replicas of `former`, with its second half from `drawn`.
-    pub(crate) fn id_after(former: Uuid, drawn: Uuid) -> Uuid {
-        Uuid::from_u64_pair(former.as_u64_pair().0, drawn.as_u64_pair().1)
+    /// Builds the `id` of an incarnation that inherits the replicas of `previous`, with its second half from `random`.
+    pub(crate) fn id_after(previous: Uuid, random: Uuid) -> Uuid {
+        Uuid::from_u64_pair(previous.as_u64_pair().0, random.as_u64_pair().1)
     }
 
     /// Formats the incarnation as one subject token.

@@ -56,7 +56,7 @@ impl Process {
         match &self.control {
             None => tokio::spawn(async move { Some(work.await) }),
             // Boxed, because a future is moved several times when it is spawned, and again when it ends.
-            Some(switch) => tokio::spawn(run_controlled(TaskRegistration::new(switch), Box::pin(work))),
+            Some(control) => tokio::spawn(run_controlled(TaskRegistration::new(control), Box::pin(work))),
         }
     }
 
@@ -67,7 +67,7 @@ impl Process {
     ) -> JoinHandle<Option<T>> {
         match &self.control {
             None => self.spawn(work),
-            Some(switch) => tokio::spawn(run_controlled(TaskRegistration::of_main(switch), Box::pin(work))),
+            Some(control) => tokio::spawn(run_controlled(TaskRegistration::for_main_loop(control), Box::pin(work))),
         }
     }
 
@@ -90,7 +90,7 @@ impl Process {
     pub fn spawn_on(&self, tracker: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
         match &self.control {
             None => drop(tracker.spawn(work)),
-            Some(switch) => drop(tracker.spawn(run_controlled(TaskRegistration::new(switch), Box::pin(work)))),
+            Some(control) => drop(tracker.spawn(run_controlled(TaskRegistration::new(control), Box::pin(work)))),
         }
     }
 
@@ -106,9 +106,9 @@ impl Process {
 
     /// Stops or resumes only the main loop. No effect on the real process.
     pub fn set_wedged(&self, wedged: bool) {
-        let Some(switch) = &self.control else { return };
-        switch.state().wedged = wedged;
-        switch.wake_all();
+        let Some(control) = &self.control else { return };
+        control.state().wedged = wedged;
+        control.wake_all();
     }
 
     /// Aborts all current and future tasks, like SIGKILL. No effect on the real process.
@@ -118,18 +118,18 @@ impl Process {
 
     /// The number of live tasks. Always zero for the real process, which does not count them.
     pub fn tasks(&self) -> usize {
-        self.control.as_ref().map_or(0, |switch| switch.state().tasks.len())
+        self.control.as_ref().map_or(0, |control| control.state().tasks.len())
     }
 
     fn set(&self, mode: RunMode) {
-        let Some(switch) = &self.control else { return };
-        let mut state = switch.state();
+        let Some(control) = &self.control else { return };
+        let mut state = control.state();
         if state.mode == RunMode::Dead {
             return;
         }
         state.mode = mode;
         drop(state);
-        switch.wake_all();
+        control.wake_all();
     }
 }
 
@@ -154,18 +154,18 @@ struct TaskRegistration {
 }
 
 impl TaskRegistration {
-    fn new(switch: &Arc<ProcessControl>) -> Self {
-        let mut state = switch.state();
+    fn new(control: &Arc<ProcessControl>) -> Self {
+        let mut state = control.state();
         state.last_task_id += 1;
         let number = state.last_task_id;
         state.tasks.insert(number, Waker::noop().clone());
-        Self { control: Arc::clone(switch), number, main: false, waker: None }
+        Self { control: Arc::clone(control), number, main: false, waker: None }
     }
 
-    fn of_main(switch: &Arc<ProcessControl>) -> Self {
-        let mut seat = Self::new(switch);
-        seat.main = true;
-        seat
+    fn for_main_loop(control: &Arc<ProcessControl>) -> Self {
+        let mut registration = Self::new(control);
+        registration.main = true;
+        registration
     }
 
     fn current_mode(&mut self, context: &Context<'_>) -> RunMode {

@@ -43,12 +43,12 @@ impl Chance {
         }
     }
 
-    /// A random number in `0..=most`.
-    pub fn up_to(&self, most: u64) -> u64 {
+    /// A random number in `0..=max`.
+    pub fn up_to(&self, max: u64) -> u64 {
         match &self.seeded {
-            _ if most == 0 => 0,
-            Some(seeded) => locked(seeded).random_range(0..=most),
-            None => rand::random_range(0..=most),
+            _ if max == 0 => 0,
+            Some(seeded) => locked(seeded).random_range(0..=max),
+            None => rand::random_range(0..=max),
         }
     }
 
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_seeded_rng_is_deterministic_and_the_real_one_is_not() {
-        let draw = |chance: Chance| (chance.number(), chance.uuid(), chance.up_to(1000), chance.fork().number());
+        let draw = |rng: Chance| (rng.number(), rng.uuid(), rng.up_to(1000), rng.fork().number());
         assert_eq!(draw(Chance::seeded(7)), draw(Chance::seeded(7)));
         assert_ne!(draw(Chance::seeded(7)), draw(Chance::seeded(8)));
         assert_ne!(draw(Chance::real()), draw(Chance::real()));
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn jitter_stays_between_half_and_whole() {
-        let (chance, pause) = (Chance::seeded(1), Duration::from_secs(1));
-        assert!((0..100).all(|_| (pause / 2..=pause).contains(&chance.jittered(pause))));
+        let (rng, pause) = (Chance::seeded(1), Duration::from_secs(1));
+        assert!((0..100).all(|_| (pause / 2..=pause).contains(&rng.jittered(pause))));
     }
 }

@@ -30,9 +30,9 @@ impl Factor {
     ///
     /// # Errors
     /// [`InvalidFactor`] outside 1 to [`Factor::MAX`].
-    pub fn new(copies: u8) -> Result<Self, InvalidFactor> {
-        let within = NonZeroU8::new(copies).filter(|copies| copies.get() <= Self::MAX);
-        within.map(Self).ok_or_else(|| InvalidFactor { given: copies.to_string() })
+    pub fn new(replicas: u8) -> Result<Self, InvalidFactor> {
+        let in_range = NonZeroU8::new(replicas).filter(|replicas| replicas.get() <= Self::MAX);
+        in_range.map(Self).ok_or_else(|| InvalidFactor { given: replicas.to_string() })
     }
 
     /// The number of replicas.
@@ -50,8 +50,8 @@ impl Default for Factor {
 impl TryFrom<u8> for Factor {
     type Error = InvalidFactor;
 
-    fn try_from(copies: u8) -> Result<Self, Self::Error> {
-        Self::new(copies)
+    fn try_from(replicas: u8) -> Result<Self, Self::Error> {
+        Self::new(replicas)
     }
 }
 
@@ -65,8 +65,8 @@ impl FromStr for Factor {
     type Err = InvalidFactor;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refused = |_| InvalidFactor { given: format!("'{text}'") };
-        text.parse::<u8>().map_err(refused).and_then(Self::new)
+        let invalid = |_| InvalidFactor { given: format!("'{text}'") };
+        text.parse::<u8>().map_err(invalid).and_then(Self::new)
     }
 }
 
@@ -196,10 +196,13 @@ mod tests {
 
     #[test]
     fn a_factor_outside_one_to_seven_is_rejected_with_the_range() {
-        assert_eq!((1..=7).map(|copies| Factor::new(copies).unwrap().get()).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(
+            (1..=7).map(|replicas| Factor::new(replicas).unwrap().get()).collect::<Vec<_>>(),
+            [1, 2, 3, 4, 5, 6, 7]
+        );
         for bad in ["0", "8", "255", "256", "-1", "x", ""] {
-            let refused = bad.parse::<Factor>().unwrap_err().to_string();
-            assert!(refused.contains(bad) && refused.contains("from 1 to 7"), "{refused}");
+            let message = bad.parse::<Factor>().unwrap_err().to_string();
+            assert!(message.contains(bad) && message.contains("from 1 to 7"), "{message}");
         }
         assert!(serde_json::from_str::<Factor>("0").unwrap_err().to_string().contains("from 1 to 7"));
         assert_eq!(serde_json::to_string(&Factor::DEFAULT).unwrap(), "3");
@@ -223,7 +226,7 @@ mod tests {
             assert_eq!(choice.as_str().parse(), Ok(choice));
             assert_eq!(serde_json::to_string(&choice).unwrap(), format!("\"{choice}\""));
         }
-        let refused = "no".parse::<OnLoss>().unwrap_err().to_string();
-        assert!(refused.contains("'no'") && refused.contains("accept or wait"), "{refused}");
+        let message = "no".parse::<OnLoss>().unwrap_err().to_string();
+        assert!(message.contains("'no'") && message.contains("accept or wait"), "{message}");
     }
 }

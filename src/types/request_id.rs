@@ -21,16 +21,16 @@ pub struct InvalidRequestName(usize);
 
 impl RequestId {
     /// Generates a random ID. Its top 16 bits are zero, to distinguish it from a user-supplied ID.
-    pub fn draw(chance: &Chance) -> Self {
-        Self((u128::from(chance.number() >> 16) << 64) | u128::from(chance.number()))
+    pub fn draw(rng: &Chance) -> Self {
+        Self((u128::from(rng.number() >> 16) << 64) | u128::from(rng.number()))
     }
 
     /// Like `draw`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then sort by
     /// age, so the owner's index changes only at its ends, which stay in the CPU cache.
-    pub(crate) fn draw_at(chance: &Chance, now: Time) -> Self {
+    pub(crate) fn draw_at(rng: &Chance, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
-        Self((millisecond << RANDOM_BITS) | (Self::draw(chance).0 % (1 << RANDOM_BITS)))
+        Self((millisecond << RANDOM_BITS) | (Self::draw(rng).0 % (1 << RANDOM_BITS)))
     }
 
     /// Whether the ID was generated. Only its creator sends such an ID, and it marks every retry. One in 65536
@@ -110,8 +110,8 @@ mod tests {
 
     #[test]
     fn timestamped_ids_sort_by_time_and_differ_within_a_millisecond() {
-        let chance = Chance::seeded(1);
-        let at = |nanos| RequestId::draw_at(&chance, Time::from_nanos(nanos));
+        let rng = Chance::seeded(1);
+        let at = |nanos| RequestId::draw_at(&rng, Time::from_nanos(nanos));
         assert!((0..100).map(|millisecond| at(millisecond * 1_000_000)).is_sorted());
         assert_ne!(at(7), at(7));
         assert!(at(u64::MAX).is_drawn());
@@ -119,9 +119,9 @@ mod tests {
 
     #[test]
     fn generated_ids_are_unique_and_recognisable() {
-        let chance = Chance::seeded(1);
-        assert_ne!(RequestId::draw(&chance), RequestId::draw(&chance));
-        assert!(RequestId::draw(&chance).is_drawn());
+        let rng = Chance::seeded(1);
+        assert_ne!(RequestId::draw(&rng), RequestId::draw(&rng));
+        assert!(RequestId::draw(&rng).is_drawn());
         assert!(!RequestId::named(b"order-7", "incr", b"user:1").unwrap().is_drawn());
     }
 }

@@ -99,7 +99,7 @@ struct MemStoreState {
     late_writes: Vec<(String, Revision, Bytes)>,
     script: VecDeque<Option<Fault>>,
     faults: Faults,
-    fired: WatchesFired,
+    fault_counts: WatchesFired,
     rng: SmallRng,
     watches_paused: bool,
 }
@@ -117,7 +117,7 @@ impl MemStore {
             late_writes: Vec::new(),
             script: VecDeque::new(),
             faults: Faults::default(),
-            fired: WatchesFired::default(),
+            fault_counts: WatchesFired::default(),
             rng: SmallRng::seed_from_u64(seed),
             watches_paused: false,
         };
@@ -146,7 +146,7 @@ impl MemStore {
 
     /// Returns the counts of watch faults injected so far.
     pub fn fired(&self) -> WatchesFired {
-        self.state().fired
+        self.state().fault_counts
     }
 
     /// Queues the outcome of the next unscripted compare-and-set: a fault, or `None` for no fault. Overrides random
@@ -282,7 +282,7 @@ impl MemStoreState {
             return decided;
         }
         let Self { faults, rng, .. } = self;
-        faults.cas.iter().find(|(_, chance)| hits(rng, *chance)).map(|(fault, _)| *fault)
+        faults.cas.iter().find(|(_, probability)| hits(rng, *probability)).map(|(fault, _)| *fault)
     }
 }
 

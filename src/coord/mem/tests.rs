@@ -5,10 +5,10 @@ use futures::{FutureExt, StreamExt};
 use super::*;
 use crate::coord::{Position, WatchItem};
 
-const SOON: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn put(store: &MemStore, key: &str, expected: u64) -> Result<Revision, CasError> {
-    store.cas(key, Revision(expected), Bytes::from_static(b"v"), SOON).await
+    store.cas(key, Revision(expected), Bytes::from_static(b"v"), TIMEOUT).await
 }
 
 #[tokio::test]

@@ -11,13 +11,13 @@ use crate::coord::store::{Entry, Position, Revision, WatchItem, WatchScope, Watc
 impl MemStoreState {
     fn watch_gap(&mut self) -> bool {
         let gap = hits(&mut self.rng, self.faults.watch_gap);
-        self.fired.watch_gap += u64::from(gap);
+        self.fault_counts.watch_gap += u64::from(gap);
         gap
     }
 
     fn watch_repeat(&mut self) -> bool {
         let repeat = hits(&mut self.rng, self.faults.watch_repeat);
-        self.fired.watch_repeat += u64::from(repeat);
+        self.fault_counts.watch_repeat += u64::from(repeat);
         repeat
     }
 }
@@ -25,14 +25,21 @@ impl MemStoreState {
 /// Starts a watch.
 pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> WatchStream {
     let state = store.state();
-    let (incarnation, floors) = (state.incarnation, state.rollbacks.len());
+    let (incarnation, rollbacks_seen) = (state.incarnation, state.rollbacks.len());
     drop(state);
-    let cuts = store.disconnects();
-    let follower =
-        MemWatch { store, scope, incarnation, floors, cuts, at: None, position, duplicate: None, ended: false };
-    Box::pin(futures::stream::unfold(follower, |mut follower| async move {
-        follower.next().await.map(|item| (item, follower))
-    }))
+    let disconnects = store.disconnects();
+    let watch = MemWatch {
+        store,
+        scope,
+        incarnation,
+        rollbacks_seen,
+        disconnects,
+        at: None,
+        position,
+        duplicate: None,
+        ended: false,
+    };
+    Box::pin(futures::stream::unfold(watch, |mut watch| async move { watch.next().await.map(|item| (item, watch)) }))
 }
 
 /// The cursor of one watch.
@@ -40,9 +47,9 @@ struct MemWatch {
     store: MemStore,
     scope: WatchScope,
     incarnation: u64,
-    floors: usize,
+    rollbacks_seen: usize,
     /// The connection's disconnect count at the last poll.
-    cuts: u64,
+    disconnects: u64,
     /// Everything up to this revision has been yielded. `None` if a snapshot is due.
     at: Option<Revision>,
     /// The highest revision that the reader has seen on any watch, used to detect a rollback.
@@ -66,8 +73,8 @@ impl MemWatch {
     }
 
     fn step(&mut self) -> Option<WatchItem> {
-        let cuts = self.store.disconnects();
-        if std::mem::replace(&mut self.cuts, cuts) != cuts {
+        let disconnects = self.store.disconnects();
+        if std::mem::replace(&mut self.disconnects, disconnects) != disconnects {
             self.at = None;
         }
         if !self.store.is_connected() {
@@ -105,8 +112,8 @@ impl MemWatch {
         if state.incarnation != self.incarnation {
             return Some(format!("life {}, before {}", state.incarnation, self.incarnation));
         }
-        let floor = state.rollbacks.get(self.floors..)?.iter().min().copied();
-        self.floors = state.rollbacks.len();
+        let floor = state.rollbacks.get(self.rollbacks_seen..)?.iter().min().copied();
+        self.rollbacks_seen = state.rollbacks.len();
         let end = floor.map_or(state.last, |floor| floor.min(state.last));
         self.at = self.at.map(|at| at.min(end));
         (end < self.position.get()).then(|| format!("rolled back to revision {}", end.0))

@@ -69,10 +69,10 @@ mod tests {
 
     #[test]
     fn repeated_losses_back_off_and_a_stable_feed_resets_the_backoff() {
-        let (mut patience, began) = (WatchBackoff::new(Duration::from_millis(500)), Instant::now());
+        let (mut backoff, began) = (WatchBackoff::new(Duration::from_millis(500)), Instant::now());
         let mut lose_after = |from: Instant, span: Duration| {
-            patience.opened(from);
-            (patience.lost(from + span), patience.silence_max())
+            backoff.opened(from);
+            (backoff.lost(from + span), backoff.silence_max())
         };
         assert_eq!(lose_after(began, Duration::from_secs(1)), (Duration::ZERO, Duration::from_secs(3)));
         let (pause, silence_max) = lose_after(began, Duration::from_secs(1));

@@ -138,14 +138,14 @@ async fn find_or_create(
 
 fn rejected_with<T>(created: &Result<T, CreateStreamError>, code: ErrorCode) -> bool {
     let kind = created.as_ref().err().map(CreateStreamError::kind);
-    matches!(kind, Some(CreateStreamErrorKind::JetStream(answer)) if answer.error_code() == code)
+    matches!(kind, Some(CreateStreamErrorKind::JetStream(cause)) if cause.error_code() == code)
 }
 
 async fn find(jetstream: &Context, bucket: &str) -> Result<Option<Info>, BucketError> {
     match jetstream.get_stream(stream_name(bucket)).await {
         Ok(stream) => Ok(Some(stream.cached_info().clone())),
         Err(error) => match error.kind() {
-            GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
+            GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
             _ => Err(BucketError::Transient(format!("bucket '{bucket}': {error}"))),
         },
     }

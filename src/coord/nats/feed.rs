@@ -46,7 +46,7 @@ pub(super) struct FeedSource {
     /// Non-overlapping key filters. They may match keys outside the scope.
     pub(super) filters: Vec<String>,
     pub(super) idle_heartbeat: Duration,
-    pub(super) threats: BucketWarnings,
+    pub(super) warnings: BucketWarnings,
     /// Whether the ring has many members, as last seen by the watch that covers them.
     pub(super) is_large: Arc<AtomicBool>,
 }
@@ -133,15 +133,15 @@ impl FeedSource {
             return Err(OpenError::Transient("not connected".to_owned()));
         }
         let stream = self.jetstream.get_stream(&self.stream).await.map_err(|error| match error.kind() {
-            GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => {
+            GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
                 OpenError::Gone
             }
             _ => OpenError::Transient(error.to_string()),
         })?;
         let info = stream.cached_info();
-        self.threats.check(&self.connection.server_version(), info);
-        if let Some(doubt) = leader::unreliable_reason(info.cluster.as_ref()) {
-            return Err(OpenError::Transient(doubt));
+        self.warnings.check(&self.connection.server_version(), info);
+        if let Some(reason) = leader::unreliable_reason(info.cluster.as_ref()) {
+            return Err(OpenError::Transient(reason));
         }
         let (created, head) = (info.created.to_string(), Revision(info.state.last_sequence));
         let counts = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));

@@ -91,28 +91,28 @@ impl JournalStream {
         format!("{}.journal.{kind}", self.ring)
     }
 
-    /// Creates the stream with retention time `keep`. An existing stream is left unchanged.
-    pub(crate) async fn ensure(&self, keep: Duration) -> Result<(), StoreError> {
-        let created = match self.create(keep, self.replicas).await {
+    /// Creates the stream with retention time `retention`. An existing stream is left unchanged.
+    pub(crate) async fn ensure(&self, retention: Duration) -> Result<(), StoreError> {
+        let created = match self.create(retention, self.replicas).await {
             // There may be fewer servers than replicas, or only one even though it reports a cluster name.
             Err(error) if self.replicas > 1 && lacks_servers(&error) => {
                 tracing::warn!(
                     %error, stream = self.name(),
                     "creating the journal stream with one replica; add more with 'nats stream edit --replicas'"
                 );
-                self.create(keep, 1).await
+                self.create(retention, 1).await
             }
             created => created,
         };
         created.map_err(|error| StoreError(format!("stream '{}': {error}", self.name())))
     }
 
-    async fn create(&self, keep: Duration, num_replicas: usize) -> Result<(), CreateStreamError> {
+    async fn create(&self, retention: Duration, num_replicas: usize) -> Result<(), CreateStreamError> {
         let config = Config {
             name: self.name(),
             description: Some(format!("event journal of ring '{}'", self.ring)),
             subjects: vec![self.subject(">")],
-            max_age: keep,
+            max_age: retention,
             max_bytes: BYTES_MAX,
             max_messages_per_subject: ENTRIES_PER_TYPE_MAX,
             discard: DiscardPolicy::Old,
@@ -143,7 +143,7 @@ impl JournalStream {
         let stream = match self.jetstream.get_stream(self.name()).await {
             Ok(stream) => stream,
             Err(error) => match error.kind() {
-                GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => {
+                GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
                     return Ok(None);
                 }
                 _ => return Err(failed(error.to_string())),
@@ -173,7 +173,7 @@ impl JournalStream {
 fn lacks_servers(error: &CreateStreamError) -> bool {
     let codes =
         [ErrorCode::CLUSTER_NO_PEERS, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED, ErrorCode::INSUFFICIENT_RESOURCES];
-    matches!(error.kind(), CreateStreamErrorKind::JetStream(answer) if codes.contains(&answer.error_code()))
+    matches!(error.kind(), CreateStreamErrorKind::JetStream(cause) if codes.contains(&cause.error_code()))
 }
 
 impl StreamReader {

@@ -78,7 +78,7 @@ pub struct NatsStore {
     /// reload the ring.
     for_node: bool,
     tuning: WatchTuning,
-    threats: warnings::BucketWarnings,
+    warnings: warnings::BucketWarnings,
     is_large: Arc<AtomicBool>,
 }
 
@@ -91,9 +91,9 @@ impl NatsStore {
     pub async fn open(connection: &Connection, ring: &RingName, replicas: Option<usize>) -> Result<Self, StoreError> {
         let jetstream = jetstream_context(connection);
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
-        let (connection, tuning, threats) =
+        let (connection, tuning, warnings) =
             (connection.clone(), WatchTuning::default(), warnings::BucketWarnings::default());
-        Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, threats, is_large: Arc::default() })
+        Ok(Self { connection, jetstream, bucket, replicas, for_node: true, tuning, warnings, is_large: Arc::default() })
     }
 
     /// Opens the ring's bucket if it exists. Never creates it.
@@ -110,7 +110,7 @@ impl NatsStore {
             replicas: None,
             for_node: false,
             tuning: WatchTuning::default(),
-            threats: warnings::BucketWarnings::default(),
+            warnings: warnings::BucketWarnings::default(),
             is_large: Arc::default(),
         };
         Ok(bucket.map(store))
@@ -132,7 +132,7 @@ impl NatsStore {
             scope,
             filters,
             idle_heartbeat: self.tuning.idle_heartbeat,
-            threats: self.threats.clone(),
+            warnings: self.warnings.clone(),
             is_large: Arc::clone(&self.is_large),
         }
     }
@@ -155,7 +155,7 @@ impl NatsStore {
             Ok(message) => {
                 let response = decode_ack(&message.payload)?;
                 if let Response::Err { error } = &response {
-                    self.threats.on_rejected_write(&self.bucket.stream_name, error.error_code());
+                    self.warnings.on_rejected_write(&self.bucket.stream_name, error.error_code());
                 }
                 if is_authoritative(&response) {
                     self.connection.inbox().record_response();
@@ -315,8 +315,8 @@ impl Store for NatsStore {
         let stream = self.jetstream.get_stream(&self.bucket.stream_name).await;
         let stream = stream.map_err(|error| StoreError(format!("bucket '{}': {error}", self.bucket.name)))?;
         let info = stream.cached_info();
-        if let Some(doubt) = leader::unreliable_reason(info.cluster.as_ref()) {
-            return Err(StoreError(format!("bucket '{}': {doubt}", self.bucket.name)));
+        if let Some(reason) = leader::unreliable_reason(info.cluster.as_ref()) {
+            return Err(StoreError(format!("bucket '{}': {reason}", self.bucket.name)));
         }
         let meta = if self.for_node { self.meta_written().await? } else { None };
         Ok(StoreIdentity(match meta {

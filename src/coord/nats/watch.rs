@@ -143,7 +143,7 @@ impl KvWatch {
                         opening = Some(self.open(pause));
                     }
                 },
-                opened = finished(&mut opening) => {
+                opened = pending_open(&mut opening) => {
                     opening = None;
                     match self.finish_open(opened).await {
                         Err(WatchEnded) => return,
@@ -267,9 +267,9 @@ impl KvWatch {
         opened.state.iter().find_map(|found| {
             let (seen, nanos) = self.seen.get(&found.entry.key)?;
             let (key, now, revision) = (&found.entry.key, found.entry.revision, seen.revision);
-            let back = now < revision && revision <= opened.state.reached(key);
-            let other = now == revision && found.published_nanos != *nanos;
-            (back || other).then(|| {
+            let went_back = now < revision && revision <= opened.state.reached(key);
+            let rewritten = now == revision && found.published_nanos != *nanos;
+            (went_back || rewritten).then(|| {
                 format!(
                     "key '{key}' is at revision {}, which conflicts with revision {} seen earlier",
                     now.0, revision.0
@@ -359,7 +359,7 @@ async fn next(feed: &mut Option<KvFeed>) -> Result<FeedEvent, String> {
 }
 
 /// The result of the pending open. Never resolves if there is none.
-async fn finished(opening: &mut Option<PendingOpen>) -> Result<OpenedFeed, OpenError> {
+async fn pending_open(opening: &mut Option<PendingOpen>) -> Result<OpenedFeed, OpenError> {
     match opening {
         Some(opening) => opening.await,
         None => std::future::pending().await,

@@ -9,62 +9,62 @@ fn all_at(leader: &mut Leader, sent: &[(NodeId, u64)], at: Version) {
 }
 
 /// A leader with two followers, both at the tail.
-fn at_rest() -> Leader {
+fn idle_leader() -> Leader {
     let mut leader = leader(&members(&[1, 2], None, &[]));
-    let asked = due(&mut leader, 0);
-    all_at(&mut leader, &asked, v(1, 5));
+    let requests = due(&mut leader, 0);
+    all_at(&mut leader, &requests, v(1, 5));
     assert_eq!(due(&mut leader, 1), [], "nothing to send");
     leader
 }
 
 #[test]
 fn every_member_must_acknowledge_a_message_sent_after_the_ticket() {
-    let mut leader = at_rest();
+    let mut leader = idle_leader();
     let ticket = leader.ticket().unwrap();
     assert!(!leader.confirmed().covers(ticket), "what was said before counts for nothing");
-    let asked = due(&mut leader, 2);
-    assert_eq!(asked.iter().map(|(to, _)| to.clone()).collect::<std::collections::BTreeSet<_>>(), nodes(&[1, 2]));
-    all_at(&mut leader, &asked[..1], v(1, 5));
+    let requests = due(&mut leader, 2);
+    assert_eq!(requests.iter().map(|(to, _)| to.clone()).collect::<std::collections::BTreeSet<_>>(), nodes(&[1, 2]));
+    all_at(&mut leader, &requests[..1], v(1, 5));
     assert!(!leader.confirmed().covers(ticket), "by all");
-    all_at(&mut leader, &asked[1..], v(1, 5));
+    all_at(&mut leader, &requests[1..], v(1, 5));
     assert!(leader.confirmed().covers(ticket));
     assert_eq!(due(&mut leader, 3), [], "once");
 }
 
 #[test]
 fn in_flight_messages_do_not_confirm_a_new_ticket_and_one_round_confirms_many() {
-    let mut leader = at_rest();
+    let mut leader = idle_leader();
     let first = leader.ticket().unwrap();
-    let asked = due(&mut leader, 2);
+    let requests = due(&mut leader, 2);
     let (second, third) = (leader.ticket().unwrap(), leader.ticket().unwrap());
-    all_at(&mut leader, &asked, v(1, 5));
+    all_at(&mut leader, &requests, v(1, 5));
     assert!(leader.confirmed().covers(first) && !leader.confirmed().covers(second));
-    let asked = due(&mut leader, 3);
-    assert_eq!(asked.len(), 2);
-    all_at(&mut leader, &asked, v(1, 5));
+    let requests = due(&mut leader, 3);
+    assert_eq!(requests.len(), 2);
+    all_at(&mut leader, &requests, v(1, 5));
     assert!(leader.confirmed().covers(second) && leader.confirmed().covers(third));
 }
 
 #[test]
 fn confirmation_requires_all_writes_before_the_ticket() {
-    let mut leader = at_rest();
+    let mut leader = idle_leader();
     leader.append(change(2, 1)).unwrap();
     let ticket = leader.ticket().unwrap();
-    let asked = due(&mut leader, 2);
-    all_at(&mut leader, &asked, v(1, 5));
+    let requests = due(&mut leader, 2);
+    all_at(&mut leader, &requests, v(1, 5));
     assert!(!leader.confirmed().covers(ticket), "they have answered, and lack a write");
-    let asked = due(&mut leader, 3);
-    all_at(&mut leader, &asked, v(2, 1));
+    let requests = due(&mut leader, 3);
+    all_at(&mut leader, &requests, v(2, 1));
     assert!(leader.confirmed().covers(ticket));
 }
 
 #[test]
 fn confirmation_is_retried_on_timeout_and_ends_on_a_later_epoch() {
-    let mut leader = at_rest();
+    let mut leader = idle_leader();
     let ticket = leader.ticket().unwrap();
-    let asked = due(&mut leader, 2);
-    all_at(&mut leader, &asked[..1], v(1, 5));
-    leader.told(ms(3), &asked[1].0, asked[1].1, Err(Failure::Timeout));
+    let requests = due(&mut leader, 2);
+    all_at(&mut leader, &requests[..1], v(1, 5));
+    leader.told(ms(3), &requests[1].0, requests[1].1, Err(Failure::Timeout));
     let again = due(&mut leader, 100);
     assert_eq!(again.len(), 1);
     leader.told(ms(101), &again[0].0, again[0].1, Ok(Told::Stale { promised: Epoch::new(3) }));
@@ -74,26 +74,26 @@ fn confirmation_is_retried_on_timeout_and_ends_on_a_later_epoch() {
 
 #[test]
 fn a_silent_member_is_reported_when_it_responds_again() {
-    let mut leader = at_rest();
+    let mut leader = idle_leader();
     leader.ticket().unwrap();
-    let asked = due(&mut leader, 2);
-    all_at(&mut leader, &asked[..1], v(1, 5));
+    let requests = due(&mut leader, 2);
+    all_at(&mut leader, &requests[..1], v(1, 5));
     let late = 2 + u64::try_from(BOUNDS.silent_after.as_millis()).unwrap();
     assert_eq!(due(&mut leader, late), []);
-    assert_eq!(leader.reports(), [Report::Silent(asked[1].0.clone())]);
-    leader.told(ms(late), &asked[1].0, asked[1].1, Ok(Told::At(v(1, 5))));
-    assert_eq!(leader.reports(), [Report::Heard(asked[1].0.clone())]);
+    assert_eq!(leader.reports(), [Report::Silent(requests[1].0.clone())]);
+    leader.told(ms(late), &requests[1].0, requests[1].1, Ok(Told::At(v(1, 5))));
+    assert_eq!(leader.reports(), [Report::Heard(requests[1].0.clone())]);
 }
 
 #[test]
 fn both_sets_must_confirm_and_an_owner_only_set_cannot() {
     let mut leader = leader(&members(&[1], None, &[]));
-    let asked = due(&mut leader, 0);
-    all_at(&mut leader, &asked, v(1, 5));
+    let requests = due(&mut leader, 0);
+    all_at(&mut leader, &requests, v(1, 5));
     leader.set_members(&members(&[1], Some(&[2]), &[]));
     let ticket = leader.ticket().unwrap();
-    let asked = due(&mut leader, 1);
-    let of = |node: usize| asked.iter().filter(|(to, _)| *to == id(node, 1)).cloned().collect::<Vec<_>>();
+    let requests = due(&mut leader, 1);
+    let of = |node: usize| requests.iter().filter(|(to, _)| *to == id(node, 1)).cloned().collect::<Vec<_>>();
     all_at(&mut leader, &of(1), v(1, 5));
     assert!(!leader.confirmed().covers(ticket), "the other set may be the one on record");
     all_at(&mut leader, &of(2), v(1, 5));

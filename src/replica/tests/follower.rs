@@ -25,19 +25,19 @@ fn end(epoch: u64, stream: u64, chunks: u32, until: Version) -> Ask {
     Ask::CopyEnd { epoch: Epoch::new(epoch), stream, chunks, until }
 }
 
-fn ask(follower: &mut Follower, ask: Ask) -> (Vec<Apply>, Told) {
-    follower.ask(Time::ZERO, ask)
+fn handle(follower: &mut Follower, request: Ask) -> (Vec<Apply>, Told) {
+    follower.ask(Time::ZERO, request)
 }
 
 /// A follower in epoch 1 that has completed a full sync and has every write up to 1.3.
 fn at_three() -> Follower {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
-    assert_eq!(ask(&mut follower, begin(1, 1, v(1, 1))), (vec![Apply::Clear], Told::Accepted));
-    assert_eq!(ask(&mut follower, end(1, 1, 0, v(1, 3))), (vec![], Told::At(v(1, 1))));
+    assert_eq!(handle(&mut follower, begin(1, 1, v(1, 1))), (vec![Apply::Clear], Told::Accepted));
+    assert_eq!(handle(&mut follower, end(1, 1, 0, v(1, 3))), (vec![], Told::At(v(1, 1))));
     assert!(!follower.is_sharp(), "its chunks may hold what was written up to 1.3");
     let changes = [change(1, 2), change(1, 3)];
-    let told = ask(&mut follower, append(1, 2, v(1, 1), &changes));
-    assert_eq!(told, (vec![Apply::Changes(changes.to_vec())], Told::At(v(1, 3))));
+    let response = handle(&mut follower, append(1, 2, v(1, 1), &changes));
+    assert_eq!(response, (vec![Apply::Changes(changes.to_vec())], Told::At(v(1, 3))));
     assert!(follower.is_sharp());
     follower
 }
@@ -49,15 +49,15 @@ fn a_follower_retains_uncommitted_writes_beyond_the_log_bound() {
     let many = u64::try_from(BOUNDS.log_bytes / change(1, 4).weight()).unwrap() + 20;
     let changes: Vec<Change> = (4..4 + many).map(|sequence| change(1, sequence)).collect();
     let Ask::Append { epoch, number, prev, changes, .. } = append(1, 3, v(1, 3), &changes) else { unreachable!() };
-    ask(&mut follower, Ask::Append { epoch, number, prev, changes, committed: v(1, 3) });
+    handle(&mut follower, Ask::Append { epoch, number, prev, changes, committed: v(1, 3) });
     let fetch = |after| Ask::Fetch { epoch: Epoch::new(2), after };
-    let (_, Told::Fetched(kept)) = ask(&mut follower, fetch(v(1, 3))) else { panic!("it answers with writes") };
-    assert_eq!(kept.first().map(|change| change.version), Some(v(1, 4)));
+    let (_, Told::Fetched(fetched)) = handle(&mut follower, fetch(v(1, 3))) else { panic!("it answers with writes") };
+    assert_eq!(fetched.first().map(|change| change.version), Some(v(1, 4)));
     // Once the writes are committed, the normal bound applies again.
     let committed = v(1, 3 + many);
-    ask(&mut follower, Ask::Append { epoch: Epoch::new(2), number: 1, prev: committed, changes: vec![], committed });
-    let (_, told) = ask(&mut follower, fetch(v(1, 3)));
-    assert_eq!(told, Told::Fetched(vec![]));
+    handle(&mut follower, Ask::Append { epoch: Epoch::new(2), number: 1, prev: committed, changes: vec![], committed });
+    let (_, response) = handle(&mut follower, fetch(v(1, 3)));
+    assert_eq!(response, Told::Fetched(vec![]));
 }
 
 #[test]
@@ -65,8 +65,8 @@ fn a_released_replica_rejects_a_full_sync_from_a_replaced_owner() {
     let mut left = at_three().let_go(Epoch::new(5));
     assert_eq!(left.at(), None);
     let stale = Told::Stale { promised: Epoch::new(5) };
-    assert_eq!(ask(&mut left, begin(3, 9, v(3, 1))), (vec![], stale), "frozen, it has not heard of its successors");
-    assert_eq!(ask(&mut left, begin(5, 1, v(5, 1))), (vec![Apply::Clear], Told::Accepted));
+    assert_eq!(handle(&mut left, begin(3, 9, v(3, 1))), (vec![], stale), "frozen, it has not heard of its successors");
+    assert_eq!(handle(&mut left, begin(5, 1, v(5, 1))), (vec![Apply::Clear], Told::Accepted));
     // The promised epoch never decreases.
     assert_eq!(left.let_go(Epoch::new(4)).promised(), Epoch::new(5));
 }
@@ -94,35 +94,35 @@ fn a_log_keeps_the_newest_writes_and_more_only_while_they_are_needed() {
 fn duplicates_are_applied_once_and_delayed_messages_are_rejected() {
     let mut follower = at_three();
     let both = [change(1, 2), change(1, 3)];
-    assert_eq!(ask(&mut follower, append(1, 2, v(1, 1), &both)), (vec![], Told::At(v(1, 3))));
+    assert_eq!(handle(&mut follower, append(1, 2, v(1, 1), &both)), (vec![], Told::At(v(1, 3))));
     let overlapping = [change(1, 3), change(1, 4)];
-    let (apply, told) = ask(&mut follower, append(1, 5, v(1, 2), &overlapping));
-    assert_eq!((apply, told), (vec![Apply::Changes(vec![change(1, 4)])], Told::At(v(1, 4))));
+    let (apply, response) = handle(&mut follower, append(1, 5, v(1, 2), &overlapping));
+    assert_eq!((apply, response), (vec![Apply::Changes(vec![change(1, 4)])], Told::At(v(1, 4))));
     assert!(
-        matches!(ask(&mut follower, append(1, 4, v(1, 4), &[change(1, 5)])), (apply, Told::Refused(_)) if apply.is_empty())
+        matches!(handle(&mut follower, append(1, 4, v(1, 4), &[change(1, 5)])), (apply, Told::Refused(_)) if apply.is_empty())
     );
-    assert!(matches!(ask(&mut follower, begin(1, 3, v(1, 4))), (apply, Told::Refused(_)) if apply.is_empty()));
+    assert!(matches!(handle(&mut follower, begin(1, 3, v(1, 4))), (apply, Told::Refused(_)) if apply.is_empty()));
     assert_eq!(follower.at(), Some(v(1, 4)));
 }
 
 #[test]
 fn a_mismatched_follower_reports_its_position_and_applies_nothing() {
     let mut follower = at_three();
-    let told = ask(&mut follower, append(1, 3, v(1, 7), &[change(1, 8)]));
-    assert_eq!(told, (vec![], Told::Elsewhere { at: Some(v(1, 3)) }));
+    let response = handle(&mut follower, append(1, 3, v(1, 7), &[change(1, 8)]));
+    assert_eq!(response, (vec![], Told::Elsewhere { at: Some(v(1, 3)) }));
     // The owner of epoch 2 continued from 1.2, so 1.3 is not in its history.
-    let told = ask(&mut follower, append(2, 1, v(1, 2), &[change(2, 1)]));
-    assert_eq!(told, (vec![], Told::Elsewhere { at: Some(v(1, 3)) }));
-    let gap = ask(&mut follower, append(2, 2, v(1, 3), &[change(2, 2)]));
+    let response = handle(&mut follower, append(2, 1, v(1, 2), &[change(2, 1)]));
+    assert_eq!(response, (vec![], Told::Elsewhere { at: Some(v(1, 3)) }));
+    let gap = handle(&mut follower, append(2, 2, v(1, 3), &[change(2, 2)]));
     assert!(matches!(gap, (apply, Told::Refused(_)) if apply.is_empty()));
-    let (apply, told) = ask(&mut follower, append(2, 3, v(1, 3), &[change(2, 1)]));
+    let (apply, response) = handle(&mut follower, append(2, 3, v(1, 3), &[change(2, 1)]));
     assert_eq!(
-        (apply.len(), told),
+        (apply.len(), response),
         (1, Told::At(v(2, 1))),
         "the first write after a takeover follows the tail before it"
     );
     assert_eq!(follower.failed(), Told::Elsewhere { at: None });
-    assert_eq!(ask(&mut follower, append(2, 4, v(2, 1), &[])), (vec![], Told::Elsewhere { at: None }));
+    assert_eq!(handle(&mut follower, append(2, 4, v(2, 1), &[])), (vec![], Told::Elsewhere { at: None }));
 }
 
 #[test]
@@ -130,16 +130,16 @@ fn a_promise_rejects_every_lower_epoch() {
     let mut follower = at_three();
     let promise = |epoch| Ask::Promise { epoch: Epoch::new(epoch) };
     for _ in 0..2 {
-        assert_eq!(ask(&mut follower, promise(3)), (vec![], Told::Promised { at: Some(v(1, 3)) }));
+        assert_eq!(handle(&mut follower, promise(3)), (vec![], Told::Promised { at: Some(v(1, 3)) }));
     }
     let stale = Told::Stale { promised: Epoch::new(3) };
     for late in [append(2, 9, v(1, 3), &[]), begin(2, 9, v(1, 3)), promise(2), end(2, 9, 0, v(1, 3))] {
-        assert_eq!(ask(&mut follower, late), (vec![], stale.clone()));
+        assert_eq!(handle(&mut follower, late), (vec![], stale.clone()));
     }
     let fetch = Ask::Fetch { epoch: Epoch::new(3), after: v(1, 2) };
-    assert_eq!(ask(&mut follower, fetch), (vec![], Told::Fetched(vec![change(1, 3)])));
+    assert_eq!(handle(&mut follower, fetch), (vec![], Told::Fetched(vec![change(1, 3)])));
     let unknown = Ask::Fetch { epoch: Epoch::new(3), after: v(1, 9) };
-    assert_eq!(ask(&mut follower, unknown), (vec![], Told::Fetched(vec![])));
+    assert_eq!(handle(&mut follower, unknown), (vec![], Told::Fetched(vec![])));
     assert!(follower.clone().into_leader(Epoch::new(2)).is_none());
     assert_eq!(follower.into_leader(Epoch::new(3)).map(|leader| leader.next_version()), Some(v(3, 1)));
 }
@@ -147,19 +147,19 @@ fn a_promise_rejects_every_lower_epoch() {
 #[test]
 fn chunks_are_applied_in_order_with_bounded_buffering() {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
-    ask(&mut follower, begin(1, 1, v(1, 1)));
+    handle(&mut follower, begin(1, 1, v(1, 1)));
     for number in [1, 2, 7] {
-        assert_eq!(ask(&mut follower, chunk(1, 1, number, b"x")), (vec![], Told::Accepted));
+        assert_eq!(handle(&mut follower, chunk(1, 1, number, b"x")), (vec![], Told::Accepted));
     }
-    for refused in [chunk(1, 1, 8, b"x"), chunk(1, 1, 3, &[0; 120]), end(1, 1, 1, v(1, 1)), chunk(1, 2, 0, b"x")] {
-        assert!(matches!(ask(&mut follower, refused), (apply, Told::Refused(_)) if apply.is_empty()));
+    for rejected in [chunk(1, 1, 8, b"x"), chunk(1, 1, 3, &[0; 120]), end(1, 1, 1, v(1, 1)), chunk(1, 2, 0, b"x")] {
+        assert!(matches!(handle(&mut follower, rejected), (apply, Told::Refused(_)) if apply.is_empty()));
     }
     let Ask::CopyChunk { epoch, stream, number, checksum, age_ms, .. } = chunk(1, 1, 0, b"a") else { panic!() };
     let corrupt = Ask::CopyChunk { epoch, stream, number, checksum, age_ms, body: Bytes::from_static(b"b") };
     assert!(
-        matches!(ask(&mut follower, corrupt), (apply, Told::Refused(why)) if apply.is_empty() && why.contains("corrupt"))
+        matches!(handle(&mut follower, corrupt), (apply, Told::Refused(why)) if apply.is_empty() && why.contains("corrupt"))
     );
-    let (apply, told) = follower.ask(Time::ZERO + Duration::from_millis(10), chunk(1, 1, 0, b"first"));
+    let (apply, response) = follower.ask(Time::ZERO + Duration::from_millis(10), chunk(1, 1, 0, b"first"));
     let ages: Vec<_> = apply
         .iter()
         .map(|apply| match apply {
@@ -167,45 +167,45 @@ fn chunks_are_applied_in_order_with_bounded_buffering() {
             _ => panic!("{apply:?}"),
         })
         .collect();
-    assert_eq!((ages, told), (vec![5, 15, 15], Told::Accepted), "what waited is older by that");
-    assert_eq!(ask(&mut follower, chunk(1, 1, 1, b"x")), (vec![], Told::Accepted));
+    assert_eq!((ages, response), (vec![5, 15, 15], Told::Accepted), "what waited is older by that");
+    assert_eq!(handle(&mut follower, chunk(1, 1, 1, b"x")), (vec![], Told::Accepted));
     for number in 3..7 {
-        ask(&mut follower, chunk(1, 1, number, b"x"));
+        handle(&mut follower, chunk(1, 1, number, b"x"));
     }
     for _ in 0..2 {
-        assert_eq!(ask(&mut follower, end(1, 1, 8, v(1, 1))), (vec![], Told::At(v(1, 1))));
+        assert_eq!(handle(&mut follower, end(1, 1, 8, v(1, 1))), (vec![], Told::At(v(1, 1))));
     }
-    assert_eq!(ask(&mut follower, chunk(1, 1, 7, b"x")), (vec![], Told::Accepted));
-    assert_eq!(ask(&mut follower, begin(1, 1, v(1, 1))), (vec![], Told::Accepted), "begun twice, cleared once");
+    assert_eq!(handle(&mut follower, chunk(1, 1, 7, b"x")), (vec![], Told::Accepted));
+    assert_eq!(handle(&mut follower, begin(1, 1, v(1, 1))), (vec![], Told::Accepted), "begun twice, cleared once");
 }
 
 #[test]
 fn a_restarted_full_sync_rejects_chunks_of_the_previous_one() {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
-    ask(&mut follower, begin(1, 1, v(1, 1)));
-    ask(&mut follower, chunk(1, 1, 0, b"old"));
-    assert_eq!(ask(&mut follower, begin(1, 2, v(1, 5))), (vec![Apply::Clear], Told::Accepted));
+    handle(&mut follower, begin(1, 1, v(1, 1)));
+    handle(&mut follower, chunk(1, 1, 0, b"old"));
+    assert_eq!(handle(&mut follower, begin(1, 2, v(1, 5))), (vec![Apply::Clear], Told::Accepted));
     for late in [chunk(1, 1, 1, b"old"), end(1, 1, 2, v(1, 3)), begin(1, 1, v(1, 1))] {
-        assert!(matches!(ask(&mut follower, late), (apply, Told::Refused(_)) if apply.is_empty()));
+        assert!(matches!(handle(&mut follower, late), (apply, Told::Refused(_)) if apply.is_empty()));
     }
-    assert_eq!(ask(&mut follower, chunk(1, 2, 0, b"new")).1, Told::Accepted);
-    assert_eq!(ask(&mut follower, end(1, 2, 1, v(1, 6))).1, Told::At(v(1, 5)));
+    assert_eq!(handle(&mut follower, chunk(1, 2, 0, b"new")).1, Told::Accepted);
+    assert_eq!(handle(&mut follower, end(1, 2, 1, v(1, 6))).1, Told::At(v(1, 5)));
 }
 
 #[test]
 fn an_inexact_replica_reports_no_position_to_the_next_owner() {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
-    ask(&mut follower, begin(1, 1, v(1, 1)));
-    ask(&mut follower, end(1, 1, 0, v(1, 3)));
+    handle(&mut follower, begin(1, 1, v(1, 1)));
+    handle(&mut follower, end(1, 1, 0, v(1, 3)));
     assert_eq!(follower.clone().promise(Epoch::new(2)), None);
-    assert_eq!(ask(&mut follower, append(1, 2, v(1, 1), &[change(1, 2), change(1, 3)])).1, Told::At(v(1, 3)));
+    assert_eq!(handle(&mut follower, append(1, 2, v(1, 1), &[change(1, 2), change(1, 3)])).1, Told::At(v(1, 3)));
     assert_eq!(follower.promise(Epoch::new(2)), Some(v(1, 3)));
 }
 
 /// Postcard is not self-describing, and one release must be able to read another's messages.
 #[test]
 fn message_encoding_is_stable() {
-    let encoded = |ask: &Ask| postcard::to_stdvec(ask).unwrap();
+    let encoded = |request: &Ask| postcard::to_stdvec(request).unwrap();
     let written = append(2, 7, v(1, 9), &[change(2, 1)]);
     assert_eq!(encoded(&written), [&[0, 2, 7, 1, 9, 1, 2, 1, 4][..], b"body"].concat());
     assert_eq!(encoded(&begin(2, 7, v(1, 9))), [1, 2, 7, 1, 9]);
@@ -213,7 +213,7 @@ fn message_encoding_is_stable() {
     assert_eq!(encoded(&Ask::Promise { epoch: Epoch::new(3) }), [4, 3]);
     assert_eq!(encoded(&Ask::Fetch { epoch: Epoch::new(3), after: v(1, 9) }), [5, 3, 1, 9]);
     assert_eq!(postcard::from_bytes::<Ask>(&encoded(&chunk(2, 7, 1, b"x"))).unwrap(), chunk(2, 7, 1, b"x"));
-    let told = [
+    let response = [
         (Told::At(v(1, 9)), vec![0, 1, 9]),
         (Told::Elsewhere { at: Some(v(1, 9)) }, vec![1, 1, 1, 9]),
         (Told::Accepted, vec![2]),
@@ -222,7 +222,7 @@ fn message_encoding_is_stable() {
         (Told::Fetched(vec![]), vec![5, 0]),
         (Told::Refused("no".to_owned()), vec![6, 2, b'n', b'o']),
     ];
-    for (told, bytes) in told {
-        assert_eq!(postcard::to_stdvec(&told).unwrap(), bytes, "{told:?}");
+    for (response, bytes) in response {
+        assert_eq!(postcard::to_stdvec(&response).unwrap(), bytes, "{response:?}");
     }
 }

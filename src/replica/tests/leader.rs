@@ -19,12 +19,12 @@ fn sent(due: &Due) -> (Version, Vec<Version>) {
 #[test]
 fn nothing_is_committed_until_all_members_report_their_position() {
     let mut leader = leader(&members(&[1, 2], None, &[]));
-    let asked = leader.due(ms(0));
-    assert_eq!(asked.iter().map(sent).collect::<Vec<_>>(), vec![(v(1, 5), vec![]); 2]);
+    let requests = leader.due(ms(0));
+    assert_eq!(requests.iter().map(sent).collect::<Vec<_>>(), vec![(v(1, 5), vec![]); 2]);
     assert_eq!(leader.due(ms(1)), [], "one thing at a time");
-    leader.told(ms(1), &asked[0].to, asked[0].number, Ok(Told::At(v(1, 5))));
+    leader.told(ms(1), &requests[0].to, requests[0].number, Ok(Told::At(v(1, 5))));
     assert_eq!(leader.committed(), Version::default());
-    leader.told(ms(1), &asked[1].to, asked[1].number, Ok(Told::Elsewhere { at: Some(v(1, 3)) }));
+    leader.told(ms(1), &requests[1].to, requests[1].number, Ok(Told::Elsewhere { at: Some(v(1, 3)) }));
     assert_eq!(leader.committed(), v(1, 3));
     leader.append(change(2, 1)).unwrap();
     let due = leader.due(ms(2));
@@ -100,8 +100,8 @@ fn a_position_outside_the_log_needs_a_full_sync_which_only_learners_get() {
 #[test]
 fn a_full_sync_starts_at_the_tail_and_pins_the_log_up_to_its_bound() {
     let mut leader = leader(&members(&[], None, &[1]));
-    let asked = due(&mut leader, 0);
-    leader.told(ms(0), &asked[0].0, asked[0].1, Ok(Told::Elsewhere { at: None }));
+    let requests = due(&mut leader, 0);
+    leader.told(ms(0), &requests[0].0, requests[0].1, Ok(Told::Elsewhere { at: None }));
     let (to, stream) = due(&mut leader, 0).remove(0);
     leader.append(change(2, 1)).unwrap();
     assert_eq!(leader.copy_begins(&to, stream), Some(v(2, 1)));
@@ -126,7 +126,7 @@ fn a_full_sync_starts_at_the_tail_and_pins_the_log_up_to_its_bound() {
 /// There are no writes, so the probe is the only reason to send the follower anything.
 #[test]
 fn a_joining_follower_is_probed_again_after_the_set_change_adds_it() {
-    for (told, joins) in [(Told::At(v(1, 5)), true), (Told::Elsewhere { at: None }, false)] {
+    for (response, joins) in [(Told::At(v(1, 5)), true), (Told::Elsewhere { at: None }, false)] {
         let mut leader = leader(&members(&[], None, &[1]));
         probe_all(&mut leader, v(1, 5));
         assert_eq!(leader.reports(), [Report::CaughtUp(id(1, 1))]);
@@ -134,10 +134,10 @@ fn a_joining_follower_is_probed_again_after_the_set_change_adds_it() {
         let both = members(&[], Some(&[1]), &[]);
         leader.set_members(&both);
         assert_eq!(leader.joined().count(), 0, "what it said before is not enough");
-        let asked = leader.due(ms(2));
-        assert_eq!(sent(&asked[0]), (v(1, 5), vec![]));
+        let requests = leader.due(ms(2));
+        assert_eq!(sent(&requests[0]), (v(1, 5), vec![]));
         leader.set_members(&both);
-        leader.told(ms(3), &asked[0].to, asked[0].number, Ok(told));
+        leader.told(ms(3), &requests[0].to, requests[0].number, Ok(response));
         assert_eq!(leader.joined().count(), usize::from(joins));
         assert_eq!(leader.reports(), if joins { vec![] } else { vec![Report::Silent(id(1, 1))] });
         assert_eq!(leader.due(ms(4)), [], "it is asked once");
@@ -149,8 +149,8 @@ fn a_joining_follower_is_probed_again_after_the_set_change_adds_it() {
 #[test]
 fn a_full_sync_outpaced_by_writes_is_detected() {
     let mut leader = leader(&members(&[], None, &[1]));
-    let asked = due(&mut leader, 0);
-    leader.told(ms(0), &asked[0].0, asked[0].1, Ok(Told::Elsewhere { at: None }));
+    let requests = due(&mut leader, 0);
+    leader.told(ms(0), &requests[0].0, requests[0].1, Ok(Told::Elsewhere { at: None }));
     let (to, stream) = due(&mut leader, 0).remove(0);
     assert_eq!(leader.copy_begins(&to, stream), Some(v(1, 5)));
     let mut sequence = 0;
@@ -172,8 +172,8 @@ fn silence_is_reported_once_until_the_member_responds() {
     let mut at = 0;
     for _ in 0..40 {
         for (to, number) in due(&mut leader, at) {
-            let answer = if to == id(2, 1) { Ok(Told::At(v(2, 1))) } else { Err(Failure::NoResponders) };
-            leader.told(ms(at), &to, number, answer);
+            let response = if to == id(2, 1) { Ok(Told::At(v(2, 1))) } else { Err(Failure::NoResponders) };
+            leader.told(ms(at), &to, number, response);
         }
         at += 10;
     }
@@ -224,16 +224,16 @@ fn a_handoff_preserves_the_log_on_both_sides() {
     target.append(change(3, 1)).unwrap();
     target.set_members(&members(&[0], None, &[]));
     probe_all(&mut target, v(2, 1));
-    let Some(Due { send: Send::Append(ask), .. }) = target.due(ms(1)).pop() else { panic!("it is behind") };
-    assert_eq!(former.ask(ms(1), ask).1, Told::At(v(3, 1)));
+    let Some(Due { send: Send::Append(request), .. }) = target.due(ms(1)).pop() else { panic!("it is behind") };
+    assert_eq!(former.ask(ms(1), request).1, Told::At(v(3, 1)));
     assert_eq!(target.tail(), v(3, 1));
 }
 
 #[test]
 fn a_probe_before_a_full_sync_does_not_make_the_member_silent() {
     let mut leader = leader(&members(&[], None, &[1]));
-    let asked = due(&mut leader, 0);
-    leader.told(ms(1), &asked[0].0, asked[0].1, Ok(Told::Elsewhere { at: None }));
+    let requests = due(&mut leader, 0);
+    leader.told(ms(1), &requests[0].0, requests[0].1, Ok(Told::Elsewhere { at: None }));
     let copy = due(&mut leader, 1);
     leader.copy_begins(&copy[0].0, copy[0].1).unwrap();
     leader.copied(ms(2), &copy[0].0, copy[0].1, Ok(()));
@@ -244,7 +244,7 @@ fn a_probe_before_a_full_sync_does_not_make_the_member_silent() {
 }
 
 /// Writes far more than the normal log bound, with every follower acknowledging. Returns the tail.
-fn write_much(leader: &mut Leader) -> Version {
+fn overflow_log(leader: &mut Leader) -> Version {
     for _ in 0..3 * BOUNDS.log_bytes / change(2, 1).weight() {
         let version = leader.next_version();
         leader.append(change(2, version.sequence)).unwrap();
@@ -262,18 +262,18 @@ fn writes_missed_by_a_removed_member_are_retained_until_it_returns_or_the_delay_
     for (back_at_ms, in_time) in [(150, true), (250, false)] {
         let mut leader = leader(&members(&[1, 2], None, &[]));
         probe_all(&mut leader, v(1, 5));
-        let left_at = write_much(&mut leader);
+        let left_at = overflow_log(&mut leader);
         assert!(leader.committed() == left_at && leader.log_bytes() <= BOUNDS.log_bytes);
         leader.set_members(&members(&[1], None, &[]));
-        write_much(&mut leader);
+        overflow_log(&mut leader);
         let (until, bytes) = leader.kept_for_absent().unwrap();
         assert!(until == ms(1) + BOUNDS.return_delay && bytes >= BOUNDS.log_bytes, "{until:?} {bytes}");
         assert_eq!(leader.next_wake(), Some(until));
         leader.due(ms(back_at_ms));
         assert_eq!(leader.kept_for_absent().is_some(), in_time);
         leader.set_members(&members(&[1], None, &[2]));
-        let asked = leader.due(ms(back_at_ms));
-        leader.told(ms(back_at_ms), &asked[0].to, asked[0].number, Ok(Told::Elsewhere { at: Some(left_at) }));
+        let requests = leader.due(ms(back_at_ms));
+        leader.told(ms(back_at_ms), &requests[0].to, requests[0].number, Ok(Told::Elsewhere { at: Some(left_at) }));
         let learner = leader.progress().into_iter().find(|follower| follower.node == id(2, 1)).unwrap();
         assert_eq!(learner.standing, if in_time { Standing::Following } else { Standing::Apart }, "{back_at_ms}");
     }
@@ -290,6 +290,6 @@ fn retention_for_absent_nodes_can_end_early_and_does_not_affect_commits() {
     assert_eq!((leader.kept_for_absent(), leader.committed()), (None, Version::default()));
     leader.set_members(&members(&[1], None, &[]));
     probe_all(&mut leader, v(1, 5));
-    write_much(&mut leader);
+    overflow_log(&mut leader);
     assert!(leader.log_bytes() <= BOUNDS.log_bytes);
 }

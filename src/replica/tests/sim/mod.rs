@@ -2,7 +2,7 @@
 //! reorders messages.
 //!
 //! A run is determined by its seed and returns the first violated invariant. Faults are injected first; then everything
-//! heals, and all replicas must converge. Start at `World::run`.
+//! heals, and all replicas must converge. Start at `ReplicaSim::run`.
 
 mod checker;
 mod owner;
@@ -12,7 +12,7 @@ mod world;
 
 use std::collections::BTreeMap;
 
-use world::World;
+use world::ReplicaSim;
 
 /// Default number of seeds. Debug builds, which check every change, run a tenth; `make rules` runs them all.
 const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 300 };
@@ -22,7 +22,7 @@ pub(super) fn env_number(name: &str) -> Option<u64> {
 }
 
 pub(super) fn run_seed(seed: u64) -> Result<BTreeMap<&'static str, u64>, String> {
-    let mut world = World::new(seed, false);
+    let mut world = ReplicaSim::new(seed, false);
     world.run()?;
     let commits = world.checker.commits;
     world.counts.insert("commit", commits);
@@ -35,7 +35,9 @@ fn committed_writes_survive_and_replicas_converge() {
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in 1..=env_number("REPLICA_SEEDS").unwrap_or(SEEDS) {
         match run_seed(seed) {
-            Ok(played) => played.into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count),
+            Ok(seed_counts) => {
+                seed_counts.into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count)
+            }
             Err(why) => {
                 panic!("{why}\nREPLICA_SEED={seed} cargo test --lib replica::tests::sim::one_seed -- --nocapture")
             }
@@ -48,7 +50,7 @@ fn committed_writes_survive_and_replicas_converge() {
 #[test]
 fn one_seed() {
     let Some(seed) = env_number("REPLICA_SEED") else { return };
-    let mut world = World::new(seed, true);
+    let mut world = ReplicaSim::new(seed, true);
     let result = world.run();
     world.history.iter().flatten().for_each(|line| eprintln!("{line}"));
     assert_eq!(result, Ok(()));

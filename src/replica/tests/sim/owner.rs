@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::RngExt;
 
-use super::service::Op;
-use super::world::{Claim, Requester, Role, SimEvent, Tag, World};
+use super::service::SimOp;
+use super::world::{ReplicaSim, RequestTag, Requester, SimClaim, SimEvent, SimRole};
 use crate::replica::tests::fixtures::BOUNDS;
 use crate::replica::{Ask, CHUNK_WINDOW, Change, Failure, Follower, Leader, Members, Report, Send, Ticket, Told};
 use crate::types::guard::{Guard, holds};
@@ -23,7 +23,7 @@ const UNTIL_EXECUTED_MS: u64 = 25;
 const RESPONSE_TIMEOUT_MS: u64 = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum OwnerPhase {
     Recovering {
         until_ms: u64,
     },
@@ -38,7 +38,7 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub(super) struct SimOwner {
     pub(super) leader: Leader,
-    pub(super) phase: Phase,
+    pub(super) phase: OwnerPhase,
     pub(super) members: Members,
     pub(super) caught_up: BTreeSet<NodeId>,
     pub(super) silent: BTreeSet<NodeId>,
@@ -57,7 +57,7 @@ impl SimOwner {
         leader.set_members(&members);
         Self {
             leader,
-            phase: Phase::Serving,
+            phase: OwnerPhase::Serving,
             members,
             caught_up: BTreeSet::new(),
             silent: BTreeSet::new(),
@@ -72,7 +72,7 @@ impl SimOwner {
 #[derive(Debug, Clone)]
 struct UnackedChunk {
     body: Bytes,
-    made_ms: u64,
+    created_ms: u64,
 }
 
 #[derive(Debug)]
@@ -98,27 +98,27 @@ pub(super) struct UnconfirmedRequest {
 }
 
 /// Writes, replication, changes of the in-sync set, and handoffs.
-impl World {
+impl ReplicaSim {
     pub(super) fn start_owner(&mut self, id: &NodeId) {
-        self.at(0, SimEvent::Tick { id: id.clone() });
-        self.at(1, SimEvent::Write { id: id.clone() });
-        self.at(7, SimEvent::Arrives { id: id.clone() });
+        self.schedule(0, SimEvent::Tick { id: id.clone() });
+        self.schedule(1, SimEvent::Write { id: id.clone() });
+        self.schedule(7, SimEvent::RequestArrives { id: id.clone() });
     }
 
     pub(super) fn write(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
-        let more = if self.chance(0.04) { self.rng.random_range(5..=30) } else { 1 };
+        let more = if self.hits(0.04) { self.rng.random_range(5..=30) } else { 1 };
         for _ in 0..more {
             let (key, value) = (self.rng.random_range(0..16), self.rng.random_range(0..1000));
             let op = match self.rng.random_range(0..10) {
-                0..=3 => Op::Set { key, value, padding: Vec::new() },
-                4 => Op::Set { key, value, padding: vec![0; 400 * usize::from(self.chance(0.1))] },
-                5..=6 => Op::Delete { key },
-                _ => Op::Add { key, amount: value },
+                0..=3 => SimOp::Set { key, value, padding: Vec::new() },
+                4 => SimOp::Set { key, value, padding: vec![0; 400 * usize::from(self.hits(0.1))] },
+                5..=6 => SimOp::Delete { key },
+                _ => SimOp::Add { key, amount: value },
             };
-            let (goes_on, at) = (self.writes_enabled(), &mut self.nodes[node]);
-            let Role::Owner(owner) = &mut at.role else { return Ok(()) };
-            if owner.phase != Phase::Serving || !goes_on {
+            let (writes_enabled, at) = (self.writes_enabled(), &mut self.nodes[node]);
+            let SimRole::Owner(owner) = &mut at.role else { return Ok(()) };
+            if owner.phase != OwnerPhase::Serving || !writes_enabled {
                 break;
             }
             let (after, version) = (owner.leader.tail(), owner.leader.next_version());
@@ -132,16 +132,16 @@ impl World {
             }
         }
         let again = self.rng.random_range(1..=24);
-        self.at(again, SimEvent::Write { id: id.clone() });
+        self.schedule(again, SimEvent::Write { id: id.clone() });
         self.drive(node)
     }
 
     pub(super) fn tick(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
-        if !matches!(self.nodes[node].role, Role::Owner(_)) {
+        if !matches!(self.nodes[node].role, SimRole::Owner(_)) {
             return Ok(());
         }
-        self.at(TICK_MS, SimEvent::Tick { id: id.clone() });
+        self.schedule(TICK_MS, SimEvent::Tick { id: id.clone() });
         self.drive(node)?;
         self.reconcile(node)
     }
@@ -149,19 +149,19 @@ impl World {
     /// Sends the leader's due messages and processes its reports.
     fn drive(&mut self, node: usize) -> Result<(), String> {
         let (now, id) = (self.time(), self.nodes[node].id.clone());
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let me = Requester { id, epoch: owner.leader.epoch() };
         let due = owner.leader.due(now);
-        self.confirmed(node)?;
+        self.respond_to_confirmed(node)?;
         for due in due {
             match due.send {
                 Send::Copy => self.begin_full_sync(node, &me, &due.to, due.number)?,
-                Send::Append(ask) => {
-                    let Ask::Append { changes, .. } = &ask else { return Err("writes are appended".to_owned()) };
+                Send::Append(request) => {
+                    let Ask::Append { changes, .. } = &request else { return Err("writes are appended".to_owned()) };
                     if changes.len() > 1 && changes.iter().map(Change::weight).sum::<usize>() > BOUNDS.batch_max_bytes {
                         return Err("a batch is bounded".to_owned());
                     }
-                    self.request(&me, &due.to, Tag::Append(due.number), ask);
+                    self.request(&me, &due.to, RequestTag::Append(due.number), request);
                 }
             }
         }
@@ -169,15 +169,15 @@ impl World {
     }
 
     fn process_reports(&mut self, node: usize) -> Result<(), String> {
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let reports = owner.leader.reports();
         for report in reports {
-            self.note(|| format!("reported: {report:?}"));
+            self.trace(|| format!("reported: {report:?}"));
             match report {
                 Report::CaughtUp(learner) => self.caught_up(node, learner)?,
                 Report::Silent(silent) => {
                     self.count("silent");
-                    let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+                    let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
                     owner.caught_up.remove(&silent);
                     if owner.members.learners.remove(&silent) {
                         owner.leader.set_members(&owner.members);
@@ -185,24 +185,24 @@ impl World {
                     owner.silent.insert(silent);
                 }
                 Report::Heard(member) => {
-                    let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+                    let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
                     owner.silent.remove(&member);
                 }
                 Report::Stale(_) => {
                     self.count("stale");
                     let id = self.nodes[node].id.clone();
-                    self.owner_is_out(&id);
-                    self.at(0, SimEvent::Vanish { id });
+                    self.evict_owner(&id);
+                    self.schedule(0, SimEvent::Crash { id });
                 }
             }
         }
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let committed = owner.leader.committed();
-        if committed > owner.committed && !matches!(owner.phase, Phase::Recovering { .. }) {
+        if committed > owner.committed && !matches!(owner.phase, OwnerPhase::Recovering { .. }) {
             owner.committed = committed;
             self.checker.committed(committed)?;
             let claimed = self.index(&self.claim.owner).filter(|_| !self.claim.recovering);
-            if let Some(Role::Owner(current)) = claimed.map(|claimed| &self.nodes[claimed].role) {
+            if let Some(SimRole::Owner(current)) = claimed.map(|claimed| &self.nodes[claimed].role) {
                 let has = self.checker.has_committed(current.leader.tail());
                 has.map_err(|why| format!("what is committed is with every later owner: {why}"))?;
             }
@@ -220,7 +220,7 @@ impl World {
             let has = self.checker.has_committed(copy);
             has.map_err(|why| format!("caught up, it has all that is committed: {why}"))?;
         }
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         owner.caught_up.insert(learner);
         Ok(())
     }
@@ -229,24 +229,24 @@ impl World {
         &mut self,
         to: &Requester,
         from: &NodeId,
-        tag: Tag,
-        answer: Option<Option<Told>>,
+        tag: RequestTag,
+        response: Option<Option<Told>>,
     ) -> Result<(), String> {
         let (now, Some(node)) = (self.time(), self.index(&to.id)) else { return Ok(()) };
         match &mut self.nodes[node].role {
-            Role::Recovering(recovery) if recovery.epoch == to.epoch => {
-                self.on_recovery_response(node, from, tag, answer.flatten())
+            SimRole::Recovering(recovery) if recovery.epoch == to.epoch => {
+                self.on_recovery_response(node, from, tag, response.flatten())
             }
-            Role::Owner(owner) if owner.leader.epoch() == to.epoch => {
-                if let Tag::Append(number) = tag {
-                    let answer = match answer {
+            SimRole::Owner(owner) if owner.leader.epoch() == to.epoch => {
+                if let RequestTag::Append(number) = tag {
+                    let response = match response {
                         None => Err(Failure::Timeout),
                         Some(None) => Err(Failure::NoResponders),
-                        Some(Some(told)) => Ok(told),
+                        Some(Some(response)) => Ok(response),
                     };
-                    owner.leader.told(now, from, number, answer);
+                    owner.leader.told(now, from, number, response);
                 } else {
-                    self.on_full_sync_response(node, to, from, tag, answer.flatten());
+                    self.on_full_sync_response(node, to, from, tag, response.flatten());
                 }
                 self.drive(node)
             }
@@ -260,15 +260,15 @@ impl World {
         let wanted: BTreeSet<NodeId> =
             self.row.iter().map(|at| &self.nodes[*at]).filter(|at| at.alive).map(|at| at.id.clone()).collect();
         let now = self.now_ms;
-        let (switches, again, goes_on) = (self.chance(0.01), self.chance(0.05), self.writes_enabled());
+        let (hands_off, again, writes_enabled) = (self.hits(0.01), self.hits(0.05), self.writes_enabled());
         let alive: BTreeSet<NodeId> = self.nodes.iter().filter(|at| at.alive).map(|at| at.id.clone()).collect();
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         match owner.phase {
-            Phase::Offered => return Ok(()),
-            Phase::Parking { until_ms } => return self.parking(node, until_ms),
-            Phase::Recovering { until_ms } => return self.advance_recovery(node, until_ms),
-            Phase::Serving if owner.unsettled => return Ok(()),
-            Phase::Serving => {}
+            OwnerPhase::Offered => return Ok(()),
+            OwnerPhase::Parking { until_ms } => return self.parking(node, until_ms),
+            OwnerPhase::Recovering { until_ms } => return self.advance_recovery(node, until_ms),
+            OwnerPhase::Serving if owner.unsettled => return Ok(()),
+            OwnerPhase::Serving => {}
         }
         let mut target = owner.members.in_sync.clone();
         target.retain(|member| alive.contains(member) && !owner.silent.contains(member));
@@ -292,20 +292,20 @@ impl World {
             owner.members.learners = learners;
             owner.leader.set_members(&owner.members);
         }
-        if switches && goes_on && !target.is_empty() {
-            owner.phase = Phase::Parking { until_ms: now + PARK_MS };
+        if hands_off && writes_enabled && !target.is_empty() {
+            owner.phase = OwnerPhase::Parking { until_ms: now + PARK_MS };
         }
         Ok(())
     }
 
     fn parking(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
         let now = self.now_ms;
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let members = owner.members.in_sync.clone();
         if owner.leader.committed() == owner.leader.tail() {
             self.offer_handoff(node, &members);
         } else if now > until_ms {
-            owner.phase = Phase::Serving;
+            owner.phase = OwnerPhase::Serving;
         }
         Ok(())
     }
@@ -313,43 +313,43 @@ impl World {
     pub(super) fn change_set(&mut self, node: usize, others: BTreeSet<NodeId>) -> Result<(), String> {
         self.count("set change");
         let id = self.nodes[node].id.clone();
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         owner.unsettled = true;
         let by = Requester { id, epoch: owner.leader.epoch() };
         let mut replicas = others;
         replicas.insert(by.id.clone());
         let (owner, epoch, revision) = (by.id.clone(), by.epoch, self.claim.revision);
-        let write = Claim { owner, epoch, recovering: false, replicas, revision };
+        let write = SimClaim { owner, epoch, recovering: false, replicas, revision };
         if self.claim.owner != by.id || self.claim.epoch != by.epoch {
             return Ok(());
         }
-        self.note(|| format!("set change: {write:?}"));
-        let late = if self.faults_enabled() && self.chance(0.3) { 300 } else { 5 };
+        self.trace(|| format!("set change: {write:?}"));
+        let late = if self.faults_enabled() && self.hits(0.3) { 300 } else { 5 };
         let (arrives, settles) = (self.rng.random_range(0..=late), self.rng.random_range(1..=late));
-        if !self.faults_enabled() || self.chance(0.8) {
-            self.at(arrives, SimEvent::CasArrives { by: by.clone(), write: write.clone() });
+        if !self.faults_enabled() || self.hits(0.8) {
+            self.schedule(arrives, SimEvent::CasArrives { by: by.clone(), write: write.clone() });
         }
-        self.at(arrives + settles, SimEvent::CasSettles { by, write });
+        self.schedule(arrives + settles, SimEvent::CasSettles { by, write });
         Ok(())
     }
 
-    pub(super) fn cas_arrives(&mut self, by: &Requester, write: &Claim) -> Result<bool, String> {
+    pub(super) fn cas_arrives(&mut self, by: &Requester, write: &SimClaim) -> Result<bool, String> {
         if self.claim.revision != write.revision || self.claim.owner != by.id {
             return Ok(false);
         }
-        self.claim = Claim { revision: write.revision + 1, ..write.clone() };
+        self.claim = SimClaim { revision: write.revision + 1, ..write.clone() };
         let node = self.index(&by.id);
         node.map_or(Ok(true), |node| self.check(node).map(|()| true))
     }
 
     /// The owner learns the outcome of its set change: it has been written, or never will be.
-    pub(super) fn cas_settles(&mut self, by: &Requester, write: Claim) -> Result<(), String> {
+    pub(super) fn cas_settles(&mut self, by: &Requester, write: SimClaim) -> Result<(), String> {
         let Some(node) = self.index(&by.id) else { return Ok(()) };
-        if !matches!(&self.nodes[node].role, Role::Owner(owner) if owner.leader.epoch() == by.epoch) {
+        if !matches!(&self.nodes[node].role, SimRole::Owner(owner) if owner.leader.epoch() == by.epoch) {
             return Ok(());
         }
         if self.claim.revision == write.revision {
-            if !write.recovering && !self.claim.recovering && self.chance(0.3) {
+            if !write.recovering && !self.claim.recovering && self.hits(0.3) {
                 self.claim.revision += 1;
             } else {
                 self.cas_arrives(by, &write)?;
@@ -360,13 +360,13 @@ impl World {
         }
         let mut in_sync = self.claim.replicas.clone();
         in_sync.remove(&by.id);
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         owner.unsettled = false;
         owner.caught_up.retain(|node| !in_sync.contains(node));
         owner.members.learners.retain(|node| !in_sync.contains(node));
         (owner.members.in_sync, owner.members.pending) = (in_sync, None);
         owner.leader.set_members(&owner.members);
-        if matches!(owner.phase, Phase::Recovering { .. }) {
+        if matches!(owner.phase, OwnerPhase::Recovering { .. }) {
             return self.recovered(node);
         }
         self.drive(node)
@@ -376,16 +376,16 @@ impl World {
         let at = self.rng.random_range(0..members.len());
         let Some(target) = members.iter().nth(at).cloned() else { return };
         let (id, revision) = (self.nodes[node].id.clone(), self.claim.revision);
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return };
         if self.claim.owner != id || self.claim.epoch != owner.leader.epoch() {
             return;
         }
-        owner.phase = Phase::Offered;
+        owner.phase = OwnerPhase::Offered;
         let from = Requester { id, epoch: owner.leader.epoch() };
         let tail = owner.leader.tail();
         self.count("switch");
         let delay = self.rng.random_range(1..=30);
-        self.at(delay, SimEvent::HandoffArrives { from, target, revision, tail });
+        self.schedule(delay, SimEvent::HandoffArrives { from, target, revision, tail });
     }
 
     /// The target claims the partition at a new epoch. If it cannot, the current owner does.
@@ -400,32 +400,32 @@ impl World {
             return Ok(());
         }
         let epoch = from.epoch.next();
-        let taker = self.index(target).filter(|target| {
-            matches!(&self.nodes[*target].role, Role::Follower(follower) if follower.at() == Some(tail) && follower.promised() < epoch)
+        let successor = self.index(target).filter(|target| {
+            matches!(&self.nodes[*target].role, SimRole::Follower(follower) if follower.at() == Some(tail) && follower.promised() < epoch)
         });
-        let (claimant, node) = match (taker, self.index(&from.id)) {
-            (Some(taker), _) => (target, taker),
+        let (claimant, node) = match (successor, self.index(&from.id)) {
+            (Some(successor), _) => (target, successor),
             (None, Some(owner)) => (&from.id, owner),
             (None, None) => return Ok(()),
         };
-        self.count(if taker.is_some() { "switched" } else { "switch abandoned" });
-        self.claim = Claim { owner: claimant.clone(), epoch, revision: revision + 1, ..self.claim.clone() };
+        self.count(if successor.is_some() { "switched" } else { "switch abandoned" });
+        self.claim = SimClaim { owner: claimant.clone(), epoch, revision: revision + 1, ..self.claim.clone() };
         let in_sync: BTreeSet<NodeId> = self.claim.replicas.iter().filter(|id| *id != claimant).cloned().collect();
-        let leader = match std::mem::replace(&mut self.nodes[node].role, Role::Between) {
-            Role::Owner(owner) => {
+        let leader = match std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) {
+            SimRole::Owner(owner) => {
                 let (log, bounds) = owner.leader.into_log();
                 Leader::new(epoch, log, bounds)
             }
-            Role::Follower(follower) => follower.into_leader(epoch).ok_or("a target has a copy")?,
-            Role::Recovering(_) | Role::Between => return Err("a target follows".to_owned()),
+            SimRole::Follower(follower) => follower.into_leader(epoch).ok_or("a target has a copy")?,
+            SimRole::Recovering(_) | SimRole::Replacing => return Err("a target follows".to_owned()),
         };
         self.nodes[node].full_syncs.clear();
-        self.nodes[node].role = Role::Owner(SimOwner::new(leader, in_sync));
+        self.nodes[node].role = SimRole::Owner(SimOwner::new(leader, in_sync));
         self.checker.began(epoch, self.now_ms);
         self.start_owner(&claimant.clone());
-        if taker.is_some() {
+        if successor.is_some() {
             let delay = self.rng.random_range(1..=40);
-            self.at(delay, SimEvent::Superseded { id: from.id.clone(), epoch });
+            self.schedule(delay, SimEvent::Superseded { id: from.id.clone(), epoch });
         }
         self.check(node)
     }
@@ -433,10 +433,10 @@ impl World {
     /// A former owner sees that its handoff succeeded, and keeps its replica as a follower.
     pub(super) fn superseded(&mut self, id: &NodeId, epoch: Epoch) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
-        match std::mem::replace(&mut self.nodes[node].role, Role::Between) {
-            Role::Owner(owner) if owner.leader.epoch() < epoch => {
+        match std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) {
+            SimRole::Owner(owner) if owner.leader.epoch() < epoch => {
                 self.nodes[node].full_syncs.clear();
-                self.nodes[node].role = Role::Follower(Follower::from_leader(epoch, owner.leader));
+                self.nodes[node].role = SimRole::Follower(Follower::from_leader(epoch, owner.leader));
             }
             role => self.nodes[node].role = role,
         }
@@ -445,36 +445,47 @@ impl World {
 }
 
 /// The sending side of a full sync: chunks are created concurrently with writes, with a window of them in flight.
-impl World {
+impl ReplicaSim {
     fn begin_full_sync(&mut self, node: usize, from: &Requester, to: &NodeId, stream: u64) -> Result<(), String> {
         self.count("copy begun");
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let Some(since) = owner.leader.copy_begins(to, stream) else {
             return Err(format!("a copy is wanted as it is asked for: to {to}"));
         };
         let (begun, cursor, next, ending, tries) = (false, Some(0), 0, None, 0);
         let outgoing = SimFullSync { stream, since, begun, cursor, next, sent: BTreeMap::new(), ending, tries };
         self.nodes[node].full_syncs.insert(to.clone(), outgoing);
-        self.request(from, to, Tag::Begin(stream), Ask::CopyBegin { epoch: from.epoch, stream, since });
+        self.request(from, to, RequestTag::Begin(stream), Ask::CopyBegin { epoch: from.epoch, stream, since });
         Ok(())
     }
 
     /// Handles the response to a full-sync message, or its absence.
-    fn on_full_sync_response(&mut self, node: usize, me: &Requester, from: &NodeId, tag: Tag, answer: Option<Told>) {
+    fn on_full_sync_response(
+        &mut self,
+        node: usize,
+        me: &Requester,
+        from: &NodeId,
+        tag: RequestTag,
+        response: Option<Told>,
+    ) {
         let Some(outgoing) = self.nodes[node].full_syncs.get_mut(from) else { return };
-        match (tag, answer) {
-            (Tag::Begin(stream), Some(Told::Accepted)) if stream == outgoing.stream => outgoing.begun = true,
-            (Tag::Chunk(stream, number), Some(Told::Accepted)) if stream == outgoing.stream => {
+        match (tag, response) {
+            (RequestTag::Begin(stream), Some(Told::Accepted)) if stream == outgoing.stream => outgoing.begun = true,
+            (RequestTag::Chunk(stream, number), Some(Told::Accepted)) if stream == outgoing.stream => {
                 outgoing.sent.remove(&number);
             }
-            (Tag::End(stream), Some(Told::At(_))) if stream == outgoing.stream => {
+            (RequestTag::End(stream), Some(Told::At(_))) if stream == outgoing.stream => {
                 return self.end_full_sync(node, from, Ok(()));
             }
-            (_, Some(told @ Told::Stale { .. })) => return self.end_full_sync(node, from, Err(Failure::Told(told))),
-            (Tag::Begin(stream) | Tag::Chunk(stream, _) | Tag::End(stream), _) if stream == outgoing.stream => {
+            (_, Some(response @ Told::Stale { .. })) => {
+                return self.end_full_sync(node, from, Err(Failure::Told(response)));
+            }
+            (RequestTag::Begin(stream) | RequestTag::Chunk(stream, _) | RequestTag::End(stream), _)
+                if stream == outgoing.stream =>
+            {
                 let open = match tag {
-                    Tag::Begin(_) => !outgoing.begun,
-                    Tag::Chunk(_, number) => outgoing.sent.contains_key(&number),
+                    RequestTag::Begin(_) => !outgoing.begun,
+                    RequestTag::Chunk(_, number) => outgoing.sent.contains_key(&number),
                     _ => true,
                 };
                 if !open {
@@ -484,36 +495,36 @@ impl World {
                 if outgoing.tries > TRIES_MAX {
                     return self.end_full_sync(node, from, Err(Failure::Timeout));
                 }
-                return self.send_again(node, me, from, tag);
+                return self.resend(node, me, from, tag);
             }
             _ => return,
         }
         self.continue_full_sync(node, me, from);
     }
 
-    fn send_again(&mut self, node: usize, me: &Requester, to: &NodeId, tag: Tag) {
+    fn resend(&mut self, node: usize, me: &Requester, to: &NodeId, tag: RequestTag) {
         let (epoch, now) = (me.epoch, self.now_ms);
         let Some(outgoing) = self.nodes[node].full_syncs.get(to) else { return };
-        let ask = match tag {
-            Tag::Begin(stream) => Ask::CopyBegin { epoch, stream, since: outgoing.since },
-            Tag::End(stream) => {
+        let request = match tag {
+            RequestTag::Begin(stream) => Ask::CopyBegin { epoch, stream, since: outgoing.since },
+            RequestTag::End(stream) => {
                 let Some(until) = outgoing.ending else { return };
                 Ask::CopyEnd { epoch, stream, chunks: outgoing.next, until }
             }
-            Tag::Chunk(stream, number) => {
+            RequestTag::Chunk(stream, number) => {
                 let Some(sent) = outgoing.sent.get(&number) else { return };
-                Ask::chunk(epoch, stream, number, Duration::from_millis(now - sent.made_ms), sent.body.clone())
+                Ask::chunk(epoch, stream, number, Duration::from_millis(now - sent.created_ms), sent.body.clone())
             }
             _ => return,
         };
-        self.request(me, to, tag, ask);
+        self.request(me, to, tag, request);
     }
 
     fn continue_full_sync(&mut self, node: usize, me: &Requester, to: &NodeId) {
         loop {
-            let most = self.rng.random_range(1..=2);
+            let max_entries = self.rng.random_range(1..=2);
             let (now, at) = (self.now_ms, &mut self.nodes[node]);
-            let (Role::Owner(owner), Some(outgoing)) = (&at.role, at.full_syncs.get_mut(to)) else { return };
+            let (SimRole::Owner(owner), Some(outgoing)) = (&at.role, at.full_syncs.get_mut(to)) else { return };
             if !outgoing.begun || outgoing.ending.is_some() {
                 return;
             }
@@ -524,8 +535,8 @@ impl World {
             let Some(cursor) = outgoing.cursor else {
                 if outgoing.sent.is_empty() {
                     outgoing.ending = Some(tail);
-                    let ask = Ask::CopyEnd { epoch: me.epoch, stream, chunks: outgoing.next, until: tail };
-                    self.request(me, to, Tag::End(stream), ask);
+                    let request = Ask::CopyEnd { epoch: me.epoch, stream, chunks: outgoing.next, until: tail };
+                    self.request(me, to, RequestTag::End(stream), request);
                 }
                 return;
             };
@@ -534,47 +545,47 @@ impl World {
                 return;
             }
             let number = outgoing.next;
-            let (body, next) = at.service.chunk(cursor, most);
+            let (body, next) = at.service.chunk(cursor, max_entries);
             (outgoing.cursor, outgoing.next) = (next, number + 1);
-            outgoing.sent.insert(number, UnackedChunk { body: body.clone(), made_ms: now });
-            let mut ask = Ask::chunk(me.epoch, stream, number, Duration::ZERO, body);
-            if self.faults_enabled() && self.chance(0.02) {
+            outgoing.sent.insert(number, UnackedChunk { body: body.clone(), created_ms: now });
+            let mut request = Ask::chunk(me.epoch, stream, number, Duration::ZERO, body);
+            if self.faults_enabled() && self.hits(0.02) {
                 self.count("chunk corrupted");
-                let Ask::CopyChunk { checksum, .. } = &mut ask else { return };
+                let Ask::CopyChunk { checksum, .. } = &mut request else { return };
                 *checksum ^= 1;
             }
-            self.request(me, to, Tag::Chunk(stream, number), ask);
+            self.request(me, to, RequestTag::Chunk(stream, number), request);
         }
     }
 
     fn end_full_sync(&mut self, node: usize, to: &NodeId, result: Result<(), Failure>) {
         let (now, at) = (self.time(), &mut self.nodes[node]);
-        let (Some(outgoing), Role::Owner(owner)) = (at.full_syncs.remove(to), &mut at.role) else { return };
+        let (Some(outgoing), SimRole::Owner(owner)) = (at.full_syncs.remove(to), &mut at.role) else { return };
         owner.leader.copied(now, to, outgoing.stream, result.clone());
         self.count(if result.is_ok() { "copy done" } else { "copy failed" });
     }
 }
 
 /// Requests to a suspended owner, which executes each one but responds only after all members confirm its epoch.
-impl World {
-    pub(super) fn arrives(&mut self, id: &NodeId) -> Result<(), String> {
+impl ReplicaSim {
+    pub(super) fn request_arrives(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
         let (again, takes) = (self.rng.random_range(3..=60), self.rng.random_range(0..=UNTIL_EXECUTED_MS));
-        let goes_on = self.writes_enabled();
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
-        if goes_on {
+        let writes_enabled = self.writes_enabled();
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        if writes_enabled {
             let early = if holds(Guard::ConfirmAfterExecution) { None } else { owner.leader.ticket() };
             let by = Requester { id: id.clone(), epoch: owner.leader.epoch() };
-            self.at(takes, SimEvent::Executes { by, early });
-            self.at(again, SimEvent::Arrives { id: id.clone() });
+            self.schedule(takes, SimEvent::RequestExecutes { by, early });
+            self.schedule(again, SimEvent::RequestArrives { id: id.clone() });
         }
         self.drive(node)
     }
 
-    pub(super) fn executes(&mut self, by: &Requester, early: Option<Ticket>) -> Result<(), String> {
+    pub(super) fn request_executes(&mut self, by: &Requester, early: Option<Ticket>) -> Result<(), String> {
         let (now, Some(node)) = (self.now_ms, self.index(&by.id)) else { return Ok(()) };
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
-        if owner.leader.epoch() != by.epoch || owner.phase != Phase::Serving {
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        if owner.leader.epoch() != by.epoch || owner.phase != OwnerPhase::Serving {
             return Ok(());
         }
         let tail = owner.leader.tail();
@@ -586,29 +597,29 @@ impl World {
     }
 
     /// Responds to the requests that have been confirmed.
-    fn confirmed(&mut self, node: usize) -> Result<(), String> {
+    fn respond_to_confirmed(&mut self, node: usize) -> Result<(), String> {
         let now = self.now_ms;
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let (epoch, confirmed) = (owner.leader.epoch(), owner.leader.confirmed());
         let before = owner.unconfirmed.len();
-        owner.unconfirmed.retain(|question| now < question.executed_ms + RESPONSE_TIMEOUT_MS);
+        owner.unconfirmed.retain(|request| now < request.executed_ms + RESPONSE_TIMEOUT_MS);
         let late = before - owner.unconfirmed.len();
         let (covered, open) = std::mem::take(&mut owner.unconfirmed)
             .into_iter()
-            .partition::<Vec<_>, _>(|question| confirmed.covers(question.ticket));
+            .partition::<Vec<_>, _>(|request| confirmed.covers(request.ticket));
         owner.unconfirmed = open;
         if late > 0 {
             self.count("not confirmed in time");
         }
         // The checker normally learns of commits with the reports, which may not have been processed yet.
-        let Role::Owner(owner) = &self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &self.nodes[node].role else { return Ok(()) };
         let committed = owner.leader.committed();
         if !covered.is_empty() && committed > owner.committed {
             self.checker.committed(committed)?;
         }
-        for question in covered {
+        for request in covered {
             self.count("confirmed");
-            self.checker.check_response(epoch, question.executed_ms, question.tail)?;
+            self.checker.check_response(epoch, request.executed_ms, request.tail)?;
         }
         Ok(())
     }

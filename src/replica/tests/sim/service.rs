@@ -10,13 +10,13 @@ use crate::types::Version;
 use crate::types::guard::{Guard, holds};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Op {
+pub(super) enum SimOp {
     Set { key: u8, value: i64, padding: Vec<u8> },
     Delete { key: u8 },
     Add { key: u8, amount: i64 },
 }
 
-impl Op {
+impl SimOp {
     pub(super) fn encode(&self) -> Bytes {
         postcard::to_stdvec(self).unwrap().into()
     }
@@ -46,26 +46,26 @@ impl SimService {
     }
 
     pub(super) fn change(&mut self, change: &Change) {
-        let op: Op = postcard::from_bytes(&change.body).unwrap();
-        let (Op::Set { key, .. } | Op::Delete { key } | Op::Add { key, .. }) = op;
+        let op: SimOp = postcard::from_bytes(&change.body).unwrap();
+        let (SimOp::Set { key, .. } | SimOp::Delete { key } | SimOp::Add { key, .. }) = op;
         let existing = self.entries.get(&key).copied();
         if existing.is_some_and(|(version, _)| version >= change.version) && holds(Guard::NewestWins) {
             return;
         }
         match op {
-            Op::Set { value, .. } => self.entries.insert(key, (change.version, value)),
-            Op::Delete { .. } => self.entries.remove(&key),
-            Op::Add { amount, .. } => {
+            SimOp::Set { value, .. } => self.entries.insert(key, (change.version, value)),
+            SimOp::Delete { .. } => self.entries.remove(&key),
+            SimOp::Add { amount, .. } => {
                 self.entries.insert(key, (change.version, existing.map_or(0, |(_, value)| value) + amount))
             }
         };
     }
 
-    /// Returns up to `most` current entries from key `from` as a snapshot chunk, and the next key.
-    pub(super) fn chunk(&self, from: u8, most: usize) -> (Bytes, Option<u8>) {
+    /// Returns up to `max_entries` current entries from key `from` as a snapshot chunk, and the next key.
+    pub(super) fn chunk(&self, from: u8, max_entries: usize) -> (Bytes, Option<u8>) {
         let mut rest = self.entries.range(from..);
         let entries: Vec<_> =
-            rest.by_ref().take(most).map(|(key, (version, value))| (*key, *version, *value)).collect();
+            rest.by_ref().take(max_entries).map(|(key, (version, value))| (*key, *version, *value)).collect();
         (postcard::to_stdvec(&entries).unwrap().into(), rest.next().map(|(key, _)| *key))
     }
 }

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt;
 
-use super::owner::{Phase, SimOwner};
+use super::owner::{OwnerPhase, SimOwner};
 use super::service::SimService;
-use super::world::{Claim, Requester, Role, SimEvent, Tag, World};
+use super::world::{ReplicaSim, RequestTag, Requester, SimClaim, SimEvent, SimRole};
 use crate::replica::tests::fixtures::{BOUNDS, id};
 use crate::replica::{Ask, Follower, Leader, Log, Told};
 use crate::types::{Epoch, NodeId, Version};
@@ -25,11 +25,11 @@ pub(super) struct Recovery {
     fetches: u32,
 }
 
-impl World {
+impl ReplicaSim {
     /// Injects a random fault. After the fault period, restarts all failed nodes instead.
     pub(super) fn inject_fault(&mut self) -> Result<(), String> {
         let every = self.fault_interval_ms;
-        self.at(every, SimEvent::InjectFault);
+        self.schedule(every, SimEvent::InjectFault);
         self.take_over()?;
         if !self.faults_enabled() {
             for node in (0..self.nodes.len()).filter(|node| !self.nodes[*node].alive).collect::<Vec<_>>() {
@@ -41,18 +41,18 @@ impl World {
         match self.rng.random_range(0..100) {
             0 => {
                 self.count("crash");
-                self.vanish(&self.nodes[node].id.clone())?;
+                self.crash(&self.nodes[node].id.clone())?;
             }
             1 => {
                 self.count("owner crashed");
-                self.vanish(&self.claim.owner.clone())?;
+                self.crash(&self.claim.owner.clone())?;
             }
             2..=3 => {
                 self.count("owner out, and does not know");
                 let owner = self.claim.owner.clone();
-                self.owner_is_out(&owner);
+                self.evict_owner(&owner);
                 let lasts = self.rng.random_range(50..=500);
-                self.at(lasts, SimEvent::Vanish { id: owner });
+                self.schedule(lasts, SimEvent::Crash { id: owner });
             }
             4..=5 => {
                 let mut all: Vec<usize> = (0..self.nodes.len()).collect();
@@ -75,33 +75,35 @@ impl World {
     fn discard(&mut self, node: usize) {
         let (epoch, id) = (self.claim.epoch, &self.nodes[node].id);
         let lists = self.nodes.iter().filter(|at| at.alive).any(|at| {
-            let Role::Owner(owner) = &at.role else { return false };
+            let SimRole::Owner(owner) = &at.role else { return false };
             owner.unsettled || owner.members.in_sync.contains(id) || owner.members.learners.contains(id)
         });
         if lists {
             return;
         }
         let at = &mut self.nodes[node];
-        if self.row.contains(&node) || self.claim.replicas.contains(&at.id) || !matches!(at.role, Role::Follower(_)) {
+        if self.row.contains(&node) || self.claim.replicas.contains(&at.id) || !matches!(at.role, SimRole::Follower(_))
+        {
             return;
         }
-        (at.role, at.service, at.failed) = (Role::Follower(Follower::new(epoch, BOUNDS)), SimService::default(), false);
+        (at.role, at.service, at.failed) =
+            (SimRole::Follower(Follower::new(epoch, BOUNDS)), SimService::default(), false);
         self.count("discarded");
     }
 
-    pub(super) fn owner_is_out(&mut self, id: &NodeId) {
+    pub(super) fn evict_owner(&mut self, id: &NodeId) {
         if self.claim.owner == *id {
             self.owner_gone = true;
         }
     }
 
-    pub(super) fn vanish(&mut self, id: &NodeId) -> Result<(), String> {
+    pub(super) fn crash(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
-        self.note(|| format!("{id} is gone"));
-        self.owner_is_out(id);
+        self.trace(|| format!("{id} is gone"));
+        self.evict_owner(id);
         self.nodes[node].alive = false;
         let back = self.rng.random_range(20..=400);
-        self.at(back, SimEvent::Restart { node });
+        self.schedule(back, SimEvent::Restart { node });
         Ok(())
     }
 
@@ -111,7 +113,7 @@ impl World {
         if !at.alive {
             at.id = id(node, at.id.incarnation.start + 1);
             (at.alive, at.failed, at.service) = (true, false, SimService::default());
-            at.role = Role::Follower(Follower::new(epoch, BOUNDS));
+            at.role = SimRole::Follower(Follower::new(epoch, BOUNDS));
             at.full_syncs.clear();
         }
         Ok(())
@@ -119,31 +121,31 @@ impl World {
 
     /// If the owner is gone, a member of the recorded set that has a replica claims the partition.
     fn take_over(&mut self) -> Result<(), String> {
-        if !self.owner_gone || self.chance(0.7) {
+        if !self.owner_gone || self.hits(0.7) {
             return Ok(());
         }
         let gone = self.claim.owner.clone();
         let alive = |id: &&NodeId| **id != gone && self.index(id).is_some();
         let survivors: BTreeSet<NodeId> = self.claim.replicas.iter().filter(alive).cloned().collect();
-        let able = |id: &&NodeId| self.index(id).is_some_and(|node| self.nodes[node].at().is_some());
-        let able: Vec<NodeId> = survivors.iter().filter(able).cloned().collect();
+        let candidates = |id: &&NodeId| self.index(id).is_some_and(|node| self.nodes[node].at().is_some());
+        let candidates: Vec<NodeId> = survivors.iter().filter(candidates).cloned().collect();
         let epoch = self.claim.epoch.next();
         let revision = self.claim.revision + 1;
-        if able.is_empty() && self.index(&gone).is_some() {
+        if candidates.is_empty() && self.index(&gone).is_some() {
             // Accepting data loss does not imply that the old owner has stopped acting.
             return Ok(());
         }
         self.owner_gone = false;
-        if able.is_empty() {
+        if candidates.is_empty() {
             return self.start_empty(epoch, revision);
         }
-        let me = able[self.rng.random_range(0..able.len())].clone();
-        self.note(|| format!("{me} takes over at {epoch}, with {survivors:?}"));
+        let me = candidates[self.rng.random_range(0..candidates.len())].clone();
+        self.trace(|| format!("{me} takes over at {epoch}, with {survivors:?}"));
         self.count("takeover");
         let Some(node) = self.index(&me) else { return Ok(()) };
         self.superseded(&me, self.claim.epoch)?;
-        self.claim = Claim { owner: me.clone(), epoch, recovering: true, replicas: survivors.clone(), revision };
-        let Role::Follower(mut follower) = std::mem::replace(&mut self.nodes[node].role, Role::Between) else {
+        self.claim = SimClaim { owner: me.clone(), epoch, recovering: true, replicas: survivors.clone(), revision };
+        let SimRole::Follower(mut follower) = std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) else {
             return Err("who takes over followed".to_owned());
         };
         follower.promise(epoch);
@@ -151,10 +153,10 @@ impl World {
         let until_ms = self.now_ms + COLLECT_MS;
         let promised = BTreeMap::new();
         let recovery = Recovery { follower, epoch, until_ms, waits_for: waits_for.clone(), promised, fetches: 0 };
-        self.nodes[node].role = Role::Recovering(recovery);
-        let asker = Requester { id: me.clone(), epoch };
+        self.nodes[node].role = SimRole::Recovering(recovery);
+        let requester = Requester { id: me.clone(), epoch };
         for survivor in &waits_for {
-            self.request(&asker, survivor, Tag::Promise, Ask::Promise { epoch });
+            self.request(&requester, survivor, RequestTag::Promise, Ask::Promise { epoch });
         }
         if waits_for.is_empty() {
             return self.collected(node);
@@ -173,13 +175,13 @@ impl World {
         self.count("all lost");
         self.checker.all_lost();
         let owner = self.nodes[node].id.clone();
-        self.note(|| format!("{owner} starts empty at {epoch}"));
+        self.trace(|| format!("{owner} starts empty at {epoch}"));
         self.claim =
-            Claim { owner: owner.clone(), epoch, recovering: false, replicas: [owner.clone()].into(), revision };
+            SimClaim { owner: owner.clone(), epoch, recovering: false, replicas: [owner.clone()].into(), revision };
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
         let at = &mut self.nodes[node];
         (at.service, at.failed, at.role) =
-            (SimService::default(), false, Role::Owner(SimOwner::new(leader, BTreeSet::new())));
+            (SimService::default(), false, SimRole::Owner(SimOwner::new(leader, BTreeSet::new())));
         self.checker.began(epoch, self.now_ms);
         self.start_owner(&owner);
         Ok(())
@@ -189,32 +191,32 @@ impl World {
         &mut self,
         node: usize,
         from: &NodeId,
-        tag: Tag,
-        answer: Option<Told>,
+        tag: RequestTag,
+        response: Option<Told>,
     ) -> Result<(), String> {
         let now = self.now_ms;
-        let asker = Requester { id: self.nodes[node].id.clone(), epoch: self.claim.epoch };
-        let Role::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
+        let requester = Requester { id: self.nodes[node].id.clone(), epoch: self.claim.epoch };
+        let SimRole::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
         let epoch = recovery.epoch;
-        match (tag, answer) {
-            (Tag::Promise, Some(Told::Promised { at })) => {
+        match (tag, response) {
+            (RequestTag::Promise, Some(Told::Promised { at })) => {
                 if recovery.waits_for.remove(from) {
                     recovery.promised.extend(at.map(|at| (from.clone(), at)));
                 }
             }
-            (Tag::Promise, Some(_)) => {
+            (RequestTag::Promise, Some(_)) => {
                 recovery.waits_for.remove(from);
             }
-            (Tag::Promise, None) if recovery.waits_for.contains(from) => {
+            (RequestTag::Promise, None) if recovery.waits_for.contains(from) => {
                 if now < recovery.until_ms {
-                    self.request(&asker, from, Tag::Promise, Ask::Promise { epoch });
+                    self.request(&requester, from, RequestTag::Promise, Ask::Promise { epoch });
                     return Ok(());
                 }
                 recovery.waits_for.remove(from);
             }
-            (Tag::Fetch(after), answer) if recovery.follower.at() == Some(after) => {
+            (RequestTag::Fetch(after), response) if recovery.follower.at() == Some(after) => {
                 recovery.fetches += 1;
-                match answer {
+                match response {
                     Some(Told::Fetched(changes)) if !changes.is_empty() => {
                         let apply = recovery.follower.fetched(after, changes);
                         recovery.fetches = 0;
@@ -236,7 +238,7 @@ impl World {
     fn collected(&mut self, node: usize) -> Result<(), String> {
         let now = self.now_ms;
         let id = self.nodes[node].id.clone();
-        let Role::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
         let (epoch, at) = (recovery.epoch, recovery.follower.at());
         if !recovery.waits_for.is_empty() {
             return Ok(());
@@ -244,29 +246,31 @@ impl World {
         let ahead = recovery.promised.iter().max_by_key(|(_, at)| **at).filter(|(_, theirs)| Some(**theirs) > at);
         if let (Some((ahead, _)), Some(after), true) = (ahead, at, recovery.fetches < 4) {
             let ahead = ahead.clone();
-            self.request(&Requester { id, epoch }, &ahead, Tag::Fetch(after), Ask::Fetch { epoch, after });
+            self.request(&Requester { id, epoch }, &ahead, RequestTag::Fetch(after), Ask::Fetch { epoch, after });
             return Ok(());
         }
-        let Role::Recovering(recovery) = std::mem::replace(&mut self.nodes[node].role, Role::Between) else {
+        let SimRole::Recovering(recovery) = std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) else {
             return Ok(());
         };
         let Some(leader) = recovery.follower.into_leader(epoch) else {
             // Another node is already taking over, and this one has promised it a later epoch.
             let replaced = self.claim.owner != id || self.nodes[node].failed;
-            return if replaced { self.vanish(&id) } else { Err("who takes over has a copy".to_owned()) };
+            return if replaced { self.crash(&id) } else { Err("who takes over has a copy".to_owned()) };
         };
         let mut owner = SimOwner::new(leader, recovery.promised.keys().cloned().collect());
-        owner.phase = Phase::Recovering { until_ms: now + PUSH_MS };
+        owner.phase = OwnerPhase::Recovering { until_ms: now + PUSH_MS };
         owner.promised = recovery.promised.into_iter().collect();
-        for (survivor, told) in &owner.promised {
+        for (survivor, promised_at) in &owner.promised {
             let Some(at) = self.index(survivor).and_then(|at| self.nodes[at].at()) else { continue };
             // The survivor may have moved on if a later takeover has replaced this one.
             let replaced = self.claim.epoch > epoch;
-            if !replaced && at != *told && !self.checker.has(owner.leader.tail(), at) {
-                return Err(format!("who has promised follows nobody else: {survivor} was at {told} and is at {at}"));
+            if !replaced && at != *promised_at && !self.checker.has(owner.leader.tail(), at) {
+                return Err(format!(
+                    "who has promised follows nobody else: {survivor} was at {promised_at} and is at {at}"
+                ));
             }
         }
-        self.nodes[node].role = Role::Owner(owner);
+        self.nodes[node].role = SimRole::Owner(owner);
         self.start_owner(&id);
         self.check(node)
     }
@@ -274,7 +278,7 @@ impl World {
     /// Once all survivors have the tail, or the deadline passes, records those that have it as the in-sync set.
     pub(super) fn advance_recovery(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
         let now = self.now_ms;
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let tail = owner.leader.tail();
         if owner.unsettled || (owner.leader.committed() != tail && now < until_ms) {
             return Ok(());
@@ -287,8 +291,8 @@ impl World {
     }
 
     pub(super) fn recovered(&mut self, node: usize) -> Result<(), String> {
-        let Role::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
-        owner.phase = Phase::Serving;
+        let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+        owner.phase = OwnerPhase::Serving;
         let (tail, epoch) = (owner.leader.tail(), owner.leader.epoch());
         self.checker.began(epoch, self.now_ms);
         self.count("recovered");

@@ -23,7 +23,7 @@ const END_MS: u64 = 6000;
 
 /// Correlates a response with its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Tag {
+pub(super) enum RequestTag {
     Append(u64),
     Begin(u64),
     Chunk(u64, u32),
@@ -41,7 +41,7 @@ pub(super) struct Requester {
 
 /// The partition's claim in the simulated store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Claim {
+pub(super) struct SimClaim {
     pub(super) owner: NodeId,
     pub(super) epoch: Epoch,
     pub(super) recovering: bool,
@@ -51,18 +51,18 @@ pub(super) struct Claim {
 
 #[derive(Debug, Clone)]
 pub(super) enum SimEvent {
-    Ask {
+    Request {
         from: Requester,
         to: NodeId,
-        tag: Tag,
-        ask: Ask,
+        tag: RequestTag,
+        request: Ask,
     },
-    /// `answer` is `None` for a timeout, and `Some(None)` for no responders.
-    Answer {
+    /// `response` is `None` for a timeout, and `Some(None)` for no responders.
+    Response {
         to: Requester,
         from: NodeId,
-        tag: Tag,
-        answer: Option<Option<Told>>,
+        tag: RequestTag,
+        response: Option<Option<Told>>,
     },
     Tick {
         id: NodeId,
@@ -71,21 +71,21 @@ pub(super) enum SimEvent {
         id: NodeId,
     },
     /// A client request arrives at a suspended owner.
-    Arrives {
+    RequestArrives {
         id: NodeId,
     },
     /// The request is executed. `early` is a ticket taken before execution, if that guard is disabled.
-    Executes {
+    RequestExecutes {
         by: Requester,
         early: Option<Ticket>,
     },
     CasArrives {
         by: Requester,
-        write: Claim,
+        write: SimClaim,
     },
     CasSettles {
         by: Requester,
-        write: Claim,
+        write: SimClaim,
     },
     HandoffArrives {
         from: Requester,
@@ -97,7 +97,7 @@ pub(super) enum SimEvent {
         id: NodeId,
         epoch: Epoch,
     },
-    Vanish {
+    Crash {
         id: NodeId,
     },
     Restart {
@@ -108,19 +108,19 @@ pub(super) enum SimEvent {
 
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant)] // There are only a few of these, in tests.
-pub(super) enum Role {
+pub(super) enum SimRole {
     Follower(Follower),
     Recovering(Recovery),
     Owner(SimOwner),
     /// Placeholder while the role is being replaced.
-    Between,
+    Replacing,
 }
 
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct SimReplicaNode {
     pub(super) id: NodeId,
     pub(super) alive: bool,
-    pub(super) role: Role,
+    pub(super) role: SimRole,
     pub(super) service: SimService,
     /// The service failed to apply a change, and has had no full sync since.
     pub(super) failed: bool,
@@ -128,33 +128,33 @@ pub(super) struct Node {
     pub(super) full_syncs: BTreeMap<NodeId, SimFullSync>,
 }
 
-impl Node {
+impl SimReplicaNode {
     pub(super) fn at(&self) -> Option<Version> {
         match &self.role {
-            Role::Follower(follower) => follower.at(),
-            Role::Recovering(recovery) => recovery.follower.at(),
-            Role::Owner(owner) => Some(owner.leader.tail()),
-            Role::Between => None,
+            SimRole::Follower(follower) => follower.at(),
+            SimRole::Recovering(recovery) => recovery.follower.at(),
+            SimRole::Owner(owner) => Some(owner.leader.tail()),
+            SimRole::Replacing => None,
         }
     }
 
     /// The node's position, if its service holds exactly the state at that position.
     fn exact_at(&self) -> Option<Version> {
         match &self.role {
-            Role::Follower(follower) if !follower.is_sharp() => None,
-            _ => self.at(),
+            SimRole::Follower(follower) if !follower.is_sharp() => None,
+            _ => self.schedule(),
         }
     }
 }
 
-pub(super) struct World {
+pub(super) struct ReplicaSim {
     pub(super) rng: SmallRng,
     pub(super) now_ms: u64,
     order: u64,
     agenda: BinaryHeap<Reverse<(u64, u64, usize)>>,
     events: BTreeMap<usize, SimEvent>,
-    pub(super) nodes: Vec<Node>,
-    pub(super) claim: Claim,
+    pub(super) nodes: Vec<SimReplicaNode>,
+    pub(super) claim: SimClaim,
     /// The owner was evicted, so others may take over whether or not it knows.
     pub(super) owner_gone: bool,
     /// The nodes that the plan assigns replicas to.
@@ -167,22 +167,22 @@ pub(super) struct World {
     pub(super) history: Option<Vec<String>>,
 }
 
-impl World {
+impl ReplicaSim {
     pub(super) fn new(seed: u64, history: bool) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
         let count = rng.random_range(2..=5_usize);
         let factor = rng.random_range(2..=4_usize).min(count);
         let epoch = Epoch::new(1);
-        let fresh = |node| Node {
+        let fresh = |node| SimReplicaNode {
             id: id(node, 1),
             alive: true,
-            role: Role::Follower(Follower::new(Epoch::ZERO, BOUNDS)),
+            role: SimRole::Follower(Follower::new(Epoch::ZERO, BOUNDS)),
             service: SimService::default(),
             failed: false,
             full_syncs: BTreeMap::new(),
         };
         let owner = id(0, 1);
-        let claim = Claim {
+        let claim = SimClaim {
             owner: owner.clone(),
             epoch,
             recovering: false,
@@ -190,7 +190,7 @@ impl World {
             revision: 1,
         };
         let loss = [0.0, 0.03, 0.15][rng.random_range(0..3_usize)];
-        let trouble_every_ms = [15, 40, 100][rng.random_range(0..3_usize)];
+        let fault_interval_ms = [15, 40, 100][rng.random_range(0..3_usize)];
         let mut world = Self {
             rng,
             now_ms: 0,
@@ -205,13 +205,13 @@ impl World {
             checker: HistoryChecker::default(),
             counts: BTreeMap::new(),
             loss,
-            fault_interval_ms: trouble_every_ms,
+            fault_interval_ms,
             history: history.then(Vec::new),
         };
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
-        world.nodes[0].role = Role::Owner(SimOwner::new(leader, BTreeSet::new()));
+        world.nodes[0].role = SimRole::Owner(SimOwner::new(leader, BTreeSet::new()));
         world.start_owner(&owner);
-        world.at(40, SimEvent::InjectFault);
+        world.schedule(40, SimEvent::InjectFault);
         world
     }
 
@@ -219,7 +219,7 @@ impl World {
         Time::ZERO + Duration::from_millis(self.now_ms)
     }
 
-    pub(super) fn chance(&mut self, probability: f64) -> bool {
+    pub(super) fn hits(&mut self, probability: f64) -> bool {
         self.rng.random_bool(probability)
     }
 
@@ -235,7 +235,7 @@ impl World {
         *self.counts.entry(what).or_default() += 1;
     }
 
-    pub(super) fn note(&mut self, what: impl FnOnce() -> String) {
+    pub(super) fn trace(&mut self, what: impl FnOnce() -> String) {
         let now = self.now_ms;
         if let Some(history) = &mut self.history {
             history.push(format!("{now:5} {}", what()));
@@ -243,7 +243,7 @@ impl World {
     }
 
     /// Schedules `event` to occur in `in_ms` milliseconds.
-    pub(super) fn at(&mut self, in_ms: u64, event: SimEvent) {
+    pub(super) fn schedule(&mut self, in_ms: u64, event: SimEvent) {
         self.order += 1;
         let key = self.order as usize;
         self.events.insert(key, event);
@@ -291,19 +291,19 @@ impl World {
 
     fn dispatch(&mut self, event: SimEvent) -> Result<(), String> {
         match event {
-            SimEvent::Ask { from, to, tag, ask } => self.on_request(&from, &to, tag, ask),
-            SimEvent::Answer { to, from, tag, answer } => self.on_response(&to, &from, tag, answer),
+            SimEvent::Request { from, to, tag, request } => self.on_request(&from, &to, tag, request),
+            SimEvent::Response { to, from, tag, response } => self.on_response(&to, &from, tag, response),
             SimEvent::Tick { id } => self.tick(&id),
             SimEvent::Write { id } => self.write(&id),
-            SimEvent::Arrives { id } => self.arrives(&id),
-            SimEvent::Executes { by, early } => self.executes(&by, early),
+            SimEvent::RequestArrives { id } => self.request_arrives(&id),
+            SimEvent::RequestExecutes { by, early } => self.request_executes(&by, early),
             SimEvent::CasArrives { by, write } => self.cas_arrives(&by, &write).map(drop),
             SimEvent::CasSettles { by, write } => self.cas_settles(&by, write),
             SimEvent::HandoffArrives { from, target, revision, tail } => {
                 self.handoff_arrives(&from, &target, revision, tail)
             }
             SimEvent::Superseded { id, epoch } => self.superseded(&id, epoch),
-            SimEvent::Vanish { id } => self.vanish(&id),
+            SimEvent::Crash { id } => self.crash(&id),
             SimEvent::Restart { node } => self.restart(node),
             SimEvent::InjectFault => self.inject_fault(),
         }
@@ -312,7 +312,7 @@ impl World {
     fn check_converged(&self) -> Result<(), String> {
         let wanted: BTreeSet<NodeId> = self.row.iter().map(|node| self.nodes[*node].id.clone()).collect();
         let Some(owner) = self.index(&self.claim.owner) else { return Err("at rest it has an owner".to_owned()) };
-        let Role::Owner(owner) = &self.nodes[owner].role else { return Err("the owner owns".to_owned()) };
+        let SimRole::Owner(owner) = &self.nodes[owner].role else { return Err("the owner owns".to_owned()) };
         let tail = owner.leader.tail();
         let also_owner: BTreeSet<NodeId> = wanted.iter().chain([&self.claim.owner]).cloned().collect();
         if self.claim.recovering || (self.claim.replicas != wanted && self.claim.replicas != also_owner) {
@@ -331,26 +331,29 @@ impl World {
 }
 
 /// The network, which drops, duplicates and delays messages, and the handling of delivered requests.
-impl World {
+impl ReplicaSim {
     /// A delivery delay: usually short, but sometimes longer than the sender's timeout.
     fn delay(&mut self) -> u64 {
-        if self.faults_enabled() && self.chance(0.05) {
+        if self.faults_enabled() && self.hits(0.05) {
             return self.rng.random_range(20..=400);
         }
         self.rng.random_range(1..=6)
     }
 
-    pub(super) fn request(&mut self, from: &Requester, to: &NodeId, tag: Tag, ask: Ask) {
+    pub(super) fn request(&mut self, from: &Requester, to: &NodeId, tag: RequestTag, request: Ask) {
         if self.index(to).is_none() {
-            let answer = if self.chance(0.5) { Some(None) } else { None };
-            let wait = if answer.is_some() { 1 } else { TIMEOUT_MS };
-            return self.at(wait, SimEvent::Answer { to: from.clone(), from: to.clone(), tag, answer });
+            let response = if self.hits(0.5) { Some(None) } else { None };
+            let wait = if response.is_some() { 1 } else { TIMEOUT_MS };
+            return self.schedule(wait, SimEvent::Response { to: from.clone(), from: to.clone(), tag, response });
         }
-        let unanswered = SimEvent::Answer { to: from.clone(), from: to.clone(), tag, answer: None };
-        self.at(TIMEOUT_MS, unanswered);
+        let unanswered = SimEvent::Response { to: from.clone(), from: to.clone(), tag, response: None };
+        self.schedule(TIMEOUT_MS, unanswered);
         for _ in 0..self.delivery_count() {
             let delay = self.delay();
-            self.at(delay, SimEvent::Ask { from: from.clone(), to: to.clone(), tag, ask: ask.clone() });
+            self.schedule(
+                delay,
+                SimEvent::Request { from: from.clone(), to: to.clone(), tag, request: request.clone() },
+            );
         }
     }
 
@@ -358,47 +361,47 @@ impl World {
     fn delivery_count(&mut self) -> usize {
         let loss = self.loss;
         match self.faults_enabled() {
-            true if self.chance(loss) => 0,
-            true if self.chance(loss) => 2,
+            true if self.hits(loss) => 0,
+            true if self.hits(loss) => 2,
             _ => 1,
         }
     }
 
-    fn on_request(&mut self, from: &Requester, to: &NodeId, tag: Tag, ask: Ask) -> Result<(), String> {
+    fn on_request(&mut self, from: &Requester, to: &NodeId, tag: RequestTag, request: Ask) -> Result<(), String> {
         let (now, Some(node)) = (self.time(), self.index(to)) else { return Ok(()) };
-        let fails = self.faults_enabled() && self.chance(0.004);
-        let told = match &mut self.nodes[node].role {
-            Role::Owner(owner) => owner.leader.answer(&ask),
-            Role::Between => return Err("it is asked while it changes".to_owned()),
-            Role::Follower(follower) | Role::Recovering(Recovery { follower, .. }) => {
-                let (apply, told) = follower.ask(now, ask.clone());
+        let fails = self.faults_enabled() && self.hits(0.004);
+        let response = match &mut self.nodes[node].role {
+            SimRole::Owner(owner) => owner.leader.answer(&request),
+            SimRole::Replacing => return Err("it is asked while it changes".to_owned()),
+            SimRole::Follower(follower) | SimRole::Recovering(Recovery { follower, .. }) => {
+                let (apply, response) = follower.ask(now, request.clone());
                 let (chunks, bytes) = follower.waiting();
                 if chunks >= 8 || bytes > BOUNDS.held_max_bytes {
                     return Err(format!("what waits is bounded: {chunks} chunks, {bytes} bytes"));
                 }
-                let told = if fails && !apply.is_empty() { follower.failed() } else { told };
-                self.apply_to_service(node, &ask, &apply, fails);
-                told
+                let response = if fails && !apply.is_empty() { follower.failed() } else { response };
+                self.apply_to_service(node, &request, &apply, fails);
+                response
             }
         };
-        self.note(|| format!("{to} <- {ask:?}: {told:?}"));
+        self.trace(|| format!("{to} <- {request:?}: {response:?}"));
         for _ in 0..self.delivery_count() {
             let delay = self.delay();
-            let answer = Some(Some(told.clone()));
-            self.at(delay, SimEvent::Answer { to: from.clone(), from: to.clone(), tag, answer });
+            let response = Some(Some(response.clone()));
+            self.schedule(delay, SimEvent::Response { to: from.clone(), from: to.clone(), tag, response });
         }
         self.check(node)
     }
 
     /// Applies the changes to the service, omitting the last one if `fails`.
-    fn apply_to_service(&mut self, node: usize, ask: &Ask, apply: &[Apply], fails: bool) {
+    fn apply_to_service(&mut self, node: usize, request: &Ask, apply: &[Apply], fails: bool) {
         let at = &mut self.nodes[node];
         let done = if fails { apply.len().saturating_sub(1) } else { apply.len() };
         apply[..done].iter().for_each(|apply| at.service.apply(apply));
         if fails && !apply.is_empty() {
             at.failed = true;
             self.count("service failed");
-        } else if matches!(ask, Ask::CopyEnd { .. }) && at.at().is_some() {
+        } else if matches!(request, Ask::CopyEnd { .. }) && at.at().is_some() {
             at.failed = false;
         }
     }

@@ -1,8 +1,8 @@
 //! The coordination store: compare-and-set on keys, and an ordered watch.
 //!
 //! [`Store`] is the subset of JetStream KV that the ring needs. `nats` implements it and contains all JetStream quirks,
-//! and `mem` is an in-memory fake. One conformance suite runs against both. [`Follower`] keeps a watch open and decodes
-//! its records.
+//! and `mem` is an in-memory fake. One conformance suite runs against both. [`RecordWatcher`] keeps a watch open and
+//! decodes its records.
 
 pub mod mem;
 pub mod nats;
@@ -12,11 +12,11 @@ mod revoke;
 mod ring_config;
 mod store;
 
-pub use record_watcher::{Followed, Follower, ReadMetaError, Update, read_meta};
+pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
 pub(crate) use record_watcher::{read_entry, read_leases, read_records};
 pub use records::{
-    Claim, ClaimState, FORMAT, KeptPlaces, Key, Knew, Lease, LeaseState, Member, MemberState, Meta, PlanMember,
-    PlanRecord, Record, RecordError, Resumed,
+    Claim, ClaimState, FORMAT, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord,
+    PlanReservation, PriorKnowledge, Record, RecordError, RejoinInfo,
 };
 pub use revoke::end_lease;
 #[cfg(feature = "cli")]
@@ -28,3 +28,28 @@ pub use store::{
 };
 
 pub use crate::types::OnLoss;
+
+/// The name of [`RecordWatcher`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RecordWatcher`")]
+pub type Follower = RecordWatcher;
+
+/// The name of [`RecordEvent`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RecordEvent`")]
+pub use record_watcher::RecordEvent as Followed;
+
+/// The name of [`PriorKnowledge`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `PriorKnowledge`")]
+pub type Knew = PriorKnowledge;
+
+/// The name of [`RejoinInfo`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RejoinInfo`")]
+pub type Resumed = RejoinInfo;
+
+/// The name of [`PlanReservation`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `PlanReservation`")]
+pub type KeptPlaces = PlanReservation;

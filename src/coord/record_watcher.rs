@@ -2,7 +2,7 @@
 //!
 //! A watch that fails or ends is retried with backoff indefinitely, so a NATS outage never requires a restart.
 //! Undecodable records are logged and skipped. A `meta` record in a newer format ends the watch, because many other
-//! records may then be unreadable too. Start at `Follower::next`.
+//! records may then be unreadable too. Start at `RecordWatcher::next`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::records::{Key, Lease, Meta, Record, RecordError};
 use super::store::{Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream};
-use crate::types::Chance;
+use crate::types::RandomSource;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -31,9 +31,9 @@ pub struct Update {
     pub record: Record,
 }
 
-/// What a [`Follower`] yields.
+/// What a [`RecordWatcher`] yields.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Followed {
+pub enum RecordEvent {
     /// All records in the scope. Yielded first, and again after any gap.
     Snapshot(Vec<Update>),
     /// One record, later than the snapshot.
@@ -43,21 +43,21 @@ pub enum Followed {
 }
 
 /// A watch that is reopened whenever it ends.
-pub struct Follower {
+pub struct RecordWatcher {
     store: Arc<dyn Store>,
     scope: WatchScope,
     identity: StoreIdentity,
     position: Position,
     items: Option<Peekable<WatchStream>>,
     backoff: Duration,
-    rng: Chance,
+    rng: RandomSource,
     finished: bool,
 }
 
-impl Follower {
+impl RecordWatcher {
     /// Watches the keys of `scope` in the store incarnation given by `identity`.
     pub fn new(store: Arc<dyn Store>, scope: WatchScope, identity: StoreIdentity) -> Self {
-        let (position, rng) = (Position::default(), Chance::real());
+        let (position, rng) = (Position::default(), RandomSource::real());
         Self { store, scope, identity, position, items: None, backoff: MIN_BACKOFF, rng, finished: false }
     }
 
@@ -69,12 +69,12 @@ impl Follower {
 
     /// Sets the random number generator used for jitter.
     #[must_use]
-    pub fn with_chance(self, rng: Chance) -> Self {
+    pub fn with_rng(self, rng: RandomSource) -> Self {
         Self { rng, ..self }
     }
 
     /// Returns the next item, or `None` after a reset.
-    pub async fn next(&mut self) -> Option<Followed> {
+    pub async fn next(&mut self) -> Option<RecordEvent> {
         while !self.finished {
             let item = match &mut self.items {
                 Some(items) => items.next().await,
@@ -112,11 +112,11 @@ impl Follower {
     }
 
     /// Handles a lost watch: yields a reset if the store's identity changed, and otherwise backs off.
-    async fn on_watch_lost(&mut self) -> Option<Followed> {
+    async fn on_watch_lost(&mut self) -> Option<RecordEvent> {
         self.items = None;
         if self.store.identity().await.is_ok_and(|identity| identity != self.identity) {
             self.finished = true;
-            return Some(Followed::Reset(
+            return Some(RecordEvent::Reset(
                 "the bucket's 'meta' record changed: the bucket was recreated or rolled back".to_owned(),
             ));
         }
@@ -126,24 +126,24 @@ impl Follower {
         None
     }
 
-    fn read(&mut self, item: WatchItem) -> Option<Followed> {
+    fn read(&mut self, item: WatchItem) -> Option<RecordEvent> {
         self.backoff = MIN_BACKOFF;
         if let Some(error) = unsupported_format(&item) {
             self.finished = true;
-            return Some(Followed::Reset(error.to_string()));
+            return Some(RecordEvent::Reset(error.to_string()));
         }
         match item {
             WatchItem::Snapshot(entries) => {
-                Some(Followed::Snapshot(entries.into_iter().filter_map(read_entry).collect()))
+                Some(RecordEvent::Snapshot(entries.into_iter().filter_map(read_entry).collect()))
             }
-            WatchItem::Change(entry) => read_entry(entry).map(|update| Followed::Change(Box::new(update))),
+            WatchItem::Change(entry) => read_entry(entry).map(|update| RecordEvent::Change(Box::new(update))),
             WatchItem::Gap(reason) => {
                 tracing::info!(scope = ?self.scope, reason, "watch interrupted");
                 None
             }
             WatchItem::Reset(reason) => {
                 self.finished = true;
-                Some(Followed::Reset(reason))
+                Some(RecordEvent::Reset(reason))
             }
         }
     }
@@ -221,5 +221,16 @@ pub async fn read_meta(store: &dyn Store) -> Result<Option<(Revision, Meta)>, Re
         Ok(Record::Meta(meta)) => Ok(Some((revision, meta))),
         Ok(_) => Ok(None),
         Err(error) => Err(ReadMetaError::Unreadable(error.to_string())),
+    }
+}
+
+// Deprecated names.
+impl RecordWatcher {
+    /// The name of [`Self::with_rng`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `with_rng`")]
+    #[must_use]
+    pub fn with_chance(self, rng: RandomSource) -> Self {
+        self.with_rng(rng)
     }
 }

@@ -100,21 +100,21 @@ pub struct Lease {
     pub lease_ms: u64,
     /// Set if the incarnation began in a generation after the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub resumed: Option<Resumed>,
+    pub resumed: Option<RejoinInfo>,
 }
 
 /// Recovery information that an incarnation publishes after metadata loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Resumed {
+pub struct RejoinInfo {
     /// The generation in which this incarnation began. An older lease has a different one, or none.
     pub generation: Generation,
     /// The node's knowledge of the previous ring. `None` if its process has restarted since.
-    pub knew: Option<Knew>,
+    pub knew: Option<PriorKnowledge>,
 }
 
 /// A process's knowledge of the ring before it rejoined after metadata loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Knew {
+pub struct PriorKnowledge {
     /// Generation of the newest plan that it knew.
     pub generation: Generation,
     /// That plan's version.
@@ -209,7 +209,7 @@ fn is_zero(value: &u64) -> bool {
 
 /// Replica assignments reserved for a node that is offline, or has returned and is catching up.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct KeptPlaces {
+pub struct PlanReservation {
     /// The incarnation that held them. If a plan member has the same name and another incarnation, the node has
     /// returned but not yet caught up on every partition.
     pub id: NodeId,
@@ -242,7 +242,7 @@ pub struct PlanRecord {
     pub config: RingConfig,
     /// Replica assignments left vacant in `rows` for nodes that may return.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub kept: Vec<KeptPlaces>,
+    pub kept: Vec<PlanReservation>,
 }
 
 /// State of a claim.

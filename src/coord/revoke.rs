@@ -21,7 +21,8 @@ pub async fn end_lease(store: &dyn Store, node: &NodeId, timeout: Duration) -> R
     revoke_lease(store, node, timeout, &mut false).await
 }
 
-/// [`end_lease`], which also sets `maybe_applied` once a write has had no response: after an error the outcome is then unknown.
+/// [`end_lease`], which also sets `maybe_applied` once a write has had no response: after an error the outcome is then
+/// unknown.
 pub(crate) async fn revoke_lease(
     store: &dyn Store,
     node: &NodeId,

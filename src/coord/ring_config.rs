@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::types::{Consistency, CopyRules, Factor, NodeName, OnLoss, PartitionId, ReadFrom};
+use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom, ReplicationSettings};
 
 /// Operator settings of a ring. A missing record means all defaults: nothing paused, cordoned or pinned.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -58,8 +58,8 @@ impl RingConfig {
 
     /// The replication settings.
     #[must_use]
-    pub fn copy_rules(&self) -> CopyRules {
-        CopyRules { replicas: self.factor(), consistency: self.consistency, on_loss: self.on_loss }
+    pub fn replication_settings(&self) -> ReplicationSettings {
+        ReplicationSettings { replicas: self.factor(), consistency: self.consistency, on_loss: self.on_loss }
     }
 
     /// Removes the record's `format` field, which decoding collects as an unknown field.
@@ -72,5 +72,16 @@ impl RingConfig {
     #[must_use]
     pub fn known(&self) -> Self {
         Self { other: Map::new(), ..self.clone() }
+    }
+}
+
+// Deprecated names.
+impl RingConfig {
+    /// The name of [`Self::replication_settings`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `replication_settings`")]
+    #[must_use]
+    pub fn copy_rules(&self) -> ReplicationSettings {
+        self.replication_settings()
     }
 }

@@ -34,12 +34,23 @@ impl Bounds {
 
     /// Scales the log limits down to suit `memory_bytes` shared by `partitions` partitions.
     #[must_use]
-    pub fn within(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
+    pub fn scaled_to_memory(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
         let part = |of: u64| usize::try_from(memory_bytes / of).unwrap_or(usize::MAX);
         Self {
             pinned_max_bytes: self.pinned_max_bytes.min(part(32).max(Self::PINNED_MIN_BYTES)),
             log_bytes: self.log_bytes.min(part(64 * u64::from(partitions.get())).max(Self::LOG_MIN_BYTES)),
             ..self
         }
+    }
+}
+
+// Deprecated names.
+impl Bounds {
+    /// The name of [`Self::scaled_to_memory`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `scaled_to_memory`")]
+    #[must_use]
+    pub fn within(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
+        self.scaled_to_memory(memory_bytes, partitions)
     }
 }

@@ -1,4 +1,4 @@
-//! The follower's side of replication, as a pure state machine. Start at `Follower::ask`.
+//! The follower's side of replication, as a pure state machine. Start at `Follower::handle`.
 //!
 //! A follower rejects epochs below its promise, and superseded messages from its owner. A replica that is not yet
 //! consistent is discarded when the owner changes.
@@ -11,8 +11,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::bounds::Bounds;
 use super::incoming_sync::{IncomingSync, SyncChunk};
 use super::leader::Leader;
-use super::log::{Change, Log, follows};
-use super::message::{Ask, Told};
+use super::log::{Log, ReplicatedChange, follows};
+use super::message::{ReplicationRequest, ReplicationResponse};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, Time, Version};
 
@@ -23,7 +23,7 @@ pub enum Apply {
     /// Drop the partition's data.
     Clear,
     /// Apply writes in order, skipping any that is older than its entry.
-    Changes(Vec<Change>),
+    Changes(Vec<ReplicatedChange>),
     /// Apply a full-sync chunk, keeping any newer existing entries.
     Chunk {
         /// In the service's own encoding.
@@ -88,7 +88,7 @@ impl Follower {
     /// It rejects epochs below `known`. An earlier owner may not know that it was replaced, and any data it sent would
     /// never be dropped.
     #[must_use]
-    pub fn let_go(&self, known: Epoch) -> Self {
+    pub fn without_replica(&self, known: Epoch) -> Self {
         Self::new(self.promised.max(known), self.bounds)
     }
 
@@ -102,7 +102,7 @@ impl Follower {
     }
 
     /// Creates a follower for retained data that contains all writes up to `at`.
-    pub fn kept(promised: Epoch, at: Version, bounds: Bounds) -> Self {
+    pub fn restored(promised: Epoch, at: Version, bounds: Bounds) -> Self {
         let replica = CompleteReplica { log: Log::starting_at(at, bounds.log_bytes), fuzzy_until: None, stream: None };
         Self { bounds, promised, newest: 0, state: ReplicaState::Complete(replica), last_received: None }
     }
@@ -150,12 +150,12 @@ impl Follower {
 
     /// Whether the replica holds exactly the writes up to [`Follower::at`]. After a full sync, this requires all writes
     /// made during the sync.
-    pub fn is_sharp(&self) -> bool {
+    pub fn is_consistent(&self) -> bool {
         matches!(&self.state, ReplicaState::Complete(replica) if replica.is_consistent())
     }
 
     /// The highest message number received from the current owner.
-    pub fn heard(&self) -> u64 {
+    pub fn last_message_number(&self) -> u64 {
         self.newest
     }
 
@@ -182,32 +182,32 @@ impl Follower {
     }
 
     /// Marks the replica as empty after the service failed to apply an operation, and returns the response to send.
-    pub fn failed(&mut self) -> Told {
+    pub fn failed(&mut self) -> ReplicationResponse {
         self.state = ReplicaState::Empty;
-        Told::Elsewhere { at: None }
+        ReplicationResponse::Elsewhere { at: None }
     }
 
     /// During a takeover, appends the writes following `after` that were fetched from a survivor. Returns the
     /// operations to apply.
-    pub fn fetched(&mut self, after: Version, changes: Vec<Change>) -> Vec<Apply> {
+    pub fn fetched(&mut self, after: Version, changes: Vec<ReplicatedChange>) -> Vec<Apply> {
         self.append(self.promised, after, changes).0
     }
 
     /// Handles a request. Returns the operations to apply, and the response to send afterwards.
-    pub fn ask(&mut self, now: Time, request: Ask) -> (Vec<Apply>, Told) {
+    pub fn handle(&mut self, now: Time, request: ReplicationRequest) -> (Vec<Apply>, ReplicationResponse) {
         let epoch = request.epoch();
         if epoch < self.promised && holds(Guard::ReplicaEpoch) {
-            return respond_only(Told::Stale { promised: self.promised });
+            return respond_only(ReplicationResponse::Stale { promised: self.promised });
         }
-        if let Ask::Leave { .. } = request {
+        if let ReplicationRequest::Leave { .. } = request {
             return respond_only(rejected("this node does not own the partition"));
         }
-        if let Ask::Promise { epoch } = request {
-            return respond_only(Told::Promised { at: self.promise(epoch) });
+        if let ReplicationRequest::Promise { epoch } = request {
+            return respond_only(ReplicationResponse::Promised { at: self.promise(epoch) });
         }
         self.follow(epoch);
         match request {
-            Ask::Append { number, prev, changes, committed, .. } => match self.check_order(number) {
+            ReplicationRequest::Append { number, prev, changes, committed, .. } => match self.check_order(number) {
                 Ok(()) => {
                     if let Some(newest) = changes.last() {
                         self.last_received = Some((now, now.since(newest.made)));
@@ -219,20 +219,22 @@ impl Follower {
                 }
                 Err(late) => respond_only(late),
             },
-            Ask::CopyBegin { stream, since, .. } => match self.check_order(stream) {
+            ReplicationRequest::CopyBegin { stream, since, .. } => match self.check_order(stream) {
                 Ok(()) => self.begin(stream, since),
                 Err(late) => respond_only(late),
             },
-            Ask::CopyChunk { stream, number, checksum, age_ms, body, .. } => {
+            ReplicationRequest::CopyChunk { stream, number, checksum, age_ms, body, .. } => {
                 if xxh3_64(&body) != checksum {
                     return respond_only(rejected(&format!("chunk {number} is corrupt: restart the full sync")));
                 }
                 let chunk = SyncChunk { body, age: Duration::from_millis(age_ms.into()) };
                 self.chunk(now, stream, number, chunk)
             }
-            Ask::CopyEnd { stream, chunks, until, .. } => respond_only(self.end(stream, chunks, until)),
-            Ask::Fetch { after, .. } => respond_only(Told::Fetched(self.fetch(after))),
-            Ask::Promise { .. } | Ask::Leave { .. } => respond_only(Told::Promised { at: self.at() }),
+            ReplicationRequest::CopyEnd { stream, chunks, until, .. } => respond_only(self.end(stream, chunks, until)),
+            ReplicationRequest::Fetch { after, .. } => respond_only(ReplicationResponse::Fetched(self.fetch(after))),
+            ReplicationRequest::Promise { .. } | ReplicationRequest::Leave { .. } => {
+                respond_only(ReplicationResponse::Promised { at: self.at() })
+            }
         }
     }
 
@@ -253,7 +255,7 @@ impl Follower {
 
     /// Rejects a message older than the newest one received. Its sender no longer awaits the response and its content
     /// may be outdated. Above all, it must not clear a replica that has since been completed.
-    fn check_order(&mut self, number: u64) -> Result<(), Told> {
+    fn check_order(&mut self, number: u64) -> Result<(), ReplicationResponse> {
         if number < self.newest && holds(Guard::ReplicaLate) {
             return Err(rejected("superseded by a later message from the same owner; no action needed"));
         }
@@ -261,7 +263,12 @@ impl Follower {
         Ok(())
     }
 
-    fn append(&mut self, epoch: Epoch, prev: Version, mut changes: Vec<Change>) -> (Vec<Apply>, Told) {
+    fn append(
+        &mut self,
+        epoch: Epoch,
+        prev: Version,
+        mut changes: Vec<ReplicatedChange>,
+    ) -> (Vec<Apply>, ReplicationResponse) {
         let versions = || std::iter::once(prev).chain(changes.iter().map(|change| change.version));
         if let Some((before, next)) = versions().zip(versions().skip(1)).find(|(before, next)| !follows(*before, *next))
         {
@@ -270,7 +277,7 @@ impl Follower {
             )));
         }
         let ReplicaState::Complete(replica) = &mut self.state else {
-            return respond_only(Told::Elsewhere { at: None });
+            return respond_only(ReplicationResponse::Elsewhere { at: None });
         };
         let at = replica.log.tail();
         let last = changes.last().map_or(prev, |change| change.version);
@@ -279,48 +286,50 @@ impl Follower {
             None if !holds(Guard::ReplicaPrev) => changes.iter().filter(|change| change.version <= at).count(),
             // One owner's writes form a single sequence, so at this epoch the replica has them all already. Otherwise
             // its history has diverged.
-            None if at.epoch == epoch && prev < at => return respond_only(Told::At(at)),
-            None => return respond_only(Told::Elsewhere { at: Some(at) }),
+            None if at.epoch == epoch && prev < at => return respond_only(ReplicationResponse::At(at)),
+            None => return respond_only(ReplicationResponse::Elsewhere { at: Some(at) }),
         };
         changes.drain(..already);
         for change in &changes {
             replica.log.push(change.clone());
         }
         let apply = if changes.is_empty() { Vec::new() } else { vec![Apply::Changes(changes)] };
-        (apply, Told::At(last))
+        (apply, ReplicationResponse::At(last))
     }
 
-    fn begin(&mut self, stream: u64, since: Version) -> (Vec<Apply>, Told) {
+    fn begin(&mut self, stream: u64, since: Version) -> (Vec<Apply>, ReplicationResponse) {
         let is_duplicate = match &self.state {
             ReplicaState::Syncing(incoming) => incoming.stream == stream,
             ReplicaState::Complete(replica) => replica.stream == Some(stream),
             ReplicaState::Empty => false,
         };
         if is_duplicate {
-            return respond_only(Told::Accepted);
+            return respond_only(ReplicationResponse::Accepted);
         }
         self.state = ReplicaState::Syncing(IncomingSync::new(stream, since, self.bounds.held_max_bytes));
         let apply = if holds(Guard::ClearBeforeCopy) { vec![Apply::Clear] } else { Vec::new() };
-        (apply, Told::Accepted)
+        (apply, ReplicationResponse::Accepted)
     }
 
-    fn chunk(&mut self, now: Time, stream: u64, number: u32, chunk: SyncChunk) -> (Vec<Apply>, Told) {
+    fn chunk(&mut self, now: Time, stream: u64, number: u32, chunk: SyncChunk) -> (Vec<Apply>, ReplicationResponse) {
         match &mut self.state {
             ReplicaState::Syncing(incoming) if incoming.stream == stream => {
                 match incoming.receive(now, number, chunk) {
                     Ok(due) => {
                         let apply = due.into_iter().map(|SyncChunk { body, age }| Apply::Chunk { body, age });
-                        (apply.collect(), Told::Accepted)
+                        (apply.collect(), ReplicationResponse::Accepted)
                     }
                     Err(why) => respond_only(rejected(&why)),
                 }
             }
-            ReplicaState::Complete(replica) if replica.stream == Some(stream) => respond_only(Told::Accepted),
+            ReplicaState::Complete(replica) if replica.stream == Some(stream) => {
+                respond_only(ReplicationResponse::Accepted)
+            }
             _ => respond_only(unknown_full_sync()),
         }
     }
 
-    fn end(&mut self, stream: u64, chunks: u32, until: Version) -> Told {
+    fn end(&mut self, stream: u64, chunks: u32, until: Version) -> ReplicationResponse {
         match &self.state {
             ReplicaState::Syncing(incoming) if incoming.stream == stream => {
                 if let Err(why) = incoming.check_complete(chunks) {
@@ -330,14 +339,16 @@ impl Follower {
                 let at = log.tail();
                 self.state =
                     ReplicaState::Complete(CompleteReplica { log, fuzzy_until: Some(until), stream: Some(stream) });
-                Told::At(at)
+                ReplicationResponse::At(at)
             }
-            ReplicaState::Complete(replica) if replica.stream == Some(stream) => Told::At(replica.log.tail()),
+            ReplicaState::Complete(replica) if replica.stream == Some(stream) => {
+                ReplicationResponse::At(replica.log.tail())
+            }
             _ => unknown_full_sync(),
         }
     }
 
-    fn fetch(&self, after: Version) -> Vec<Change> {
+    fn fetch(&self, after: Version) -> Vec<ReplicatedChange> {
         let ReplicaState::Complete(replica) = &self.state else { return Vec::new() };
         replica.log.after(after, self.bounds.batch_max_bytes).unwrap_or_default()
     }
@@ -356,14 +367,53 @@ fn pin_uncommitted(log: &mut Log, committed: Version, bounds: &Bounds) {
     log.pin((committed > Version::default()).then_some(committed), bounds.pinned_max_bytes);
 }
 
-fn respond_only(response: Told) -> (Vec<Apply>, Told) {
+fn respond_only(response: ReplicationResponse) -> (Vec<Apply>, ReplicationResponse) {
     (Vec::new(), response)
 }
 
-fn rejected(why: &str) -> Told {
-    Told::Refused(why.to_owned())
+fn rejected(why: &str) -> ReplicationResponse {
+    ReplicationResponse::Refused(why.to_owned())
 }
 
-fn unknown_full_sync() -> Told {
+fn unknown_full_sync() -> ReplicationResponse {
     rejected("no such full sync is in progress on this node: restart it")
+}
+
+// Deprecated names.
+impl Follower {
+    /// The name of [`Self::handle`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `handle`")]
+    pub fn ask(&mut self, now: Time, request: ReplicationRequest) -> (Vec<Apply>, ReplicationResponse) {
+        self.handle(now, request)
+    }
+
+    /// The name of [`Self::without_replica`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `without_replica`")]
+    #[must_use]
+    pub fn let_go(&self, known: Epoch) -> Self {
+        self.without_replica(known)
+    }
+
+    /// The name of [`Self::restored`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `restored`")]
+    pub fn kept(promised: Epoch, at: Version, bounds: Bounds) -> Self {
+        Self::restored(promised, at, bounds)
+    }
+
+    /// The name of [`Self::is_consistent`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `is_consistent`")]
+    pub fn is_sharp(&self) -> bool {
+        self.is_consistent()
+    }
+
+    /// The name of [`Self::last_message_number`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `last_message_number`")]
+    pub fn heard(&self) -> u64 {
+        self.last_message_number()
+    }
 }

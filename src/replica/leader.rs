@@ -1,14 +1,14 @@
 //! The owner's side of replication, as a pure state machine: keeps the log and brings followers up to date from it.
 //!
 //! A write is committed once every member of the current and pending sets has it. The committed version never
-//! decreases. Start at `Leader::append`, `Leader::due` and `Leader::told`.
+//! decreases. Start at `Leader::append`, `Leader::due` and `Leader::on_response`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::bounds::Bounds;
 use super::confirm::ConfirmationState;
-use super::log::{Change, Log};
-use super::message::{Ask, Told};
+use super::log::{Log, ReplicatedChange};
+use super::message::{ReplicationRequest, ReplicationResponse};
 use super::offline::OfflineReplicas;
 use super::peer::{InFlightRequest, Peer, PeerPosition, Progress};
 use crate::types::{Epoch, NodeId, Time, Version};
@@ -24,41 +24,42 @@ pub struct Members {
     pub learners: BTreeSet<NodeId>,
 }
 
-/// Work for one follower. Report its outcome, with its number, to [`Leader::told`] or [`Leader::copied`].
+/// Work for one follower. Report its outcome, with its number, to [`Leader::on_response`] or
+/// [`Leader::finish_full_sync`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Due {
+pub struct ScheduledSend {
     /// The recipient.
     pub to: NodeId,
     /// Message number, which increases with everything that this owner sends.
     pub number: u64,
     /// The work to do.
-    pub send: Send,
+    pub send: SendKind,
 }
 
 /// What to send to a follower.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Send {
+pub enum SendKind {
     /// A single request.
-    Append(Ask),
-    /// A full sync, whose stream ID is the message number. Call [`Leader::copy_begins`] when the snapshot starts, and
-    /// [`Leader::copy_tail`] while it runs and for the [`Ask::CopyEnd`].
+    Append(ReplicationRequest),
+    /// A full sync, whose stream ID is the message number. Call [`Leader::begin_full_sync`] when the snapshot starts,
+    /// and [`Leader::full_sync_tail`] while it runs and for the [`ReplicationRequest::CopyEnd`].
     Copy,
 }
 
 /// Why a request did not yield the follower's position.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Failure {
+pub enum ReplicationFailure {
     /// No response arrived in time. The request may have been applied.
     Timeout,
     /// No subscriber is listening.
     NoResponders,
     /// A full-sync message got this response, or the snapshot failed.
-    Told(Told),
+    Told(ReplicationResponse),
 }
 
 /// A notification for the ring state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Report {
+pub enum LeaderReport {
     /// A learner has every committed write, and commits wait for it for as long as it is listed as a learner. Deliver
     /// this before the next [`Leader::set_members`].
     CaughtUp(NodeId),
@@ -94,7 +95,7 @@ pub struct Leader {
     pub(super) last_number: u64,
     pub(super) replaced: bool,
     pub(super) confirming: ConfirmationState,
-    reports: Vec<Report>,
+    reports: Vec<LeaderReport>,
 }
 
 impl Leader {
@@ -169,7 +170,7 @@ impl Leader {
                 // committed write, it still counts as caught up.
                 peer.joining = !peer.silent && peer.acknowledged().is_some_and(|at| at >= self.committed);
                 if peer.joining {
-                    self.reports.push(Report::CaughtUp(node.clone()));
+                    self.reports.push(LeaderReport::CaughtUp(node.clone()));
                 }
                 (peer.goal, peer.unacked_since, peer.silent) = (tail, None, false);
             }
@@ -182,7 +183,7 @@ impl Leader {
     /// # Errors
     ///
     /// [`OutOfOrder`] if its version is not [`Leader::next_version`].
-    pub fn append(&mut self, change: Change) -> Result<(), OutOfOrder> {
+    pub fn append(&mut self, change: ReplicatedChange) -> Result<(), OutOfOrder> {
         if change.version != self.next_version() {
             return Err(OutOfOrder { given: change.version, epoch: self.epoch, tail: self.log.tail() });
         }
@@ -192,7 +193,7 @@ impl Leader {
     }
 
     /// Returns the work to send now.
-    pub fn due(&mut self, now: Time) -> Vec<Due> {
+    pub fn due(&mut self, now: Time) -> Vec<ScheduledSend> {
         if self.replaced {
             return Vec::new();
         }
@@ -206,7 +207,7 @@ impl Leader {
         nodes.into_iter().filter_map(|node| self.due_for(now, node)).collect()
     }
 
-    fn due_for(&mut self, now: Time, to: NodeId) -> Option<Due> {
+    fn due_for(&mut self, now: Time, to: NodeId) -> Option<ScheduledSend> {
         let (tail, requested) = (self.log.tail(), self.confirming.requested);
         let peer = self.peers.get_mut(&to)?;
         if peer.sends_at(tail, requested).is_none_or(|at| now < at) {
@@ -218,7 +219,7 @@ impl Leader {
             PeerPosition::NeedsFullSync => {
                 peer.in_flight = Some(InFlightRequest::FullSync { stream: number, since: None });
                 self.last_number = number;
-                return Some(Due { to, number, send: Send::Copy });
+                return Some(ScheduledSend { to, number, send: SendKind::Copy });
             }
             PeerPosition::At(version) => match self.log.after(version, self.bounds.batch_max_bytes) {
                 Some(changes) => (version, changes),
@@ -233,12 +234,18 @@ impl Leader {
         self.last_number = number;
         // Until the set is known, report the log's base: followers need not retain writes that this node no longer has.
         let committed = if self.committed == Version::default() { self.log.base() } else { self.committed };
-        let request = Ask::Append { epoch: self.epoch, number, prev, changes, committed };
-        Some(Due { to, number, send: Send::Append(request) })
+        let request = ReplicationRequest::Append { epoch: self.epoch, number, prev, changes, committed };
+        Some(ScheduledSend { to, number, send: SendKind::Append(request) })
     }
 
-    /// Handles the outcome of a [`Send::Append`]. Ignores a response that is no longer awaited.
-    pub fn told(&mut self, now: Time, from: &NodeId, number: u64, response: Result<Told, Failure>) {
+    /// Handles the outcome of a [`SendKind::Append`]. Ignores a response that is no longer awaited.
+    pub fn on_response(
+        &mut self,
+        now: Time,
+        from: &NodeId,
+        number: u64,
+        response: Result<ReplicationResponse, ReplicationFailure>,
+    ) {
         let Some(peer) =
             self.peers.get_mut(from).filter(|peer| peer.in_flight == Some(InFlightRequest::Append { number }))
         else {
@@ -246,19 +253,19 @@ impl Leader {
         };
         peer.in_flight = None;
         match response {
-            Ok(Told::At(at)) => {
+            Ok(ReplicationResponse::At(at)) => {
                 self.record_position(from, at);
                 let peer = self.peers.get_mut(from).filter(|peer| peer.acknowledged() == Some(at));
                 peer.into_iter().for_each(|peer| peer.last_acked_number = number);
             }
-            Ok(Told::Elsewhere { at: Some(at) }) => {
+            Ok(ReplicationResponse::Elsewhere { at: Some(at) }) => {
                 if peer.position == PeerPosition::At(at) {
                     peer.not_before = now + self.bounds.resend_after;
                 }
                 self.record_position(from, at);
             }
-            Ok(Told::Elsewhere { at: None }) => self.mark_needs_full_sync(from),
-            Ok(Told::Stale { promised }) if promised > self.epoch => self.mark_replaced(promised),
+            Ok(ReplicationResponse::Elsewhere { at: None }) => self.mark_needs_full_sync(from),
+            Ok(ReplicationResponse::Stale { promised }) if promised > self.epoch => self.mark_replaced(promised),
             Ok(_) | Err(_) => peer.not_before = now + self.bounds.resend_after,
         }
         self.settle();
@@ -268,8 +275,8 @@ impl Leader {
     ///
     /// Call this before reading the snapshot's first entry, so that the snapshot includes every write up to that
     /// version.
-    pub fn copy_begins(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
-        let tail = self.copy_tail(to, stream)?;
+    pub fn begin_full_sync(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
+        let tail = self.full_sync_tail(to, stream)?;
         self.peers.get_mut(to)?.in_flight = Some(InFlightRequest::FullSync { stream, since: Some(tail) });
         self.settle();
         Some(tail)
@@ -277,7 +284,7 @@ impl Leader {
 
     /// The owner's tail, for a running full sync. Returns `None` if it was cancelled, or if the log no longer reaches
     /// back to its start.
-    pub fn copy_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
+    pub fn full_sync_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
         match self.peers.get(to)?.in_flight {
             Some(InFlightRequest::FullSync { stream: current, since })
                 if current == stream && !self.replaced && since.is_none_or(|since| self.log.contains(since)) =>
@@ -299,9 +306,9 @@ impl Leader {
         }
     }
 
-    /// Handles the outcome of a [`Send::Copy`], even a cancelled one. `Ok` means that its final message was answered
-    /// with `At`.
-    pub fn copied(&mut self, now: Time, to: &NodeId, stream: u64, result: Result<(), Failure>) {
+    /// Handles the outcome of a [`SendKind::Copy`], even a cancelled one. `Ok` means that its final message was
+    /// answered with `At`.
+    pub fn finish_full_sync(&mut self, now: Time, to: &NodeId, stream: u64, result: Result<(), ReplicationFailure>) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(to) else { return };
         let Some(InFlightRequest::FullSync { stream: current, since }) = peer.in_flight else { return };
@@ -314,7 +321,9 @@ impl Leader {
             (Ok(()), Some(since)) => {
                 (peer.position, peer.goal, peer.unacked_since) = (PeerPosition::At(since), tail, None);
             }
-            (Err(Failure::Told(Told::Stale { promised })), _) if promised > self.epoch => self.mark_replaced(promised),
+            (Err(ReplicationFailure::Told(ReplicationResponse::Stale { promised })), _) if promised > self.epoch => {
+                self.mark_replaced(promised);
+            }
             _ => {}
         }
         self.settle();
@@ -326,7 +335,7 @@ impl Leader {
     }
 
     /// Takes the pending reports. Each state change is reported once.
-    pub fn reports(&mut self) -> Vec<Report> {
+    pub fn reports(&mut self) -> Vec<LeaderReport> {
         std::mem::take(&mut self.reports)
     }
 
@@ -353,12 +362,12 @@ impl Leader {
     }
 
     /// Responds to a request that treats this owner as a follower.
-    pub fn answer(&self, request: &Ask) -> Told {
+    pub fn respond(&self, request: &ReplicationRequest) -> ReplicationResponse {
         if request.epoch() < self.epoch {
-            return Told::Stale { promised: self.epoch };
+            return ReplicationResponse::Stale { promised: self.epoch };
         }
         let (own, later) = (self.epoch, request.epoch());
-        Told::Refused(format!(
+        ReplicationResponse::Refused(format!(
             "this node owns the partition at epoch {own} and has not yet seen the claim for epoch {later}: retry"
         ))
     }
@@ -382,7 +391,7 @@ impl Leader {
     }
 
     /// The earliest return deadline of an offline node, and the bytes of writes retained only for offline nodes.
-    pub fn kept_for_absent(&self) -> Option<(Time, usize)> {
+    pub fn retained_for_absent(&self) -> Option<(Time, usize)> {
         let until = self.offline.next_deadline()?;
         Some((until, self.log.bytes().saturating_sub(self.lacking_bytes().max(self.bounds.log_bytes))))
     }
@@ -422,7 +431,7 @@ impl Leader {
             peer.goal = tail;
         }
         if peer.silent && peer.is_member() {
-            self.reports.push(Report::Heard(node.clone()));
+            self.reports.push(LeaderReport::Heard(node.clone()));
         }
         (peer.position, peer.unacked_since, peer.silent) = (PeerPosition::At(at), None, false);
     }
@@ -434,14 +443,14 @@ impl Leader {
         (peer.position, peer.unacked_since) = (PeerPosition::NeedsFullSync, None);
         if !peer.may_be_cleared() && !peer.silent {
             peer.silent = true;
-            self.reports.push(Report::Silent(node.clone()));
+            self.reports.push(LeaderReport::Silent(node.clone()));
         }
     }
 
     fn mark_replaced(&mut self, promised: Epoch) {
         if !self.replaced {
             self.replaced = true;
-            self.reports.push(Report::Stale(promised));
+            self.reports.push(LeaderReport::Stale(promised));
         }
     }
 
@@ -449,7 +458,7 @@ impl Leader {
         for (node, peer) in &mut self.peers {
             if peer.silent_at(self.bounds.silent_after).is_some_and(|at| now >= at) {
                 peer.silent = true;
-                self.reports.push(Report::Silent(node.clone()));
+                self.reports.push(LeaderReport::Silent(node.clone()));
             }
         }
     }
@@ -468,7 +477,7 @@ impl Leader {
             if near && at >= peer.goal && at >= self.committed {
                 (peer.joining, peer.full_syncs) = (true, 0);
                 self.offline.returned(&node.node);
-                self.reports.push(Report::CaughtUp(node.clone()));
+                self.reports.push(LeaderReport::CaughtUp(node.clone()));
             }
         }
         self.pin();
@@ -482,5 +491,56 @@ impl Leader {
     /// The version after which followers and learners need the log.
     fn needed_after(&self) -> Option<Version> {
         self.peers.values().filter_map(|peer| peer.needs_after(&self.log)).min()
+    }
+}
+
+// Deprecated names.
+impl Leader {
+    /// The name of [`Self::on_response`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `on_response`")]
+    pub fn told(
+        &mut self,
+        now: Time,
+        from: &NodeId,
+        number: u64,
+        response: Result<ReplicationResponse, ReplicationFailure>,
+    ) {
+        self.on_response(now, from, number, response);
+    }
+
+    /// The name of [`Self::finish_full_sync`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `finish_full_sync`")]
+    pub fn copied(&mut self, now: Time, to: &NodeId, stream: u64, result: Result<(), ReplicationFailure>) {
+        self.finish_full_sync(now, to, stream, result);
+    }
+
+    /// The name of [`Self::begin_full_sync`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `begin_full_sync`")]
+    pub fn copy_begins(&mut self, to: &NodeId, stream: u64) -> Option<Version> {
+        self.begin_full_sync(to, stream)
+    }
+
+    /// The name of [`Self::full_sync_tail`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `full_sync_tail`")]
+    pub fn copy_tail(&self, to: &NodeId, stream: u64) -> Option<Version> {
+        self.full_sync_tail(to, stream)
+    }
+
+    /// The name of [`Self::respond`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `respond`")]
+    pub fn answer(&self, request: &ReplicationRequest) -> ReplicationResponse {
+        self.respond(request)
+    }
+
+    /// The name of [`Self::retained_for_absent`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `retained_for_absent`")]
+    pub fn kept_for_absent(&self) -> Option<(Time, usize)> {
+        self.retained_for_absent()
     }
 }

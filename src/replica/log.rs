@@ -18,7 +18,7 @@ const SHRINK_THRESHOLD: usize = 64;
 
 /// One write, as the owner executed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct ReplicatedChange {
     /// The version that identifies the write.
     pub version: Version,
     /// When the write was executed, on the local clock. Not serialised: the transport sends an age and converts it
@@ -29,7 +29,7 @@ pub struct Change {
     pub body: Bytes,
 }
 
-impl Change {
+impl ReplicatedChange {
     /// The bytes that this change counts against size limits.
     pub fn weight(&self) -> usize {
         CHANGE_BYTES + self.body.len()
@@ -56,7 +56,7 @@ pub struct Log {
 
 #[derive(Debug, Clone)]
 struct LogEntry {
-    change: Change,
+    change: ReplicatedChange,
     /// Running total of bytes appended, including this write. Subtracting two totals gives the size of a range.
     up_to: u64,
 }
@@ -105,7 +105,7 @@ impl Log {
     }
 
     /// Appends a write and trims the oldest ones. The caller must have checked [`Log::accepts`].
-    pub fn push(&mut self, change: Change) {
+    pub fn push(&mut self, change: ReplicatedChange) {
         let up_to = self.up_to_tail() + change.weight() as u64;
         self.entries.push_back(LogEntry { change, up_to });
         self.trim();
@@ -113,7 +113,7 @@ impl Log {
 
     /// Returns the writes after `version`, up to `max_bytes`; the first is included whatever its size. Returns `None`
     /// if the log does not contain `version`.
-    pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<Change>> {
+    pub fn after(&self, version: Version, max_bytes: usize) -> Option<Vec<ReplicatedChange>> {
         let start = self.index_after(version)?;
         let limit = self.up_to(start).saturating_add(max_bytes as u64);
         let fits = |(nth, entry): &(usize, &LogEntry)| *nth == 0 || entry.up_to <= limit;

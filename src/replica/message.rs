@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::log::Change;
+use super::log::ReplicatedChange;
 use crate::types::{Epoch, NodeId, Version};
 
 /// Maximum number of full-sync chunks in flight. A chunk beyond this window is rejected.
@@ -16,7 +16,7 @@ pub const CHUNK_WINDOW: u32 = 8;
 
 /// A replication request. All but `Leave` go to a replica, from the owner or from a node that is taking over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum ReplicationRequest {
     /// Appends the writes that follow `prev`. With no changes, it only probes the follower's position.
     Append {
         /// The owner's epoch.
@@ -26,7 +26,7 @@ pub enum Ask {
         /// The position that the owner believes the follower has reached.
         prev: Version,
         /// The writes, in order and without gaps.
-        changes: Vec<Change>,
+        changes: Vec<ReplicatedChange>,
         /// The version that every member has. The follower retains later writes, because a successor may lack them. For
         /// compatibility it is sent after the original fields, and is the default if the owner omits it.
         #[serde(skip)]
@@ -36,7 +36,7 @@ pub enum Ask {
     CopyBegin {
         /// The owner's epoch.
         epoch: Epoch,
-        /// Identifies the full sync. Taken from the same counter as the `number` of [`Ask::Append`].
+        /// Identifies the full sync. Taken from the same counter as the `number` of [`ReplicationRequest::Append`].
         stream: u64,
         /// The owner's latest version before its snapshot began.
         since: Version,
@@ -90,7 +90,7 @@ pub enum Ask {
     },
 }
 
-impl Ask {
+impl ReplicationRequest {
     /// Builds a chunk and computes its checksum.
     pub fn chunk(epoch: Epoch, stream: u64, number: u32, age: Duration, body: Bytes) -> Self {
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
@@ -111,9 +111,9 @@ impl Ask {
     }
 }
 
-/// The response to an [`Ask`].
+/// The response to an [`ReplicationRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Told {
+pub enum ReplicationResponse {
     /// The replica has exactly the requester's history up to this version.
     At(Version),
     /// The replica is not at the position that the requester expected.
@@ -134,7 +134,7 @@ pub enum Told {
         at: Option<Version>,
     },
     /// The requested writes, as many as fit. Empty if there are none, or if the log does not contain the position.
-    Fetched(Vec<Change>),
+    Fetched(Vec<ReplicatedChange>),
     /// The request was rejected. The text gives the reason and the remedy.
     Refused(String),
 }

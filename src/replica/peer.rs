@@ -140,19 +140,19 @@ impl Peer {
         self.unacked_since.filter(|_| monitored).map(|since| since + silent_after)
     }
 
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn standing(&self) -> PeerState {
         match (self.in_flight, self.position) {
-            (Some(InFlightRequest::FullSync { .. }), _) => Standing::Copying,
-            (_, PeerPosition::At(_)) => Standing::Following,
-            (_, PeerPosition::Unknown) => Standing::Asked,
-            (_, PeerPosition::NeedsFullSync) => Standing::Apart,
+            (Some(InFlightRequest::FullSync { .. }), _) => PeerState::Copying,
+            (_, PeerPosition::At(_)) => PeerState::Following,
+            (_, PeerPosition::Unknown) => PeerState::Asked,
+            (_, PeerPosition::NeedsFullSync) => PeerState::Apart,
         }
     }
 }
 
 /// A follower's replication state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum PeerState {
     /// Its position is not yet known.
     Asked,
     /// It is replicating from the owner's log.
@@ -171,7 +171,7 @@ pub struct Progress {
     /// Whether it is in the in-sync set, or in a pending change to the set.
     pub member: bool,
     /// Its replication state.
-    pub standing: Standing,
+    pub standing: PeerState,
     /// The version up to which it has acknowledged every write.
     pub acknowledged: Option<Version>,
     /// Bytes of unacknowledged writes, or `None` if the log does not go back far enough.

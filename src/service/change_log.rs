@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use crate::replica::Change;
+use crate::replica::ReplicatedChange;
 use crate::types::{Consistency, NodeName, Version};
 
 /// The replication state of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Copies {
+pub struct ReplicationState {
     /// Number of in-sync replicas, including the owner's. While the set is changing, the smaller of the old and new
     /// sizes.
     pub in_sync: usize,
@@ -20,13 +20,13 @@ pub struct Copies {
     pub consistency: Consistency,
 }
 
-impl Copies {
+impl ReplicationState {
     /// The state of an unreplicated partition.
     pub const ONE: Self = Self { in_sync: 1, factor: 1, consistency: Consistency::Eventual };
 
     /// Whether enough replicas are in sync for `level`.
     pub const fn suffice_for(&self, level: Consistency) -> bool {
-        self.in_sync >= level.copies_needed(self.factor)
+        self.in_sync >= level.replicas_needed(self.factor)
     }
 }
 
@@ -39,17 +39,17 @@ pub struct NotCommitted;
 pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// Appends the next change, without blocking. Versions must have the grant's epoch and count 1, 2, 3, … Call this
     /// under the service's own lock, so that changes are logged in the order they were applied.
-    fn append(&self, change: Change);
+    fn append(&self, change: ReplicatedChange);
 
     /// Returns the current replication state.
-    fn copies(&self) -> Copies;
+    fn copies(&self) -> ReplicationState;
 
     /// Waits until every in-sync replica has all changes up to `version`, and returns the replica count. There is no
     /// timeout: an unresponsive replica is removed from the set, and the caller has its own deadline.
     ///
     /// # Errors
     /// [`NotCommitted`] if the grant ends first.
-    fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>>;
+    fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>>;
 
     /// Whether the replicas lag so far that the backlog uses memory needed elsewhere. If so, writes wait for
     /// replication at every consistency level. Defaults to false.

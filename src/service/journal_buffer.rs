@@ -18,7 +18,7 @@ const EXPECTED_CODES: [ErrorCode; 2] = [ErrorCode::PreconditionFailed, ErrorCode
 /// A type is two lowercase words joined by a dot, such as `job.failed`. The fields are a JSON object of up to 32 KiB.
 /// Invalid entries are also counted as missed.
 #[derive(Debug, Default)]
-pub struct Notes(Mutex<BTreeMap<&'static str, EntriesOfType>>);
+pub struct JournalBuffer(Mutex<BTreeMap<&'static str, EntriesOfType>>);
 
 #[derive(Debug, Default)]
 struct EntriesOfType {
@@ -35,7 +35,7 @@ impl EntriesOfType {
     }
 }
 
-impl Notes {
+impl JournalBuffer {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, EntriesOfType>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn repeats_are_counted_and_a_flood_of_one_type_leaves_room_for_others() {
-        let buffer = Notes::default();
+        let buffer = JournalBuffer::default();
         for number in 0..1000 {
             buffer.add("b.flood", json!({}));
             buffer.count("a.repeats", "same", || json!({ "first": number }));

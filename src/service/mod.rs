@@ -15,14 +15,14 @@ use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use change_log::{ChangeLog, Copies, NotCommitted};
+pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
-pub use journal_buffer::Notes;
+pub use journal_buffer::JournalBuffer;
 
 use crate::health::Vitals;
-use crate::replica::Change;
-use crate::types::{Consistency, ErrorCode, Once, PartitionId};
+use crate::replica::ReplicatedChange;
+use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
 
 /// Any error of a service.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -60,7 +60,7 @@ pub struct Request {
     pub remaining: Duration,
     /// The request ID, if the request may be delivered more than once. A service that deduplicates replays its first
     /// response.
-    pub once: Option<Once>,
+    pub once: Option<DedupInfo>,
 }
 
 impl Request {
@@ -293,7 +293,7 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// An error discards the replica and restarts its sync.
-    fn copy_changes(&self, partition: PartitionId, changes: &[Change]) -> Result<(), BoxError> {
+    fn copy_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> Result<(), BoxError> {
         let _ = (partition, changes);
         Ok(())
     }
@@ -309,8 +309,8 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Serves a read-only request from the local replica, for example while the owner is not responding. The result may
-    /// lack the owner's latest writes. `default_level` is the consistency level for requests that specify none; a replica may
-    /// respond only at `eventual`.
+    /// lack the owner's latest writes. `default_level` is the consistency level for requests that specify none; a
+    /// replica may respond only at `eventual`.
     ///
     /// # Errors
     /// Fails if a replica cannot serve the request. The default always fails.
@@ -358,7 +358,7 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Provides the collector for journal entries. Called once at startup, if the node keeps a journal.
-    fn note_in(&self, journal: Arc<Notes>) {
+    fn note_in(&self, journal: Arc<JournalBuffer>) {
         let _ = journal;
     }
 
@@ -369,3 +369,13 @@ pub trait Service: Send + Sync + 'static {
         let _ = partition;
     }
 }
+
+/// The name of [`JournalBuffer`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `JournalBuffer`")]
+pub type Notes = JournalBuffer;
+
+/// The name of [`ReplicationState`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ReplicationState`")]
+pub type Copies = ReplicationState;

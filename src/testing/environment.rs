@@ -9,11 +9,11 @@ use bytes::Bytes;
 
 use super::clock::SimulatedClock;
 use super::faults::{FaultKind, StoreFaults};
-use super::observer::{Observed, OptionalObserver, StoreChange, Write};
+use super::observer::{Observed, ObservedWrite, OptionalObserver, StoreChange};
 use super::store_connection::{DelayRange, StoreConnection};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Revision, Store, StoreError};
-use crate::types::{Chance, Clock, Process};
+use crate::types::{Clock, Process, RandomSource};
 
 /// See the [module](self).
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct SimEnvironment {
     pub(super) store: MemStore,
     /// Runs in-flight operations, which belong to no node.
     pub(super) process: Process,
-    rng: Chance,
+    rng: RandomSource,
     observer: OptionalObserver,
     faults: Mutex<StoreFaults>,
     /// Whether JetStream is unresponsive: no write is acknowledged and watches stall.
@@ -44,7 +44,12 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl SimEnvironment {
-    pub(super) fn new(clock: SimulatedClock, store: MemStore, rng: Chance, observer: OptionalObserver) -> Arc<Self> {
+    pub(super) fn new(
+        clock: SimulatedClock,
+        store: MemStore,
+        rng: RandomSource,
+        observer: OptionalObserver,
+    ) -> Arc<Self> {
         Arc::new(Self {
             clock,
             store,
@@ -134,8 +139,14 @@ impl SimEnvironment {
         lag
     }
 
-    pub(super) fn write(&self, connection: &StoreConnection, key: &str, expected: Revision, value: Bytes) -> Write {
-        Write {
+    pub(super) fn write(
+        &self,
+        connection: &StoreConnection,
+        key: &str,
+        expected: Revision,
+        value: Bytes,
+    ) -> ObservedWrite {
+        ObservedWrite {
             number: self.writes.fetch_add(1, Ordering::SeqCst) + 1,
             by: connection.node_process.clone(),
             heartbeat: connection.heartbeat,
@@ -167,7 +178,7 @@ impl SimEnvironment {
     }
 
     /// Processes a write that has reached the store. Returns `None` if the write or its response is lost.
-    pub(super) async fn decide(&self, write: &Write, fate: &WriteFate) -> Option<Result<Revision, CasError>> {
+    pub(super) async fn decide(&self, write: &ObservedWrite, fate: &WriteFate) -> Option<Result<Revision, CasError>> {
         let mut fault = fate.fault;
         if self.is_silent() {
             self.count_fault(FaultKind::JetStreamSilent);

@@ -47,7 +47,7 @@ impl TestRing {
     }
 
     /// Simulates a NATS outage for all nodes, including those added later. Combines with each node's own link state.
-    pub fn set_away(&self, link: Link) {
+    pub fn set_nats_outage(&self, link: Link) {
         if link != Link::Up && self.outage() == Link::Up {
             self.env.count_fault(FaultKind::NatsAway);
         }
@@ -101,7 +101,7 @@ impl TestRing {
 
     /// Runs the garbage collection that nodes run every few minutes: the coordinator removes the records of stopped
     /// nodes that have not been written for `max_age` (an hour in production). Returns the names of those nodes.
-    pub async fn tidy(&self, max_age: Duration) -> Vec<NodeName> {
+    pub async fn collect_garbage(&self, max_age: Duration) -> Vec<NodeName> {
         let nodes: Vec<Ring> = self
             .members()
             .values()
@@ -136,8 +136,8 @@ impl TestRing {
     }
 
     /// Returns how often each kind of fault has occurred, including zero counts.
-    pub fn fired(&self) -> BTreeMap<FaultKind, u64> {
-        let (bus, watches) = (self.switch.fired(), self.store().fired());
+    pub fn fault_counts(&self) -> BTreeMap<FaultKind, u64> {
+        let (bus, watches) = (self.switch.fired(), self.store().fault_counts());
         let mut counts: BTreeMap<FaultKind, u64> = FaultKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
         counts.extend(self.env.fault_counts());
         counts.extend([
@@ -151,5 +151,29 @@ impl TestRing {
             (FaultKind::SubscribedLate, bus.subscribed_late),
         ]);
         counts
+    }
+}
+
+// Deprecated names.
+impl TestRing {
+    /// The name of [`Self::fault_counts`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `fault_counts`")]
+    pub fn fired(&self) -> BTreeMap<FaultKind, u64> {
+        self.fault_counts()
+    }
+
+    /// The name of [`Self::collect_garbage`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `collect_garbage`")]
+    pub async fn tidy(&self, max_age: Duration) -> Vec<NodeName> {
+        self.collect_garbage(max_age).await
+    }
+
+    /// The name of [`Self::set_nats_outage`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `set_nats_outage`")]
+    pub fn set_away(&self, link: Link) {
+        self.set_nats_outage(link);
     }
 }

@@ -26,34 +26,60 @@ pub struct StoreFaults {
 
 /// The kinds of injected fault, for counting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[allow(missing_docs)] // Each fault is documented on the method or field that injects it.
 pub enum FaultKind {
+    /// `TestRing::crash` killed a node.
     Crash,
+    /// `TestRing::pause` froze a node.
     Pause,
+    /// `TestRing::wedge` stopped a node's main loop.
     Wedge,
+    /// A node's connections were closed.
     LinkDown,
+    /// A node's outgoing traffic was blocked.
     LinkMute,
+    /// A node's incoming traffic was blocked.
     LinkDeaf,
+    /// A node's traffic was blocked in both directions.
     LinkSilent,
+    /// Only a node's data connection failed.
     DataLinkAlone,
+    /// Only a node's heartbeat connection failed.
     HeartbeatLinkAlone,
+    /// A NATS outage began for all nodes.
     NatsAway,
+    /// A write arrived while JetStream was unresponsive.
     JetStreamSilent,
+    /// A write was lost before it reached the store.
     WriteLost,
+    /// The response to a write was lost.
     WriteUnanswered,
+    /// A write was delayed.
     WriteLate,
+    /// A write was rejected with a spurious conflict.
     WriteConflict,
+    /// A change was delayed on a watch.
     WatchLagged,
+    /// A watch delivered a change twice.
     WatchRepeated,
+    /// A watch replaced a change with a gap and a new snapshot.
     WatchGap,
+    /// The store lost its latest writes.
     Rollback,
+    /// The store was deleted and recreated.
     StoreRecreated,
+    /// A key was removed by expiry or garbage collection.
     CleanUp,
+    /// A message was delayed.
     MessageDelayed,
+    /// A message was delivered out of order.
     MessageReordered,
+    /// A message was delivered twice.
     MessageDuplicated,
+    /// A message was lost at random.
     MessageLost,
+    /// A message was silently dropped on its way out of or into a bus.
     MessageSwallowed,
+    /// A subscription took effect late.
     SubscribedLate,
 }
 

@@ -19,7 +19,7 @@ use crate::rpc::Message;
 use crate::rpc::mem::{MemBus, MemSwitch, Tap};
 use crate::rpc::server::RequestObserver;
 use crate::service::Service;
-use crate::types::{Chance, PartitionId, Process};
+use crate::types::{PartitionId, Process, RandomSource};
 
 /// Limit on incoming handoff state per node, the same as in production.
 const STAGING_BYTES: usize = 256 * 1024 * 1024;
@@ -96,7 +96,7 @@ pub(super) fn build_fakes(
     node: TestNode,
     number: u32,
     service: Arc<dyn Service>,
-    rng: Chance,
+    rng: RandomSource,
 ) -> (NodeParts, NodeControls) {
     let node_process = NodeProcess { node: node.name.clone(), number };
     let clock = env.clock.at_rate(node.clock_rate);

@@ -125,11 +125,13 @@
 //!
 //! These faults affect all nodes:
 //!
-//! - [`TestRing::set_away`] simulates an outage of NATS, and [`TestRing::set_jetstream_silent`] of JetStream only.
+//! - [`TestRing::set_nats_outage`] simulates an outage of NATS, and [`TestRing::set_jetstream_silent`] of JetStream
+//!   only.
 //! - [`TestRing::set_store_faults`] and [`TestRing::set_bus_faults`] make writes, watches and messages fail at random.
 //! - [`TestRing::roll_back`] and [`TestRing::recreate_store`] simulate metadata loss.
 //!
-//! [`TestRing::fired`] counts the injected faults. [`TestRing::store`] and [`TestRing::switch`] return the fakes.
+//! [`TestRing::fault_counts`] counts the injected faults. [`TestRing::store`] and [`TestRing::switch`] return the
+//! fakes.
 //!
 //! # Observing a ring
 //! An [`Observer`], set with [`TestRingBuilder::observer`], sees each write as it is sent, applied or rejected, and
@@ -148,7 +150,7 @@
 //!   soon as they are published, unless they are delayed.
 //! - **Replay.** The same seed reproduces a run in any process, down to each message's bytes and each hook's
 //!   millisecond. The test must start on its own runtime with `start_paused = true`, or the first millisecond is
-//!   fractional. The service must be deterministic: use [`TestRing::chance`], and avoid `spawn_blocking` and unbiased
+//!   fractional. The service must be deterministic: use [`TestRing::fork_rng`], and avoid `spawn_blocking` and unbiased
 //!   `select!`. For the cache, use `CacheService::within` with [`TestRing::process`].
 
 mod builder;
@@ -167,7 +169,12 @@ mod store_connection;
 pub use builder::{TestNode, TestRingBuilder};
 pub use faults::{FaultKind, StoreFaults};
 pub use link::Link;
-pub use observer::{NodeProcess, Observed, Observer, ProcessChange, StoreChange, Write};
+pub use observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
 pub use ring::{TestRing, Unsettled};
 
 pub use crate::rpc::mem::{BusFaults, BusFired};
+
+/// The name of [`ObservedWrite`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ObservedWrite`")]
+pub type Write = ObservedWrite;

@@ -38,7 +38,7 @@ impl fmt::Display for NodeProcess {
 
 /// A compare-and-set write to the store.
 #[derive(Debug, Clone)]
-pub struct Write {
+pub struct ObservedWrite {
     /// The sequence number among all writes of the ring, from 1, in sending order.
     pub number: u64,
     /// The sender.
@@ -61,19 +61,19 @@ pub struct Write {
 #[derive(Debug)]
 pub enum Observed<'a> {
     /// A node sent a write.
-    Sent(&'a Write),
+    Sent(&'a ObservedWrite),
     /// The store applied or rejected a write. This may happen long after the sender has timed out, and the sender may
     /// never learn the outcome. A write lost in transit produces no such event.
     Decided {
         /// The write.
-        write: &'a Write,
+        write: &'a ObservedWrite,
         /// The store's decision.
         outcome: &'a Result<Revision, CasError>,
     },
     /// A node received the result of its write, or timed out.
     Answered {
         /// The write.
-        write: &'a Write,
+        write: &'a ObservedWrite,
         /// The result that the node saw.
         outcome: &'a Result<Revision, CasError>,
         /// The current time on the node's clock.

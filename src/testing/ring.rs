@@ -22,7 +22,7 @@ use crate::node::{NodeError, Ring};
 use crate::rpc::mem::{MemBus, MemSwitch};
 use crate::rpc::{Bus, CallError, Caller, How, Message, Reply, RequestError, Resend, subject};
 use crate::service::Service;
-use crate::types::{Chance, Clock, Epoch, KeyHash, NodeName, PartitionId, Process, ReadFrom};
+use crate::types::{Clock, Epoch, KeyHash, NodeName, PartitionId, Process, RandomSource, ReadFrom};
 
 /// Interval, in simulated time, between checks of whether the ring has settled.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,7 +45,7 @@ pub struct TestRing {
     processes: Mutex<BTreeMap<NodeName, u32>>,
     /// The NATS outage that affects all connections.
     outage: Mutex<Link>,
-    rng: Chance,
+    rng: RandomSource,
     /// Records cached by the last settle check.
     records: Mutex<settle::RecordCache>,
 }
@@ -79,7 +79,7 @@ impl TestRing {
     }
 
     pub(super) fn from_settings(settings: TestRingBuilder, clock: SimulatedClock) -> Self {
-        let rng = Chance::seeded(settings.seed);
+        let rng = RandomSource::seeded(settings.seed);
         let observer = OptionalObserver(settings.observer.clone());
         let env = SimEnvironment::new(clock, MemStore::new(rng.number()), rng.fork(), observer);
         let switch = MemSwitch::under(rng.number(), env.process.clone());
@@ -169,7 +169,7 @@ impl TestRing {
     }
 
     /// The names of all running nodes that are not frozen, wedged or affected by a link fault.
-    pub fn takes_part(&self) -> Vec<NodeName> {
+    pub fn participating_nodes(&self) -> Vec<NodeName> {
         self.members().iter().filter(|(_, member)| member.is_participating()).map(|(name, _)| name.clone()).collect()
     }
 
@@ -290,7 +290,7 @@ impl TestRing {
     }
 
     /// Like `crash`, but a supervisor sees the exit and ends the node's lease.
-    pub async fn crash_seen(&self, name: &str) {
+    pub async fn crash_supervised(&self, name: &str) {
         let seen =
             self.with_member(name, |member| member.ring.life().map(|node_id| (node_id, member.supervisor_store())));
         self.crash(name).await;
@@ -381,7 +381,7 @@ impl TestRing {
     }
 
     /// An RNG derived from the ring's seed, for services and workloads. Drawing from it does not affect the ring.
-    pub fn chance(&self) -> Chance {
+    pub fn fork_rng(&self) -> RandomSource {
         self.rng.fork()
     }
 
@@ -461,5 +461,29 @@ impl AnyNode {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let through = members.values().find(|member| member.is_participating()).map(|member| member.ring.clone());
         through.unwrap_or_else(|| panic!("cannot make the call: the ring has no participating node"))
+    }
+}
+
+// Deprecated names.
+impl TestRing {
+    /// The name of [`Self::fork_rng`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `fork_rng`")]
+    pub fn chance(&self) -> RandomSource {
+        self.fork_rng()
+    }
+
+    /// The name of [`Self::participating_nodes`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `participating_nodes`")]
+    pub fn takes_part(&self) -> Vec<NodeName> {
+        self.participating_nodes()
+    }
+
+    /// The name of [`Self::crash_supervised`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `crash_supervised`")]
+    pub async fn crash_seen(&self, name: &str) {
+        self.crash_supervised(name).await;
     }
 }

@@ -14,7 +14,7 @@ use super::clock::SimulatedClock;
 use super::delayed_watch;
 use super::environment::{SimEnvironment, WriteFate};
 use super::link::Link;
-use super::observer::{NodeProcess, Observed, Write};
+use super::observer::{NodeProcess, Observed, ObservedWrite};
 use crate::coord::mem::MemStore;
 use crate::coord::{CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchScope, WatchStream};
 use crate::rpc::mem::MemBus;
@@ -85,7 +85,8 @@ impl StoreConnection {
         self.changed.notify_waiters();
     }
 
-    /// Waits until the link satisfies `carries`. Returns false if the connection has closed since `disconnects` was read.
+    /// Waits until the link satisfies `carries`. Returns false if the connection has closed since `disconnects` was
+    /// read.
     async fn until(&self, disconnects: u64, carries: impl Fn(Link) -> bool) -> bool {
         loop {
             let changed = self.changed.notified();
@@ -116,7 +117,12 @@ type CasOutcome = Result<Revision, CasError>;
 
 impl SimulatedStore {
     /// Simulates a write's round trip. Returns `None` if the sender never gets a response.
-    async fn round_trip(self, write: Arc<Write>, fate: WriteFate, response_delay: Duration) -> Option<CasOutcome> {
+    async fn round_trip(
+        self,
+        write: Arc<ObservedWrite>,
+        fate: WriteFate,
+        response_delay: Duration,
+    ) -> Option<CasOutcome> {
         let disconnects = self.connection.disconnects();
         // Data sent during a silent outage arrives once it ends, unless the connection was closed.
         if !self.connection.until(disconnects, Link::carries_out).await {
@@ -132,7 +138,7 @@ impl SimulatedStore {
         (arrives && !self.env.is_silent()).then_some(outcome)
     }
 
-    async fn outcome(&self, write: &Arc<Write>) -> Option<CasOutcome> {
+    async fn outcome(&self, write: &Arc<ObservedWrite>) -> Option<CasOutcome> {
         let (fate, response_delay) = self.env.fate(&self.connection);
         let trip = self.clone().round_trip(Arc::clone(write), fate, response_delay);
         if fate.outbound_delay.is_zero() && response_delay.is_zero() && self.connection.link() == Link::Up {

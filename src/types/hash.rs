@@ -4,7 +4,8 @@
 //! partition. There are two hash functions:
 //! - `xxh3`: XXH3-64 of the raw bytes (seed 0), then the jump consistent hash of Lamping and Veach, "A Fast, Minimal
 //!   Memory, Consistent Hash Algorithm" (2014), into the number of partitions;
-//! - `nats`: FNV-1a (32 bit) of the raw bytes, modulo the number of partitions, as the NATS server's own `{{partition(…)}}`.
+//! - `nats`: FNV-1a (32 bit) of the raw bytes, modulo the number of partitions, as the NATS server's own
+//!   `{{partition(…)}}`.
 
 use std::fmt;
 use std::str::FromStr;

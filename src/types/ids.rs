@@ -320,8 +320,8 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. The first half
-    /// of `id` identifies the memory that holds the replicas, so incarnations that share it share them. Earlier
+    /// Whether this incarnation inherits the replicas of `previous`, another incarnation of the same name. The first
+    /// half of `id` identifies the memory that holds the replicas, so incarnations that share it share them. Earlier
     /// versions randomise the whole ID on every start.
     pub fn continues(&self, previous: &Self) -> bool {
         let (ours, theirs) = (self.id.as_u64_pair().0, previous.id.as_u64_pair().0);

@@ -30,13 +30,40 @@ pub use ids::{
     PartitionId, RingName,
 };
 pub use process::Process;
-pub use random::Chance;
+pub use random::RandomSource;
 pub use read_from::{ReadFrom, UnknownReadFrom};
-pub use replication::{Consistency, CopyRules, Factor, InvalidFactor, OnLoss, UnknownConsistency, UnknownOnLoss};
-pub use request_id::{InvalidRequestName, Once, REQUEST_NAME_MAX_BYTES, RequestId};
+pub use replication::{
+    Consistency, Factor, InvalidFactor, OnLoss, ReplicationSettings, UnknownConsistency, UnknownOnLoss,
+};
+pub use request_id::{DedupInfo, InvalidRequestId, REQUEST_ID_MAX_BYTES, RequestId};
 pub(crate) use restart::panics;
 pub(crate) use striped::Striped;
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::within;
 pub use version::{Version, VersionError};
+
+/// The name of [`RandomSource`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RandomSource`")]
+pub type Chance = RandomSource;
+
+/// The name of [`DedupInfo`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `DedupInfo`")]
+pub type Once = DedupInfo;
+
+/// The name of [`ReplicationSettings`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ReplicationSettings`")]
+pub type CopyRules = ReplicationSettings;
+
+/// The name of [`InvalidRequestId`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `InvalidRequestId`")]
+pub type InvalidRequestName = InvalidRequestId;
+
+/// The name of [`REQUEST_ID_MAX_BYTES`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `REQUEST_ID_MAX_BYTES`")]
+pub const REQUEST_NAME_MAX_BYTES: usize = REQUEST_ID_MAX_BYTES;

@@ -1,6 +1,6 @@
 //! An injectable source of randomness, so that simulations are reproducible.
 //!
-//! Production uses the operating system's entropy. [`Chance::seeded`] yields the same sequence on every run.
+//! Production uses the operating system's entropy. [`RandomSource::seeded`] yields the same sequence on every run.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,11 +11,11 @@ use uuid::Uuid;
 
 /// A random number generator. Clones share its state.
 #[derive(Debug, Clone, Default)]
-pub struct Chance {
+pub struct RandomSource {
     seeded: Option<Arc<Mutex<SmallRng>>>,
 }
 
-impl Chance {
+impl RandomSource {
     /// A generator seeded by the operating system.
     pub fn real() -> Self {
         Self::default()
@@ -88,21 +88,21 @@ mod tests {
 
     #[test]
     fn a_seeded_rng_is_deterministic_and_the_real_one_is_not() {
-        let draw = |rng: Chance| (rng.number(), rng.uuid(), rng.up_to(1000), rng.fork().number());
-        assert_eq!(draw(Chance::seeded(7)), draw(Chance::seeded(7)));
-        assert_ne!(draw(Chance::seeded(7)), draw(Chance::seeded(8)));
-        assert_ne!(draw(Chance::real()), draw(Chance::real()));
+        let draw = |rng: RandomSource| (rng.number(), rng.uuid(), rng.up_to(1000), rng.fork().number());
+        assert_eq!(draw(RandomSource::seeded(7)), draw(RandomSource::seeded(7)));
+        assert_ne!(draw(RandomSource::seeded(7)), draw(RandomSource::seeded(8)));
+        assert_ne!(draw(RandomSource::real()), draw(RandomSource::real()));
     }
 
     #[test]
     fn uuids_are_version_4() {
-        assert_eq!(Chance::seeded(1).uuid().get_version_num(), 4);
-        assert_eq!(Chance::real().uuid().get_version_num(), 4);
+        assert_eq!(RandomSource::seeded(1).uuid().get_version_num(), 4);
+        assert_eq!(RandomSource::real().uuid().get_version_num(), 4);
     }
 
     #[test]
     fn jitter_stays_between_half_and_whole() {
-        let (rng, pause) = (Chance::seeded(1), Duration::from_secs(1));
+        let (rng, pause) = (RandomSource::seeded(1), Duration::from_secs(1));
         assert!((0..100).all(|_| (pause / 2..=pause).contains(&rng.jittered(pause))));
     }
 }

@@ -101,7 +101,7 @@ impl Consistency {
     pub const ALL: [Self; 3] = [Self::Eventual, Self::Quorum, Self::Strong];
 
     /// The number of in-sync replicas that this level requires, including the owner's.
-    pub const fn copies_needed(self, factor: usize) -> usize {
+    pub const fn replicas_needed(self, factor: usize) -> usize {
         match self {
             Self::Eventual => 1,
             Self::Quorum => factor / 2 + 1,
@@ -180,13 +180,23 @@ impl fmt::Display for OnLoss {
 
 /// A ring's replication settings, shared by all its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct CopyRules {
+pub struct ReplicationSettings {
     /// The number of replicas of each partition, including the owner's.
     pub replicas: Factor,
     /// The consistency level of requests that specify none.
     pub consistency: Consistency,
     /// The policy for a partition that has lost all its replicas.
     pub on_loss: OnLoss,
+}
+
+// Deprecated names.
+impl Consistency {
+    /// The name of [`Self::replicas_needed`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `replicas_needed`")]
+    pub const fn copies_needed(self, factor: usize) -> usize {
+        self.replicas_needed(factor)
+    }
 }
 
 #[cfg(test)]
@@ -215,7 +225,7 @@ mod tests {
             assert_eq!(serde_json::to_string(&level).unwrap(), format!("\"{level}\""));
         }
         assert!("Strong".parse::<Consistency>().unwrap_err().to_string().contains("'Strong'"));
-        let needed = |level: Consistency| [1, 2, 3, 4, 5].map(|factor| level.copies_needed(factor));
+        let needed = |level: Consistency| [1, 2, 3, 4, 5].map(|factor| level.replicas_needed(factor));
         assert_eq!(needed(Consistency::Eventual), [1, 1, 1, 1, 1]);
         assert_eq!(needed(Consistency::Quorum), [1, 2, 2, 3, 3]);
         assert_eq!(needed(Consistency::Strong), [1, 2, 3, 4, 5]);

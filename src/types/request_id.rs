@@ -5,10 +5,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Chance, Time};
+use super::{RandomSource, Time};
 
 /// Maximum length of a user-supplied request ID, in bytes.
-pub const REQUEST_NAME_MAX_BYTES: usize = 64;
+pub const REQUEST_ID_MAX_BYTES: usize = 64;
 
 /// A 128-bit request ID, either generated where the request enters the ring or hashed from a user-supplied ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -16,26 +16,26 @@ pub struct RequestId(u128);
 
 /// An invalid user-supplied request ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid request ID of {0} bytes: expected 1 to {REQUEST_NAME_MAX_BYTES} printable ASCII characters")]
-pub struct InvalidRequestName(usize);
+#[error("invalid request ID of {0} bytes: expected 1 to {REQUEST_ID_MAX_BYTES} printable ASCII characters")]
+pub struct InvalidRequestId(usize);
 
 impl RequestId {
     /// Generates a random ID. Its top 16 bits are zero, to distinguish it from a user-supplied ID.
-    pub fn draw(rng: &Chance) -> Self {
+    pub fn generate(rng: &RandomSource) -> Self {
         Self((u128::from(rng.number() >> 16) << 64) | u128::from(rng.number()))
     }
 
-    /// Like `draw`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then sort by
-    /// age, so the owner's index changes only at its ends, which stay in the CPU cache.
-    pub(crate) fn draw_at(rng: &Chance, now: Time) -> Self {
+    /// Like `generate`, but replaces 32 of the 112 random bits with the time in milliseconds. One sender's IDs then
+    /// sort by age, so the owner's index changes only at its ends, which stay in the CPU cache.
+    pub(crate) fn draw_at(rng: &RandomSource, now: Time) -> Self {
         const RANDOM_BITS: u32 = 80;
         let millisecond = u128::from(now.as_nanos() / 1_000_000) & u128::from(u32::MAX);
-        Self((millisecond << RANDOM_BITS) | (Self::draw(rng).0 % (1 << RANDOM_BITS)))
+        Self((millisecond << RANDOM_BITS) | (Self::generate(rng).0 % (1 << RANDOM_BITS)))
     }
 
     /// Whether the ID was generated. Only its creator sends such an ID, and it marks every retry. One in 65536
     /// user-supplied IDs also looks generated.
-    pub const fn is_drawn(self) -> bool {
+    pub const fn is_generated(self) -> bool {
         self.0 >> 112 == 0
     }
 
@@ -43,11 +43,11 @@ impl RequestId {
     /// different request.
     ///
     /// # Errors
-    /// [`InvalidRequestName`] if `name` is empty, too long, or not printable ASCII.
-    pub fn named(name: &[u8], operation: &str, key: &[u8]) -> Result<Self, InvalidRequestName> {
+    /// [`InvalidRequestId`] if `name` is empty, too long, or not printable ASCII.
+    pub fn named(name: &[u8], operation: &str, key: &[u8]) -> Result<Self, InvalidRequestId> {
         let printable = name.iter().all(|byte| matches!(byte, b' '..=b'~'));
-        if name.is_empty() || name.len() > REQUEST_NAME_MAX_BYTES || !printable {
-            return Err(InvalidRequestName(name.len()));
+        if name.is_empty() || name.len() > REQUEST_ID_MAX_BYTES || !printable {
+            return Err(InvalidRequestId(name.len()));
         }
         let mut hash = Xxh3::new();
         for part in [name, operation.as_bytes(), key] {
@@ -71,13 +71,30 @@ impl fmt::Display for RequestId {
 
 /// Deduplication data of a request that may be sent several times but must execute only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Once {
+pub struct DedupInfo {
     /// The ID, which is the same for every attempt.
     pub id: RequestId,
     /// The time of the first attempt, on the local clock. It is sent over the network as an age.
     pub first_sent: Time,
     /// Whether an earlier attempt may have been executed. A user's own retry does not set this.
     pub again: bool,
+}
+
+// Deprecated names.
+impl RequestId {
+    /// The name of [`Self::generate`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `generate`")]
+    pub fn draw(rng: &RandomSource) -> Self {
+        Self::generate(rng)
+    }
+
+    /// The name of [`Self::is_generated`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `is_generated`")]
+    pub const fn is_drawn(self) -> bool {
+        self.is_generated()
+    }
 }
 
 #[cfg(test)]
@@ -110,18 +127,18 @@ mod tests {
 
     #[test]
     fn timestamped_ids_sort_by_time_and_differ_within_a_millisecond() {
-        let rng = Chance::seeded(1);
+        let rng = RandomSource::seeded(1);
         let at = |nanos| RequestId::draw_at(&rng, Time::from_nanos(nanos));
         assert!((0..100).map(|millisecond| at(millisecond * 1_000_000)).is_sorted());
         assert_ne!(at(7), at(7));
-        assert!(at(u64::MAX).is_drawn());
+        assert!(at(u64::MAX).is_generated());
     }
 
     #[test]
     fn generated_ids_are_unique_and_recognisable() {
-        let rng = Chance::seeded(1);
-        assert_ne!(RequestId::draw(&rng), RequestId::draw(&rng));
-        assert!(RequestId::draw(&rng).is_drawn());
-        assert!(!RequestId::named(b"order-7", "incr", b"user:1").unwrap().is_drawn());
+        let rng = RandomSource::seeded(1);
+        assert_ne!(RequestId::generate(&rng), RequestId::generate(&rng));
+        assert!(RequestId::generate(&rng).is_generated());
+        assert!(!RequestId::named(b"order-7", "incr", b"user:1").unwrap().is_generated());
     }
 }

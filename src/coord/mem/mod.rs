@@ -53,7 +53,7 @@ pub struct Faults {
 
 /// Counts of injected watch faults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WatchesFired {
+pub struct WatchFaultCounts {
     /// Changes delivered twice.
     pub watch_repeat: u64,
     /// Gaps injected.
@@ -99,7 +99,7 @@ struct MemStoreState {
     late_writes: Vec<(String, Revision, Bytes)>,
     script: VecDeque<Option<Fault>>,
     faults: Faults,
-    fault_counts: WatchesFired,
+    fault_counts: WatchFaultCounts,
     rng: SmallRng,
     watches_paused: bool,
 }
@@ -117,7 +117,7 @@ impl MemStore {
             late_writes: Vec::new(),
             script: VecDeque::new(),
             faults: Faults::default(),
-            fault_counts: WatchesFired::default(),
+            fault_counts: WatchFaultCounts::default(),
             rng: SmallRng::seed_from_u64(seed),
             watches_paused: false,
         };
@@ -145,7 +145,7 @@ impl MemStore {
     }
 
     /// Returns the counts of watch faults injected so far.
-    pub fn fired(&self) -> WatchesFired {
+    pub fn fault_counts(&self) -> WatchFaultCounts {
         self.state().fault_counts
     }
 
@@ -358,6 +358,21 @@ impl Store for MemStore {
         Ok(StoreIdentity(format!("life {}, meta {}", state.incarnation, state.live_revision(&Key::Meta.text()).0)))
     }
 }
+
+// Deprecated names.
+impl MemStore {
+    /// The name of [`Self::fault_counts`] in release 0.2.
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `fault_counts`")]
+    pub fn fired(&self) -> WatchFaultCounts {
+        self.fault_counts()
+    }
+}
+
+/// The name of [`WatchFaultCounts`] in release 0.2.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `WatchFaultCounts`")]
+pub type WatchesFired = WatchFaultCounts;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -1,11 +1,11 @@
 //! Epoch confirmation: which followers must confirm, which replies count, and when confirmation is impossible.
 
 use super::fixtures::{BOUNDS, change, due, id, leader, members, ms, nodes, v};
-use crate::replica::{Failure, Leader, Report, Told};
+use crate::replica::{Leader, LeaderReport, ReplicationFailure, ReplicationResponse};
 use crate::types::{Epoch, NodeId, Version};
 
 fn all_at(leader: &mut Leader, sent: &[(NodeId, u64)], at: Version) {
-    sent.iter().for_each(|(to, number)| leader.told(ms(1), to, *number, Ok(Told::At(at))));
+    sent.iter().for_each(|(to, number)| leader.on_response(ms(1), to, *number, Ok(ReplicationResponse::At(at))));
 }
 
 /// A leader with two followers, both at the tail.
@@ -64,10 +64,10 @@ fn confirmation_is_retried_on_timeout_and_ends_on_a_later_epoch() {
     let ticket = leader.ticket().unwrap();
     let requests = due(&mut leader, 2);
     all_at(&mut leader, &requests[..1], v(1, 5));
-    leader.told(ms(3), &requests[1].0, requests[1].1, Err(Failure::Timeout));
+    leader.on_response(ms(3), &requests[1].0, requests[1].1, Err(ReplicationFailure::Timeout));
     let again = due(&mut leader, 100);
     assert_eq!(again.len(), 1);
-    leader.told(ms(101), &again[0].0, again[0].1, Ok(Told::Stale { promised: Epoch::new(3) }));
+    leader.on_response(ms(101), &again[0].0, again[0].1, Ok(ReplicationResponse::Stale { promised: Epoch::new(3) }));
     assert!(leader.confirmed().is_replaced() && !leader.confirmed().covers(ticket));
     assert_eq!(leader.ticket(), None);
 }
@@ -80,9 +80,9 @@ fn a_silent_member_is_reported_when_it_responds_again() {
     all_at(&mut leader, &requests[..1], v(1, 5));
     let late = 2 + u64::try_from(BOUNDS.silent_after.as_millis()).unwrap();
     assert_eq!(due(&mut leader, late), []);
-    assert_eq!(leader.reports(), [Report::Silent(requests[1].0.clone())]);
-    leader.told(ms(late), &requests[1].0, requests[1].1, Ok(Told::At(v(1, 5))));
-    assert_eq!(leader.reports(), [Report::Heard(requests[1].0.clone())]);
+    assert_eq!(leader.reports(), [LeaderReport::Silent(requests[1].0.clone())]);
+    leader.on_response(ms(late), &requests[1].0, requests[1].1, Ok(ReplicationResponse::At(v(1, 5))));
+    assert_eq!(leader.reports(), [LeaderReport::Heard(requests[1].0.clone())]);
 }
 
 #[test]

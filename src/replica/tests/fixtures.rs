@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::replica::{Bounds, Change, Leader, Log, Members};
+use crate::replica::{Bounds, Leader, Log, Members, ReplicatedChange};
 use crate::types::{Epoch, Incarnation, NodeId, NodeName, Time, Version};
 
 pub(super) const BOUNDS: Bounds = Bounds {
@@ -30,8 +30,8 @@ pub(super) fn v(epoch: u64, sequence: u64) -> Version {
     Version { epoch: Epoch::new(epoch), sequence }
 }
 
-pub(super) fn change(epoch: u64, sequence: u64) -> Change {
-    Change { version: v(epoch, sequence), made: Time::ZERO, body: Bytes::from_static(b"body") }
+pub(super) fn change(epoch: u64, sequence: u64) -> ReplicatedChange {
+    ReplicatedChange { version: v(epoch, sequence), made: Time::ZERO, body: Bytes::from_static(b"body") }
 }
 
 pub(super) fn ms(ms: u64) -> Time {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::service::{Entries, SimService};
-use crate::replica::Change;
+use crate::replica::ReplicatedChange;
 use crate::types::{Epoch, Version};
 
 /// A write's predecessor, and the entries after applying the write.
@@ -26,7 +26,7 @@ pub(super) struct HistoryChecker {
 
 impl HistoryChecker {
     /// Records a write that an owner made on top of `after`.
-    pub(super) fn wrote(&mut self, after: Version, change: &Change) -> Result<(), String> {
+    pub(super) fn wrote(&mut self, after: Version, change: &ReplicatedChange) -> Result<(), String> {
         let mut service = SimService { entries: self.entries_at(after).cloned().unwrap_or_default() };
         service.change(change);
         let written = HistoryNode { after, entries: service.entries };

@@ -1,5 +1,5 @@
-//! A simulated owner: it writes, drives its `Leader`, sends full syncs, serves requests while suspended, and changes the
-//! in-sync set by the ring's rules.
+//! A simulated owner: it writes, drives its `Leader`, sends full syncs, serves requests while suspended, and changes
+//! the in-sync set by the ring's rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,10 @@ use rand::RngExt;
 use super::service::SimOp;
 use super::world::{ReplicaSim, RequestTag, Requester, SimClaim, SimEvent, SimRole};
 use crate::replica::tests::fixtures::BOUNDS;
-use crate::replica::{Ask, CHUNK_WINDOW, Change, Failure, Follower, Leader, Members, Report, Send, Ticket, Told};
+use crate::replica::{
+    CHUNK_WINDOW, Follower, Leader, LeaderReport, Members, ReplicatedChange, ReplicationFailure, ReplicationRequest,
+    ReplicationResponse, SendKind, Ticket,
+};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, NodeId, Time, Version};
 
@@ -122,7 +125,7 @@ impl ReplicaSim {
                 break;
             }
             let (after, version) = (owner.leader.tail(), owner.leader.next_version());
-            let change = Change { version, made: Time::ZERO, body: op.encode() };
+            let change = ReplicatedChange { version, made: Time::ZERO, body: op.encode() };
             at.service.change(&change);
             owner.leader.append(change.clone()).map_err(|e| e.to_string())?;
             let too_many = owner.leader.log_bytes() > BOUNDS.pinned_max_bytes + change.weight();
@@ -155,10 +158,14 @@ impl ReplicaSim {
         self.respond_to_confirmed(node)?;
         for due in due {
             match due.send {
-                Send::Copy => self.begin_full_sync(node, &me, &due.to, due.number)?,
-                Send::Append(request) => {
-                    let Ask::Append { changes, .. } = &request else { return Err("writes are appended".to_owned()) };
-                    if changes.len() > 1 && changes.iter().map(Change::weight).sum::<usize>() > BOUNDS.batch_max_bytes {
+                SendKind::Copy => self.begin_full_sync(node, &me, &due.to, due.number)?,
+                SendKind::Append(request) => {
+                    let ReplicationRequest::Append { changes, .. } = &request else {
+                        return Err("writes are appended".to_owned());
+                    };
+                    if changes.len() > 1
+                        && changes.iter().map(ReplicatedChange::weight).sum::<usize>() > BOUNDS.batch_max_bytes
+                    {
                         return Err("a batch is bounded".to_owned());
                     }
                     self.request(&me, &due.to, RequestTag::Append(due.number), request);
@@ -174,8 +181,8 @@ impl ReplicaSim {
         for report in reports {
             self.trace(|| format!("reported: {report:?}"));
             match report {
-                Report::CaughtUp(learner) => self.caught_up(node, learner)?,
-                Report::Silent(silent) => {
+                LeaderReport::CaughtUp(learner) => self.caught_up(node, learner)?,
+                LeaderReport::Silent(silent) => {
                     self.count("silent");
                     let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
                     owner.caught_up.remove(&silent);
@@ -184,11 +191,11 @@ impl ReplicaSim {
                     }
                     owner.silent.insert(silent);
                 }
-                Report::Heard(member) => {
+                LeaderReport::Heard(member) => {
                     let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
                     owner.silent.remove(&member);
                 }
-                Report::Stale(_) => {
+                LeaderReport::Stale(_) => {
                     self.count("stale");
                     let id = self.nodes[node].id.clone();
                     self.evict_owner(&id);
@@ -230,7 +237,7 @@ impl ReplicaSim {
         to: &Requester,
         from: &NodeId,
         tag: RequestTag,
-        response: Option<Option<Told>>,
+        response: Option<Option<ReplicationResponse>>,
     ) -> Result<(), String> {
         let (now, Some(node)) = (self.time(), self.index(&to.id)) else { return Ok(()) };
         match &mut self.nodes[node].role {
@@ -240,11 +247,11 @@ impl ReplicaSim {
             SimRole::Owner(owner) if owner.leader.epoch() == to.epoch => {
                 if let RequestTag::Append(number) = tag {
                     let response = match response {
-                        None => Err(Failure::Timeout),
-                        Some(None) => Err(Failure::NoResponders),
+                        None => Err(ReplicationFailure::Timeout),
+                        Some(None) => Err(ReplicationFailure::NoResponders),
                         Some(Some(response)) => Ok(response),
                     };
-                    owner.leader.told(now, from, number, response);
+                    owner.leader.on_response(now, from, number, response);
                 } else {
                     self.on_full_sync_response(node, to, from, tag, response.flatten());
                 }
@@ -401,7 +408,8 @@ impl ReplicaSim {
         }
         let epoch = from.epoch.next();
         let successor = self.index(target).filter(|target| {
-            matches!(&self.nodes[*target].role, SimRole::Follower(follower) if follower.at() == Some(tail) && follower.promised() < epoch)
+            let SimRole::Follower(follower) = &self.nodes[*target].role else { return false };
+            follower.at() == Some(tail) && follower.promised() < epoch
         });
         let (claimant, node) = match (successor, self.index(&from.id)) {
             (Some(successor), _) => (target, successor),
@@ -449,13 +457,18 @@ impl ReplicaSim {
     fn begin_full_sync(&mut self, node: usize, from: &Requester, to: &NodeId, stream: u64) -> Result<(), String> {
         self.count("copy begun");
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
-        let Some(since) = owner.leader.copy_begins(to, stream) else {
+        let Some(since) = owner.leader.begin_full_sync(to, stream) else {
             return Err(format!("a copy is wanted as it is asked for: to {to}"));
         };
         let (begun, cursor, next, ending, tries) = (false, Some(0), 0, None, 0);
         let outgoing = SimFullSync { stream, since, begun, cursor, next, sent: BTreeMap::new(), ending, tries };
         self.nodes[node].full_syncs.insert(to.clone(), outgoing);
-        self.request(from, to, RequestTag::Begin(stream), Ask::CopyBegin { epoch: from.epoch, stream, since });
+        self.request(
+            from,
+            to,
+            RequestTag::Begin(stream),
+            ReplicationRequest::CopyBegin { epoch: from.epoch, stream, since },
+        );
         Ok(())
     }
 
@@ -466,19 +479,21 @@ impl ReplicaSim {
         me: &Requester,
         from: &NodeId,
         tag: RequestTag,
-        response: Option<Told>,
+        response: Option<ReplicationResponse>,
     ) {
         let Some(outgoing) = self.nodes[node].full_syncs.get_mut(from) else { return };
         match (tag, response) {
-            (RequestTag::Begin(stream), Some(Told::Accepted)) if stream == outgoing.stream => outgoing.begun = true,
-            (RequestTag::Chunk(stream, number), Some(Told::Accepted)) if stream == outgoing.stream => {
+            (RequestTag::Begin(stream), Some(ReplicationResponse::Accepted)) if stream == outgoing.stream => {
+                outgoing.begun = true
+            }
+            (RequestTag::Chunk(stream, number), Some(ReplicationResponse::Accepted)) if stream == outgoing.stream => {
                 outgoing.sent.remove(&number);
             }
-            (RequestTag::End(stream), Some(Told::At(_))) if stream == outgoing.stream => {
+            (RequestTag::End(stream), Some(ReplicationResponse::At(_))) if stream == outgoing.stream => {
                 return self.end_full_sync(node, from, Ok(()));
             }
-            (_, Some(response @ Told::Stale { .. })) => {
-                return self.end_full_sync(node, from, Err(Failure::Told(response)));
+            (_, Some(response @ ReplicationResponse::Stale { .. })) => {
+                return self.end_full_sync(node, from, Err(ReplicationFailure::Told(response)));
             }
             (RequestTag::Begin(stream) | RequestTag::Chunk(stream, _) | RequestTag::End(stream), _)
                 if stream == outgoing.stream =>
@@ -493,7 +508,7 @@ impl ReplicaSim {
                 }
                 outgoing.tries += 1;
                 if outgoing.tries > TRIES_MAX {
-                    return self.end_full_sync(node, from, Err(Failure::Timeout));
+                    return self.end_full_sync(node, from, Err(ReplicationFailure::Timeout));
                 }
                 return self.resend(node, me, from, tag);
             }
@@ -506,14 +521,20 @@ impl ReplicaSim {
         let (epoch, now) = (me.epoch, self.now_ms);
         let Some(outgoing) = self.nodes[node].full_syncs.get(to) else { return };
         let request = match tag {
-            RequestTag::Begin(stream) => Ask::CopyBegin { epoch, stream, since: outgoing.since },
+            RequestTag::Begin(stream) => ReplicationRequest::CopyBegin { epoch, stream, since: outgoing.since },
             RequestTag::End(stream) => {
                 let Some(until) = outgoing.ending else { return };
-                Ask::CopyEnd { epoch, stream, chunks: outgoing.next, until }
+                ReplicationRequest::CopyEnd { epoch, stream, chunks: outgoing.next, until }
             }
             RequestTag::Chunk(stream, number) => {
                 let Some(sent) = outgoing.sent.get(&number) else { return };
-                Ask::chunk(epoch, stream, number, Duration::from_millis(now - sent.created_ms), sent.body.clone())
+                ReplicationRequest::chunk(
+                    epoch,
+                    stream,
+                    number,
+                    Duration::from_millis(now - sent.created_ms),
+                    sent.body.clone(),
+                )
             }
             _ => return,
         };
@@ -528,14 +549,15 @@ impl ReplicaSim {
             if !outgoing.begun || outgoing.ending.is_some() {
                 return;
             }
-            let Some(tail) = owner.leader.copy_tail(to, outgoing.stream) else {
-                return self.end_full_sync(node, to, Err(Failure::Timeout));
+            let Some(tail) = owner.leader.full_sync_tail(to, outgoing.stream) else {
+                return self.end_full_sync(node, to, Err(ReplicationFailure::Timeout));
             };
             let stream = outgoing.stream;
             let Some(cursor) = outgoing.cursor else {
                 if outgoing.sent.is_empty() {
                     outgoing.ending = Some(tail);
-                    let request = Ask::CopyEnd { epoch: me.epoch, stream, chunks: outgoing.next, until: tail };
+                    let request =
+                        ReplicationRequest::CopyEnd { epoch: me.epoch, stream, chunks: outgoing.next, until: tail };
                     self.request(me, to, RequestTag::End(stream), request);
                 }
                 return;
@@ -548,20 +570,20 @@ impl ReplicaSim {
             let (body, next) = at.service.chunk(cursor, max_entries);
             (outgoing.cursor, outgoing.next) = (next, number + 1);
             outgoing.sent.insert(number, UnackedChunk { body: body.clone(), created_ms: now });
-            let mut request = Ask::chunk(me.epoch, stream, number, Duration::ZERO, body);
+            let mut request = ReplicationRequest::chunk(me.epoch, stream, number, Duration::ZERO, body);
             if self.faults_enabled() && self.hits(0.02) {
                 self.count("chunk corrupted");
-                let Ask::CopyChunk { checksum, .. } = &mut request else { return };
+                let ReplicationRequest::CopyChunk { checksum, .. } = &mut request else { return };
                 *checksum ^= 1;
             }
             self.request(me, to, RequestTag::Chunk(stream, number), request);
         }
     }
 
-    fn end_full_sync(&mut self, node: usize, to: &NodeId, result: Result<(), Failure>) {
+    fn end_full_sync(&mut self, node: usize, to: &NodeId, result: Result<(), ReplicationFailure>) {
         let (now, at) = (self.time(), &mut self.nodes[node]);
         let (Some(outgoing), SimRole::Owner(owner)) = (at.full_syncs.remove(to), &mut at.role) else { return };
-        owner.leader.copied(now, to, outgoing.stream, result.clone());
+        owner.leader.finish_full_sync(now, to, outgoing.stream, result.clone());
         self.count(if result.is_ok() { "copy done" } else { "copy failed" });
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::replica::{Apply, Change};
+use crate::replica::{Apply, ReplicatedChange};
 use crate::types::Version;
 use crate::types::guard::{Guard, holds};
 
@@ -45,7 +45,7 @@ impl SimService {
         }
     }
 
-    pub(super) fn change(&mut self, change: &Change) {
+    pub(super) fn change(&mut self, change: &ReplicatedChange) {
         let op: SimOp = postcard::from_bytes(&change.body).unwrap();
         let (SimOp::Set { key, .. } | SimOp::Delete { key } | SimOp::Add { key, .. }) = op;
         let existing = self.entries.get(&key).copied();

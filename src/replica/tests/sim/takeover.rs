@@ -8,7 +8,7 @@ use super::owner::{OwnerPhase, SimOwner};
 use super::service::SimService;
 use super::world::{ReplicaSim, RequestTag, Requester, SimClaim, SimEvent, SimRole};
 use crate::replica::tests::fixtures::{BOUNDS, id};
-use crate::replica::{Ask, Follower, Leader, Log, Told};
+use crate::replica::{Follower, Leader, Log, ReplicationRequest, ReplicationResponse};
 use crate::types::{Epoch, NodeId, Version};
 
 const COLLECT_MS: u64 = 150;
@@ -156,7 +156,7 @@ impl ReplicaSim {
         self.nodes[node].role = SimRole::Recovering(recovery);
         let requester = Requester { id: me.clone(), epoch };
         for survivor in &waits_for {
-            self.request(&requester, survivor, RequestTag::Promise, Ask::Promise { epoch });
+            self.request(&requester, survivor, RequestTag::Promise, ReplicationRequest::Promise { epoch });
         }
         if waits_for.is_empty() {
             return self.collected(node);
@@ -192,14 +192,14 @@ impl ReplicaSim {
         node: usize,
         from: &NodeId,
         tag: RequestTag,
-        response: Option<Told>,
+        response: Option<ReplicationResponse>,
     ) -> Result<(), String> {
         let now = self.now_ms;
         let requester = Requester { id: self.nodes[node].id.clone(), epoch: self.claim.epoch };
         let SimRole::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
         let epoch = recovery.epoch;
         match (tag, response) {
-            (RequestTag::Promise, Some(Told::Promised { at })) => {
+            (RequestTag::Promise, Some(ReplicationResponse::Promised { at })) => {
                 if recovery.waits_for.remove(from) {
                     recovery.promised.extend(at.map(|at| (from.clone(), at)));
                 }
@@ -209,7 +209,7 @@ impl ReplicaSim {
             }
             (RequestTag::Promise, None) if recovery.waits_for.contains(from) => {
                 if now < recovery.until_ms {
-                    self.request(&requester, from, RequestTag::Promise, Ask::Promise { epoch });
+                    self.request(&requester, from, RequestTag::Promise, ReplicationRequest::Promise { epoch });
                     return Ok(());
                 }
                 recovery.waits_for.remove(from);
@@ -217,7 +217,7 @@ impl ReplicaSim {
             (RequestTag::Fetch(after), response) if recovery.follower.at() == Some(after) => {
                 recovery.fetches += 1;
                 match response {
-                    Some(Told::Fetched(changes)) if !changes.is_empty() => {
+                    Some(ReplicationResponse::Fetched(changes)) if !changes.is_empty() => {
                         let apply = recovery.follower.fetched(after, changes);
                         recovery.fetches = 0;
                         let at = &mut self.nodes[node];
@@ -246,7 +246,12 @@ impl ReplicaSim {
         let ahead = recovery.promised.iter().max_by_key(|(_, at)| **at).filter(|(_, theirs)| Some(**theirs) > at);
         if let (Some((ahead, _)), Some(after), true) = (ahead, at, recovery.fetches < 4) {
             let ahead = ahead.clone();
-            self.request(&Requester { id, epoch }, &ahead, RequestTag::Fetch(after), Ask::Fetch { epoch, after });
+            self.request(
+                &Requester { id, epoch },
+                &ahead,
+                RequestTag::Fetch(after),
+                ReplicationRequest::Fetch { epoch, after },
+            );
             return Ok(());
         }
         let SimRole::Recovering(recovery) = std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) else {

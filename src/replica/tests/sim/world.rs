@@ -12,7 +12,7 @@ use super::owner::{SimFullSync, SimOwner};
 use super::service::SimService;
 use super::takeover::Recovery;
 use crate::replica::tests::fixtures::{BOUNDS, id};
-use crate::replica::{Apply, Ask, Follower, Leader, Log, Ticket, Told};
+use crate::replica::{Apply, Follower, Leader, Log, ReplicationRequest, ReplicationResponse, Ticket};
 use crate::types::{Epoch, NodeId, Time, Version};
 
 /// Request timeout.
@@ -55,14 +55,14 @@ pub(super) enum SimEvent {
         from: Requester,
         to: NodeId,
         tag: RequestTag,
-        request: Ask,
+        request: ReplicationRequest,
     },
     /// `response` is `None` for a timeout, and `Some(None)` for no responders.
     Response {
         to: Requester,
         from: NodeId,
         tag: RequestTag,
-        response: Option<Option<Told>>,
+        response: Option<Option<ReplicationResponse>>,
     },
     Tick {
         id: NodeId,
@@ -141,8 +141,8 @@ impl SimReplicaNode {
     /// The node's position, if its service holds exactly the state at that position.
     fn exact_at(&self) -> Option<Version> {
         match &self.role {
-            SimRole::Follower(follower) if !follower.is_sharp() => None,
-            _ => self.schedule(),
+            SimRole::Follower(follower) if !follower.is_consistent() => None,
+            _ => self.at(),
         }
     }
 }
@@ -340,7 +340,7 @@ impl ReplicaSim {
         self.rng.random_range(1..=6)
     }
 
-    pub(super) fn request(&mut self, from: &Requester, to: &NodeId, tag: RequestTag, request: Ask) {
+    pub(super) fn request(&mut self, from: &Requester, to: &NodeId, tag: RequestTag, request: ReplicationRequest) {
         if self.index(to).is_none() {
             let response = if self.hits(0.5) { Some(None) } else { None };
             let wait = if response.is_some() { 1 } else { TIMEOUT_MS };
@@ -367,14 +367,20 @@ impl ReplicaSim {
         }
     }
 
-    fn on_request(&mut self, from: &Requester, to: &NodeId, tag: RequestTag, request: Ask) -> Result<(), String> {
+    fn on_request(
+        &mut self,
+        from: &Requester,
+        to: &NodeId,
+        tag: RequestTag,
+        request: ReplicationRequest,
+    ) -> Result<(), String> {
         let (now, Some(node)) = (self.time(), self.index(to)) else { return Ok(()) };
         let fails = self.faults_enabled() && self.hits(0.004);
         let response = match &mut self.nodes[node].role {
-            SimRole::Owner(owner) => owner.leader.answer(&request),
+            SimRole::Owner(owner) => owner.leader.respond(&request),
             SimRole::Replacing => return Err("it is asked while it changes".to_owned()),
             SimRole::Follower(follower) | SimRole::Recovering(Recovery { follower, .. }) => {
-                let (apply, response) = follower.ask(now, request.clone());
+                let (apply, response) = follower.handle(now, request.clone());
                 let (chunks, bytes) = follower.waiting();
                 if chunks >= 8 || bytes > BOUNDS.held_max_bytes {
                     return Err(format!("what waits is bounded: {chunks} chunks, {bytes} bytes"));
@@ -394,14 +400,14 @@ impl ReplicaSim {
     }
 
     /// Applies the changes to the service, omitting the last one if `fails`.
-    fn apply_to_service(&mut self, node: usize, request: &Ask, apply: &[Apply], fails: bool) {
+    fn apply_to_service(&mut self, node: usize, request: &ReplicationRequest, apply: &[Apply], fails: bool) {
         let at = &mut self.nodes[node];
         let done = if fails { apply.len().saturating_sub(1) } else { apply.len() };
         apply[..done].iter().for_each(|apply| at.service.apply(apply));
         if fails && !apply.is_empty() {
             at.failed = true;
             self.count("service failed");
-        } else if matches!(request, Ask::CopyEnd { .. }) && at.at().is_some() {
+        } else if matches!(request, ReplicationRequest::CopyEnd { .. }) && at.at().is_some() {
             at.failed = false;
         }
     }

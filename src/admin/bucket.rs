@@ -3,31 +3,40 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
-use super::state::BucketView;
-use super::{Admin, AdminError};
+use super::bucket_view::BucketView;
+use super::error::AdminError;
 use crate::coord::nats::bucket_name;
-use crate::coord::{Entry, LeaseState, Revision, WatchItem, WatchScope, WatchStream};
-use crate::types::NodeName;
+use crate::coord::{Entry, LeaseState, Revision, Store, WatchItem, WatchScope, WatchStream};
+use crate::types::{NodeName, RingName};
 
 /// The merged items of the ring watch and the lease watch.
-pub(super) type Items = BoxStream<'static, WatchItem>;
+pub(super) type BucketChanges = BoxStream<'static, WatchItem>;
 
-impl Admin {
+/// A ring's bucket, with the timeout of each command that uses it. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct RingBucket {
+    pub(super) ring: RingName,
+    pub(super) store: Arc<dyn Store>,
+    pub(super) timeout: Duration,
+}
+
+impl RingBucket {
     /// Runs `work` under the command timeout.
-    pub(super) async fn run_with_timeout<T>(
+    async fn run_with_timeout<T>(
         &self,
         what: &str,
         work: impl Future<Output = Result<T, AdminError>>,
     ) -> Result<T, AdminError> {
         let limit = self.timeout;
-        let late = |_| AdminError::Timeout { what: what.to_owned(), limit };
-        tokio::time::timeout(limit, work).await.map_err(late)?
+        let timed_out = |_| AdminError::Timeout { what: what.to_owned(), limit };
+        tokio::time::timeout(limit, work).await.map_err(timed_out)?
     }
 
     /// Reads the current state.
@@ -36,7 +45,7 @@ impl Admin {
     }
 
     /// Reads the current state and returns it with a stream of later changes.
-    pub(super) async fn follow(&self) -> Result<(BucketView, Items), AdminError> {
+    pub(super) async fn follow(&self) -> Result<(BucketView, BucketChanges), AdminError> {
         self.run_with_timeout("reading the ring's metadata", async {
             let mut state = BucketView::default();
             let ring = self.start_watch(WatchScope::Ring, &mut state).await?;
@@ -68,18 +77,18 @@ impl Admin {
                 Some(WatchItem::Change(entry)) => _ = state.apply(&entry),
                 Some(WatchItem::Gap(_)) => {}
                 Some(WatchItem::Reset(reason)) => return Err(failed(reason)),
-                None => return Err(failed("the watch on the bucket was closed".to_owned())),
+                None => return Err(watch_closed()),
             }
         }
     }
 
     /// Watches until every live lease has been renewed or `limit` passes. Nodes that did not renew are suspects if
     /// `limit` is at least half their lease.
-    pub(super) async fn observe(&self, limit: Duration) -> Result<(BucketView, Observed), AdminError> {
+    pub(super) async fn observe(&self, limit: Duration) -> Result<(BucketView, LeaseObservation), AdminError> {
         let (mut state, mut items) = self.follow().await?;
         let mut renewed = BTreeSet::new();
-        let whole = tokio::time::timeout(limit, async {
-            while silent(&state, &renewed).next().is_some() {
+        let watching = tokio::time::timeout(limit, async {
+            while not_renewed(&state, &renewed).next().is_some() {
                 let Some(item) = items.next().await else { return Err(watch_closed()) };
                 for entry in entries(item)? {
                     if state.apply(&entry)
@@ -91,35 +100,35 @@ impl Admin {
             }
             Ok(())
         });
-        if let Ok(Err(error)) = whole.await {
+        if let Ok(Err(error)) = watching.await {
             return Err(error);
         }
         let long_enough = |node: &NodeName| {
             state.leases.get(node).is_some_and(|lease| limit >= Duration::from_millis(lease.lease_ms) / 2)
         };
         let (suspects, too_short): (BTreeSet<NodeName>, BTreeSet<NodeName>) =
-            silent(&state, &renewed).partition(|node| long_enough(node));
-        Ok((state, Observed { suspects, conclusive: too_short.is_empty() }))
+            not_renewed(&state, &renewed).partition(|node| long_enough(node));
+        Ok((state, LeaseObservation { suspects, conclusive: too_short.is_empty() }))
     }
 }
 
 /// The result of observing the leases.
 #[derive(Debug, Default)]
-pub(super) struct Observed {
+pub(super) struct LeaseObservation {
     /// Nodes with a live lease that was not renewed.
     pub(super) suspects: BTreeSet<NodeName>,
     /// Whether the observation was long enough to classify every node.
     pub(super) conclusive: bool,
 }
 
-fn silent<'a>(state: &'a BucketView, renewed: &'a BTreeSet<NodeName>) -> impl Iterator<Item = NodeName> + 'a {
+fn not_renewed<'a>(state: &'a BucketView, renewed: &'a BTreeSet<NodeName>) -> impl Iterator<Item = NodeName> + 'a {
     let live = state.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Live);
     live.map(|(node, _)| node.clone()).filter(|node| !renewed.contains(node))
 }
 
 /// Merges two watches, taking the lower revision when both are ready, so that a slow reader still sees changes in
 /// order. Ends when either watch ends.
-fn merge_by_revision(first: WatchStream, second: WatchStream) -> Items {
+fn merge_by_revision(first: WatchStream, second: WatchStream) -> BucketChanges {
     let (mut first, mut second) = (first.peekable(), second.peekable());
     futures::stream::poll_fn(move |context| {
         let ahead = |item: Poll<Option<&WatchItem>>| item.map(|item| item.map(revision_of));

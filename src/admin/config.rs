@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use super::answers::{Change, ConfigView};
+use super::bucket::RingBucket;
+use super::bucket_view::BucketView;
+use super::error::AdminError;
 use super::overview::ineffective_pin_warning;
-use super::state::BucketView;
-use super::{Admin, AdminError};
+use super::types::{ConfigChange, ConfigView};
 use crate::coord::{CasError, Key, Record, RingConfig};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom};
 
 /// Maximum number of compare-and-set attempts.
-const TRIES: u32 = 8;
+const ATTEMPTS_MAX: u32 = 8;
 
 /// A configuration change requested by an operator.
 #[derive(Debug, Clone, Copy)]
@@ -85,8 +86,8 @@ impl ConfigUpdate<'_> {
             notes.extend(capacity_warnings(state, config));
         }
         let members = state.live_members();
-        let mut taking = members.iter().filter(|member| !member.draining);
-        if matches!(self, Self::Cordon(_)) && taking.all(|member| config.cordoned.contains(&member.id.node)) {
+        let mut staying = members.iter().filter(|member| !member.draining);
+        if matches!(self, Self::Cordon(_)) && staying.all(|member| config.cordoned.contains(&member.id.node)) {
             notes.push(
                 "every live node is cordoned: partitions without an owner are still assigned to these nodes".to_owned(),
             );
@@ -95,54 +96,56 @@ impl ConfigUpdate<'_> {
     }
 }
 
-impl Admin {
-    /// Applies a configuration change. Any failure after a write with no response is reported as an unknown outcome.
-    pub(super) async fn update_config(&self, wish: ConfigUpdate<'_>) -> Result<Change, AdminError> {
-        let mut tried = false;
-        let result = self.write_config(wish, &mut tried).await;
-        result.map_err(|error| {
-            if !tried {
-                return error;
-            }
-            // A write without a response may have been applied, whatever failed after it.
-            let later = match error {
-                AdminError::Contended { .. } | AdminError::Timeout { .. } => String::new(),
-                error => format!(" (the retry failed: {error})"),
-            };
-            let what = format!("outcome unknown: the ring's settings may have been changed{later}; the update");
-            AdminError::Timeout { what, limit: self.timeout }
-        })
-    }
+/// Applies a configuration change. Any failure after a write with no response is reported as an unknown outcome.
+pub(super) async fn update_config(bucket: &RingBucket, update: ConfigUpdate<'_>) -> Result<ConfigChange, AdminError> {
+    let mut maybe_applied = false;
+    let result = write_config(bucket, update, &mut maybe_applied).await;
+    result.map_err(|error| {
+        if !maybe_applied {
+            return error;
+        }
+        // A write without a response may have been applied, whatever failed after it.
+        let later = match error {
+            AdminError::Contended { .. } | AdminError::Timeout { .. } => String::new(),
+            error => format!(" (the retry failed: {error})"),
+        };
+        let what = format!("outcome unknown: the ring's settings may have been changed{later}; the update");
+        AdminError::Timeout { what, limit: bucket.timeout }
+    })
+}
 
-    /// Sets `tried` once a write has had no response.
-    async fn write_config(&self, update: ConfigUpdate<'_>, tried: &mut bool) -> Result<Change, AdminError> {
-        for _ in 0..TRIES {
-            let state = self.read().await?;
-            let current = editable(&state)?;
-            update.check(&state, &current)?;
-            let mut wanted = current.clone();
-            update.apply(&mut wanted);
-            // If the value already matches after a write with no response, that write was applied.
-            let mut changed = *tried;
-            if wanted != current {
-                let value = Record::Config(Ok(wanted.clone())).encode();
-                match self.store.cas(&Key::Config.text(), state.config_revision, value, self.timeout).await {
-                    Ok(_) => changed = true,
-                    Err(CasError::Conflict) => continue,
-                    Err(CasError::Unknown(_)) => {
-                        *tried = true;
-                        continue;
-                    }
-                    Err(error @ (CasError::Refused(_) | CasError::NotSent(_))) => {
-                        return Err(AdminError::Store(error.to_string()));
-                    }
+/// Sets `maybe_applied` once a write has had no response.
+async fn write_config(
+    bucket: &RingBucket,
+    update: ConfigUpdate<'_>,
+    maybe_applied: &mut bool,
+) -> Result<ConfigChange, AdminError> {
+    for _ in 0..ATTEMPTS_MAX {
+        let state = bucket.read().await?;
+        let current = editable(&state)?;
+        update.check(&state, &current)?;
+        let mut updated = current.clone();
+        update.apply(&mut updated);
+        // If the value already matches after a write with no response, that write was applied.
+        let mut changed = *maybe_applied;
+        if updated != current {
+            let value = Record::Config(Ok(updated.clone())).encode();
+            match bucket.store.cas(&Key::Config.text(), state.config_revision, value, bucket.timeout).await {
+                Ok(_) => changed = true,
+                Err(CasError::Conflict) => continue,
+                Err(CasError::Unknown(_)) => {
+                    *maybe_applied = true;
+                    continue;
+                }
+                Err(error @ (CasError::Refused(_) | CasError::NotSent(_))) => {
+                    return Err(AdminError::Store(error.to_string()));
                 }
             }
-            let config = ConfigView::from(&wanted);
-            return Ok(Change { changed, config, notes: update.notes(&state, &wanted) });
         }
-        Err(AdminError::Contended { key: Key::Config.text(), tries: TRIES })
+        let config = ConfigView::from(&updated);
+        return Ok(ConfigChange { changed, config, notes: update.notes(&state, &updated) });
     }
+    Err(AdminError::Contended { key: Key::Config.text(), tries: ATTEMPTS_MAX })
 }
 
 /// Warns if the members cannot provide the configured replication or consistency.
@@ -188,6 +191,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::admin::Admin;
     use crate::coord::mem::{Fault, Faults, MemStore};
     use crate::coord::{Meta, Revision, Store};
     use crate::rpc::mem::MemSwitch;

@@ -5,86 +5,88 @@ use std::time::Duration;
 use futures::StreamExt;
 use tokio::time::Instant;
 
-use super::answers::{DrainOptions, DrainStep};
+use super::bucket::{BucketChanges, RingBucket, entries, watch_closed};
+use super::bucket_view::BucketView;
+use super::error::AdminError;
 use super::preview::{live_node, stranded_by};
-use super::reading::{Items, entries, watch_closed};
-use super::state::BucketView;
-use super::{Admin, AdminError, DrainSteps};
+use super::types::{DrainOptions, DrainStep, DrainSteps};
 use crate::coord::LeaseState;
-use crate::rpc::RequestError;
 use crate::rpc::drain::{DrainAnswer, DrainRequest};
 use crate::rpc::subject::{self, Intent};
-use crate::types::{NodeId, NodeName};
+use crate::rpc::{Bus, RequestError};
+use crate::types::{NodeId, NodeName, RingName};
 
 /// Timeout of each attempt. Drain requests are idempotent, so they can be retried.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
-const ACK_TRIES: u32 = 3;
+const ACK_ATTEMPTS: u32 = 3;
 /// Upper bound on the watch time. A node ends its drain after a minute at the latest.
 const LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-impl Admin {
-    /// Drains and stops a node, exactly as SIGTERM does, and returns a stream of progress reports.
-    ///
-    /// The node has acknowledged the request when this returns. The drain continues whether or not the stream is read.
-    ///
-    /// # Errors
-    /// [`AdminError::NotLive`], [`AdminError::NobodyElse`] unless forced, [`AdminError::NoAnswer`].
-    #[allow(clippy::disallowed_methods)] // This deadline only bounds a wait; no protocol decision depends on it.
-    pub async fn drain(&self, node: &NodeName, options: DrainOptions) -> Result<DrainSteps, AdminError> {
-        // Start watching before the request is sent, so that no change is missed.
-        let (state, items) = self.follow().await?;
-        let id = live_node(&state, node)?;
-        let owned = state.owned(&id);
-        let stranded = stranded_by(&state, &id)?;
-        if !options.force && !stranded.is_empty() {
-            return Err(AdminError::NobodyElse { node: node.clone(), owned, stranded });
-        }
-        let answer = self.request_drain(&id, &DrainRequest { for_good: options.for_good }).await?;
-        let first = DrainStep::Acknowledged { node: answer.node, start: answer.start, partitions: owned };
-        let limit = options.limit.min(LIMIT_MAX);
-        let deadline = Instant::now() + limit;
-        let admin = self.clone();
-        let (of, last_reported) = (owned, owned);
-        let watched = DrainTracker {
-            admin,
-            id,
-            state,
-            items,
-            total: of,
-            last_reported,
-            deadline,
-            limit,
-            reread: false,
-            finished: false,
-        };
-        let rest = futures::stream::unfold(watched, |mut watched| async move {
-            let step = watched.next().await?;
-            Some((step, watched))
-        });
-        Ok(futures::stream::once(std::future::ready(Ok(first))).chain(rest).boxed())
+/// Asks `node` to drain, and returns its progress once it has acknowledged.
+#[allow(clippy::disallowed_methods)] // This deadline only bounds a wait; no protocol decision depends on it.
+pub(super) async fn start(
+    bucket: &RingBucket,
+    bus: &dyn Bus,
+    node: &NodeName,
+    options: DrainOptions,
+) -> Result<DrainSteps, AdminError> {
+    // Start watching before the request is sent, so that no change is missed.
+    let (state, items) = bucket.follow().await?;
+    let id = live_node(&state, node)?;
+    let owned = state.owned(&id);
+    let stranded = stranded_by(&state, &id)?;
+    if !options.force && !stranded.is_empty() {
+        return Err(AdminError::NobodyElse { node: node.clone(), owned, stranded });
     }
+    let response = request_drain(bus, &bucket.ring, &id, &DrainRequest { for_good: options.for_good }).await?;
+    let first = DrainStep::Acknowledged { node: response.node, start: response.start, partitions: owned };
+    let limit = options.limit.min(LIMIT_MAX);
+    let deadline = Instant::now() + limit;
 
-    async fn request_drain(&self, id: &NodeId, how: &DrainRequest) -> Result<DrainAnswer, AdminError> {
-        let subject = Intent::Drain.at(&subject::node(&self.ring, id));
-        let no_response = |reason: String| AdminError::NoAnswer { node: id.node.clone(), reason };
-        let mut last = String::new();
-        for _ in 0..ACK_TRIES {
-            match self.bus.request(&subject, Vec::new(), how.encode(), ACK_TIMEOUT).await {
-                Ok(answer) => return DrainAnswer::decode(&answer.payload).map_err(no_response),
-                Err(error @ RequestError::Timeout(..)) => last = error.to_string(),
-                Err(error) => return Err(no_response(error.to_string())),
-            }
+    let tracker = DrainTracker {
+        bucket: bucket.clone(),
+        id,
+        state,
+        items,
+        total: owned,
+        last_reported: owned,
+        deadline,
+        limit,
+        reread: false,
+        finished: false,
+    };
+    let rest = futures::stream::unfold(tracker, |mut tracker| async move {
+        let step = tracker.next().await?;
+        Some((step, tracker))
+    });
+    Ok(futures::stream::once(std::future::ready(Ok(first))).chain(rest).boxed())
+}
+
+async fn request_drain(
+    bus: &dyn Bus,
+    ring: &RingName,
+    id: &NodeId,
+    request: &DrainRequest,
+) -> Result<DrainAnswer, AdminError> {
+    let subject = Intent::Drain.at(&subject::node(ring, id));
+    let no_response = |reason: String| AdminError::NoAnswer { node: id.node.clone(), reason };
+    let mut last_error = String::new();
+    for _ in 0..ACK_ATTEMPTS {
+        match bus.request(&subject, Vec::new(), request.encode(), ACK_TIMEOUT).await {
+            Ok(response) => return DrainAnswer::decode(&response.payload).map_err(no_response),
+            Err(error @ RequestError::Timeout(..)) => last_error = error.to_string(),
+            Err(error) => return Err(no_response(error.to_string())),
         }
-        Err(no_response(last))
     }
+    Err(no_response(last_error))
 }
 
 /// Tracks a running drain through the bucket.
 struct DrainTracker {
-    admin: Admin,
+    bucket: RingBucket,
     id: NodeId,
     state: BucketView,
-    items: Items,
+    items: BucketChanges,
     total: usize,
     last_reported: usize,
     deadline: Instant,
@@ -121,7 +123,7 @@ impl DrainTracker {
             if let Some(end) = self.end(left) {
                 // Changes to different keys are unordered: the lease may appear to end before the last claim moves.
                 if left > 0 && !std::mem::replace(&mut self.reread, true) {
-                    self.state = self.admin.read().await?;
+                    self.state = self.bucket.read().await?;
                     continue;
                 }
                 return end;
@@ -160,8 +162,7 @@ mod tests {
     use super::*;
     use crate::coord::mem::MemStore;
     use crate::coord::{Claim, ClaimState, Entry, Key, Lease, Meta, Record, Revision, Store, WatchItem};
-    use crate::rpc::mem::MemSwitch;
-    use crate::types::{Epoch, Generation, Incarnation, KeyHash, PartitionCount, PartitionId, RingName};
+    use crate::types::{Epoch, Generation, Incarnation, KeyHash, PartitionCount, PartitionId};
 
     fn id(node: &str) -> NodeId {
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(1) };
@@ -184,7 +185,7 @@ mod tests {
         (Key::Meta, Record::Meta(Meta { nonce: Uuid::nil(), generation: Generation::new(1), partitions, key_hash }))
     }
 
-    fn entry((key, record): (Key, Record), revision: u64) -> Entry {
+    fn entry(key: Key, record: Record, revision: u64) -> Entry {
         Entry { key: key.text(), value: Some(record.encode()), revision: Revision(revision) }
     }
 
@@ -196,18 +197,22 @@ mod tests {
         for (key, record) in [meta(), claim(current_owner, 2), lease(&a, LeaseState::Left)] {
             store.cas(&key.text(), Revision::NONE, record.encode(), Duration::from_secs(1)).await.unwrap();
         }
-        let bus = Arc::new(MemSwitch::new(1).bus());
-        let admin = Admin::over(RingName::new("ring").unwrap(), Arc::new(store), bus).await.unwrap();
+        let bucket = RingBucket {
+            ring: RingName::new("ring").unwrap(),
+            store: Arc::new(store),
+            timeout: Duration::from_secs(10),
+        };
         let mut state = BucketView::default();
-        for (record, revision) in [(meta(), 1), (claim(a.clone(), 1), 2), (lease(&a, LeaseState::Live), 3)] {
-            state.apply(&entry(record, revision));
+        for ((key, record), revision) in [(meta(), 1), (claim(a.clone(), 1), 2), (lease(&a, LeaseState::Live), 3)] {
+            state.apply(&entry(key, record, revision));
         }
-        let left = WatchItem::Change(entry(lease(&a, LeaseState::Left), 9));
+        let (key, record) = lease(&a, LeaseState::Left);
+        let left = WatchItem::Change(entry(key, record, 9));
         let items = futures::stream::iter([left]).chain(futures::stream::pending()).boxed();
         let limit = Duration::from_secs(20);
         let deadline = Instant::now() + limit;
-        let mut watched = DrainTracker {
-            admin,
+        let mut tracker = DrainTracker {
+            bucket,
             id: a,
             state,
             items,
@@ -219,7 +224,7 @@ mod tests {
             finished: false,
         };
         let mut steps = Vec::new();
-        while let Some(step) = watched.next().await {
+        while let Some(step) = tracker.next().await {
             steps.push(step);
         }
         steps

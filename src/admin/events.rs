@@ -4,40 +4,32 @@ use std::collections::VecDeque;
 
 use futures::StreamExt;
 
-use super::answers::{ConfigView, RingEvent};
+use super::bucket::{BucketChanges, RingBucket};
+use super::bucket_view::BucketView;
+use super::error::AdminError;
 use super::overview::pending_moves;
-use super::reading::Items;
-use super::state::BucketView;
-use super::{Admin, AdminError, RingEvents};
+use super::types::{ConfigView, RingEvent, RingEvents};
 use crate::coord::{Claim, Entry, Key, LeaseState, MemberState, PlanRecord, WatchItem};
 use crate::types::{NodeId, NodeName, PartitionId};
 
-impl Admin {
-    /// Streams future changes, starting with [`RingEvent::Watching`].
-    ///
-    /// Changes to one key arrive in order. Changes to different keys arrive in the order observed, which may differ
-    /// from the order written. For a key that changed while NATS was unavailable, only the latest state is reported.
-    ///
-    /// # Errors
-    /// Fails if the bucket cannot be watched.
-    pub async fn watch(&self) -> Result<RingEvents, AdminError> {
-        let (state, items) = self.follow().await?;
-        let watching = RingEvent::Watching {
-            plan_version: state.plan.as_ref().map_or(0, |plan| plan.version),
-            members: members(state.plan.as_ref()),
-        };
-        let source = RingEventSource { state, items, pending: VecDeque::from([watching]), finished: false };
-        let events = futures::stream::unfold(source, |mut source| async move {
-            let event = source.next().await?;
-            Some((event, source))
-        });
-        Ok(events.boxed())
-    }
+/// Streams the ring's future changes.
+pub(super) async fn watch(bucket: &RingBucket) -> Result<RingEvents, AdminError> {
+    let (state, items) = bucket.follow().await?;
+    let watching = RingEvent::Watching {
+        plan_version: state.plan.as_ref().map_or(0, |plan| plan.version),
+        members: members(state.plan.as_ref()),
+    };
+    let source = RingEventSource { state, items, pending: VecDeque::from([watching]), finished: false };
+    let events = futures::stream::unfold(source, |mut source| async move {
+        let event = source.next().await?;
+        Some((event, source))
+    });
+    Ok(events.boxed())
 }
 
 struct RingEventSource {
     state: BucketView,
-    items: Items,
+    items: BucketChanges,
     pending: VecDeque<RingEvent>,
     finished: bool,
 }

@@ -1,44 +1,20 @@
-//! The admin API: inspects and configures a ring without joining it.
-//!
-//! Start at [`Admin`]. It reads the ring's bucket (`reading`) and writes only the `config` key (`steer`). Drain
-//! requests (`drain`) and queries for state that is not in the bucket (`told`) go directly to the nodes. Previews run
-//! the same planner as the nodes (`preview`). Results are plain data that serialises to JSON (`answers`).
-//!
-//! Liveness is never inferred from timestamps, only from the lease records and from renewals observed while watching.
-
-mod answers;
-mod changes;
-mod drain;
-mod error;
-mod overview;
-mod preview;
-mod reading;
-mod state;
-mod steer;
-mod told;
+//! [`Admin`], the public handle. Its methods delegate to the module for each kind of command.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::BoxStream;
-
+use super::bucket::{LeaseObservation, RingBucket};
+use super::config::{ConfigUpdate, update_config};
+use super::error::AdminError;
+use super::node_reports::{self, NodeReports};
+use super::types::{ConfigChange, DrainOptions, DrainSteps, Overview, Preview, RingEvents, Safety};
+use super::{drain, events, overview, preview, safety};
 use crate::connect::Connection;
-use crate::coord::Store;
 use crate::coord::nats::{NatsStore, bucket_name};
-use crate::rpc::Bus;
+use crate::coord::{AnsweringStream, Store};
 use crate::rpc::nats::NatsBus;
+use crate::rpc::{Bus, subject};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom, RingName};
-
-pub use answers::{
-    Change, ConfigView, DrainOptions, DrainStep, NodeOverview, NodeShare, NodeState, Overview, PartitionMove,
-    PartitionOverview, PartitionStanding, PlacesKeptFor, Preview, Reason, RingEvent, Safety,
-};
-pub use error::AdminError;
-pub use told::{SuspendedNode, Told};
-
-use reading::{Observed, entries, watch_closed};
-use steer::ConfigUpdate;
 
 /// Default timeout of a command.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,16 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A handle on a ring for operators. Cheap to clone.
 #[derive(Clone)]
 pub struct Admin {
-    ring: RingName,
-    store: Arc<dyn Store>,
+    bucket: RingBucket,
     bus: Arc<dyn Bus>,
-    timeout: Duration,
 }
-
-/// Steps of a drain, up to [`DrainStep::Left`] or an error.
-pub type DrainSteps = BoxStream<'static, Result<DrainStep, AdminError>>;
-/// A stream of ring changes. Ends after [`RingEvent::StoreReset`] or when the connection closes.
-pub type RingEvents = BoxStream<'static, RingEvent>;
 
 impl Admin {
     /// Opens an existing ring without creating or joining anything.
@@ -75,21 +44,21 @@ impl Admin {
     /// # Errors
     /// [`AdminError::NoRing`] if no node has ever started in this store.
     pub async fn over(ring: RingName, store: Arc<dyn Store>, bus: Arc<dyn Bus>) -> Result<Self, AdminError> {
-        let admin = Self { ring, store, bus, timeout: TIMEOUT };
-        admin.read().await?;
-        Ok(admin)
+        let bucket = RingBucket { ring, store, timeout: TIMEOUT };
+        bucket.read().await?;
+        Ok(Self { bucket, bus })
     }
 
     /// Sets the command timeout (default 10 s). Time spent observing leases or watching a drain is not counted.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.bucket.timeout = timeout;
         self
     }
 
     /// The ring's name.
     pub fn ring(&self) -> &RingName {
-        &self.ring
+        &self.bucket.ring
     }
 
     /// Returns the current state of the ring.
@@ -101,26 +70,26 @@ impl Admin {
     /// [`AdminError`] if the bucket cannot be read.
     pub async fn overview(&self, observe: Duration) -> Result<Overview, AdminError> {
         let (state, observed) = match observe {
-            Duration::ZERO => (self.read().await?, Observed::default()),
-            limit => self.observe(limit).await?,
+            Duration::ZERO => (self.bucket.read().await?, LeaseObservation::default()),
+            limit => self.bucket.observe(limit).await?,
         };
-        Ok(overview::overview(&self.ring, &state, &observed))
+        Ok(overview::overview(&self.bucket.ring, &state, &observed))
     }
 
     /// Stops assigning new partitions to a node. The node keeps its current ones.
     ///
     /// # Errors
     /// [`AdminError::UnknownNode`], or a failure to write the bucket.
-    pub async fn cordon(&self, node: &NodeName) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Cordon(node)).await
+    pub async fn cordon(&self, node: &NodeName) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Cordon(node)).await
     }
 
     /// Makes a cordoned node eligible for new partitions again.
     ///
     /// # Errors
     /// As [`Admin::cordon`].
-    pub async fn uncordon(&self, node: &NodeName) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Uncordon(node)).await
+    pub async fn uncordon(&self, node: &NodeName) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Uncordon(node)).await
     }
 
     /// Pauses rebalancing between healthy members. Handoffs in flight complete, and the partitions of drained or
@@ -128,32 +97,32 @@ impl Admin {
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn pause(&self) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Pause).await
+    pub async fn pause(&self) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Pause).await
     }
 
     /// Resumes rebalancing immediately.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn resume(&self) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Resume).await
+    pub async fn resume(&self) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Resume).await
     }
 
     /// Moves a partition to a node and keeps it there while the node can own it.
     ///
     /// # Errors
     /// [`AdminError::UnknownNode`], [`AdminError::UnknownPartition`], or a failure to write the bucket.
-    pub async fn pin(&self, partition: PartitionId, node: &NodeName) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Pin(partition, node)).await
+    pub async fn pin(&self, partition: PartitionId, node: &NodeName) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Pin(partition, node)).await
     }
 
     /// Removes a partition's pin.
     ///
     /// # Errors
     /// [`AdminError::UnknownPartition`], or a failure to write the bucket.
-    pub async fn unpin(&self, partition: PartitionId) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Unpin(partition)).await
+    pub async fn unpin(&self, partition: PartitionId) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Unpin(partition)).await
     }
 
     /// Sets the number of replicas per partition, including the owner's. The effective number is capped at the node
@@ -161,40 +130,40 @@ impl Admin {
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn set_replicas(&self, replicas: Factor) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Replicas(replicas)).await
+    pub async fn set_replicas(&self, replicas: Factor) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Replicas(replicas)).await
     }
 
     /// Sets the consistency level for requests that specify none.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn set_consistency(&self, consistency: Consistency) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::Consistency(consistency)).await
+    pub async fn set_consistency(&self, consistency: Consistency) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::Consistency(consistency)).await
     }
 
     /// Sets the policy for partitions that have lost all replicas, including those already waiting.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn set_on_loss(&self, on_loss: OnLoss) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::OnLoss(on_loss)).await
+    pub async fn set_on_loss(&self, on_loss: OnLoss) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::OnLoss(on_loss)).await
     }
 
     /// Sets the TTL of future entries that are stored without one. With `None` they never expire.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn set_default_ttl(&self, ttl: Option<Duration>) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::DefaultTtl { ttl, sliding: false }).await
+    pub async fn set_default_ttl(&self, ttl: Option<Duration>) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::DefaultTtl { ttl, sliding: false }).await
     }
 
     /// Sets a sliding TTL, renewed by each read, for future values that are stored without a TTL.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn set_sliding_ttl(&self, ttl: Duration) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::DefaultTtl { ttl: Some(ttl), sliding: true }).await
+    pub async fn set_sliding_ttl(&self, ttl: Duration) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::DefaultTtl { ttl: Some(ttl), sliding: true }).await
     }
 
     /// Whether reads renew the [default TTL](Self::default_ttl).
@@ -202,15 +171,15 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be read.
     pub async fn is_ttl_sliding(&self) -> Result<bool, AdminError> {
-        Ok(self.read().await?.config_in_force().sliding)
+        Ok(self.bucket.read().await?.config_in_force().sliding)
     }
 
     /// Sets the read preference for `eventual` reads that specify none.
     ///
     /// # Errors
     /// Fails if the bucket cannot be written.
-    pub async fn set_reads_from(&self, from: ReadFrom) -> Result<Change, AdminError> {
-        self.update_config(ConfigUpdate::ReadFrom(from)).await
+    pub async fn set_reads_from(&self, from: ReadFrom) -> Result<ConfigChange, AdminError> {
+        update_config(&self.bucket, ConfigUpdate::ReadFrom(from)).await
     }
 
     /// Returns the read preference for `eventual` reads that specify none.
@@ -218,7 +187,7 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be read.
     pub async fn reads_from(&self) -> Result<ReadFrom, AdminError> {
-        Ok(self.read().await?.config_in_force().read_from)
+        Ok(self.bucket.read().await?.config_in_force().read_from)
     }
 
     /// Returns the TTL of entries that are stored without one.
@@ -226,13 +195,66 @@ impl Admin {
     /// # Errors
     /// Fails if the bucket cannot be read.
     pub async fn default_ttl(&self) -> Result<Option<Duration>, AdminError> {
-        Ok(self.read().await?.config_in_force().default_ttl_ms.map(Duration::from_millis))
+        Ok(self.bucket.read().await?.config_in_force().default_ttl_ms.map(Duration::from_millis))
     }
 
     /// The ring's unique ID, which identifies it to the databases that it writes to.
     pub(crate) async fn ring_number(&self) -> Result<uuid::Uuid, AdminError> {
-        let meta = self.read().await?.meta;
+        let meta = self.bucket.read().await?.meta;
         meta.map(|meta| meta.nonce).ok_or_else(|| AdminError::Store("its 'meta' key is missing".to_owned()))
+    }
+
+    /// Streams future changes, starting with [`RingEvent::Watching`](super::RingEvent::Watching).
+    ///
+    /// Changes to one key arrive in order. Changes to different keys arrive in the order observed, which may differ
+    /// from the order written. For a key that changed while NATS was unavailable, only the latest state is reported.
+    ///
+    /// # Errors
+    /// Fails if the bucket cannot be watched.
+    pub async fn watch(&self) -> Result<RingEvents, AdminError> {
+        events::watch(&self.bucket).await
+    }
+
+    /// Drains and stops a node, exactly as SIGTERM does, and returns a stream of progress reports.
+    ///
+    /// The node has acknowledged the request when this returns. The drain continues whether or not the stream is read.
+    ///
+    /// # Errors
+    /// [`AdminError::NotLive`], [`AdminError::NobodyElse`] unless forced, [`AdminError::NoAnswer`].
+    pub async fn drain(&self, node: &NodeName, options: DrainOptions) -> Result<DrainSteps, AdminError> {
+        drain::start(&self.bucket, &*self.bus, node, options).await
+    }
+
+    /// Previews the moves that would follow if `node` left.
+    ///
+    /// # Errors
+    /// [`AdminError::UnknownNode`], or [`AdminError::NotLive`].
+    pub async fn plan_without(&self, node: &NodeName) -> Result<Preview, AdminError> {
+        preview::without_node(&self.bucket.read().await?, node)
+    }
+
+    /// Previews the moves that would follow if a node with this name, zone and weight joined.
+    ///
+    /// # Errors
+    /// [`AdminError::AlreadyMember`], or [`AdminError::Plan`] if the weight is zero.
+    pub async fn plan_with(&self, node: &NodeName, zone: Option<&str>, weight: u32) -> Result<Preview, AdminError> {
+        preview::with_node(&self.bucket.read().await?, node, zone, weight)
+    }
+
+    /// Checks whether `node` can be stopped gracefully without rejecting a request or losing an entry. Call it between
+    /// the steps of a rolling restart. Stopping is safe if:
+    ///
+    /// - the plan reflects the current configuration and every partition is owned as planned;
+    /// - no node is joining, draining or suspect (leases are observed for up to one lease);
+    /// - other nodes can take all of this node's partitions;
+    /// - with replication, each partition on this node has another in-sync replica.
+    ///
+    /// The result holds only for the present moment, so check and stop one node at a time.
+    ///
+    /// # Errors
+    /// [`AdminError::UnknownNode`].
+    pub async fn safe_to_stop(&self, node: &NodeName) -> Result<Safety, AdminError> {
+        safety::safe_to_stop(&self.bucket, node).await
     }
 
     /// Waits until the ring has converged: the plan reflects the current configuration, no node is joining or draining,
@@ -240,23 +262,37 @@ impl Admin {
     ///
     /// # Errors
     /// [`AdminError::Restless`] after `limit`.
+    pub async fn wait_for_convergence(&self, limit: Duration) -> Result<Overview, AdminError> {
+        safety::wait_for_convergence(&self.bucket, limit).await
+    }
+
+    /// Finds a JetStream stream that captures these operations' subjects and replies in place of the nodes. Returns
+    /// `None` if there is none or the lookup fails, for example for lack of permission.
+    pub async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
+        let found = self.bucket.store.answering_stream(&subject::all(self.ring(), operations)).await;
+        found.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot check for streams that capture the ring's subjects");
+            None
+        })
+    }
+
+    /// Queries the status of every live node in `overview`. Nodes that do not respond within a second are listed as
+    /// silent.
+    pub async fn query_nodes(&self, overview: &Overview) -> NodeReports {
+        node_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
+    }
+
+    /// The former name of [`Self::query_nodes`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `query_nodes`")]
+    pub async fn ask_nodes(&self, overview: &Overview) -> NodeReports {
+        self.query_nodes(overview).await
+    }
+
+    /// The former name of [`Self::wait_for_convergence`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `wait_for_convergence`")]
     pub async fn wait_at_rest(&self, limit: Duration) -> Result<Overview, AdminError> {
-        let (mut state, mut items) = self.follow().await?;
-        let mut last = String::new();
-        let rest = async {
-            loop {
-                let seen = overview::overview(&self.ring, &state, &Observed::default());
-                let reason = preview::convergence_blockers(&seen, None)
-                    .into_iter()
-                    .next()
-                    .or_else(|| preview::replica_sync_reason(&seen));
-                let Some(reason) = reason else { return Ok(seen) };
-                last = reason.message;
-                let item = items.next().await.ok_or_else(watch_closed)?;
-                entries(item)?.iter().for_each(|entry| _ = state.apply(entry));
-            }
-        };
-        let rested = tokio::time::timeout(limit, rest).await;
-        rested.unwrap_or(Err(AdminError::Restless { limit, reason: last }))
+        self.wait_for_convergence(limit).await
     }
 }

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use serde::Serialize;
 
-use super::answers::{NodeOverview, Overview};
-use super::{Admin, AdminError};
-use crate::coord::AnsweringStream;
+use super::error::AdminError;
+use super::types::{NodeOverview, Overview};
+use crate::rpc::Bus;
 use crate::rpc::status::{CopiesUnderWay, LISTED_MAX, StatusAnswer, Suspended, Waiting};
 use crate::rpc::subject::{self, Intent};
-use crate::types::{NodeName, PartitionId};
+use crate::types::{NodeName, PartitionId, RingName};
 
 /// Short, because nodes serve the status from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub struct SuspendedNode {
 
 /// The combined status reports of the live nodes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Told {
+pub struct NodeReports {
     /// Replica syncs in flight.
     pub copies_under_way: CopiesUnderWay,
     /// Suspended nodes.
@@ -46,22 +46,22 @@ pub struct Told {
     pub silent: Vec<NodeName>,
 }
 
-impl Told {
+impl NodeReports {
     fn from_responses(responses: Vec<(NodeName, Option<StatusAnswer>)>) -> Self {
         let mut combined = Self::default();
-        let (mut copies, mut waiting) = (Vec::new(), BTreeMap::<PartitionId, Waiting>::new());
-        for (node, answer) in responses {
-            let Some(answer) = answer else {
+        let (mut syncs, mut waiting) = (Vec::new(), BTreeMap::<PartitionId, Waiting>::new());
+        for (node, response) in responses {
+            let Some(response) = response else {
                 combined.silent.push(node);
                 continue;
             };
-            combined.suspended.extend(answer.suspended.map(|suspended| SuspendedNode { node, suspended }));
+            combined.suspended.extend(response.suspended.map(|suspended| SuspendedNode { node, suspended }));
             // Every node reports on the whole ring, some with a delay, so take the maximum and not the sum.
-            combined.waiting_partitions = combined.waiting_partitions.max(answer.waiting_partitions);
-            waiting.extend(answer.waiting.into_iter().map(|one| (one.partition, one)));
-            copies.push(answer.copies_under_way);
+            combined.waiting_partitions = combined.waiting_partitions.max(response.waiting_partitions);
+            waiting.extend(response.waiting.into_iter().map(|one| (one.partition, one)));
+            syncs.push(response.copies_under_way);
         }
-        combined.copies_under_way = CopiesUnderWay::together(copies, LISTED_MAX);
+        combined.copies_under_way = CopiesUnderWay::together(syncs, LISTED_MAX);
         combined.waiting = waiting.into_values().collect();
         combined.silent.sort();
         combined.suspended.sort_by(|a, b| a.node.cmp(&b.node));
@@ -69,37 +69,29 @@ impl Told {
     }
 }
 
-impl Admin {
-    /// Finds a JetStream stream that captures these operations' subjects and replies in place of the nodes. Returns
-    /// `None` if there is none or the lookup fails, for example for lack of permission.
-    pub async fn answering_stream(&self, operations: &[&str]) -> Option<AnsweringStream> {
-        let found = self.store.answering_stream(&subject::all(&self.ring, operations)).await;
-        found.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot check for streams that capture the ring's subjects");
-            None
-        })
-    }
+/// Queries the live nodes of `overview` concurrently, each for at most `timeout`.
+pub(super) async fn collect(bus: &dyn Bus, ring: &RingName, timeout: Duration, overview: &Overview) -> NodeReports {
+    let live: Vec<NodeOverview> = overview.nodes.iter().filter(|node| node.state.is_live()).cloned().collect();
+    let queries = live.into_iter().map(|node| query_node(bus, ring, timeout, node));
+    NodeReports::from_responses(futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await)
+}
 
-    /// Queries the status of every live node in `overview`. Nodes that do not respond within a second are listed as
-    /// silent.
-    pub async fn ask_nodes(&self, overview: &Overview) -> Told {
-        let live: Vec<NodeOverview> = overview.nodes.iter().filter(|node| node.state.is_live()).cloned().collect();
-        let queries = live.into_iter().map(|node| self.query_node(node));
-        Told::from_responses(futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await)
+async fn query_node(
+    bus: &dyn Bus,
+    ring: &RingName,
+    timeout: Duration,
+    node: NodeOverview,
+) -> (NodeName, Option<StatusAnswer>) {
+    let to = subject::node_start(ring, &node.node, &node.incarnation);
+    let subject = Intent::Status.at(&to);
+    let response = bus.request(&subject, Vec::new(), Bytes::new(), STATUS_TIMEOUT.min(timeout)).await;
+    let failed = |reason| AdminError::NoAnswer { node: node.node.clone(), reason };
+    let response = response.map_err(|error| failed(error.to_string()));
+    let status = response.and_then(|response| StatusAnswer::decode(&response.payload).map_err(failed));
+    if let Err(error) = &status {
+        tracing::debug!(%error, "node did not report its status");
     }
-
-    async fn query_node(&self, node: NodeOverview) -> (NodeName, Option<StatusAnswer>) {
-        let to = subject::node_start(&self.ring, &node.node, &node.incarnation);
-        let subject = Intent::Status.at(&to);
-        let answer = self.bus.request(&subject, Vec::new(), Bytes::new(), STATUS_TIMEOUT.min(self.timeout)).await;
-        let failed = |reason| AdminError::NoAnswer { node: node.node.clone(), reason };
-        let answer = answer.map_err(|error| failed(error.to_string()));
-        let read = answer.and_then(|answer| StatusAnswer::decode(&answer.payload).map_err(failed));
-        if let Err(error) = &read {
-            tracing::debug!(%error, "node did not report its status");
-        }
-        (node.node, read.ok())
-    }
+    (node.node, status.ok())
 }
 
 #[cfg(test)]
@@ -115,7 +107,7 @@ mod tests {
             partition: PartitionId::new(partition),
             waits: Waits::until_empty_start(vec![name("x")], 7.5),
         };
-        let answer = |node: &str, suspended, partitions: &[u16]| StatusAnswer {
+        let response = |node: &str, suspended, partitions: &[u16]| StatusAnswer {
             node: name(node),
             start: 1,
             phase: "active".to_owned(),
@@ -126,13 +118,13 @@ mod tests {
             waiting: partitions.iter().copied().map(waiting).collect(),
         };
         let suspended = Suspended { serves_with_copies: true, remaining_seconds: 3.0 };
-        let told = Told::from_responses(vec![
+        let reports = NodeReports::from_responses(vec![
             (name("c"), None),
-            (name("b"), Some(answer("b", Some(suspended), &[4, 9]))),
-            (name("a"), Some(answer("a", None, &[4]))),
+            (name("b"), Some(response("b", Some(suspended), &[4, 9]))),
+            (name("a"), Some(response("a", None, &[4]))),
         ]);
-        assert_eq!(told.silent, [name("c")]);
-        assert_eq!(told.suspended, [SuspendedNode { node: name("b"), suspended }]);
-        assert_eq!((told.waiting_partitions, told.waiting.len(), told.copies_under_way.learners), (2, 2, 4));
+        assert_eq!(reports.silent, [name("c")]);
+        assert_eq!(reports.suspended, [SuspendedNode { node: name("b"), suspended }]);
+        assert_eq!((reports.waiting_partitions, reports.waiting.len(), reports.copies_under_way.learners), (2, 2, 4));
     }
 }

@@ -1,21 +1,23 @@
 //! Builds an `Overview` from the bucket's records.
 
-use super::answers::{
-    ConfigView, NodeOverview, NodeState, Overview, PartitionMove, PartitionOverview, PartitionStanding, PlacesKeptFor,
+use super::bucket::LeaseObservation;
+use super::bucket_view::BucketView;
+use super::types::{
+    ConfigView, NodeOverview, NodeState, Overview, OwnershipState, PartitionMove, PartitionOverview,
+    ReservationOverview,
 };
-use super::reading::Observed;
-use super::state::BucketView;
 use crate::coord::{ClaimState, KeptPlaces, Lease, LeaseState, MemberState, RingConfig};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName};
 
-pub(super) fn overview(ring: &RingName, state: &BucketView, observed: &Observed) -> Overview {
+pub(super) fn overview(ring: &RingName, state: &BucketView, observed: &LeaseObservation) -> Overview {
     let config = state.config_in_force();
-    let partitions: Vec<PartitionOverview> = state.partitions().ids().map(|id| partition(state, &config, id)).collect();
+    let partitions: Vec<PartitionOverview> =
+        state.partitions().ids().map(|id| partition_overview(state, &config, id)).collect();
     let in_state = |wanted| {
         let found = partitions.iter().filter(move |p| p.state == wanted).map(|p| p.partition);
         found.collect::<Vec<PartitionId>>()
     };
-    let (unowned, orphaned) = (in_state(PartitionStanding::Unowned), in_state(PartitionStanding::Orphaned));
+    let (unowned, orphaned) = (in_state(OwnershipState::Unowned), in_state(OwnershipState::Orphaned));
     let under_replicated = partitions.iter().filter(|p| p.under_replicated).map(|p| p.partition).collect();
     let coordinator = state.live_members().first().map(|member| member.id.node.clone());
     Overview {
@@ -25,7 +27,11 @@ pub(super) fn overview(ring: &RingName, state: &BucketView, observed: &Observed)
         generation: state.meta.as_ref().map(|meta| meta.generation).unwrap_or_default(),
         plan_version: state.plan.as_ref().map_or(0, |plan| plan.version),
         plan_current: state.plan.as_ref().is_some_and(|plan| plan.config == config),
-        nodes: state.leases.iter().map(|(name, lease)| node(state, observed, &coordinator, name, lease)).collect(),
+        nodes: state
+            .leases
+            .iter()
+            .map(|(name, lease)| node_overview(state, observed, &coordinator, name, lease))
+            .collect(),
         coordinator,
         config: ConfigView::from(&config),
         moves: pending_moves(state),
@@ -34,7 +40,7 @@ pub(super) fn overview(ring: &RingName, state: &BucketView, observed: &Observed)
         copies_wanted: effective_replicas(state, &config),
         under_replicated,
         copying: state.partitions().ids().filter(|id| replicas_differ_from_plan(state, *id)).collect(),
-        places_kept: places_kept(state),
+        places_kept: reservations(state),
         partitions,
         observed: observed.conclusive,
         warnings: warnings(state, &config),
@@ -42,15 +48,15 @@ pub(super) fn overview(ring: &RingName, state: &BucketView, observed: &Observed)
 }
 
 /// Lists reserved replica assignments, except those of nodes that have already returned.
-fn places_kept(state: &BucketView) -> Vec<PlacesKeptFor> {
+fn reservations(state: &BucketView) -> Vec<ReservationOverview> {
     let plan = state.plan.as_ref();
     let is_back =
         |id: &NodeId| plan.is_some_and(|plan| plan.members.iter().any(|m| m.id.node == id.node && m.id != *id));
-    let vacant = plan.into_iter().flat_map(|plan| &plan.kept).filter(|places| !is_back(&places.id));
-    let to_view = |places: &KeptPlaces| PlacesKeptFor {
-        node: places.id.node.clone(),
-        places: places.partitions.len(),
-        for_ms: places.return_ms,
+    let vacant = plan.into_iter().flat_map(|plan| &plan.kept).filter(|reserved| !is_back(&reserved.id));
+    let to_view = |reserved: &KeptPlaces| ReservationOverview {
+        node: reserved.id.node.clone(),
+        places: reserved.partitions.len(),
+        for_ms: reserved.return_ms,
     };
     vacant.map(to_view).collect()
 }
@@ -99,22 +105,22 @@ fn replicas_differ_from_plan(state: &BucketView, partition: PartitionId) -> bool
     supports_replication(state) && (unplanned || !learners(state, partition).is_empty())
 }
 
-fn partition(state: &BucketView, config: &RingConfig, partition: PartitionId) -> PartitionOverview {
+fn partition_overview(state: &BucketView, config: &RingConfig, partition: PartitionId) -> PartitionOverview {
     let claim = state.claims.get(&partition);
     let holder = state.holder(partition);
     let planned = state.planned(partition).cloned();
-    let standing = match holder {
-        None => PartitionStanding::Unowned,
-        Some(id) if state.is_gone(id) => PartitionStanding::Orphaned,
-        Some(_) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => PartitionStanding::Recovering,
-        Some(id) if planned.as_ref().is_some_and(|to| *to != id.node) => PartitionStanding::Moving,
-        Some(_) => PartitionStanding::Owned,
+    let ownership = match holder {
+        None => OwnershipState::Unowned,
+        Some(id) if state.is_gone(id) => OwnershipState::Orphaned,
+        Some(_) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => OwnershipState::Recovering,
+        Some(id) if planned.as_ref().is_some_and(|to| *to != id.node) => OwnershipState::Moving,
+        Some(_) => OwnershipState::Owned,
     };
     PartitionOverview {
         partition,
         owner: holder.map(|id| id.node.clone()),
         epoch: claim.map_or(Epoch::ZERO, |claim| claim.epoch),
-        state: standing,
+        state: ownership,
         planned,
         pinned: config.pins.get(&partition).cloned(),
         replicas: claim.map(|claim| claim.replicas.iter().map(|id| id.node.clone()).collect()).unwrap_or_default(),
@@ -123,9 +129,9 @@ fn partition(state: &BucketView, config: &RingConfig, partition: PartitionId) ->
     }
 }
 
-fn node(
+fn node_overview(
     state: &BucketView,
-    observed: &Observed,
+    observed: &LeaseObservation,
     coordinator: &Option<NodeName>,
     name: &NodeName,
     lease: &Lease,

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures::stream::BoxStream;
 use serde::Serialize;
 
+use super::error::AdminError;
 use crate::coord::RingConfig;
 use crate::types::{
     Consistency, CopyRules, Epoch, Factor, Generation, NodeName, OnLoss, PartitionCount, PartitionId, RingName,
@@ -110,7 +112,7 @@ pub struct NodeOverview {
 /// A partition's ownership state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum PartitionStanding {
+pub enum OwnershipState {
     /// Owned by the planned node.
     Owned,
     /// Owned by a live node, planned for another.
@@ -133,7 +135,7 @@ pub struct PartitionOverview {
     /// Epoch of the claim.
     pub epoch: Epoch,
     /// Ownership state.
-    pub state: PartitionStanding,
+    pub state: OwnershipState,
     /// Owner according to the plan.
     pub planned: Option<NodeName>,
     /// The node it is pinned to, whether or not the pin is in effect.
@@ -148,7 +150,7 @@ pub struct PartitionOverview {
 
 /// Replica assignments reserved for an offline or draining node that may return.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct PlacesKeptFor {
+pub struct ReservationOverview {
     /// Node name.
     pub node: NodeName,
     /// Number of partitions that are one replica short in the meantime.
@@ -205,7 +207,7 @@ pub struct Overview {
     /// Partitions whose in-sync set differs from the plan.
     pub copying: Vec<PartitionId>,
     /// Nodes with reserved replica assignments.
-    pub places_kept: Vec<PlacesKeptFor>,
+    pub places_kept: Vec<ReservationOverview>,
     /// Whether leases were observed for long enough to identify suspects.
     pub observed: bool,
     /// Unreadable records, and pins that have no effect.
@@ -214,7 +216,7 @@ pub struct Overview {
 
 /// The result of a configuration change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Change {
+pub struct ConfigChange {
     /// `false` if the configuration already had the requested value.
     pub changed: bool,
     /// The resulting configuration.
@@ -408,3 +410,9 @@ pub enum RingEvent {
         reason: String,
     },
 }
+
+/// Steps of a drain, up to [`DrainStep::Left`] or an error.
+pub type DrainSteps = BoxStream<'static, Result<DrainStep, AdminError>>;
+
+/// A stream of ring changes. Ends after [`RingEvent::StoreReset`] or when the connection closes.
+pub type RingEvents = BoxStream<'static, RingEvent>;

@@ -218,15 +218,15 @@ mod tests {
 
     #[test]
     fn a_persistent_condition_is_raised_once_survives_a_gap_and_is_listed_for_an_hour() {
-        let (mut book, node) = (AlertTracker::default(), NodeName::new("a").unwrap());
+        let (mut tracker, node) = (AlertTracker::default(), NodeName::new("a").unwrap());
         let hot = BTreeMap::from([(AlertKind::HotKey, "k".to_owned())]);
         let (mut changes, mut listed) = (Vec::new(), Vec::new());
         for second in 0..4000 {
             let now = Time::ZERO + Duration::from_secs(second);
             let holds = matches!(second, 0..=5 | 20..=40 | 43..=50);
-            let changed = book.update(now, &if holds { hot.clone() } else { BTreeMap::new() });
+            let changed = tracker.update(now, &if holds { hot.clone() } else { BTreeMap::new() });
             changes.extend(changed.into_iter().map(|change| (second, change)));
-            listed.extend(book.list(now, &node).iter().map(|_| second));
+            listed.extend(tracker.list(now, &node).iter().map(|_| second));
         }
         let resolved = AlertChange::Resolved(AlertKind::HotKey, Duration::from_secs(20));
         assert_eq!(changes, [(30, AlertChange::Raised(AlertKind::HotKey, "k".to_owned())), (55, resolved)]);

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::Usage;
+use super::meter::Usage;
 use crate::types::Time;
 
 /// Default utilisation above which a node is degraded.
@@ -42,7 +42,7 @@ impl Degradation {
         self.readings.push_back(usage);
         self.errors.retain(|at| now.since(*at) < ERROR_WINDOW);
         self.errors.extend(error.map(|_| now));
-        let mean = |of: fn(&Usage) -> f64| self.readings.iter().map(of).sum::<f64>() / READINGS as f64;
+        let mean = |field: fn(&Usage) -> f64| self.readings.iter().map(field).sum::<f64>() / READINGS as f64;
         let (cpu, memory) = (mean(|usage| usage.cpu), mean(|usage| usage.memory));
         let (what, used) = if cpu >= memory { ("CPU", cpu) } else { ("memory", memory) };
         if error.is_some() || used >= above * RECOVERY_FRACTION {

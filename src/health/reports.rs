@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::alert::LISTED_FOR;
-use super::{Alert, Usage};
+use super::alert::{Alert, LISTED_FOR};
+use super::meter::Usage;
 use crate::types::{NodeName, Time};
 
 /// Bound on stored reports, above the number of node names that a ring sees in an hour.
@@ -74,14 +74,27 @@ impl HealthReport {
     }
 }
 
-type Reports = BTreeMap<NodeName, (Time, HealthReport)>;
+#[derive(Debug)]
+struct ReceivedReport {
+    received_at: Time,
+    report: HealthReport,
+}
+
+impl ReceivedReport {
+    fn age(&self, now: Time) -> Duration {
+        now.since(self.received_at)
+    }
+
+    /// The reported load, unless the report has expired.
+    fn fresh_load(&self, now: Time) -> Option<&NodeLoad> {
+        (self.age(now) <= self.report.validity()).then_some(&self.report.load)
+    }
+}
+
+type Reports = BTreeMap<NodeName, ReceivedReport>;
 
 #[derive(Debug, Default)]
 pub(crate) struct HealthBoard(RwLock<Reports>);
-
-fn fresh_load((received_at, report): &(Time, HealthReport), now: Time) -> Option<&NodeLoad> {
-    (now.since(*received_at) <= report.validity()).then_some(&report.load)
-}
 
 impl HealthBoard {
     fn reports(&self) -> RwLockReadGuard<'_, Reports> {
@@ -91,34 +104,31 @@ impl HealthBoard {
     pub(crate) fn put(&self, now: Time, report: HealthReport) {
         let mut reports = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if !reports.contains_key(&report.load.node) {
-            reports.retain(|_, (received_at, _)| now.since(*received_at) < LISTED_FOR);
+            reports.retain(|_, entry| entry.age(now) < LISTED_FOR);
             if reports.len() >= NODES_MAX {
                 return;
             }
         }
-        reports.insert(report.load.node.clone(), (now, report));
+        reports.insert(report.load.node.clone(), ReceivedReport { received_at: now, report });
     }
 
     pub(crate) fn health(&self, now: Time) -> Health {
         let reports = self.reports();
         let mut alerts: Vec<Alert> =
-            reports.values().flat_map(|(received_at, report)| report.alerts_after(now.since(*received_at))).collect();
+            reports.values().flat_map(|entry| entry.report.alerts_after(entry.age(now))).collect();
         alerts.sort_by_key(|alert| (alert.resolved_seconds_ago, alert.raised_seconds_ago));
-        Health {
-            alerts,
-            load: reports.values().filter_map(|received_at| fresh_load(received_at, now)).cloned().collect(),
-        }
+        Health { alerts, load: reports.values().filter_map(|entry| entry.fresh_load(now)).cloned().collect() }
     }
 
     pub(crate) fn degraded(&self, now: Time) -> BTreeSet<NodeName> {
         let reports = self.reports();
-        let loads = reports.values().filter_map(|entry| fresh_load(entry, now));
+        let loads = reports.values().filter_map(|entry| entry.fresh_load(now));
         loads.filter(|load| load.degraded.is_some()).map(|load| load.node.clone()).collect()
     }
 
     /// The node's quantised load: 0 if it is lightly loaded or unknown, [`u8::MAX`] if it is degraded.
     pub(crate) fn load_step(&self, node: &NodeName, now: Time) -> u8 {
-        match self.reports().get(node).and_then(|entry| fresh_load(entry, now)) {
+        match self.reports().get(node).and_then(|entry| entry.fresh_load(now)) {
             Some(NodeLoad { degraded: Some(_), .. }) => u8::MAX,
             // Only CPU counts, because reads use no extra memory.
             Some(load) => ((load.cpu * f64::from(LOAD_STEPS)) as u8).min(LOAD_STEPS - 1),

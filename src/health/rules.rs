@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::{AlertKind, NodeLoad};
+use super::alert::AlertKind;
+use super::reports::NodeLoad;
 
 /// Length of the sample history, in seconds.
 const WINDOW: usize = 60;

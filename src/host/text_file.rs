@@ -10,10 +10,10 @@ const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// A message that describes the problem and how to fix it.
 pub(crate) fn read(file: &Path) -> Result<String, String> {
     let bytes = std::fs::read(file).map_err(|error| format!("{error}; check the path"))?;
-    decoded(bytes)
+    decode(bytes)
 }
 
-fn decoded(mut bytes: Vec<u8>) -> Result<String, String> {
+fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
     // Most UTF-16 text contains NUL bytes, which detects it even without a byte-order mark.
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.contains(&0) {
         return Err("the file is encoded as UTF-16: save it as UTF-8".to_owned());
@@ -30,10 +30,10 @@ mod tests {
 
     #[test]
     fn a_bom_is_stripped_and_other_encodings_are_reported() {
-        assert_eq!(decoded(b"\xef\xbb\xbfa: 1".to_vec()), Ok("a: 1".to_owned()));
+        assert_eq!(decode(b"\xef\xbb\xbfa: 1".to_vec()), Ok("a: 1".to_owned()));
         for utf_16 in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0b\0"] {
-            assert!(decoded(utf_16.to_vec()).is_err_and(|told| told.contains("UTF-16")));
+            assert!(decode(utf_16.to_vec()).is_err_and(|error| error.contains("UTF-16")));
         }
-        assert!(decoded(b"Zo\xeb".to_vec()).is_err_and(|told| told.contains("UTF-8")));
+        assert!(decode(b"Zo\xeb".to_vec()).is_err_and(|error| error.contains("UTF-8")));
     }
 }

@@ -2,46 +2,55 @@
 //!
 //! Responses are JSON or a value as stored, and every error is `{"error":{"code","message"}}`. Key operations go to the
 //! key's owner through a [`Caller`](crate::rpc::Caller). Everything else is served from a [`NodeView`], which
-//! [`front::Front`] implements.
+//! [`front::CacheNodeView`] implements.
 //!
 //! # Layout
-//! - [`app`]: the routes. Their handlers are in `operations`, `rest`, `action` and `state`.
-//! - [`bodies`]: the JSON of the introspection endpoints.
-//! - [`front`]: adapts a cache node to HTTP, plain NATS queries and metrics.
-//! - `watch`: streams changes to entries.
-//! - `access`, `tls`: authentication and encryption.
-//! - `key`, `headers`, `body`: request parsing.
-//! - `error`: error responses. `guard`: request timeout and panic handling.
-//! - [`bind`], [`serve`]: the listener, connections and graceful shutdown. `timer`: the header read timeout.
+//! Each sub-layer uses only those listed before it.
+//!
+//! 1. `protocol`: parses requests, and builds responses and errors.
+//! 2. `introspection`: the node's status as JSON ([`bodies`]) and as metrics, and the adapters in [`front`].
+//! 3. `handlers`: one function per endpoint.
+//! 4. `router`: the routes ([`app`]), authentication and the request timeout.
+//! 5. `server`: the listener ([`bind`], [`serve`]), TLS and graceful shutdown.
 
-mod access;
-mod action;
-mod apps;
-pub mod bodies;
-mod body;
-mod error;
-pub mod front;
-mod guard;
-mod headers;
-mod key;
-mod openapi;
-mod operations;
-mod oversized;
-mod rest;
-mod routes;
-mod serve;
-mod state;
-mod timer;
-mod tls;
-mod view;
-mod watch;
+mod handlers;
+mod introspection;
+mod protocol;
+mod router;
+mod server;
 
-pub(crate) use access::Access;
-pub(crate) use apps::{App, AppSlot};
-pub use error::ApiError;
-pub use routes::{AppState, RequestLimits, app};
-pub(crate) use serve::serve_over;
-pub use serve::{BindError, ConnectionLimits, ServeEnd, bind, serve};
-pub(crate) use tls::TlsFiles;
-pub use view::{NodeView, OwnerView, cache_figures, gauges};
-pub use watch::WatchHub;
+pub use handlers::{AppState, WatchHub};
+pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
+pub use protocol::{ApiError, RequestLimits};
+pub use router::app;
+pub(crate) use router::{Access, App, AppSlot};
+pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
+pub(crate) use server::{TlsFiles, serve_with};
+
+use crate::cache::CacheStats;
+use crate::metrics::{Gauges, SampledMetric};
+use crate::node::Status;
+
+/// Forwards to `serve_with`.
+pub(crate) async fn serve_over(
+    listener: tokio::net::TcpListener,
+    app: (AppSlot, Option<std::sync::Arc<TlsFiles>>),
+    limits: ConnectionLimits,
+    ends: (tokio_util::sync::CancellationToken, impl Future<Output = ()>),
+) -> ServeEnd {
+    serve_with(listener, app.0, app.1, limits, ends.0, ends.1).await
+}
+
+/// The former name of [`cache_metrics`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `cache_metrics`")]
+pub fn cache_figures(stats: &CacheStats) -> Vec<SampledMetric> {
+    cache_metrics(stats)
+}
+
+/// The former [`node_gauges`], with the totals of dropped messages and retries as a pair.
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "use `node_gauges`")]
+pub fn gauges(status: &Status, totals: (u64, u64), cache: Vec<SampledMetric>) -> Gauges {
+    node_gauges(status, totals.0, totals.1, cache)
+}

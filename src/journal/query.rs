@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
-use super::JournalEntry;
+use super::entry::JournalEntry;
 use crate::service::ServiceError;
 use crate::types::{NodeName, PartitionId};
 
@@ -85,12 +85,12 @@ impl JournalQuery {
         parameters: impl IntoIterator<Item = (String, String)>,
         partition_of: impl Fn(&str) -> PartitionId,
     ) -> Result<Self, ServiceError> {
-        const MOMENT: &str =
+        const EXPECTED_TIME: &str =
             "a duration before now, such as 30m or 2d, or a UTC timestamp, such as 2026-12-24T18:00:00Z";
         let query = parameters.into_iter().try_fold(Self::default(), |query, (name, text)| {
             let (query, expected) = match name.as_str() {
-                "since" => (parse_time(&text).map(|since| query.since(since)), MOMENT),
-                "until" => (parse_time(&text).map(|until| query.until(until)), MOMENT),
+                "since" => (parse_time(&text).map(|since| query.since(since)), EXPECTED_TIME),
+                "until" => (parse_time(&text).map(|until| query.until(until)), EXPECTED_TIME),
                 "type" => return Ok(query.of_type(text)),
                 "key" => return Ok(query.about_key(&text, partition_of(&text))),
                 "node" => (NodeName::new(&text).ok().map(|node| query.about_node(node)), "a node name"),

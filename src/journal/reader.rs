@@ -4,16 +4,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::JournalQuery;
+use super::entry::{JournalEntry, timestamp};
+use super::query::JournalQuery;
 use crate::connect::Connection;
 use crate::coord::StoreError;
 use crate::coord::nats::journal::{JournalStart, JournalStream, Recorded, StreamReader};
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, NodeName, RingName};
+use crate::types::{ErrorCode, RingName};
 
 /// Maximum number of entries scanned per page. If few match, the page is short and has a cursor.
 const SCANNED_MAX: usize = 50_000;
@@ -23,23 +23,6 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 const READERS_MAX: usize = 4;
 /// Timeout for one page, including the wait for a permit.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// One event in the journal.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct JournalEntry {
-    /// The server's timestamp: RFC 3339, in UTC.
-    #[serde(default)]
-    pub at: String,
-    /// The event type, such as `node.failed`.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// The node that the event is about, or that recorded it.
-    pub node: NodeName,
-    /// The remaining fields, which depend on the type.
-    #[serde(flatten)]
-    pub fields: Map<String, Value>,
-}
 
 /// Entries, the oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -131,9 +114,4 @@ fn unreadable(error: StoreError) -> ServiceError {
         error.0
     );
     ServiceError::new(ErrorCode::Unavailable, message)
-}
-
-/// RFC 3339, in UTC, to the millisecond.
-pub(crate) fn timestamp(at: SystemTime) -> String {
-    humantime::format_rfc3339_millis(at).to_string()
 }

@@ -1,10 +1,13 @@
-//! The fixed sets of metric label values.
+//! The prefix of metric names, and the fixed sets of label values.
 
 use crate::types::ErrorCode;
 
+/// Prefix of the metric names.
+pub(super) const PREFIX: &str = "nats_ring";
+
 /// How a request ended. Its label is the response's error code, or `ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// Succeeded.
     Ok,
     /// Rejected as invalid.
@@ -25,7 +28,7 @@ pub enum Outcome {
     Failed,
 }
 
-impl Outcome {
+impl RequestOutcome {
     pub(super) const ALL: [Self; 9] = [
         Self::Ok,
         Self::BadRequest,
@@ -95,14 +98,14 @@ impl Hook {
 
 /// How a planned move ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MoveEnd {
+pub enum MoveOutcome {
     /// The target owns the partition.
     Done,
     /// The partition stayed where it was.
     Abandoned,
 }
 
-impl MoveEnd {
+impl MoveOutcome {
     pub(super) const ALL: [Self; 2] = [Self::Done, Self::Abandoned];
 
     pub(super) const fn label(self) -> &'static str {

@@ -4,18 +4,30 @@
 //! start with `nats_ring_`, except for the standard process metrics. Units are seconds and bytes. All label values are
 //! known in advance, so no request can add a time series.
 
-mod counted;
 mod labels;
 mod process;
+mod recorder;
 mod requests;
-mod scrape;
+mod sampled;
 
-pub use counted::Metrics;
-pub use labels::{Hook, MoveEnd, Outcome};
-pub use scrape::{Figure, Gauges};
+pub use labels::{Hook, MoveOutcome, RequestOutcome};
+pub use recorder::Metrics;
+pub use sampled::{Gauges, SampledMetric};
 
 /// Media type of [`Metrics::encode`]'s text.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Prefix of the metric names.
-const PREFIX: &str = "nats_ring";
+/// The former name of [`SampledMetric`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `SampledMetric`")]
+pub type Figure = SampledMetric;
+
+/// The former name of [`MoveOutcome`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `MoveOutcome`")]
+pub use labels::MoveOutcome as MoveEnd;
+
+/// The former name of [`RequestOutcome`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RequestOutcome`")]
+pub use labels::RequestOutcome as Outcome;

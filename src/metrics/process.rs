@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::PREFIX;
+use super::labels::PREFIX;
 use crate::host::container::resident_bytes;
 
 /// Builds the registry. Only the build information has the `nats_ring` prefix.

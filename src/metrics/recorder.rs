@@ -8,8 +8,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
+use super::labels::{Hook, MoveOutcome, PREFIX, RequestOutcome};
+use super::process;
 use super::requests::RequestMetrics;
-use super::{Figure, Gauges, Hook, MoveEnd, Outcome, PREFIX, process};
+use super::sampled::{Gauges, SampledMetric};
 
 const PAUSE_BUCKETS_SECONDS: [f64; 11] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 const MOVE_BUCKETS_SECONDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0];
@@ -22,9 +24,9 @@ pub struct Metrics {
     registry: Registry,
     requests: RequestMetrics,
     epoch_changes: Counter,
-    moves: [Counter; MoveEnd::ALL.len()],
+    moves: [Counter; MoveOutcome::ALL.len()],
     move_duration: Histogram,
-    switch_pause: Histogram,
+    handoff_pause: Histogram,
     hook_failures: [Counter; Hook::ALL.len()],
     evictions_seen: Counter,
     task_restarts: Counter,
@@ -37,7 +39,8 @@ impl Metrics {
         let mut registry = Registry::with_prefix(PREFIX);
         let requests = RequestMetrics::new(operations);
         registry.register_collector(Box::new(requests.clone()));
-        let moves = register_family(&mut registry, "moves", MOVES_HELP, "end", MoveEnd::ALL.map(MoveEnd::label));
+        let moves =
+            register_family(&mut registry, "moves", MOVES_HELP, "end", MoveOutcome::ALL.map(MoveOutcome::label));
         let hooks = register_family(&mut registry, "hook_failures", HOOKS_HELP, "hook", Hook::ALL.map(Hook::label));
         Self {
             requests,
@@ -45,7 +48,7 @@ impl Metrics {
             hook_failures: hooks,
             epoch_changes: register_counter(&mut registry, "epoch_changes", EPOCHS_HELP),
             move_duration: register_seconds(&mut registry, "move_duration", MOVE_DURATION_HELP, &MOVE_BUCKETS_SECONDS),
-            switch_pause: register_seconds(&mut registry, "switch_pause", PAUSE_HELP, &PAUSE_BUCKETS_SECONDS),
+            handoff_pause: register_seconds(&mut registry, "switch_pause", PAUSE_HELP, &PAUSE_BUCKETS_SECONDS),
             evictions_seen: register_counter(&mut registry, "evictions_seen", EVICTIONS_HELP),
             task_restarts: register_counter(&mut registry, "task_restarts", RESTARTS_HELP),
             confirmed_requests: register_counter(&mut registry, "confirmed_requests", CONFIRMED_HELP),
@@ -54,7 +57,7 @@ impl Metrics {
     }
 
     /// Records a completed or abandoned request.
-    pub fn record_request(&self, operation: &str, outcome: Outcome, elapsed: Duration) {
+    pub fn record_request(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration) {
         self.requests.record(operation, outcome, elapsed);
     }
 
@@ -65,15 +68,15 @@ impl Metrics {
 
     /// Records a completed handoff from this node: its total duration, and how long requests were parked.
     pub fn record_move(&self, duration: Duration, pause: Duration) {
-        self.moves[MoveEnd::Done as usize].inc();
+        self.moves[MoveOutcome::Done as usize].inc();
         self.move_duration.observe(duration.as_secs_f64());
-        self.switch_pause.observe(pause.as_secs_f64());
+        self.handoff_pause.observe(pause.as_secs_f64());
     }
 
     /// Records an abandoned handoff from this node, and how long requests were parked.
     pub fn record_move_abandoned(&self, pause: Duration) {
-        self.moves[MoveEnd::Abandoned as usize].inc();
-        self.switch_pause.observe(pause.as_secs_f64());
+        self.moves[MoveOutcome::Abandoned as usize].inc();
+        self.handoff_pause.observe(pause.as_secs_f64());
     }
 
     /// Records a service hook that failed or timed out.
@@ -102,10 +105,10 @@ impl Metrics {
     }
 
     /// Like `encode`, with additional metrics.
-    pub(crate) fn encode_with(&self, gauges: &Gauges, extra: &[Figure]) -> String {
+    pub(crate) fn encode_with(&self, gauges: &Gauges, extra: &[SampledMetric]) -> String {
         let mut text = String::with_capacity(16 * 1024);
         let mut state = gauges.registry();
-        extra.iter().for_each(|figure| figure.register(&mut state));
+        extra.iter().for_each(|metric| metric.register(&mut state));
         // Writing into a string does not fail.
         let _ = encode_registry(&mut text, &self.registry)
             .and_then(|()| encode_registry(&mut text, &state))
@@ -160,9 +163,9 @@ mod tests {
     #[test]
     fn requests_are_counted_by_operation_and_outcome_with_their_latency() {
         let metrics = Metrics::new(&["get", "set"]);
-        metrics.record_request("get", Outcome::Ok, Duration::from_micros(300));
-        metrics.record_request("get", Outcome::of_error("unknown"), Duration::from_secs(2));
-        metrics.record_request("set", Outcome::of_error("something new"), Duration::ZERO);
+        metrics.record_request("get", RequestOutcome::Ok, Duration::from_micros(300));
+        metrics.record_request("get", RequestOutcome::of_error("unknown"), Duration::from_secs(2));
+        metrics.record_request("set", RequestOutcome::of_error("something new"), Duration::ZERO);
         let text = metrics.encode(&Gauges::default());
         assert!(has(&text, r#"nats_ring_requests_total{operation="get",outcome="ok"} 1"#), "{text}");
         assert!(has(&text, r#"nats_ring_requests_total{operation="get",outcome="unknown"} 1"#));
@@ -178,7 +181,7 @@ mod tests {
         let metrics = Metrics::new(&["get", "other"]);
         let lines = metrics.encode(&Gauges::default()).lines().count();
         for number in 0..100 {
-            metrics.record_request(&format!("op{number}\"\n"), Outcome::Ok, Duration::ZERO);
+            metrics.record_request(&format!("op{number}\"\n"), RequestOutcome::Ok, Duration::ZERO);
         }
         let text = metrics.encode(&Gauges::default());
         assert_eq!(text.lines().count(), lines);
@@ -234,9 +237,9 @@ mod tests {
             dropped_messages: 5,
             resends: 6,
             cache: vec![
-                Figure::counter("hits", "Reads that found a live entry", 12),
-                Figure::gauge("bytes", "Memory used by entries", 4096.0),
-                Figure::gauges_by("held_bytes", "Memory used by entries", "held_as", vec![("copied", 96.0)]),
+                SampledMetric::counter("hits", "Reads that found a live entry", 12),
+                SampledMetric::gauge("bytes", "Memory used by entries", 4096.0),
+                SampledMetric::gauges_by("held_bytes", "Memory used by entries", "held_as", vec![("copied", 96.0)]),
             ],
         };
         let text = Metrics::new(&[]).encode(&gauges);

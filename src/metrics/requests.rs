@@ -10,7 +10,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
-use super::Outcome;
+use super::labels::RequestOutcome;
 use crate::types::Striped;
 
 /// Label for unregistered operations.
@@ -24,7 +24,7 @@ const LATENCY_HELP: &str = "Time from a request's arrival to its response, by op
 
 #[derive(Debug, Default)]
 struct RequestCounts {
-    outcomes: [AtomicU64; Outcome::ALL.len()],
+    outcomes: [AtomicU64; RequestOutcome::ALL.len()],
     buckets: [AtomicU64; BUCKETS_SECONDS.len()],
     ticks: AtomicU64,
 }
@@ -35,29 +35,30 @@ pub(super) struct RequestMetrics(Arc<[(&'static str, Striped<RequestCounts>)]>);
 
 impl RequestMetrics {
     pub(super) fn new(operations: &[&'static str]) -> Self {
-        let first = |(at, name): &(usize, &str)| *name != OTHER && !operations[..*at].contains(name);
+        let first = |(index, name): &(usize, &str)| *name != OTHER && !operations[..*index].contains(name);
         let known = operations.iter().copied().enumerate().filter(first).map(|(_, name)| name);
         Self(known.chain([OTHER]).map(|name| (name, Striped::default())).collect())
     }
 
-    pub(super) fn record(&self, operation: &str, outcome: Outcome, elapsed: Duration) {
+    pub(super) fn record(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration) {
         let Some((_, counts)) = self.0.iter().find(|(name, _)| *name == operation).or(self.0.last()) else { return };
         let (counts, seconds) = (counts.local(), elapsed.as_secs_f64());
         counts.outcomes[outcome as usize].fetch_add(1, Ordering::Relaxed);
-        counts.buckets[BUCKETS_SECONDS.partition_point(|most| *most < seconds)].fetch_add(1, Ordering::Relaxed);
+        counts.buckets[BUCKETS_SECONDS.partition_point(|upper_bound| *upper_bound < seconds)]
+            .fetch_add(1, Ordering::Relaxed);
         counts.ticks.fetch_add((seconds * TICKS_PER_SECOND + 0.5) as u64, Ordering::Relaxed);
     }
 }
 
-fn sum(counts: &Striped<RequestCounts>, of: impl Fn(&RequestCounts) -> &AtomicU64) -> u64 {
-    counts.iter().map(|counts| of(counts).load(Ordering::Relaxed)).fold(0, u64::wrapping_add)
+fn sum(counts: &Striped<RequestCounts>, field: impl Fn(&RequestCounts) -> &AtomicU64) -> u64 {
+    counts.iter().map(|counts| field(counts).load(Ordering::Relaxed)).fold(0, u64::wrapping_add)
 }
 
 impl Collector for RequestMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut requests = encoder.encode_descriptor("requests", REQUESTS_HELP, None, MetricType::Counter)?;
         for (operation, counts) in self.0.iter() {
-            for outcome in Outcome::ALL {
+            for outcome in RequestOutcome::ALL {
                 let labels = [("operation", *operation), ("outcome", outcome.label())];
                 let count = sum(counts, |counts| &counts.outcomes[outcome as usize]);
                 requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
@@ -67,7 +68,7 @@ impl Collector for RequestMetrics {
             encoder.encode_descriptor("request_duration", LATENCY_HELP, Some(&Unit::Seconds), MetricType::Histogram)?;
         for (operation, counts) in self.0.iter() {
             let buckets: [_; BUCKETS_SECONDS.len()] =
-                std::array::from_fn(|at| (BUCKETS_SECONDS[at], sum(counts, |counts| &counts.buckets[at])));
+                std::array::from_fn(|index| (BUCKETS_SECONDS[index], sum(counts, |counts| &counts.buckets[index])));
             let seconds = sum(counts, |counts| &counts.ticks) as f64 / TICKS_PER_SECOND;
             let (labels, count) = ([("operation", *operation)], buckets.iter().map(|(_, count)| count).sum());
             latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;

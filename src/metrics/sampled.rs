@@ -8,13 +8,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::PREFIX;
+use super::labels::PREFIX;
 
 type GaugeLabels = Vec<(&'static str, &'static str)>;
 
 /// One metric of a service, with its help text.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Figure {
+pub struct SampledMetric {
     name: &'static str,
     help: &'static str,
     value: MetricValue,
@@ -27,7 +27,7 @@ enum MetricValue {
     Gauges(&'static str, Vec<(&'static str, f64)>),
 }
 
-impl Figure {
+impl SampledMetric {
     /// A monotonic counter.
     pub const fn counter(name: &'static str, help: &'static str, value: u64) -> Self {
         Self { name, help, value: MetricValue::Counter(value) }
@@ -48,17 +48,17 @@ impl Figure {
         Self { name, help, value: MetricValue::Gauges(label, values) }
     }
 
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(super) fn register(&self, target: &mut Registry) {
         let Self { name, help, value } = self;
         match value {
-            MetricValue::Counter(value) => to.register(*name, *help, ConstCounter::new(*value)),
-            MetricValue::Gauge(value) => to.register(*name, *help, ConstGauge::new(*value)),
+            MetricValue::Counter(value) => target.register(*name, *help, ConstCounter::new(*value)),
+            MetricValue::Gauge(value) => target.register(*name, *help, ConstGauge::new(*value)),
             MetricValue::Gauges(label, values) => {
                 let family = Family::<GaugeLabels, Gauge<f64, AtomicU64>>::default();
-                for (of, value) in values {
-                    family.get_or_create(&vec![(*label, *of)]).set(*value);
+                for (label_value, value) in values {
+                    family.get_or_create(&vec![(*label, *label_value)]).set(*value);
                 }
-                to.register(*name, *help, family);
+                target.register(*name, *help, family);
             }
         }
     }
@@ -102,59 +102,75 @@ pub struct Gauges {
     /// Requests that this node has retried because the owner did not respond.
     pub resends: u64,
     /// The cache's metrics, named without a prefix.
-    pub cache: Vec<Figure>,
+    pub cache: Vec<SampledMetric>,
 }
 
 impl Gauges {
     pub(super) fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix(PREFIX);
-        let to = &mut registry;
-        count(to, "partitions", "Partitions in the ring", self.partitions);
-        count(to, "owned_partitions", "Partitions this node owns", self.owned_partitions);
+        let target = &mut registry;
+        register_count(target, "partitions", "Partitions in the ring", self.partitions);
+        register_count(target, "owned_partitions", "Partitions this node owns", self.owned_partitions);
         let seen = "Partitions by state, as this node sees them";
-        counts_by(to, ("partitions_by_state", "state"), seen, &self.partitions_by_state);
-        counts_by(to, ("members", "state"), "Members of the ring by state", &self.members_by_state);
+        register_counts(target, "partitions_by_state", "state", seen, &self.partitions_by_state);
+        register_counts(target, "members", "state", "Members of the ring by state", &self.members_by_state);
         let waiting = "Partitions that lost all replicas, by the event they are waiting for";
-        counts_by(to, ("waiting_partitions", "waits_for"), waiting, &self.waiting_partitions);
-        count(to, "moves_under_way", "Planned moves in progress from this node", self.moves_under_way);
+        register_counts(target, "waiting_partitions", "waits_for", waiting, &self.waiting_partitions);
+        register_count(target, "moves_under_way", "Planned moves in progress from this node", self.moves_under_way);
         let under = "Partitions owned by this node with fewer in-sync replicas than configured and possible";
-        count(to, "under_replicated_partitions", under, self.under_replicated);
-        count(to, "learners", "Replicas on other nodes that are catching up from this node", self.learners);
+        register_count(target, "under_replicated_partitions", under, self.under_replicated);
+        register_count(
+            target,
+            "learners",
+            "Replicas on other nodes that are catching up from this node",
+            self.learners,
+        );
         let copied = "Bytes sent to other nodes in full syncs and acknowledged";
-        to.register_with_unit("copied", copied, Unit::Bytes, ConstCounter::new(self.copied_bytes));
+        target.register_with_unit("copied", copied, Unit::Bytes, ConstCounter::new(self.copied_bytes));
         let missed = "Bytes of missed writes sent to replicas to catch them up, excluding full syncs";
-        to.register_with_unit("difference", missed, Unit::Bytes, ConstCounter::new(self.difference_bytes));
-        count(to, "plan_version", "Version of the partition assignment plan that this node follows", self.plan_version);
+        target.register_with_unit("difference", missed, Unit::Bytes, ConstCounter::new(self.difference_bytes));
+        register_count(
+            target,
+            "plan_version",
+            "Version of the partition assignment plan that this node follows",
+            self.plan_version,
+        );
         let margin = ConstGauge::new(self.lease_margin.as_secs_f64());
-        to.register_with_unit(
+        target.register_with_unit(
             "lease_margin",
             "Time until this node is suspended unless another heartbeat is acknowledged",
             Unit::Seconds,
             margin,
         );
-        count(to, "suspended", "1 while this node cannot renew its lease", u8::from(self.suspended));
+        register_count(target, "suspended", "1 while this node cannot renew its lease", u8::from(self.suspended));
         let margin = ConstGauge::new(self.suspension_margin);
-        let with_copies = "Time left for this suspended node to serve with confirmation from replicas, otherwise 0";
-        to.register_with_unit("suspension_margin", with_copies, Unit::Seconds, margin);
-        count(to, "ready", "1 while this node is ready", u8::from(self.ready));
+        let time_left = "Time left for this suspended node to serve with confirmation from replicas, otherwise 0";
+        target.register_with_unit("suspension_margin", time_left, Unit::Seconds, margin);
+        register_count(target, "ready", "1 while this node is ready", u8::from(self.ready));
         let dropped = "NATS messages dropped because this process read them too slowly";
-        to.register("dropped_messages", dropped, ConstCounter::new(self.dropped_messages));
+        target.register("dropped_messages", dropped, ConstCounter::new(self.dropped_messages));
         let resends = "Requests retried because the owner did not respond in time";
-        to.register("router_resends", resends, ConstCounter::new(self.resends));
-        let cache = to.sub_registry_with_prefix("cache");
-        self.cache.iter().for_each(|figure| figure.register(cache));
+        target.register("router_resends", resends, ConstCounter::new(self.resends));
+        let cache = target.sub_registry_with_prefix("cache");
+        self.cache.iter().for_each(|metric| metric.register(cache));
         registry
     }
 }
 
-fn count<N: TryInto<i64>>(to: &mut Registry, name: &str, help: &str, value: N) {
-    to.register(name, help, ConstGauge::new(value.try_into().unwrap_or(i64::MAX)));
+fn register_count<N: TryInto<i64>>(target: &mut Registry, name: &str, help: &str, value: N) {
+    target.register(name, help, ConstGauge::new(value.try_into().unwrap_or(i64::MAX)));
 }
 
-fn counts_by(to: &mut Registry, (name, label): (&str, &'static str), help: &str, counts: &[(&'static str, usize)]) {
+fn register_counts(
+    target: &mut Registry,
+    name: &str,
+    label: &'static str,
+    help: &str,
+    counts: &[(&'static str, usize)],
+) {
     let family = Family::<GaugeLabels, Gauge>::default();
-    for (of, number) in counts {
-        family.get_or_create(&vec![(label, *of)]).set(i64::try_from(*number).unwrap_or(i64::MAX));
+    for (label_value, number) in counts {
+        family.get_or_create(&vec![(label, *label_value)]).set(i64::try_from(*number).unwrap_or(i64::MAX));
     }
-    to.register(name, help, family);
+    target.register(name, help, family);
 }

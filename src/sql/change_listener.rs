@@ -8,59 +8,53 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 
-use super::Database;
+use super::engine::Engine;
 use crate::cache::{CacheClient, Selection};
-use crate::service::BoxError;
 use crate::types::panics;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-impl Database {
-    /// Evicts each key announced on `channel`. Keys must include `prefix`. Never returns. Only PostgreSQL supports
-    /// this.
-    pub async fn keep_evicting(self, channel: String, prefix: String, cache: CacheClient) {
-        let mut is_first = true;
-        while panics("database change listener", self.eviction_loop((&channel, &prefix), &cache, is_first)).await {
-            is_first = false;
-        }
+/// Listens on `channel` and evicts keys, restarting after a panic. `database` is the name for the log.
+pub(super) async fn run(engine: &Engine, database: &str, channel: &str, prefix: &str, cache: &CacheClient) {
+    let mut is_first = true;
+    while panics("database change listener", eviction_loop(engine, database, channel, prefix, cache, is_first)).await {
+        is_first = false;
     }
+}
 
-    async fn eviction_loop(&self, (channel, prefix): (&str, &str), cache: &CacheClient, mut is_first: bool) {
-        let mut pause = BACKOFF_MIN;
-        loop {
-            let subscription = self.listen(channel).await;
-            // Also true after a failed first attempt: rows may have been loaded and changed since then.
-            let may_have_missed = !std::mem::take(&mut is_first);
-            match subscription {
-                Ok(mut subscription) => {
-                    pause = BACKOFF_MIN;
-                    if may_have_missed {
-                        invalidate_prefix(cache, prefix).await;
-                    }
-                    while let Some(key) = subscription.next().await {
-                        if key.starts_with(prefix) && cache.owns(key.as_bytes()) {
-                            evict(cache, key).await;
-                        }
-                    }
-                    tracing::warn!(database = %self, channel, "database change listener disconnected; reconnecting");
+async fn eviction_loop(
+    engine: &Engine,
+    database: &str,
+    channel: &str,
+    prefix: &str,
+    cache: &CacheClient,
+    mut is_first: bool,
+) {
+    let mut backoff = BACKOFF_MIN;
+    loop {
+        let subscription = engine.listen(channel).await;
+        // Also true after a failed first attempt: rows may have been loaded and changed since then.
+        let may_have_missed = !std::mem::take(&mut is_first);
+        match subscription {
+            Ok(mut subscription) => {
+                backoff = BACKOFF_MIN;
+                if may_have_missed {
+                    invalidate_prefix(cache, prefix).await;
                 }
-                Err(error) => {
-                    tracing::warn!(database = %self, channel, %error, "cannot listen for database changes; retrying")
+                while let Some(key) = subscription.next().await {
+                    if key.starts_with(prefix) && cache.owns(key.as_bytes()) {
+                        evict(cache, key).await;
+                    }
                 }
+                tracing::warn!(%database, channel, "database change listener disconnected; reconnecting");
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
+            Err(error) => {
+                tracing::warn!(%database, channel, %error, "cannot listen for database changes; retrying")
+            }
         }
-    }
-
-    async fn listen(&self, channel: &str) -> Result<futures::stream::BoxStream<'static, String>, BoxError> {
-        match &self.engine {
-            #[cfg(feature = "sqlite")]
-            super::Engine::Sqlite(_) => Err("SQLite does not support change notifications".into()),
-            #[cfg(feature = "postgres")]
-            super::Engine::Postgres(postgres) => postgres.listen(channel).await,
-        }
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 

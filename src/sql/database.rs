@@ -1,82 +1,24 @@
-//! SQLite and PostgreSQL backing stores: cache misses are loaded from a table or query, and writes can be stored as
-//! rows. Start at `Database`.
-//!
-//! - `select`, `statements`: the SQL text.
-//! - `write`: stores entries as rows.
-//! - `listen`: evicts entries whose rows other programs change.
-//! - `sqlite`, `postgres`: the drivers. `tls` and `lent` support the latter.
-
-#[cfg(feature = "postgres")]
-mod lent;
-mod listen;
-#[cfg(feature = "postgres")]
-mod postgres;
-mod select;
-#[cfg(feature = "sqlite")]
-mod sqlite;
-mod statements;
-#[cfg(feature = "postgres")]
-mod tls;
-mod write;
+//! [`Database`], the handle from which loaders and writers are created, and the parsing of its URL.
 
 use std::fmt;
 use std::sync::Arc;
 
-use async_trait::async_trait;
-use bytes::Bytes;
-
-pub use select::{InvalidRows, Rows};
-pub use write::{RefusedRow, RowWriter};
-
-use crate::cache::{ContentType, Loader, NewEntry};
+use super::change_listener;
+use super::engine::Engine;
+use super::error::DatabaseError;
+#[cfg(feature = "postgres")]
+use super::postgres::Postgres;
+#[cfg(feature = "sqlite")]
+use super::sqlite::Sqlite;
+use crate::cache::CacheClient;
 use crate::service::BoxError;
-
-/// Why a database cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DatabaseError {
-    /// The URL's scheme is not supported.
-    #[error("'{0}' is not a database URL; expected sqlite:FILE or postgres://USER:PASSWORD@HOST/DATABASE")]
-    Address(String),
-    /// The URL is malformed.
-    #[error("invalid database URL: {0}")]
-    Invalid(String),
-    /// The program was built without this database's feature.
-    #[error("this program was built without {0}; rebuild it with the feature '{0}'")]
-    NotBuiltIn(&'static str),
-    /// Writing requires a table with a single value column.
-    #[error("writing to a database requires a table and a value column")]
-    NotWritable,
-    /// A table or column name is invalid.
-    #[error(transparent)]
-    Rows(#[from] InvalidRows),
-}
-
-/// Why a database failed its read or write check.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CheckError {
-    /// A permanent error, such as a wrong name, password or query.
-    #[error("{0}")]
-    Wrong(String),
-    /// An error that may be transient.
-    #[error("{0}")]
-    Away(String),
-}
 
 /// A database that connects on first use. Clones share its connections.
 #[derive(Clone)]
 pub struct Database {
-    engine: Engine,
+    pub(super) engine: Engine,
     /// The URL without secrets.
     name: String,
-}
-
-#[derive(Clone)]
-enum Engine {
-    #[cfg(feature = "sqlite")]
-    Sqlite(Arc<sqlite::Sqlite>),
-    #[cfg(feature = "postgres")]
-    Postgres(Arc<postgres::Postgres>),
 }
 
 impl fmt::Debug for Database {
@@ -102,7 +44,7 @@ impl Database {
         match url.split_once(':') {
             Some(("sqlite", path)) => Self::sqlite(path, connections),
             Some(("postgres" | "postgresql", _)) => Self::postgres(url, connections),
-            _ => Err(DatabaseError::Address(without_secret(url))),
+            _ => Err(DatabaseError::Address(redact_url(url))),
         }
     }
 
@@ -112,7 +54,7 @@ impl Database {
         if path.is_empty() || path == ":memory:" {
             return Err(DatabaseError::Invalid("specify a file, as in sqlite:shop.db".to_owned()));
         }
-        let engine = Engine::Sqlite(Arc::new(sqlite::Sqlite::new(path.into(), connections)));
+        let engine = Engine::Sqlite(Arc::new(Sqlite::new(path.into(), connections)));
         Ok(Self { engine, name: format!("sqlite:{path}") })
     }
 
@@ -123,9 +65,8 @@ impl Database {
 
     #[cfg(feature = "postgres")]
     fn postgres(url: &str, connections: usize) -> Result<Self, DatabaseError> {
-        let engine =
-            Engine::Postgres(Arc::new(postgres::Postgres::at(url, connections).map_err(DatabaseError::Invalid)?));
-        Ok(Self { engine, name: without_secret(url) })
+        let engine = Engine::Postgres(Arc::new(Postgres::new(url, connections).map_err(DatabaseError::Invalid)?));
+        Ok(Self { engine, name: redact_url(url) })
     }
 
     #[cfg(not(feature = "postgres"))]
@@ -149,101 +90,29 @@ impl Database {
         }
     }
 
-    /// Creates a loader of these rows, for [`BackingStore`](crate::cache::BackingStore).
-    ///
-    /// # Errors
-    /// [`DatabaseError::Rows`] if a table or column name is invalid.
-    pub fn load(&self, rows: &Rows) -> Result<RowLoader, DatabaseError> {
-        let sql = match self.engine {
-            #[cfg(feature = "sqlite")]
-            Engine::Sqlite(_) => rows.for_sqlite()?,
-            #[cfg(feature = "postgres")]
-            Engine::Postgres(_) => rows.for_postgres()?,
-        };
-        Ok(RowLoader { database: self.clone(), sql: sql.into(), rows: rows.clone() })
-    }
-}
-
-/// Loads one row per key. See [`Database::load`].
-#[derive(Debug, Clone)]
-pub struct RowLoader {
-    database: Database,
-    sql: Arc<str>,
-    rows: Rows,
-}
-
-impl RowLoader {
-    /// Checks that the database is reachable and has the table and columns. No row needs to exist.
-    ///
-    /// # Errors
-    /// [`CheckError`] with the database's message.
-    pub async fn check(&self) -> Result<(), CheckError> {
-        match &self.database.engine {
-            #[cfg(feature = "sqlite")]
-            Engine::Sqlite(sqlite) => {
-                let (sqlite, sql) = (Arc::clone(sqlite), Arc::clone(&self.sql));
-                let checked = tokio::task::spawn_blocking(move || sqlite.check(&sql)).await;
-                checked.unwrap_or_else(|error| Err(CheckError::Away(error.to_string())))
-            }
-            #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.check(&self.sql, true).await,
-        }
+    /// Evicts each key announced on `channel`. Keys must include `prefix`. Never returns. Only PostgreSQL supports
+    /// this.
+    pub async fn evict_on_notify(self, channel: String, prefix: String, cache: CacheClient) {
+        change_listener::run(&self.engine, &self.name, &channel, &prefix, &cache).await;
     }
 
-    async fn find(&self, keys: Vec<String>) -> Result<Vec<Option<ColumnValue>>, BoxError> {
-        match &self.database.engine {
-            #[cfg(feature = "sqlite")]
-            Engine::Sqlite(sqlite) => {
-                let (sqlite, sql, whole) = (Arc::clone(sqlite), Arc::clone(&self.sql), self.rows.is_whole());
-                tokio::task::spawn_blocking(move || sqlite.find(&sql, &keys, whole)).await?
-            }
-            #[cfg(feature = "postgres")]
-            Engine::Postgres(postgres) => postgres.find(&self.sql, &keys).await,
-        }
-    }
-}
-
-#[async_trait]
-impl Loader for RowLoader {
-    async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
-        // A key that is not UTF-8, or lacks the prefix, matches no row.
-        let cut = |key: &Bytes| std::str::from_utf8(key).ok()?.strip_prefix(self.rows.prefix()).map(str::to_owned);
-        let cut: Vec<Option<String>> = keys.iter().map(cut).collect();
-        let row_keys: Vec<String> = cut.iter().flatten().cloned().collect();
-        let mut found = self.find(row_keys).await?.into_iter();
-        let entry = |cell: ColumnValue| cell.entry(self.rows.content_type());
-        Ok(cut.iter().map(|key| key.as_ref().and_then(|_| found.next().flatten()).map(entry)).collect())
-    }
-}
-
-/// A value read from a database.
-#[derive(Debug, Clone, PartialEq)]
-enum ColumnValue {
-    Json(String),
-    Text(String),
-    Bytes(Vec<u8>),
-}
-
-impl ColumnValue {
-    fn entry(self, content_type: Option<&ContentType>) -> NewEntry {
-        let (value, usual): (Vec<u8>, _) = match self {
-            Self::Json(text) => (text.into(), ContentType::JSON),
-            Self::Text(text) => (text.into(), ContentType::TEXT),
-            Self::Bytes(bytes) => (bytes, ContentType::BINARY),
-        };
-        NewEntry { value: value.into(), content_type: content_type.cloned().unwrap_or(usual), ttl: None }
+    /// The former name of [`Self::evict_on_notify`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `evict_on_notify`")]
+    pub async fn keep_evicting(self, channel: String, prefix: String, cache: CacheClient) {
+        self.evict_on_notify(channel, prefix, cache).await;
     }
 }
 
 /// Removes the password and query string from a URL, for display.
-fn without_secret(url: &str) -> String {
+fn redact_url(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-    let shown = match rest.rsplit_once('@') {
-        Some((login, place)) => format!("{}@{place}", login.split(':').next().unwrap_or_default()),
+    let redacted = match rest.rsplit_once('@') {
+        Some((login, location)) => format!("{}@{location}", login.split(':').next().unwrap_or_default()),
         None => rest.to_owned(),
     };
-    let shown = shown.split('?').next().unwrap_or_default().to_owned();
-    if scheme.is_empty() { shown } else { format!("{scheme}://{shown}") }
+    let redacted = redacted.split('?').next().unwrap_or_default().to_owned();
+    if scheme.is_empty() { redacted } else { format!("{scheme}://{redacted}") }
 }
 
 #[cfg(test)]
@@ -253,16 +122,16 @@ mod tests {
 
     #[test]
     fn urls_are_shown_without_secrets_and_invalid_urls_are_rejected() {
-        let shown = without_secret("postgres://app:p@ss:w0rd@db.example:5432/shop?password=x");
-        assert_eq!(shown, "postgres://app@db.example:5432/shop");
-        for (url, says) in [
+        let redacted = redact_url("postgres://app:p@ss:w0rd@db.example:5432/shop?password=x");
+        assert_eq!(redacted, "postgres://app@db.example:5432/shop");
+        for (url, expected) in [
             ("mysql://db/shop", "sqlite:FILE"),
             ("shop.db", "sqlite:FILE"),
             ("sqlite:", "specify a file"),
             ("postgres://db:port/shop", "invalid database URL"),
         ] {
-            let refused = Database::at(url, 1).unwrap_err().to_string();
-            assert!(refused.contains(says), "{url}: {refused}");
+            let error = Database::at(url, 1).unwrap_err().to_string();
+            assert!(error.contains(expected), "{url}: {error}");
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The key is always a bound parameter, never part of the SQL text. Names follow SQL quoting rules.
 
-use super::DatabaseError;
+use super::error::{DatabaseError, InvalidIdentifier};
 use super::statements::RowStatements;
 use crate::cache::ContentType;
 
@@ -19,14 +19,6 @@ enum RowSource {
     Table { table: String, key: String, value: Option<String> },
     Query(String),
 }
-
-/// An invalid table or column name.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "'{0}' is not a valid table or column name; as in SQL, use double quotes if it contains characters other than \
-     letters, digits and _"
-)]
-pub struct InvalidRows(String);
 
 impl Rows {
     /// Looks up the row of `table` by its `key` column. The value is a JSON object of all columns.
@@ -55,14 +47,30 @@ impl Rows {
 
     /// Sets a prefix that cache keys have and database keys do not.
     #[must_use]
-    pub fn after(self, prefix: impl Into<String>) -> Self {
+    pub fn with_prefix(self, prefix: impl Into<String>) -> Self {
         Self { prefix: prefix.into(), ..self }
     }
 
     /// Sets the content type of the values, regardless of the column's type.
     #[must_use]
-    pub fn typed(self, content_type: ContentType) -> Self {
+    pub fn with_content_type(self, content_type: ContentType) -> Self {
         Self { content_type: Some(content_type), ..self }
+    }
+
+    /// The former name of [`Self::with_prefix`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `with_prefix`")]
+    #[must_use]
+    pub fn after(self, prefix: impl Into<String>) -> Self {
+        self.with_prefix(prefix)
+    }
+
+    /// The former name of [`Self::with_content_type`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `with_content_type`")]
+    #[must_use]
+    pub fn typed(self, content_type: ContentType) -> Self {
+        self.with_content_type(content_type)
     }
 
     pub(super) fn prefix(&self) -> &str {
@@ -92,13 +100,13 @@ impl Rows {
     }
 
     /// Whether the value is the whole row.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_whole_row(&self) -> bool {
         !matches!(&self.source, RowSource::Table { value: Some(_), .. })
     }
 
     /// Builds a query for the value as text, its type, and the key as stored.
     #[cfg(feature = "postgres")]
-    pub(super) fn for_postgres(&self) -> Result<String, InvalidRows> {
+    pub(super) fn for_postgres(&self) -> Result<String, InvalidIdentifier> {
         Ok(match &self.source {
             RowSource::Table { table, key, value } => {
                 let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
@@ -119,7 +127,7 @@ impl Rows {
 
     /// Builds a query for the key as stored (null for a custom query), followed by the value columns.
     #[cfg(feature = "sqlite")]
-    pub(super) fn for_sqlite(&self) -> Result<String, InvalidRows> {
+    pub(super) fn for_sqlite(&self) -> Result<String, InvalidIdentifier> {
         Ok(match &self.source {
             RowSource::Table { table, key, value } => {
                 // SQLite treats an unknown quoted name as a string literal, unless it is qualified with its table.
@@ -138,8 +146,8 @@ fn strip_terminator(query: &str) -> &str {
 }
 
 /// Validates and quotes each part of an identifier. Unquoted parts are lowercased, as in PostgreSQL.
-fn quote_identifier(text: &str) -> Result<String, InvalidRows> {
-    let invalid = || InvalidRows(text.to_owned());
+fn quote_identifier(text: &str) -> Result<String, InvalidIdentifier> {
+    let invalid = || InvalidIdentifier(text.to_owned());
     let (mut parts, mut rest) = (Vec::new(), text.trim());
     loop {
         let end = match rest.strip_prefix('"') {

@@ -11,9 +11,9 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Row, Transac
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use super::error::CheckError;
+use super::model::{ColumnValue, RefusedRow, RowChange, StoreTurn};
 use super::statements::{self, RowStatements};
-use super::write::{RefusedRow, RowChange, RowValue as Written, StoreTurn};
-use super::{CheckError, ColumnValue};
 use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::types::{Epoch, Version};
@@ -33,12 +33,12 @@ impl Sqlite {
         Self { path, idle: Mutex::default(), idle_max }
     }
 
-    /// Returns the first row for each key: all columns as a JSON object if `is_whole`, otherwise the value column.
+    /// Returns the first row for each key: all columns as a JSON object if `is_whole_row`, otherwise the value column.
     pub(super) fn find(
         &self,
         sql: &str,
         keys: &[String],
-        is_whole: bool,
+        is_whole_row: bool,
     ) -> Result<Vec<Option<ColumnValue>>, BoxError> {
         let connection = self.connection()?;
         let found = {
@@ -47,11 +47,11 @@ impl Sqlite {
                 let mut rows = statement.query([key])?;
                 let Some(row) = rows.next()? else { return Ok(None) };
                 // `07` matches the row of 7, which belongs to a different cache key.
-                if row.get::<_, Option<String>>(0)?.is_some_and(|there| there != *key) {
+                if row.get::<_, Option<String>>(0)?.is_some_and(|stored_key| stored_key != *key) {
                     return Ok(None);
                 }
-                let cell = if is_whole { object(row)? } else { cell(row.get_ref(1)?, is_json(row, 1))? };
-                Ok::<_, BoxError>(Some(cell))
+                let value = if is_whole_row { object(row)? } else { column_value(row.get_ref(1)?, is_json(row, 1))? };
+                Ok::<_, BoxError>(Some(value))
             };
             keys.iter().map(&mut find).collect::<Result<Vec<_>, _>>()?
         };
@@ -69,6 +69,151 @@ impl Sqlite {
             .map_err(|error| format!("{}: {error}", self.path.display()))?;
         connection.busy_timeout(BUSY_TIMEOUT)?;
         Ok(connection)
+    }
+
+    /// Runs `work` in one transaction on a pooled connection.
+    fn transact<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T, WriteError>) -> Result<T, WriteError> {
+        let mut connection = self.connection().map_err(failed)?;
+        // Take the write lock at the start, because upgrading a read transaction can fail.
+        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
+        let output = work(&transaction)?;
+        transaction.commit().map_err(failed)?;
+        self.release(connection);
+        Ok(output)
+    }
+
+    pub(super) fn begin(&self, store_turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
+        self.transact(|transaction| {
+            for table in [statements::CREATE_TURNS_TABLE, statements::CREATE_REJECTED_TABLE] {
+                transaction.execute(table, []).map_err(failed)?;
+            }
+            let mut begin = transaction.prepare_cached(&with_sqlite_placeholders(statements::BEGIN)).map_err(failed)?;
+            let [store, partition, ring, epoch] = store_turn.parameters();
+            let turn = params![store, partition, ring, epoch, store_turn.table];
+            let found = begin.query_row(turn, |row| Ok((row.get(0)?, row.get(1)?))).optional();
+            match found.map_err(failed)? {
+                Some((epoch, sequence)) => version(epoch, sequence),
+                None => Err(fencing_error(transaction, store_turn)),
+            }
+        })
+    }
+
+    pub(super) fn write(
+        &self,
+        turn: &StoreTurn<'_>,
+        statements: &RowStatements,
+        is_json_configured: bool,
+        rows: Vec<RowChange>,
+        last_version: Version,
+    ) -> Result<(), WriteError> {
+        self.transact(|transaction| {
+            let mut advance =
+                transaction.prepare_cached(&with_sqlite_placeholders(statements::ADVANCE)).map_err(failed)?;
+            let [store, partition, ring, epoch] = turn.parameters();
+            let (written_epoch, written_sequence) =
+                (last_version.epoch.get().to_string(), last_version.sequence.to_string());
+            let advanced = advance.execute([store, partition, ring, epoch, written_epoch, written_sequence]);
+            if advanced.map_err(failed)? == 0 {
+                return Err(fencing_error(transaction, turn));
+            }
+            let is_json = is_json_configured || {
+                let probe = transaction.prepare_cached(&statements.probe_type).map_err(failed)?;
+                probe.columns().next().is_some_and(|column| is_json_type(column.decl_type()))
+            };
+            for (number, RowChange { key, value }) in rows.into_iter().enumerate() {
+                let rejected = |reason: String| WriteError::Refused { number, reason };
+                let value = value.map(|value| sql_value(value, is_json)).transpose().map_err(rejected)?;
+                let cache_key = format!("{}{key}", turn.prefix);
+                let stored_key = write_row(transaction, statements, &key, value.as_ref());
+                match stored_key
+                    .map_err(|error| if is_permanent(&error) { rejected(error.to_string()) } else { failed(error) })?
+                {
+                    Some(stored_key) if stored_key != key => {
+                        return Err(rejected(format!("the table stores the key as '{stored_key}', not '{key}'")));
+                    }
+                    _ => {}
+                }
+                // This write supersedes any rejected write recorded for the key.
+                let mut delete_rejected = transaction
+                    .prepare_cached(&with_sqlite_placeholders(statements::DELETE_REJECTED))
+                    .map_err(failed)?;
+                delete_rejected.execute([turn.store, &cache_key]).map_err(failed)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Checks that the query compiles and has exactly one parameter.
+    pub(super) fn check(&self, sql: &str) -> Result<(), CheckError> {
+        let connection = self.connection().map_err(|error| CheckError::Wrong(error.to_string()))?;
+        let checked = connection.prepare(sql).map(|statement| statement.parameter_count());
+        match checked {
+            Ok(1) => Ok(()),
+            Ok(count) => Err(CheckError::Wrong(format!(
+                "the query has {count} parameters; it needs exactly one, $1, for the key"
+            ))),
+            Err(error) if is_permanent(&error) => Err(CheckError::Wrong(error.to_string())),
+            Err(error) => Err(CheckError::Away(error.to_string())),
+        }
+    }
+
+    pub(super) fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
+        self.transact(|transaction| {
+            transaction
+                .execute(&with_sqlite_placeholders(statements::RECORD_REJECTED), row.each_ref())
+                .map_err(failed)?;
+            Ok(())
+        })
+    }
+
+    pub(super) fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
+        self.transact(|transaction| {
+            transaction.execute(statements::CREATE_REJECTED_TABLE, []).map_err(failed)?;
+            let mut list = transaction.prepare(&with_sqlite_placeholders(statements::LIST_REJECTED)).map_err(failed)?;
+            let row = |row: &Row<'_>| {
+                Ok(RefusedRow { key: row.get(0)?, value: row.get(1)?, reason: row.get(2)?, at: row.get(3)? })
+            };
+            let rows = list.query_map([store], row).map_err(failed)?;
+            rows.collect::<Result<_, _>>().map_err(failed)
+        })
+    }
+
+    pub(super) fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
+        self.transact(|transaction| {
+            transaction
+                .execute(&with_sqlite_placeholders(statements::DELETE_REJECTED), [store, key])
+                .map_err(failed)?;
+            Ok(())
+        })
+    }
+
+    pub(super) fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
+        let connection = self.connection()?;
+        let mut statement = connection.prepare(query)?;
+        let mut rows = statement.query([])?;
+        let mut found = Vec::new();
+        while let Some(row) = rows.next()? {
+            match column_value(row.get_ref(0)?, false)? {
+                ColumnValue::Json(text) if text == "null" => {}
+                ColumnValue::Json(text) | ColumnValue::Text(text) => found.push(text),
+                ColumnValue::Bytes(bytes) => found.push(String::from_utf8(bytes)?),
+            }
+        }
+        Ok(found)
+    }
+
+    pub(super) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
+        self.transact(|transaction| {
+            transaction.execute(statements::CREATE_TURNS_TABLE, []).map_err(failed)?;
+            Ok(transaction.execute(&with_sqlite_placeholders(statements::ADOPT), [table, ring]).map_err(failed)? as u64)
+        })
+    }
+
+    fn release(&self, connection: Connection) {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        if idle.len() < self.idle_max {
+            idle.push(connection);
+        }
     }
 }
 
@@ -97,168 +242,31 @@ fn failed(error: impl Into<BoxError>) -> WriteError {
 }
 
 /// Converts `$1` placeholders to SQLite's `?1`.
-fn numbered(statement: &str) -> String {
+fn with_sqlite_placeholders(statement: &str) -> String {
     statement.replace('$', "?")
-}
-
-impl Sqlite {
-    /// Runs `work` in one transaction on a pooled connection.
-    fn transact<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T, WriteError>) -> Result<T, WriteError> {
-        let mut connection = self.connection().map_err(failed)?;
-        // Take the write lock at the start, because upgrading a read transaction can fail.
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
-        let done = work(&transaction)?;
-        transaction.commit().map_err(failed)?;
-        self.release(connection);
-        Ok(done)
-    }
-
-    pub(super) fn begin(&self, store_turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
-        self.transact(|transaction| {
-            for table in [statements::CREATE_TURNS_TABLE, statements::CREATE_REJECTED_TABLE] {
-                transaction.execute(table, []).map_err(failed)?;
-            }
-            let mut begin = transaction.prepare_cached(&numbered(statements::BEGIN)).map_err(failed)?;
-            let [store, partition, ring, epoch] = store_turn.parameters();
-            let turn = params![store, partition, ring, epoch, store_turn.table];
-            let found = begin.query_row(turn, |row| Ok((row.get(0)?, row.get(1)?))).optional();
-            match found.map_err(failed)? {
-                Some((epoch, sequence)) => version(epoch, sequence),
-                None => Err(fencing_error(transaction, store_turn)),
-            }
-        })
-    }
-
-    pub(super) fn write(
-        &self,
-        turn: &StoreTurn<'_>,
-        (statements, keeps_json): (&RowStatements, bool),
-        (rows, upto): (Vec<RowChange>, Version),
-    ) -> Result<(), WriteError> {
-        self.transact(|transaction| {
-            let mut advance = transaction.prepare_cached(&numbered(statements::ADVANCE)).map_err(failed)?;
-            let [store, partition, ring, epoch] = turn.parameters();
-            let upto = [upto.epoch.get().to_string(), upto.sequence.to_string()];
-            let [written_epoch, written_sequence] = upto;
-            let advanced = advance.execute([store, partition, ring, epoch, written_epoch, written_sequence]);
-            if advanced.map_err(failed)? == 0 {
-                return Err(fencing_error(transaction, turn));
-            }
-            let is_json = keeps_json || {
-                let look = transaction.prepare_cached(&statements.probe_type).map_err(failed)?;
-                look.columns().next().is_some_and(|column| is_json_type(column.decl_type()))
-            };
-            for (number, RowChange { key, value }) in rows.into_iter().enumerate() {
-                let refused = |reason: String| WriteError::Refused { number, reason };
-                let value = value.map(|value| sql_value(value, is_json)).transpose().map_err(refused)?;
-                let full = format!("{}{key}", turn.prefix);
-                let there = write_row(transaction, statements, (&key, value.as_ref()));
-                match there
-                    .map_err(|error| if is_permanent(&error) { refused(error.to_string()) } else { failed(error) })?
-                {
-                    Some(there) if there != key => {
-                        return Err(refused(format!("the table stores the key as '{there}', not '{key}'")));
-                    }
-                    _ => {}
-                }
-                // This write supersedes any rejected write recorded for the key.
-                let mut forget = transaction.prepare_cached(&numbered(statements::DELETE_REJECTED)).map_err(failed)?;
-                forget.execute([turn.store, &full]).map_err(failed)?;
-            }
-            Ok(())
-        })
-    }
-
-    /// Checks that the query compiles and has exactly one parameter.
-    pub(super) fn check(&self, sql: &str) -> Result<(), CheckError> {
-        let connection = self.connection().map_err(|error| CheckError::Wrong(error.to_string()))?;
-        let checked = connection.prepare(sql).map(|statement| statement.parameter_count());
-        match checked {
-            Ok(1) => Ok(()),
-            Ok(count) => Err(CheckError::Wrong(format!(
-                "the query has {count} parameters; it needs exactly one, $1, for the key"
-            ))),
-            Err(error) if is_permanent(&error) => Err(CheckError::Wrong(error.to_string())),
-            Err(error) => Err(CheckError::Away(error.to_string())),
-        }
-    }
-
-    pub(super) fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
-        self.transact(|transaction| {
-            transaction.execute(&numbered(statements::RECORD_REJECTED), row.each_ref()).map_err(failed)?;
-            Ok(())
-        })
-    }
-
-    pub(super) fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
-        self.transact(|transaction| {
-            transaction.execute(statements::CREATE_REJECTED_TABLE, []).map_err(failed)?;
-            let mut list = transaction.prepare(&numbered(statements::LIST_REJECTED)).map_err(failed)?;
-            let row = |row: &Row<'_>| {
-                Ok(RefusedRow { key: row.get(0)?, value: row.get(1)?, reason: row.get(2)?, at: row.get(3)? })
-            };
-            let rows = list.query_map([store], row).map_err(failed)?;
-            rows.collect::<Result<_, _>>().map_err(failed)
-        })
-    }
-
-    pub(super) fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
-        self.transact(|transaction| {
-            transaction.execute(&numbered(statements::DELETE_REJECTED), [store, key]).map_err(failed)?;
-            Ok(())
-        })
-    }
-
-    pub(super) fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
-        let connection = self.connection()?;
-        let mut statement = connection.prepare(query)?;
-        let mut rows = statement.query([])?;
-        let mut found = Vec::new();
-        while let Some(row) = rows.next()? {
-            match cell(row.get_ref(0)?, false)? {
-                ColumnValue::Json(text) if text == "null" => {}
-                ColumnValue::Json(text) | ColumnValue::Text(text) => found.push(text),
-                ColumnValue::Bytes(bytes) => found.push(String::from_utf8(bytes)?),
-            }
-        }
-        Ok(found)
-    }
-
-    pub(super) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
-        self.transact(|transaction| {
-            transaction.execute(statements::CREATE_TURNS_TABLE, []).map_err(failed)?;
-            Ok(transaction.execute(&numbered(statements::ADOPT), [table, ring]).map_err(failed)? as u64)
-        })
-    }
-
-    fn release(&self, connection: Connection) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < self.idle_max {
-            idle.push(connection);
-        }
-    }
 }
 
 /// Writes or deletes a row. Returns the key as the table stores it, or `None` if there was no row to delete.
 fn write_row(
     transaction: &Transaction<'_>,
     statements: &RowStatements,
-    (key, value): (&str, Option<&SqlValue>),
+    key: &str,
+    value: Option<&SqlValue>,
 ) -> Result<Option<String>, rusqlite::Error> {
-    let one = |sql: &str, parameters: &[&dyn ToSql]| {
-        transaction.prepare_cached(&numbered(sql))?.query_row(parameters, |row| row.get(0)).optional()
+    let query_key = |sql: &str, parameters: &[&dyn ToSql]| {
+        transaction.prepare_cached(&with_sqlite_placeholders(sql))?.query_row(parameters, |row| row.get(0)).optional()
     };
-    let Some(value) = value else { return one(&statements.delete, &[&key]) };
-    match one(&statements.update, &[&key, value])? {
+    let Some(value) = value else { return query_key(&statements.delete, &[&key]) };
+    match query_key(&statements.update, &[&key, value])? {
         // Update first, because an upsert would have to supply every other `NOT NULL` column.
-        None => one(&statements.insert, &[&key, value]),
-        there => Ok(there),
+        None => query_key(&statements.insert, &[&key, value]),
+        stored_key => Ok(stored_key),
     }
 }
 
-fn sql_value(value: Written, is_json: bool) -> Result<SqlValue, String> {
+fn sql_value(value: ColumnValue, is_json: bool) -> Result<SqlValue, String> {
     Ok(match value {
-        value @ Written::Bytes(_) => SqlValue::Blob(value.into_bytes()),
+        value @ ColumnValue::Bytes(_) => SqlValue::Blob(value.into_bytes()),
         value if is_json => SqlValue::Text(value.into_json()?),
         value => SqlValue::Text(value.into_text()?),
     })
@@ -267,7 +275,7 @@ fn sql_value(value: Written, is_json: bool) -> Result<SqlValue, String> {
 fn fencing_error(transaction: &Transaction<'_>, turn: &StoreTurn<'_>) -> WriteError {
     let [_, _, ring, _] = turn.parameters();
     match transaction
-        .query_row(&numbered(statements::FIND_OTHER_RING), [turn.table, &ring], |row| row.get(0))
+        .query_row(&with_sqlite_placeholders(statements::FIND_OTHER_RING), [turn.table, &ring], |row| row.get(0))
         .optional()
     {
         Ok(ring) => turn.rejection(ring),
@@ -291,7 +299,7 @@ fn is_json(row: &Row<'_>, column: usize) -> bool {
 }
 
 /// Converts a single column to a value.
-fn cell(value: ValueRef<'_>, is_json: bool) -> Result<ColumnValue, BoxError> {
+fn column_value(value: ValueRef<'_>, is_json: bool) -> Result<ColumnValue, BoxError> {
     Ok(match value {
         ValueRef::Blob(bytes) => ColumnValue::Bytes(bytes.to_vec()),
         ValueRef::Text(text) if !is_json => ColumnValue::Text(std::str::from_utf8(text)?.to_owned()),
@@ -350,7 +358,7 @@ mod tests {
 
     fn find(sqlite: &Sqlite, rows: &Rows, keys: &[&str]) -> Vec<Option<ColumnValue>> {
         let keys: Vec<String> = keys.iter().map(|key| (*key).to_owned()).collect();
-        sqlite.find(&rows.for_sqlite().unwrap(), &keys, rows.is_whole()).unwrap()
+        sqlite.find(&rows.for_sqlite().unwrap(), &keys, rows.is_whole_row()).unwrap()
     }
 
     #[test]
@@ -378,7 +386,7 @@ mod tests {
     fn a_missing_file_table_or_column_is_reported_and_not_created() {
         let (folder, sqlite) = database();
         let fails = |sqlite: &Sqlite, rows: Rows| {
-            sqlite.find(&rows.for_sqlite().unwrap(), &["7".to_owned()], rows.is_whole()).unwrap_err().to_string()
+            sqlite.find(&rows.for_sqlite().unwrap(), &["7".to_owned()], rows.is_whole_row()).unwrap_err().to_string()
         };
         assert!(fails(&sqlite, Rows::of_table("produkt", "id")).contains("produkt"));
         assert!(fails(&sqlite, Rows::of_table("product", "id").value("nam")).contains("nam"));

@@ -4,8 +4,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+use super::database::Database;
+use super::engine::Engine;
+use super::error::{CheckError, DatabaseError};
+use super::model::{ColumnValue, RefusedRow, RowChange, StoreTurn};
+use super::rows::Rows;
 use super::statements::RowStatements;
-use super::{CheckError, Database, DatabaseError, Engine, Rows};
 use crate::cache::{ContentType, Turn, WriteError, Writer, Written};
 use crate::types::Version;
 
@@ -17,90 +21,6 @@ pub struct RowWriter {
     rows: Rows,
     /// The store's name in the bookkeeping tables.
     store: Arc<str>,
-}
-
-/// A write that the database rejected.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RefusedRow {
-    /// The cache key, including its prefix.
-    pub key: String,
-    /// The value; `None` for a deletion.
-    pub value: Option<String>,
-    /// The database's error message.
-    pub reason: String,
-    /// The time of the rejection, in RFC 3339 format.
-    pub at: String,
-}
-
-/// A row to write, or to delete if `value` is `None`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RowChange {
-    pub(super) key: String,
-    pub(super) value: Option<RowValue>,
-}
-
-/// A value that has not yet been converted to its column's type.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RowValue {
-    Json(String),
-    Text(String),
-    Bytes(Vec<u8>),
-}
-
-impl RowValue {
-    /// Converts the value for a text column. A JSON string is unquoted.
-    pub(super) fn into_text(self) -> Result<String, String> {
-        match self {
-            Self::Json(json) => Ok(serde_json::from_str::<String>(&json).unwrap_or(json)),
-            Self::Text(text) => Ok(text),
-            Self::Bytes(_) => Err("the column holds text, but the value is binary".to_owned()),
-        }
-    }
-
-    /// Converts the value for a JSON column.
-    pub(super) fn into_json(self) -> Result<String, String> {
-        match self {
-            Self::Json(json) => Ok(json),
-            Self::Text(text) => serde_json::to_string(&text).map_err(|error| error.to_string()),
-            Self::Bytes(_) => Err("the column holds JSON, but the value is binary".to_owned()),
-        }
-    }
-
-    pub(super) fn into_bytes(self) -> Vec<u8> {
-        match self {
-            Self::Json(text) | Self::Text(text) => text.into_bytes(),
-            Self::Bytes(bytes) => bytes,
-        }
-    }
-}
-
-/// A turn, with the store and table to which it applies.
-pub(super) struct StoreTurn<'a> {
-    pub(super) store: &'a str,
-    pub(super) table: &'a str,
-    /// The prefix of the cache keys.
-    pub(super) prefix: &'a str,
-    pub(super) turn: Turn,
-}
-
-impl StoreTurn<'_> {
-    /// Store, partition, ring, epoch.
-    pub(super) fn parameters(&self) -> [String; 4] {
-        let Turn { ring, partition, epoch } = self.turn;
-        [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
-    }
-
-    /// The error for a turn that is not current: either another `ring` writes to the table, or a later owner does.
-    pub(super) fn rejection(&self, ring: Option<String>) -> WriteError {
-        match ring {
-            Some(ring) => WriteError::Foreign(format!(
-                "table '{}' is written by another ring, {ring}; if that ring no longer exists, take the table over \
-                 with `nats-ring store adopt`",
-                self.table
-            )),
-            None => WriteError::Over,
-        }
-    }
 }
 
 impl Database {
@@ -191,11 +111,10 @@ impl RowWriter {
         let key = key.strip_prefix(self.rows.prefix()).unwrap_or(key).to_owned();
         let text =
             |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "the value is not valid UTF-8".to_owned());
-        let is_text = |kind: &ContentType| kind.is_text();
         let value = entry.as_ref().map(|(value, kind)| match kind {
-            kind if kind.is_json() => text(value).map(RowValue::Json),
-            kind if is_text(kind) => text(value).map(RowValue::Text),
-            _ => Ok(RowValue::Bytes(value.to_vec())),
+            kind if kind.is_json() => text(value).map(ColumnValue::Json),
+            kind if kind.is_text() => text(value).map(ColumnValue::Text),
+            _ => Ok(ColumnValue::Bytes(value.to_vec())),
         });
         Ok(RowChange { key, value: value.transpose()? })
     }
@@ -204,7 +123,7 @@ impl RowWriter {
         StoreTurn { store: &self.store, table: self.rows.table(), prefix: self.rows.prefix(), turn }
     }
 
-    fn keeps_json(&self) -> bool {
+    fn is_json_configured(&self) -> bool {
         self.rows.content_type().is_some_and(ContentType::is_json)
     }
 }
@@ -225,12 +144,12 @@ impl Writer for RowWriter {
     }
 
     async fn write(&self, turn: Turn, writes: &[Written]) -> Result<(), WriteError> {
-        let Some(upto) = writes.last().map(|last| last.version) else { return Ok(()) };
+        let Some(last_version) = writes.last().map(|last| last.version) else { return Ok(()) };
         let mut rows = Vec::with_capacity(writes.len());
         for (number, write) in writes.iter().enumerate() {
             rows.push(self.row(write).map_err(|reason| WriteError::Refused { number, reason })?);
         }
-        let keeps_json = self.keeps_json();
+        let is_json_configured = self.is_json_configured();
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
@@ -240,15 +159,17 @@ impl Writer for RowWriter {
                 blocking(move || {
                     sqlite.write(
                         &StoreTurn { store: &store, table: &table, prefix: &prefix, turn },
-                        (&statements, keeps_json),
-                        (rows, upto),
+                        &statements,
+                        is_json_configured,
+                        rows,
+                        last_version,
                     )
                 })
                 .await
             }
             #[cfg(feature = "postgres")]
             Engine::Postgres(postgres) => {
-                postgres.write(&self.store_turn(turn), (&self.statements, keeps_json), (rows, upto)).await
+                postgres.write(&self.store_turn(turn), &self.statements, is_json_configured, rows, last_version).await
             }
         }
     }

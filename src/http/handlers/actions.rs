@@ -6,16 +6,13 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{ETAG, IF_MATCH, IF_NONE_MATCH, LOCATION};
+use axum::http::header::{ETAG, LOCATION};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::headers::{CACHE_TAG, consistency, etag, preconditions, set_entry_headers, stale_for, value};
-use super::key::{parameter, reject_misnamed, seconds_parameter, ttl};
-use super::rest::{MERGE_PATCH, empty_response, key_not_found, with_type};
-use super::{ApiError, AppState};
+use super::state::AppState;
 use crate::cache::command::{CacheResponse, Command, FoundEntry};
 use crate::cache::json::number;
 use crate::cache::merge::ensure_object;
@@ -23,6 +20,12 @@ use crate::cache::number::expected_number;
 use crate::cache::table::{COMMANDS, CommandInput, Spec, Takes, TakesTtl};
 use crate::cache::tags::type_of;
 use crate::cache::{Condition, ContentType, decode_response};
+use crate::http::protocol::ApiError;
+use crate::http::protocol::headers::{
+    CACHE_TAG, MERGE_PATCH, consistency, etag, preconditions, reject_preconditions, set_entry_headers, stale_for, value,
+};
+use crate::http::protocol::parameters::{parameter, reject_misnamed, seconds_parameter, ttl};
+use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
 use crate::rpc::Reply;
 use crate::types::{Decimal, ErrorCode, Version};
 
@@ -33,14 +36,16 @@ const WITH_METHOD: [&str; 5] = ["get", "set", "delete", "inspect", "exists"];
 const PERMIT: &str = "permit";
 
 /// The commands available through POST.
-pub(super) fn actions() -> impl Iterator<Item = &'static Spec> {
+pub(in crate::http) fn actions() -> impl Iterator<Item = &'static Spec> {
     COMMANDS.iter().filter(|spec| !WITH_METHOD.contains(&spec.name))
 }
 
 pub(super) async fn run_action(
     state: &AppState,
-    (spec, key): (&Spec, Bytes),
-    (uri, headers): (&Uri, &HeaderMap),
+    spec: &Spec,
+    key: Bytes,
+    uri: &Uri,
+    headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
@@ -56,7 +61,8 @@ pub(super) async fn run_action(
             spec.name
         )));
     }
-    let (value, sent) = if takes_value { value(headers, &body.bytes)? } else { (Bytes::new(), ContentType::JSON) };
+    let (value, request_type) =
+        if takes_value { value(headers, &body.bytes)? } else { (Bytes::new(), ContentType::JSON) };
     let refresh = if spec.refresh { stale_for(headers)? } else { None };
     let ttl = match spec.ttl {
         TakesTtl::No => None,
@@ -73,7 +79,7 @@ pub(super) async fn run_action(
         )));
     }
     let cache = state.writer(headers, consistency(headers)?)?;
-    let stored_type = if takes_value { cache.stored_type(&sent) } else { Bytes::new() };
+    let stored_type = if takes_value { cache.stored_type(&request_type) } else { Bytes::new() };
     let command = spec.command(CommandInput {
         value: takes_value.then_some(&value[..]),
         content_type: &stored_type,
@@ -84,7 +90,7 @@ pub(super) async fn run_action(
         condition: if spec.condition { preconditions(headers)? } else { Condition::NONE },
     })?;
     if let Command::Merge { value, .. } = command
-        && sent.as_str() != MERGE_PATCH
+        && request_type.as_str() != MERGE_PATCH
     {
         ensure_object(value)?;
     }
@@ -123,24 +129,13 @@ fn increment(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
     })
 }
 
-/// Rejects precondition headers on operations that do not support them. Ignoring them would do what the client meant to
-/// prevent.
-pub(super) fn reject_preconditions(operation: &str, headers: &HeaderMap) -> Result<(), ApiError> {
-    match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
-        Some(name) => Err(ApiError::bad_request(format!(
-            "{operation}: header {name} is not supported here; use GET, PUT, PATCH or DELETE on /v1/keys/{{key}} for \
-             conditional requests"
-        ))),
-        None => Ok(()),
-    }
-}
-
 fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiError> {
     match (decode_response(reply)?, command) {
         (CacheResponse::Got(found), _) => entry_response(reply, &found.ok_or_else(key_not_found)?),
         // The body is the old value, but the ETag is the version of the new entry.
         (CacheResponse::Replaced { old: Some(old), version }, _) => {
-            let mut response = with_type(Body::from(reply.payload.slice_ref(old.value)), content_type_of(reply, &old)?);
+            let mut response =
+                typed_response(Body::from(reply.payload.slice_ref(old.value)), content_type_of(reply, &old)?);
             if matches!(command, Command::GetAndSet { .. }) {
                 response.headers_mut().insert(ETAG, etag(version));
             }
@@ -153,8 +148,8 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         }
         (CacheResponse::Permitted { permit, lasts_ms, .. }, _) => Ok(permit_response(permit, lasts_ms)),
         (CacheResponse::Stored { version, .. }, Command::GetOrSet { value, content_type, ttl_ms }) => {
-            let sent = ContentType::from_stored(Bytes::copy_from_slice(type_of(content_type)))?;
-            let mut response = with_type(Body::from(Bytes::copy_from_slice(value)), sent);
+            let request_type = ContentType::from_stored(Bytes::copy_from_slice(type_of(content_type)))?;
+            let mut response = typed_response(Body::from(Bytes::copy_from_slice(value)), request_type);
             set_entry_headers(response.headers_mut(), version, Duration::ZERO, ttl_ms.map(Duration::from_millis));
             *response.status_mut() = StatusCode::CREATED;
             Ok(response)
@@ -194,7 +189,7 @@ fn permit_response(permit: Version, lasts_ms: u64) -> Response {
 
 /// Builds the response for an entry without copying its value.
 fn entry_response(reply: &Reply, found: &FoundEntry<'_>) -> Result<Response, ApiError> {
-    let mut response = with_type(Body::from(reply.payload.slice_ref(found.value)), content_type_of(reply, found)?);
+    let mut response = typed_response(Body::from(reply.payload.slice_ref(found.value)), content_type_of(reply, found)?);
     let (age, left) = (Duration::from_millis(found.age_ms), found.remaining_ttl_ms.map(Duration::from_millis));
     set_entry_headers(response.headers_mut(), found.version, age, left);
     Ok(response)
@@ -206,7 +201,7 @@ fn content_type_of(reply: &Reply, found: &FoundEntry<'_>) -> Result<ContentType,
 
 /// Responds with the new value as a JSON number.
 fn sum_response(value: String, version: Version) -> Response {
-    let mut response = with_type(Body::from(value), ContentType::JSON);
+    let mut response = typed_response(Body::from(value), ContentType::JSON);
     response.headers_mut().insert(ETAG, etag(version));
     response
 }

@@ -12,10 +12,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::action::reject_preconditions;
-use super::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY};
-use super::key::{KeyParam, bool_parameter, parameter, parameter_names, reject_unknown};
-use super::{ApiError, AppState};
+use super::state::AppState;
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::json::{self, RequestFields, ResponseOrigin, parse_version};
 use crate::cache::meant::reject_options_outside_body;
@@ -23,6 +20,9 @@ use crate::cache::plain;
 use crate::cache::selection::SelectionParams;
 use crate::cache::table::find;
 use crate::cache::{self, Condition, decode_response};
+use crate::http::protocol::ApiError;
+use crate::http::protocol::headers::{self, CACHE_TAG, IDEMPOTENCY_KEY, reject_preconditions};
+use crate::http::protocol::parameters::{KeyParam, bool_parameter, parameter, parameter_names, reject_unknown};
 use crate::rpc::{Reply, with_stale};
 use crate::service::Copies;
 use crate::types::{Consistency, UnknownConsistency};
@@ -30,7 +30,7 @@ use crate::types::{Consistency, UnknownConsistency};
 /// Maximum size of a batch response.
 const BATCH_RESPONSE_MAX_BYTES: usize = 32 * 1024 * 1024;
 
-pub(super) async fn set(
+pub(in crate::http) async fn set(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
@@ -39,7 +39,7 @@ pub(super) async fn set(
     let body = state.bodies.read(&headers, body).await?;
     let fields = RequestFields::read("set", &body.bytes)?;
     let (key, request) = (fields.key("set")?, fields.parse_command(find("set")?, &state.cache.limits())?);
-    reject_misplaced("set", (&uri, &headers), &body.bytes)?;
+    reject_misplaced("set", &uri, &headers, &body.bytes)?;
     let cache =
         state.writer(&headers, request.consistency.or(consistency(&uri)?).or(headers::consistency(&headers)?))?;
     // As over NATS, the header takes precedence over the field.
@@ -51,20 +51,20 @@ pub(super) async fn set(
 }
 
 /// Rejects headers and parameters for options that these endpoints take in the body.
-fn reject_misplaced(what: &str, (uri, headers): (&Uri, &HeaderMap), json: &[u8]) -> Result<(), ApiError> {
+fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]) -> Result<(), ApiError> {
     if headers.contains_key(CACHE_TAG) {
         return Err(ApiError::bad_request(format!(
-            "{what}: header cache-tag is not supported here; use the field \"tags\""
+            "{operation}: header cache-tag is not supported here; use the field \"tags\""
         )));
     }
-    reject_preconditions(what, headers)?;
+    reject_preconditions(operation, headers)?;
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
     let max_age = headers::has_max_age(headers).then_some(("cache-control", "max-age"));
     let given = parameters.chain(headers.keys().map(|name| ("header", name.as_str()))).chain(max_age);
     Ok(reject_options_outside_body(find("set")?, json, given.filter(|(_, name)| *name != "consistency"))?)
 }
 
-pub(super) async fn get(
+pub(in crate::http) async fn get(
     State(state): State<Arc<AppState>>,
     KeyParam(key): KeyParam,
     uri: Uri,
@@ -82,7 +82,7 @@ pub(super) async fn get(
     Ok(response)
 }
 
-pub(super) async fn delete(
+pub(in crate::http) async fn delete(
     State(state): State<Arc<AppState>>,
     KeyParam(key): KeyParam,
     uri: Uri,
@@ -100,55 +100,55 @@ pub(super) async fn delete(
 }
 
 /// Runs a JSON batch of commands.
-pub(super) async fn batch(
+pub(in crate::http) async fn batch(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.bodies.read(&headers, body).await?;
-    reject_misplaced("batch", (&uri, &headers), b"")?;
+    reject_misplaced("batch", &uri, &headers, b"")?;
     let cache = state.writer(&headers, consistency(&uri)?.or(headers::consistency(&headers)?))?;
     let responses = cache::batch::run(&cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
     Ok((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response())
 }
 
-pub(super) async fn keys(
+pub(in crate::http) async fn keys(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
-    select(&state, "keys", (&uri, &headers)).await
+    select(&state, "keys", &uri, &headers).await
 }
 
-pub(super) async fn count(
+pub(in crate::http) async fn count(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
-    select(&state, "count", (&uri, &headers)).await
+    select(&state, "count", &uri, &headers).await
 }
 
-pub(super) async fn hot(
+pub(in crate::http) async fn hot(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
-    select(&state, "hot", (&uri, &headers)).await
+    select(&state, "hot", &uri, &headers).await
 }
 
 /// Invalidates the selected entries. A selection is mandatory.
-pub(super) async fn invalidate(
+pub(in crate::http) async fn invalidate(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
-    select(&state, "invalidate", (&uri, &headers)).await
+    select(&state, "invalidate", &uri, &headers).await
 }
 
-async fn select(state: &AppState, what: &str, (uri, headers): (&Uri, &HeaderMap)) -> Result<Json<Value>, ApiError> {
+async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMap) -> Result<Json<Value>, ApiError> {
     let query = uri.query().unwrap_or("");
-    let known: &[&str] = match what {
+    let known: &[&str] = match operation {
         "hot" => &["limit", "consistency"],
         "keys" => &["prefix", "tag", "all", "limit", "cursor", "consistency"],
         _ => &["prefix", "tag", "all", "consistency"],
@@ -162,9 +162,9 @@ async fn select(state: &AppState, what: &str, (uri, headers): (&Uri, &HeaderMap)
     let all = bool_parameter(query, "all")?;
     let (prefix, tag, cursor) = (parameter(query, "prefix")?, parameter(query, "tag")?, parameter(query, "cursor")?);
     let level = consistency(uri)?.or(headers::consistency(headers)?);
-    reject_preconditions(what, headers)?;
-    let wanted = SelectionParams { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: level };
-    Ok(Json(wanted.execute(&state.cache_at(None), what).await?))
+    reject_preconditions(operation, headers)?;
+    let selection = SelectionParams { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: level };
+    Ok(Json(selection.execute(&state.cache_at(None), operation).await?))
 }
 
 fn consistency(uri: &Uri) -> Result<Option<Consistency>, ApiError> {
@@ -180,8 +180,8 @@ fn json_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiEr
 }
 
 fn status_and_body(command: &Command<'_>, reply: &Reply) -> Result<(StatusCode, Bytes), ApiError> {
-    let answer = decode_response(reply)?;
-    let status = if answer == CacheResponse::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
-    let place = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
-    Ok((status, json::render_response(command, &answer, &place)))
+    let response = decode_response(reply)?;
+    let status = if response == CacheResponse::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
+    let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, copies: Copies::ONE };
+    Ok((status, json::render_response(command, &response, &origin)))
 }

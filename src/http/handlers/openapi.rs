@@ -3,11 +3,11 @@
 
 use serde_json::{Map, Value, json};
 
-use super::action::actions;
-use super::rest::MERGE_PATCH;
+use super::actions::actions;
 use crate::cache::batch::MAX_BATCH;
 use crate::cache::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::{MAX_KEY_BYTES, MAX_PERMIT, MAX_TTL_SECONDS};
+use crate::http::protocol::headers::MERGE_PATCH;
 use crate::types::{ErrorCode, ReadFrom};
 
 /// Errors that any request can return.
@@ -24,7 +24,7 @@ const INPUT_ERRORS: [ErrorCode; 2] = [ErrorCode::Timeout, ErrorCode::TooLarge];
 /// Pattern of an entity tag. Lists, weak tags and `*` are also accepted.
 const ETAG_PATTERN: &str = r#"^"[!#-~]+"$"#;
 
-pub(super) fn document() -> Value {
+pub(in crate::http) fn document() -> Value {
     let mut paths = Map::new();
     paths.insert("/v1/keys/{key}".to_owned(), entry_methods());
     for spec in actions() {
@@ -77,7 +77,6 @@ fn schema(name: &str) -> Value {
 
 /// The methods of `/v1/keys/{key}`.
 fn entry_methods() -> Value {
-    let of = |name: &str| find(name).ok();
     let mut methods = Map::new();
     for (method, name, statuses) in [
         (
@@ -97,7 +96,7 @@ fn entry_methods() -> Value {
         ("patch", "merge", &[(201, "Created"), (204, "Updated")]),
         ("delete", "delete", &[(204, "Deleted")]),
     ] {
-        let Some(spec) = of(name) else { continue };
+        let Ok(spec) = find(name) else { continue };
         let mut operation = entry_operation(spec, method, statuses);
         if method == "patch" {
             operation["requestBody"]["content"] = json!({ MERGE_PATCH: {} });
@@ -147,7 +146,10 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
         parameters.extend(["If-Match", "If-None-Match"].map(|name| header(name, tags.clone())));
         if spec.name == "give-up" {
             // `If-Match` carries the permit.
-            parameters.iter_mut().filter(|of| of["name"] == "If-Match").for_each(|of| of["required"] = json!(true));
+            parameters
+                .iter_mut()
+                .filter(|parameter| parameter["name"] == "If-Match")
+                .for_each(|parameter| parameter["required"] = json!(true));
         }
     }
     if !spec.reads && !reads {
@@ -239,8 +241,8 @@ fn multi_key_paths() -> Map<String, Value> {
     let hot_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
     let hot = json_operation("hot", "List the most requested keys", json!([hot_limit]), &INPUT_ERRORS);
     let page = json!([prefix, page, query("consistency", schema("Consistency"))]);
-    let mut needed = query("prefix", schema("Key"));
-    needed["required"] = json!(true);
+    let mut required_prefix = query("prefix", schema("Key"));
+    required_prefix["required"] = json!(true);
     // Items are unconstrained, because an invalid command gets its own error result.
     let commands = json!({
         "type": "array", "maxItems": MAX_BATCH, "items": {},
@@ -255,7 +257,7 @@ fn multi_key_paths() -> Map<String, Value> {
     let invalidate = json_operation(
         "invalidate",
         "Invalidate entries by prefix or tag, or all entries",
-        json!([needed]),
+        json!([required_prefix]),
         &INPUT_ERRORS,
     );
     let count = json_operation("count", "Count entries", json!([prefix]), &INPUT_ERRORS);
@@ -282,11 +284,11 @@ fn json_paths() -> Map<String, Value> {
         "key": schema("Key"), "value": {}, "ttl": schema("Seconds"), "consistency": schema("Consistency"),
     } });
     set["requestBody"] = body(json!({ "application/json": { "schema": entry } }));
-    let mut got = json_operation("get", "Get a value and its metadata", json!([key]), &INPUT_ERRORS);
-    got["responses"]["404"] = json!({ "description": "Key not found", "content": { "application/json": {} } });
+    let mut get = json_operation("get", "Get a value and its metadata", json!([key]), &INPUT_ERRORS);
+    get["responses"]["404"] = json!({ "description": "Key not found", "content": { "application/json": {} } });
     let paths = [
         ("/set", json!({ "post": set })),
-        ("/get", json!({ "get": got })),
+        ("/get", json!({ "get": get })),
         ("/delete", json!({ "delete": json_operation("delete", "Delete a key", json!([key]), &INPUT_ERRORS) })),
         (
             "/owner",
@@ -318,8 +320,7 @@ fn query(name: &str, schema: Value) -> Value {
 
 fn journal() -> Value {
     let text = |name, about: &str| query(name, json!({ "type": "string", "description": about }));
-    let number =
-        |name, least: u64, most: u64| query(name, json!({ "type": "integer", "minimum": least, "maximum": most }));
+    let number = |name, min: u64, max: u64| query(name, json!({ "type": "integer", "minimum": min, "maximum": max }));
     let moment = "A duration before now, such as 30m, or a UTC time, such as 2026-12-24T18:00:00Z";
     let parameters = json!([
         text("since", moment),

@@ -6,48 +6,47 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, ETAG};
+use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 
-use super::action::{actions, run_action};
-use super::headers::{
-    allow_downstream_caching, consistency, content_type_value, etag, mark_stale, preconditions, set_entry_headers,
-    stale_for, value,
-};
-use super::key::{key_in_path, reject_misnamed, seconds_parameter, ttl};
-use super::{ApiError, AppState};
-
+use super::actions::{actions, run_action};
+use super::state::AppState;
 use crate::cache::command::Command;
 use crate::cache::table::find;
-use crate::cache::{Condition, ContentType, NewEntry, Version, decode_inspect_reply};
+use crate::cache::{Condition, NewEntry, Version, decode_inspect_reply};
+use crate::http::protocol::ApiError;
+use crate::http::protocol::headers::{
+    MERGE_PATCH, allow_downstream_caching, consistency, mark_stale, preconditions, set_entry_headers, stale_for, value,
+};
+use crate::http::protocol::parameters::{key_in_path, reject_misnamed, seconds_parameter, ttl};
+use crate::http::protocol::response::{empty_response, key_not_found, typed_response};
 use crate::types::ErrorCode;
 
 /// Path prefix of an entry.
-pub(super) const KEYS: &str = "/v1/keys/";
+pub(in crate::http) const KEYS_PREFIX: &str = "/v1/keys/";
 
-/// Content type of a JSON merge patch.
-pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
 /// Content types accepted for a patch. The last is the default of `curl -d`.
 const PATCH_CONTENT_TYPES: [&str; 3] = [MERGE_PATCH, "application/json", "application/x-www-form-urlencoded"];
 
 /// Returns the value, or 304 if the client already has this version.
-pub(super) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
+pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
     // Destructure the request here, because extractor arguments would clone the URI and headers.
     let (Parts { uri, headers, .. }, _) = request.into_parts();
     let (key, condition) = (key_of(&uri)?, preconditions(&headers)?);
     let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.read(key).await?;
     let Some(entry) = reply.found else { return Ok(not_found(stale)) };
     let modified = is_modified(condition, entry.version)?;
-    let mut response = if modified { with_type(Body::from(entry.value), entry.content_type) } else { not_modified() };
+    let mut response =
+        if modified { typed_response(Body::from(entry.value), entry.content_type) } else { not_modified() };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    finish_read(response, &uri, (entry.age, entry.remaining_ttl), stale)
+    finish_read(response, &uri, entry.age, entry.remaining_ttl, stale)
 }
 
 /// Like [`get`], but the value is neither fetched from the owner nor returned.
-pub(super) async fn head(
+pub(in crate::http) async fn head(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
@@ -56,31 +55,36 @@ pub(super) async fn head(
     let (reply, stale) = state.reader(&headers, consistency(&headers)?)?.run_anywhere(key, &Command::Inspect).await?;
     let Some(entry) = decode_inspect_reply(reply)?.found else { return Ok(not_found(stale)) };
     let mut response = if is_modified(condition, entry.version)? {
-        let mut response = with_type(Body::empty(), entry.content_type);
+        let mut response = typed_response(Body::empty(), entry.content_type);
         response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(entry.bytes));
         response
     } else {
         not_modified()
     };
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    finish_read(response, &uri, (entry.age, entry.remaining_ttl), stale)
+    finish_read(response, &uri, entry.age, entry.remaining_ttl, stale)
 }
 
 /// Adds the `Stale` header and, if `?cacheable=` is given, permits downstream caching.
 fn finish_read(
     mut response: Response,
     uri: &Uri,
-    (age, left): (Duration, Option<Duration>),
+    age: Duration,
+    remaining_ttl: Option<Duration>,
     stale: Option<Duration>,
 ) -> Result<Response, ApiError> {
     mark_stale(&mut response, stale);
     if let Some(span) = uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))? {
-        allow_downstream_caching(response.headers_mut(), age, left.map_or(span, |left| left.min(span)));
+        allow_downstream_caching(
+            response.headers_mut(),
+            age,
+            remaining_ttl.map_or(span, |remaining| remaining.min(span)),
+        );
     }
     Ok(response)
 }
 
-pub(super) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
+pub(in crate::http) async fn put(State(state): State<Arc<AppState>>, request: Request) -> Result<Response, ApiError> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.bodies.read(&headers, body).await?;
@@ -98,7 +102,7 @@ pub(super) async fn put(State(state): State<Arc<AppState>>, request: Request) ->
     Ok(empty_response(status, reply.version))
 }
 
-pub(super) async fn delete(
+pub(in crate::http) async fn delete(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
@@ -110,7 +114,7 @@ pub(super) async fn delete(
 }
 
 /// Runs a command such as `…/touch`. The command is the last path segment, since keys may contain slashes.
-pub(super) async fn post(
+pub(in crate::http) async fn post(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
@@ -118,15 +122,15 @@ pub(super) async fn post(
 ) -> Result<Response, ApiError> {
     let path = uri.path();
     let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
-    let Some(spec) = actions().find(|spec| spec.name == action && resource.len() >= KEYS.len()) else {
+    let Some(spec) = actions().find(|spec| spec.name == action && resource.len() >= KEYS_PREFIX.len()) else {
         return Ok(post_not_allowed(path));
     };
-    let key = Bytes::from(key_in_path(&resource[KEYS.len()..])?);
-    run_action(&state, (spec, key), (&uri, &headers), body).await
+    let key = Bytes::from(key_in_path(&resource[KEYS_PREFIX.len()..])?);
+    run_action(&state, spec, key, &uri, &headers, body).await
 }
 
 /// Applies a JSON merge patch.
-pub(super) async fn patch(
+pub(in crate::http) async fn patch(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
@@ -139,11 +143,11 @@ pub(super) async fn patch(
             return Ok(unsupported_patch_type(&essence));
         }
     }
-    run_action(&state, (find("merge")?, key), (&uri, &headers), body).await
+    run_action(&state, find("merge")?, key, &uri, &headers, body).await
 }
 
 fn key_of(uri: &Uri) -> Result<Bytes, ApiError> {
-    Ok(key_in_path(uri.path().strip_prefix(KEYS).unwrap_or_default())?.into())
+    Ok(key_in_path(uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default())?.into())
 }
 
 /// Checks a read's preconditions. A failed `If-Match` is an error, whereas a matching `If-None-Match` returns `false`.
@@ -152,25 +156,8 @@ fn is_modified(Condition { if_match, if_none_match }: Condition, version: Versio
     Ok(Condition { if_match: None, if_none_match }.check(Some(version)).is_ok())
 }
 
-pub(super) fn with_type(body: Body, content_type: ContentType) -> Response {
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, content_type_value(content_type));
-    response
-}
-
 fn not_modified() -> Response {
     StatusCode::NOT_MODIFIED.into_response()
-}
-
-/// A response with an ETag and no body.
-pub(super) fn empty_response(status: StatusCode, version: Version) -> Response {
-    let mut response = status.into_response();
-    response.headers_mut().insert(ETAG, etag(version));
-    response
-}
-
-pub(super) fn key_not_found() -> ApiError {
-    ApiError::new(ErrorCode::NotFound, "key not found")
 }
 
 /// A 404 response, marked stale if it came from a replica.

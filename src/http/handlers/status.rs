@@ -10,30 +10,32 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::key::{KeyParam, parameter, reject_unknown};
-use super::{ApiError, AppState, bodies};
+use super::state::AppState;
+use crate::http::introspection::bodies;
+use crate::http::protocol::ApiError;
+use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
 use crate::metrics;
 use crate::node::Status;
 use crate::types::ErrorCode;
 
-pub(super) async fn owner(State(state): State<Arc<AppState>>, KeyParam(key): KeyParam) -> Response {
+pub(in crate::http) async fn owner(State(state): State<Arc<AppState>>, KeyParam(key): KeyParam) -> Response {
     json_text(bodies::owner(state.view.as_ref(), &key))
 }
 
-pub(super) async fn stats(State(state): State<Arc<AppState>>) -> Response {
+pub(in crate::http) async fn stats(State(state): State<Arc<AppState>>) -> Response {
     json_text(bodies::stats(state.view.as_ref()))
 }
 
-pub(super) async fn ring(State(state): State<Arc<AppState>>) -> Response {
+pub(in crate::http) async fn ring(State(state): State<Arc<AppState>>) -> Response {
     json_text(bodies::ring(&state.view.status()))
 }
 
-pub(super) async fn alerts(State(state): State<Arc<AppState>>) -> Response {
+pub(in crate::http) async fn alerts(State(state): State<Arc<AppState>>) -> Response {
     json_text(bodies::to_json(&state.view.health()))
 }
 
-pub(super) async fn journal(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Response, ApiError> {
+pub(in crate::http) async fn journal(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Response, ApiError> {
     let query = uri.query().unwrap_or("");
     reject_unknown(query, &JournalQuery::PARAMETERS)?;
     let mut given = Vec::new();
@@ -48,7 +50,7 @@ fn json_text(body: String) -> Response {
     ([(CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-pub(super) async fn metrics(State(state): State<Arc<AppState>>) -> Response {
+pub(in crate::http) async fn metrics(State(state): State<Arc<AppState>>) -> Response {
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], state.view.metrics_text()).into_response()
 }
 
@@ -58,7 +60,7 @@ const ISOLATED_MESSAGE: &str = "this node is suspended and gets no response over
 
 /// Readiness probe. A suspended node also probes itself over NATS, since a half-open connection would otherwise hide
 /// that it cannot reach its replicas.
-pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
+pub(in crate::http) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
     if state.leaving.is_cancelled() {
         status.not_ready.get_or_insert_with(|| "this node is shutting down".to_owned());
@@ -75,7 +77,7 @@ pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Result<Json<Val
 }
 
 /// Liveness probe: any response means that the process is alive. `?scope=ring` reports the ring's health instead.
-pub(super) async fn health(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
+pub(in crate::http) async fn health(State(state): State<Arc<AppState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
     match parameter(uri.query().unwrap_or(""), "scope")?.as_deref() {
         None | Some("node") => {
             let Status { node, phase, suspended, .. } = state.view.status();

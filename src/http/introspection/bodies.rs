@@ -6,7 +6,8 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::view::{NodeView, OwnerView, members_by_state};
+use super::metrics::members_by_state;
+use super::view::{NodeView, OwnerView};
 use crate::health::NodeLoad;
 use crate::node::{MemberStatus, MoveStatus, PartitionStatus, Phase, PlacesKept, Status, Suspended, Waits};
 use crate::types::{CopyRules, Epoch, NodeName, PartitionId};
@@ -90,13 +91,13 @@ struct RingBody<'a> {
 
 /// One partition. Its `replicas` field is a legacy alias of `in_sync`.
 #[derive(Serialize)]
-pub(super) struct PartitionBody<'a> {
+pub(in crate::http) struct PartitionBody<'a> {
     #[serde(flatten)]
     status: &'a PartitionStatus,
     in_sync: &'a [NodeName],
 }
 
-fn row(status: &PartitionStatus) -> PartitionBody<'_> {
+fn partition_body(status: &PartitionStatus) -> PartitionBody<'_> {
     PartitionBody { status, in_sync: &status.replicas }
 }
 
@@ -167,9 +168,9 @@ fn rounded_seconds(span: std::time::Duration) -> f64 {
     (span.as_secs_f64() * 1000.0).round() / 1000.0
 }
 
-fn move_json(one: &MoveStatus) -> Value {
-    let elapsed_seconds = rounded_seconds(one.elapsed);
-    json!({ "partition": one.partition, "to": one.to, "step": one.step, "elapsed_seconds": elapsed_seconds })
+fn move_json(handoff: &MoveStatus) -> Value {
+    let elapsed_seconds = rounded_seconds(handoff.elapsed);
+    json!({ "partition": handoff.partition, "to": handoff.to, "step": handoff.step, "elapsed_seconds": elapsed_seconds })
 }
 
 /// `{"node","phase","suspended","plan_version","replicas","consistency","on_loss","places_kept":[…],"partitions":[{"partition","owner","epoch",
@@ -183,18 +184,18 @@ pub fn ring(status: &Status) -> String {
         version: status.plan_version,
         rules: status.rules,
         places_kept: &status.places_kept,
-        partitions: status.partitions.iter().map(row).collect(),
+        partitions: status.partitions.iter().map(partition_body).collect(),
         nodes: &status.members,
     })
 }
 
 /// Plain data with string keys: serialising it cannot fail.
-pub(super) fn to_json(body: &impl Serialize) -> String {
+pub(in crate::http) fn to_json(body: &impl Serialize) -> String {
     serde_json::to_string(body).unwrap_or_default()
 }
 
 /// The partitions without a serving owner. A partition in handoff still has one. A suspended node serves at most those
 /// that have followers.
-pub(super) fn unserved(status: &Status) -> impl Iterator<Item = PartitionBody<'_>> {
-    status.partitions.iter().filter(|p| !status.is_served(p)).map(row)
+pub(in crate::http) fn unserved(status: &Status) -> impl Iterator<Item = PartitionBody<'_>> {
+    status.partitions.iter().filter(|p| !status.is_served(p)).map(partition_body)
 }

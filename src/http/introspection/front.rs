@@ -9,15 +9,18 @@ use futures::future::BoxFuture;
 use serde_json::{Map, Value};
 use tokio::sync::broadcast::error::RecvError;
 
-use super::view::{database_metrics, health_metrics, near_cache_metrics, repair_metrics};
-use super::{NodeView, OwnerView, bodies, cache_figures, gauges};
+use super::bodies;
+use super::metrics::{
+    cache_metrics, database_metrics, health_metrics, near_cache_metrics, node_gauges, repair_metrics,
+};
+use super::view::{NodeView, OwnerView};
 use crate::cache::json::strip_bom;
 use crate::cache::plain::parse_key;
 use crate::cache::selection::{SELECTION_OPERATIONS, SelectionParams};
 use crate::cache::{CacheClient, CacheService, batch};
 use crate::health::Health;
 use crate::journal::{JournalPage, JournalQuery};
-use crate::metrics::{Figure, Hook, Metrics, Outcome};
+use crate::metrics::{Hook, Metrics, RequestOutcome, SampledMetric};
 use crate::node::{Event, LaterAnswer, MemberChange, Queries, Ring, Status, WeakRing};
 use crate::rpc::Message;
 use crate::rpc::server::RequestObserver;
@@ -25,7 +28,7 @@ use crate::service::{ReadThrough, Request, ServiceError};
 use crate::types::{Epoch, ErrorCode, NodeName, ReadFrom};
 
 /// A node with its cache and metrics.
-pub struct Front {
+pub struct CacheNodeView {
     /// The node.
     pub ring: Ring,
     /// The cache service on the node.
@@ -34,7 +37,7 @@ pub struct Front {
     pub metrics: Arc<Metrics>,
 }
 
-impl NodeView for Front {
+impl NodeView for CacheNodeView {
     fn node(&self) -> NodeName {
         self.ring.name().clone()
     }
@@ -94,38 +97,38 @@ impl NodeView for Front {
     }
 
     fn metrics_text(&self) -> String {
-        let mut cache = cache_figures(&self.cache.stats());
+        let mut cache = cache_metrics(&self.cache.stats());
         let help = "Requests per second for the hottest key that this node owns";
-        cache.push(Figure::gauge("hottest_key_requests_per_second", help, self.cache.hottest() as f64));
+        cache.push(SampledMetric::gauge("hottest_key_requests_per_second", help, self.cache.hottest() as f64));
         cache.extend(repair_metrics(&self.cache.repairs()));
         cache.extend(database_metrics(&self.cache));
         cache.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
-        let gauges = gauges(&self.ring.status(), (self.ring.dropped_messages(), self.ring.resends()), cache);
+        let gauges = node_gauges(&self.ring.status(), self.ring.dropped_messages(), self.ring.resends(), cache);
         self.metrics.encode_with(&gauges, &health_metrics(&self.ring.health(), self.ring.name()))
     }
 }
 
 /// Handles the [`queries`].
-pub struct Answers {
+pub struct CacheQueries {
     /// The cache service on the node.
     pub cache: Arc<CacheService>,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
 
-impl Queries for Answers {
+impl Queries for CacheQueries {
     fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<bytes::Bytes, ServiceError> {
         let (ring, cache, metrics) = (ring.clone(), Arc::clone(&self.cache), Arc::clone(&self.metrics));
-        let front = Front { ring, cache, metrics };
+        let view = CacheNodeView { ring, cache, metrics };
         let text = match query {
             "owner" => {
                 let key = parse_key(query, payload)?;
                 // The key came from JSON, so it is valid UTF-8.
-                bodies::owner(&front, &String::from_utf8_lossy(&key))
+                bodies::owner(&view, &String::from_utf8_lossy(&key))
             }
-            "stats" => bodies::stats(&front),
-            ALERTS => bodies::to_json(&front.ring.health()),
-            "ring" => bodies::ring(&front.ring.status()),
+            "stats" => bodies::stats(&view),
+            ALERTS => bodies::to_json(&view.ring.health()),
+            "ring" => bodies::ring(&view.ring.status()),
             other => return Err(ServiceError::new(ErrorCode::BadRequest, format!("unknown query '{other}'"))),
         };
         Ok(text.into())
@@ -141,9 +144,9 @@ impl Queries for Answers {
             let client = batch::for_headers(client, &message.headers);
             return Some(async move { batch::run(&client?, &payload, limits.max_value_bytes).await }.boxed());
         }
-        let what = SELECTION_OPERATIONS.into_iter().find(|what| *what == query)?;
+        let operation = SELECTION_OPERATIONS.into_iter().find(|operation| *operation == query)?;
         let select = async move {
-            let response = SelectionParams::read(what, &payload)?.execute(&client, what).await;
+            let response = SelectionParams::read(operation, &payload)?.execute(&client, operation).await;
             Ok(response?.to_string().into())
         };
         Some(select.boxed())
@@ -187,11 +190,11 @@ pub fn queries() -> Vec<&'static str> {
 }
 
 /// Counts requests.
-pub struct Counting(pub Arc<Metrics>);
+pub struct RequestCounter(pub Arc<Metrics>);
 
-impl RequestObserver for Counting {
+impl RequestObserver for RequestCounter {
     fn answered(&self, operation: &str, code: &str, elapsed: Duration) {
-        let outcome = if code == "ok" { Outcome::Ok } else { Outcome::of_error(code) };
+        let outcome = if code == "ok" { RequestOutcome::Ok } else { RequestOutcome::of_error(code) };
         self.0.record_request(operation, outcome, elapsed);
     }
 
@@ -206,7 +209,7 @@ pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = 
     async move {
         loop {
             match events.recv().await {
-                Ok(event) => count(&metrics, &ring, &event),
+                Ok(event) => count_event(&metrics, &ring, &event),
                 // Metrics are best effort, so missed events are not recovered.
                 Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "metrics missed some ring events"),
                 Err(RecvError::Closed) => return,
@@ -215,7 +218,7 @@ pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = 
     }
 }
 
-fn count(metrics: &Metrics, ring: &WeakRing, event: &Event) {
+fn count_event(metrics: &Metrics, ring: &WeakRing, event: &Event) {
     match event {
         Event::Owned { .. } => metrics.record_epoch_change(),
         // State is transferred while requests are parked, so the whole move counts as the pause.
@@ -236,3 +239,18 @@ fn count(metrics: &Metrics, ring: &WeakRing, event: &Event) {
         _ => {}
     }
 }
+
+/// The former name of [`CacheNodeView`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `CacheNodeView`")]
+pub type Front = CacheNodeView;
+
+/// The former name of [`CacheQueries`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `CacheQueries`")]
+pub type Answers = CacheQueries;
+
+/// The former name of [`RequestCounter`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RequestCounter`")]
+pub use self::RequestCounter as Counting;

@@ -12,7 +12,8 @@ use http_body_util::BodyExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::{ApiError, RequestLimits};
+use super::error::ApiError;
+use super::limits::RequestLimits;
 use crate::types::{ErrorCode, within};
 
 /// Bytes per semaphore permit.
@@ -24,7 +25,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bounds the memory held by bodies being read or processed.
 #[derive(Debug, Clone)]
-pub(super) struct BodyBudget {
+pub(in crate::http) struct BodyBudget {
     permits: Arc<Semaphore>,
     limits: RequestLimits,
     body_max_bytes: usize,
@@ -32,13 +33,13 @@ pub(super) struct BodyBudget {
 
 /// A body that holds its share of the budget until dropped.
 #[derive(Debug)]
-pub(super) struct BudgetedBody {
-    pub(super) bytes: Bytes,
+pub(in crate::http) struct BudgetedBody {
+    pub(in crate::http) bytes: Bytes,
     _share: OwnedSemaphorePermit,
 }
 
 impl BodyBudget {
-    pub(super) fn new(limits: RequestLimits, body_max_bytes: usize) -> Self {
+    pub(in crate::http) fn new(limits: RequestLimits, body_max_bytes: usize) -> Self {
         // The largest body must fit.
         let budget_bytes = limits.all_bodies_bytes.max(body_max_bytes);
         let permits = Semaphore::new(budget_bytes.div_ceil(PERMIT_BYTES).min(Semaphore::MAX_PERMITS));
@@ -46,7 +47,7 @@ impl BodyBudget {
     }
 
     /// Reads the body. An oversized body is rejected, and holds no memory once detected.
-    pub(super) async fn read(&self, headers: &HeaderMap, mut body: Body) -> Result<BudgetedBody, ApiError> {
+    pub(in crate::http) async fn read(&self, headers: &HeaderMap, mut body: Body) -> Result<BudgetedBody, ApiError> {
         let announced = headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok());
         if let Some(size) = announced.filter(|size| *size > self.body_max_bytes) {
             // A client waiting for `100 Continue` has sent nothing, and reading would prompt it to.
@@ -57,7 +58,7 @@ impl BodyBudget {
         }
         let share = self.reserve(announced.unwrap_or(self.body_max_bytes)).await?;
         let limit = self.limits.body_timeout;
-        within(limit, pin!(self.read_within(share, body))).await.unwrap_or_else(|| {
+        within(limit, pin!(self.read_frames(share, body))).await.unwrap_or_else(|| {
             let message = format!("not executed: the request body did not arrive within {limit:?}");
             Err(ApiError::new(ErrorCode::Timeout, message))
         })
@@ -77,7 +78,7 @@ impl BodyBudget {
         }
     }
 
-    async fn read_within(&self, share: OwnedSemaphorePermit, mut body: Body) -> Result<BudgetedBody, ApiError> {
+    async fn read_frames(&self, share: OwnedSemaphorePermit, mut body: Body) -> Result<BudgetedBody, ApiError> {
         let mut read = BytesMut::with_capacity(self.body_max_bytes.min(body.size_hint().lower() as usize));
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|e| ApiError::bad_request(format!("cannot read the request body: {e}")))?;

@@ -24,24 +24,24 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub(in crate::http) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         ServiceError::new(code, message).into()
     }
 
-    pub(super) fn bad_request(message: impl Into<String>) -> Self {
+    pub(in crate::http) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::BadRequest, message)
     }
 
-    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+    pub(in crate::http) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Unavailable, message)
     }
 
-    pub(super) fn overloaded(message: impl Into<String>) -> Self {
+    pub(in crate::http) fn overloaded(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Overloaded, message)
     }
 
     /// Adds a top-level field beside `error`.
-    pub(super) fn with(mut self, field: &'static str, value: Value) -> Self {
+    pub(in crate::http) fn with(mut self, field: &'static str, value: Value) -> Self {
         self.extra.push((field, value));
         self
     }

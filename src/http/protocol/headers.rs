@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use bytes::Bytes;
 
-use super::ApiError;
+use super::error::ApiError;
 use crate::cache::content_type::is_json_text;
 use crate::cache::json::strip_bom;
 use crate::cache::tags::split_tags;
@@ -28,10 +28,13 @@ struct EntityTag<'a> {
 /// Non-standard request header: the consistency level.
 pub(super) const CONSISTENCY: HeaderName = HeaderName::from_static("consistency");
 
-pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(in crate::http) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// Content type of a JSON merge patch.
+pub(in crate::http) const MERGE_PATCH: &str = "application/merge-patch+json";
 
 /// Parses the `Consistency` header.
-pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
+pub(in crate::http) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
     let mut lines = headers.get_all(CONSISTENCY).iter();
     let Some(line) = lines.next() else { return Ok(None) };
     let text = String::from_utf8_lossy(line.as_bytes());
@@ -49,7 +52,7 @@ const STALE: HeaderName = HeaderName::from_static("stale");
 
 /// Parses `Read-From`. If it is absent, `Cache-Control: no-cache` or `max-age=0`, as sent by a browser reload, selects
 /// the owner.
-pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiError> {
+pub(in crate::http) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiError> {
     let Some(line) = headers.get(READ_FROM) else {
         let lines = headers.get_all(CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
         let mut directives =
@@ -63,14 +66,14 @@ pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiErro
 }
 
 /// Adds the `Stale` header to a response served by a replica.
-pub(super) fn mark_stale(response: &mut Response, age: Option<Duration>) {
+pub(in crate::http) fn mark_stale(response: &mut Response, age: Option<Duration>) {
     if let Some(age) = age {
         response.headers_mut().insert(STALE, header_value(stale_seconds(age).to_string()));
     }
 }
 
 /// Parses the request ID (draft-ietf-httpapi-idempotency-key-header), with or without quotes.
-pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
+pub(in crate::http) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
     let mut lines = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(line) = lines.next() else { return Ok(None) };
     let invalid = |what: String| ApiError::bad_request(format!("header idempotency-key: {what}"));
@@ -85,17 +88,29 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiE
 }
 
 /// Parses `If-Match` and `If-None-Match`.
-pub(super) fn preconditions(headers: &HeaderMap) -> Result<Condition, ApiError> {
+pub(in crate::http) fn preconditions(headers: &HeaderMap) -> Result<Condition, ApiError> {
     // `If-Match` uses strong comparison, which weak tags never satisfy. `If-None-Match` uses weak comparison.
     let if_match = matching(headers, &IF_MATCH, |tag| !tag.weak)?;
     let if_none_match = matching(headers, &IF_NONE_MATCH, |_| true)?;
     Ok(Condition { if_match, if_none_match })
 }
 
+/// Rejects precondition headers on operations that do not support them. Ignoring them would do what the client meant to
+/// prevent.
+pub(in crate::http) fn reject_preconditions(operation: &str, headers: &HeaderMap) -> Result<(), ApiError> {
+    match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
+        Some(name) => Err(ApiError::bad_request(format!(
+            "{operation}: header {name} is not supported here; use GET, PUT, PATCH or DELETE on /v1/keys/{{key}} for \
+             conditional requests"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn matching(
     headers: &HeaderMap,
     name: &HeaderName,
-    counts: impl Fn(&EntityTag<'_>) -> bool,
+    can_match: impl Fn(&EntityTag<'_>) -> bool,
 ) -> Result<Option<Matching>, ApiError> {
     if !headers.contains_key(name) {
         return Ok(None);
@@ -110,16 +125,16 @@ fn matching(
     let mut tags = 0;
     for line in lines {
         let mut rest = line;
-        while let Some((tag, left)) = next_tag(rest).ok_or_else(|| bad_tags(name, line))? {
+        while let Some((tag, left)) = next_tag(rest).ok_or_else(|| invalid_tag_list(name, line))? {
             tags += 1;
             rest = left;
             // A tag that is not a valid version matches nothing.
             let version: Option<Version> = std::str::from_utf8(tag.opaque).ok().and_then(|text| text.parse().ok());
-            versions.extend(version.filter(|_| counts(&tag)));
+            versions.extend(version.filter(|_| can_match(&tag)));
         }
     }
     if tags == 0 {
-        return Err(bad_tags(name, b""));
+        return Err(invalid_tag_list(name, b""));
     }
     Ok(Some(Matching::OneOf(versions)))
 }
@@ -139,16 +154,16 @@ fn next_tag(list: &[u8]) -> Option<Option<(EntityTag<'_>, &[u8])>> {
     (ended && legal).then_some(Some((EntityTag { weak, opaque }, after)))
 }
 
-fn bad_tags(name: &HeaderName, line: &[u8]) -> ApiError {
+fn invalid_tag_list(name: &HeaderName, line: &[u8]) -> ApiError {
     let given = line.escape_ascii();
     ApiError::bad_request(format!("header {name}: '{given}' is neither * nor a list of entity tags such as \"4.17\""))
 }
 
 /// The header that carries an entry's tags, as used by CDNs and reverse proxies.
-pub(super) const CACHE_TAG: HeaderName = HeaderName::from_static("cache-tag");
+pub(in crate::http) const CACHE_TAG: HeaderName = HeaderName::from_static("cache-tag");
 
 /// Parses all `Cache-Tag` lines. Returns `None` if the header is absent.
-pub(super) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, ApiError> {
+pub(in crate::http) fn tags(headers: &HeaderMap) -> Result<Option<Vec<&str>>, ApiError> {
     let lines = headers.get_all(CACHE_TAG).iter().map(|line| std::str::from_utf8(line.as_bytes()));
     let lines: Vec<&str> =
         lines.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("header cache-tag: not valid UTF-8"))?;
@@ -164,7 +179,7 @@ pub(super) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, ApiError>
 }
 
 /// Whether `Cache-Control` attempts to set a TTL, validly or not. Ignores `max-age=0`, which browsers send unprompted.
-pub(super) fn has_max_age(headers: &HeaderMap) -> bool {
+pub(in crate::http) fn has_max_age(headers: &HeaderMap) -> bool {
     let directives = headers.get_all(CACHE_CONTROL).into_iter().flat_map(|line| line.as_bytes().split(|b| *b == b','));
     directives.map(|directive| directive.trim_ascii().to_ascii_lowercase()).any(|directive| {
         let rest = directive.strip_prefix(b"max-age").or_else(|| directive.strip_prefix(b"s-maxage"));
@@ -173,7 +188,7 @@ pub(super) fn has_max_age(headers: &HeaderMap) -> bool {
 }
 
 /// How long past `max-age` an entry may be served while it is being reloaded or loading fails (RFC 5861).
-pub(super) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
+pub(in crate::http) fn stale_for(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     let [revalidating, failing] = directive_durations(headers, ["stale-while-revalidate", "stale-if-error"], 0)?;
     Ok(revalidating.max(failing))
 }
@@ -232,7 +247,7 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
 
 /// Returns the body's value and content type without copying. `curl -d` labels everything as a form, so a form body
 /// that is a JSON object, array or string counts as JSON.
-pub(super) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
+pub(in crate::http) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, ContentType), ApiError> {
     let given = content_type(headers)?;
     let value = body.slice_ref(strip_bom(body));
     if is_json_text(given.stored(), &value) {
@@ -242,7 +257,7 @@ pub(super) fn value(headers: &HeaderMap, body: &Bytes) -> Result<(Bytes, Content
 }
 
 /// A strong entity tag.
-pub(super) fn etag(version: Version) -> HeaderValue {
+pub(in crate::http) fn etag(version: Version) -> HeaderValue {
     let (mut epoch, mut sequence) = (itoa::Buffer::new(), itoa::Buffer::new());
     header_value(["\"", epoch.format(version.epoch.get()), ".", sequence.format(version.sequence), "\""].concat())
 }
@@ -251,7 +266,7 @@ pub(super) fn etag(version: Version) -> HeaderValue {
 ///
 /// `no-cache` lets browsers and proxies store the response but makes them revalidate it, since entries change.
 /// `max-age` and `Age` both count from the write, so their difference is the remaining TTL, for intermediaries too.
-pub(super) fn set_entry_headers(
+pub(in crate::http) fn set_entry_headers(
     headers: &mut HeaderMap,
     version: Version,
     age: Duration,
@@ -266,7 +281,7 @@ pub(super) fn set_entry_headers(
 }
 
 /// Lets browsers and proxies serve an entry of this `age` for a further `span` without revalidating.
-pub(super) fn allow_downstream_caching(headers: &mut HeaderMap, age: Duration, span: Duration) {
+pub(in crate::http) fn allow_downstream_caching(headers: &mut HeaderMap, age: Duration, span: Duration) {
     headers.insert(CACHE_CONTROL, header_value(format!("max-age={}", age.as_secs() + span.as_secs())));
 }
 

@@ -9,14 +9,15 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 use percent_encoding::percent_decode;
 
-use super::{ApiError, headers};
+use super::error::ApiError;
+use super::headers;
 use crate::cache::meant::IntendedOption;
 use crate::cache::table::Spec;
 use crate::cache::{check_key, ttl_from_seconds};
 
 /// Extractor for the `key` query parameter, validated against the cache's limits.
 #[derive(Debug)]
-pub(super) struct KeyParam(pub(super) String);
+pub(in crate::http) struct KeyParam(pub(in crate::http) String);
 
 impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
     type Rejection = ApiError;
@@ -30,7 +31,7 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
 }
 
 /// Decodes and validates the key in the rest of a path, which may contain slashes.
-pub(super) fn key_in_path(rest: &str) -> Result<String, ApiError> {
+pub(in crate::http) fn key_in_path(rest: &str) -> Result<String, ApiError> {
     let hex = |at: usize| rest.as_bytes().get(at).is_some_and(u8::is_ascii_hexdigit);
     if let Some((at, _)) = rest.match_indices('%').find(|(at, _)| !hex(at + 1) || !hex(at + 2)) {
         let given: String = rest[at..].chars().take(3).collect();
@@ -47,7 +48,7 @@ pub(super) fn key_in_path(rest: &str) -> Result<String, ApiError> {
 /// Returns the decoded query parameter `name`, or `None` if it is absent.
 ///
 /// Unlike common form decoders, this rejects invalid UTF-8, because replacing bytes would make distinct keys collide.
-pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
+pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
     let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let mut values = pairs.filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
     let (value, second) = (values.next(), values.next());
@@ -59,12 +60,12 @@ pub(super) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiEr
 }
 
 /// Parses a query parameter as a number of seconds.
-pub(super) fn seconds_parameter(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
+pub(in crate::http) fn seconds_parameter(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
     ttl(uri, &HeaderMap::new(), parameter)
 }
 
 /// Parses a boolean query parameter, which defaults to false.
-pub(super) fn bool_parameter(query: &str, name: &str) -> Result<bool, ApiError> {
+pub(in crate::http) fn bool_parameter(query: &str, name: &str) -> Result<bool, ApiError> {
     match parameter(query, name)?.as_deref() {
         None | Some("false" | "0") => Ok(false),
         Some("true" | "1") => Ok(true),
@@ -75,12 +76,12 @@ pub(super) fn bool_parameter(query: &str, name: &str) -> Result<bool, ApiError> 
     }
 }
 
-pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
+pub(in crate::http) fn parameter_names(query: &str) -> impl Iterator<Item = &str> {
     query.split_terminator('&').map(|pair| pair.split_once('=').map_or(pair, |(name, _)| name))
 }
 
 /// Rejects unknown parameters, because ignoring a mistyped filter would select too many keys.
-pub(super) fn reject_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
+pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
     if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
         let (name, known) = (name.escape_debug(), known.join(", "));
         return Err(ApiError::bad_request(format!("unknown parameter \"{name}\"; expected one of: {known}")));
@@ -89,39 +90,39 @@ pub(super) fn reject_unknown(query: &str, known: &[&str]) -> Result<(), ApiError
 }
 
 /// Rejects a parameter or header that looks like a misnamed option of this command, so that it is not silently ignored.
-pub(super) fn reject_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(in crate::http) fn reject_misnamed(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
     let known = |name: &str| name == "ttl" || name == "new_ttl" && spec.new_ttl;
     let parameters = parameter_names(uri.query().unwrap_or(""));
     let parameters = parameters.filter(|name| !known(name)).map(|name| ("parameter", name));
     let supported =
         [HOST, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, headers::CACHE_TAG, headers::CONSISTENCY];
     let names = headers.keys().filter(|name| !supported.contains(name)).map(|name| ("header", name.as_str()));
-    let matters = |name: &str| IntendedOption::from_name(name).filter(|meant| meant.affects(spec));
-    let misnamed = parameters.chain(names).find_map(|(place, name)| Some((place, name, matters(name)?)));
-    let Some((place, name, meant)) = misnamed else { return Ok(()) };
-    let hint = match meant {
+    let intended_option = |name: &str| IntendedOption::from_name(name).filter(|option| option.affects(spec));
+    let misnamed = parameters.chain(names).find_map(|(location, name)| Some((location, name, intended_option(name)?)));
+    let Some((location, name, option)) = misnamed else { return Ok(()) };
+    let hint = match option {
         IntendedOption::Ttl => "set the TTL with ?ttl=<seconds> or the header Cache-Control: max-age=<seconds>",
         IntendedOption::Condition => "set conditions with the headers If-Match and If-None-Match",
         IntendedOption::Consistency => "use the header Consistency: eventual, quorum or strong",
         IntendedOption::Tags => "set tags with the header Cache-Tag, separated by commas",
     };
-    Err(ApiError::bad_request(format!("{place} \"{}\" is not supported here; {hint}", name.escape_debug())))
+    Err(ApiError::bad_request(format!("{location} \"{}\" is not supported here; {hint}", name.escape_debug())))
 }
 
 /// The request's TTL, from the parameter `name` in seconds or from `Cache-Control: max-age`.
-pub(super) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result<Option<Duration>, ApiError> {
+pub(in crate::http) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result<Option<Duration>, ApiError> {
     let query = uri.query().unwrap_or("");
     match (parameter(query, name)?, headers::max_age(headers)?) {
         (None, max_age) => Ok(max_age),
         (Some(_), Some(_)) => Err(ApiError::bad_request("specify the TTL as ?ttl= or as max-age, not both")),
         (Some(text), None) => {
-            let wrong = || {
+            let invalid = || {
                 let text = text.escape_debug();
                 ApiError::bad_request(format!(
                     "parameter \"{name}\": expected a number of seconds, such as 60, got '{text}'"
                 ))
             };
-            Ok(ttl_from_seconds(text.trim().parse().map_err(|_| wrong())?)?)
+            Ok(ttl_from_seconds(text.trim().parse().map_err(|_| invalid())?)?)
         }
     }
 }

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use super::ApiError;
+use crate::http::protocol::ApiError;
 use crate::types::ErrorCode;
 
 const PUBLIC_PATHS: [&str; 2] = ["/health", "/ready"];
@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn only_the_right_token_or_user_is_admitted() {
-        let admits = |access: &Access, shown: &str| {
-            access.is_authorised(&[(AUTHORIZATION, HeaderValue::from_str(shown).unwrap())].into_iter().collect())
+        let admits = |access: &Access, header: &str| {
+            access.is_authorised(&[(AUTHORIZATION, HeaderValue::from_str(header).unwrap())].into_iter().collect())
         };
         let token = Access::Token("secret".to_owned());
         assert!(admits(&token, "Bearer secret") && admits(&token, "bearer  secret"));

@@ -14,9 +14,11 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tower::Service;
 
-use super::access::require_auth;
+use super::auth::{Access, require_auth};
 use super::guard::RequestGuard;
-use super::{Access, ApiError, AppState, app, rest};
+use super::routes::app;
+use crate::http::handlers::{AppState, rest};
+use crate::http::protocol::ApiError;
 use crate::rpc::trace::Span;
 use crate::types::ErrorCode;
 
@@ -45,11 +47,11 @@ impl App {
     }
 
     /// Whether these are the node's built-in routes.
-    pub(super) fn is_builtin(&self) -> bool {
+    pub(in crate::http) fn is_builtin(&self) -> bool {
         self.fast_path.is_some()
     }
 
-    pub(super) async fn handle(&self, request: Request) -> Response {
+    pub(in crate::http) async fn handle(&self, request: Request) -> Response {
         let Some(state) = self.fast_path_for(&request) else {
             let Ok::<_, Infallible>(response) = self.routes.clone().call(request).await;
             return response;
@@ -65,8 +67,8 @@ impl App {
     /// Unauthorised requests go through the router, and so do traced ones, since a span is named after its route.
     fn fast_path_for(&self, request: &Request) -> Option<&Arc<AppState>> {
         let (state, access) = self.fast_path.as_ref()?;
-        let is_for_entry =
-            matches!(*request.method(), Method::GET | Method::PUT) && request.uri().path().starts_with(rest::KEYS);
+        let is_for_entry = matches!(*request.method(), Method::GET | Method::PUT)
+            && request.uri().path().starts_with(rest::KEYS_PREFIX);
         let is_admitted = || access.as_ref().is_none_or(|access| access.is_authorised(request.headers()));
         (is_for_entry && !Span::is_on() && is_admitted()).then_some(state)
     }
@@ -81,7 +83,7 @@ pub(crate) struct AppSlot {
 
 impl AppSlot {
     /// Serves `app` immediately.
-    pub(super) fn ready(app: Router) -> Self {
+    pub(in crate::http) fn ready(app: Router) -> Self {
         Self { starting: Router::new(), started: watch::channel(Some(App::from_router(app))).1 }
     }
 
@@ -93,7 +95,7 @@ impl AppSlot {
         (sender, Self { starting, started })
     }
 
-    pub(super) fn current(&self) -> App {
+    pub(in crate::http) fn current(&self) -> App {
         self.started.borrow().clone().unwrap_or_else(|| App::from_router(self.starting.clone()))
     }
 }

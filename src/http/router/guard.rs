@@ -15,7 +15,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tower::Service;
 
-use super::ApiError;
+use crate::http::protocol::ApiError;
 use crate::rpc::trace::{Span, TRACE_HEADER, sound_trace, with_trace_context};
 use crate::types::{ErrorCode, within};
 
@@ -58,13 +58,13 @@ pub(super) struct RequestGuard {
 impl RequestGuard {
     pub(super) fn new(request: &Request, limit: Duration) -> Self {
         let span = request_span(request);
-        let carried = span.carried().or_else(|| sound_trace(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
-        Self { span, traceparent: carried, limit }
+        let traceparent = span.carried().or_else(|| sound_trace(request.headers().get(TRACE_HEADER)?.to_str().ok()?));
+        Self { span, traceparent, limit }
     }
 
     pub(super) async fn run(self, handler: Pin<&mut impl Future<Output: IntoResponse>>) -> Response {
-        let Self { span, traceparent: carried, limit } = self;
-        let guarded = pin!(AssertUnwindSafe(with_trace_context(carried, handler)).catch_unwind());
+        let Self { span, traceparent, limit } = self;
+        let guarded = pin!(AssertUnwindSafe(with_trace_context(traceparent, handler)).catch_unwind());
         let mut response = match within(limit, guarded).await {
             Some(Ok(output)) => output.into_response(),
             Some(Err(_)) => {

@@ -1,7 +1,7 @@
 //! The HTTP listener and its connections.
 //!
 //! The number of connections and the time to read a request head are bounded. Shutdown is graceful: requests in flight
-//! still get their responses. Start at `serve_over`.
+//! still get their responses. Start at `serve_with`.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -27,10 +27,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::apps::{App, AppSlot};
-use super::oversized::ErrorBodyStream;
-use super::timer::HeadTimer;
+use super::error_body_stream::ErrorBodyStream;
+use super::head_timer::HeadTimer;
 use super::tls::TlsFiles;
+use crate::http::router::{App, AppSlot};
 
 /// Delay after a failed accept, such as when file descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
@@ -109,45 +109,47 @@ pub async fn serve(
 ) -> ServeEnd {
     let closing = CancellationToken::new();
     let apps = AppSlot::ready(app);
-    serve_over(listener, (apps, None), limits, (closing, shutdown)).await
+    serve_with(listener, apps, None, limits, closing, shutdown).await
 }
 
 /// Like `serve`, with optional TLS. `closing` is cancelled at shutdown, unless the caller has cancelled it earlier.
 /// From then on every response carries `Connection: close`, so clients move elsewhere and no request is in transit when
 /// the connections close.
-pub(crate) async fn serve_over(
+pub(crate) async fn serve_with(
     listener: TcpListener,
-    (apps, tls): (AppSlot, Option<Arc<TlsFiles>>),
+    apps: AppSlot,
+    tls: Option<Arc<TlsFiles>>,
     limits: ConnectionLimits,
-    (closing, shutdown): (CancellationToken, impl Future<Output = ()>),
+    closing: CancellationToken,
+    shutdown: impl Future<Output = ()>,
 ) -> ServeEnd {
-    let begin = |(stream, permit), watcher| {
+    let spawn_connection = |stream, permit, watcher| {
         // One child token per connection, because checking a token takes its lock.
-        let (app, tls) = ((apps.current(), closing.child_token()), tls.clone());
+        let (app, closing, tls) = (apps.current(), closing.child_token(), tls.clone());
         tokio::spawn(async move {
-            handle_connection(stream, (app, tls), limits, watcher).await;
+            handle_connection(stream, app, closing, tls, limits, watcher).await;
             drop::<Option<OwnedSemaphorePermit>>(permit);
         });
     };
     let graceful = GracefulShutdown::new();
     let connections_max = limits.connections_max.clamp(1, Semaphore::MAX_PERMITS);
-    let free = Arc::new(Semaphore::new(connections_max));
+    let permits = Arc::new(Semaphore::new(connections_max));
     let mut shutdown = pin!(shutdown);
     loop {
-        let next = tokio::select! {
+        let (stream, permit) = tokio::select! {
             () = &mut shutdown => break,
-            next = next_connection(&listener, &free) => next,
+            next = next_connection(&listener, &permits) => next,
         };
-        begin(next, graceful.watcher());
+        spawn_connection(stream, permit, graceful.watcher());
     }
     closing.cancel();
     // Accept the backlog, which closing the listener would reset.
-    while let Some(next) = next_connection(&listener, &free).now_or_never() {
-        begin(next, graceful.watcher());
+    while let Some((stream, permit)) = next_connection(&listener, &permits).now_or_never() {
+        spawn_connection(stream, permit, graceful.watcher());
     }
     drop(listener);
     let last_requests = async {
-        while free.available_permits() < connections_max {
+        while permits.available_permits() < connections_max {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -159,9 +161,12 @@ pub(crate) async fn serve_over(
 }
 
 /// Accepts a connection once a permit is available.
-async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpStream, Option<OwnedSemaphorePermit>) {
+async fn next_connection(
+    listener: &TcpListener,
+    permits: &Arc<Semaphore>,
+) -> (TcpStream, Option<OwnedSemaphorePermit>) {
     // The semaphore is never closed.
-    let permit = free.clone().acquire_owned().await.ok();
+    let permit = permits.clone().acquire_owned().await.ok();
     loop {
         match listener.accept().await {
             Ok((stream, _)) => return (stream, permit),
@@ -176,27 +181,25 @@ async fn next_connection(listener: &TcpListener, free: &Arc<Semaphore>) -> (TcpS
 /// Serves one connection, after the TLS handshake if TLS is configured.
 async fn handle_connection(
     stream: TcpStream,
-    (app, tls): ((App, CancellationToken), Option<Arc<TlsFiles>>),
+    app: App,
+    closing: CancellationToken,
+    tls: Option<Arc<TlsFiles>>,
     limits: ConnectionLimits,
     watcher: Watcher,
 ) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY on an HTTP connection");
     }
-    let Some(tls) = tls else { return serve_stream(stream, app, limits, watcher).await };
+    let Some(tls) = tls else { return serve_stream(stream, app, closing, limits, watcher).await };
     match timeout(HANDSHAKE_TIMEOUT, tls.acceptor().accept(stream)).await {
-        Ok(Ok(stream)) => serve_stream(stream, app, limits, watcher).await,
+        Ok(Ok(stream)) => serve_stream(stream, app, closing, limits, watcher).await,
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake timed out"),
     }
 }
 
-async fn serve_stream<S>(
-    stream: S,
-    (app, closing): (App, CancellationToken),
-    limits: ConnectionLimits,
-    watcher: Watcher,
-) where
+async fn serve_stream<S>(stream: S, app: App, closing: CancellationToken, limits: ConnectionLimits, watcher: Watcher)
+where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (app, closing) = (&app, &closing);

@@ -20,13 +20,13 @@ use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{AsyncMessage, Config, Row, SimpleQueryMessage, Transaction};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::lent::ConnectionGuard;
-use super::statements::{self, RowStatements};
-use super::tls::Trust;
-use super::write::{RefusedRow, RowChange, RowValue, StoreTurn};
-use super::{CheckError, ColumnValue};
+use super::connection_guard::ConnectionGuard;
+use super::tls::TlsVerification;
 use crate::cache::WriteError;
 use crate::service::BoxError;
+use crate::sql::error::CheckError;
+use crate::sql::model::{ColumnValue, RefusedRow, RowChange, StoreTurn};
+use crate::sql::statements::{self, RowStatements};
 use crate::types::{Epoch, Version};
 
 /// Maximum number of buffered notifications. The server queues any more.
@@ -38,7 +38,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Maximum retries of a transaction after a serialisation failure or deadlock.
 const CONFLICT_RETRIES: usize = 5;
 
-pub(super) struct Postgres {
+pub(in crate::sql) struct Postgres {
     pool: Pool,
     /// Used to open dedicated connections outside the pool.
     config: Config,
@@ -49,15 +49,15 @@ pub(super) struct Postgres {
 
 impl Postgres {
     /// Creates the pool, which connects on first use.
-    pub(super) fn at(url: &str, connections: usize) -> Result<Self, String> {
-        let (url, trust) = Trust::extract_from(url)?;
+    pub(in crate::sql) fn new(url: &str, connections: usize) -> Result<Self, String> {
+        let (url, verification) = TlsVerification::extract_from(url)?;
         let mut config = Config::from_str(&url).map_err(|error| describe_error(&error))?;
         if config.get_application_name().is_none() {
             config.application_name("nats-ring");
         }
         config.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(SILENCE_MAX);
         config.keepalives_idle(SILENCE_MAX / 3).keepalives_interval(SILENCE_MAX / 3).keepalives_retries(3);
-        let tls = MakeRustlsConnect::new(trust.config()?);
+        let tls = MakeRustlsConnect::new(verification.config()?);
         let manager = Manager::new(config.clone(), tls.clone());
         let pool = Pool::builder(manager)
             // `connections` for reads, and as many for writes.
@@ -71,7 +71,7 @@ impl Postgres {
     }
 
     /// Streams the payloads of later notifications on `channel`, until the connection closes.
-    pub(super) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
+    pub(in crate::sql) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
         let connecting = self.config.connect(self.tls.clone());
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
         let (client, mut connection) =
@@ -79,8 +79,8 @@ impl Postgres {
         let (sender, receiver) = mpsc::channel(NOTIFICATIONS_MAX);
         tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                if let AsyncMessage::Notification(note) = message
-                    && sender.send(note.payload().to_owned()).await.is_err()
+                if let AsyncMessage::Notification(notification) = message
+                    && sender.send(notification.payload().to_owned()).await.is_err()
                 {
                     return;
                 }
@@ -90,13 +90,13 @@ impl Postgres {
         client.batch_execute(&format!("LISTEN \"{quoted}\"")).await.map_err(|error| describe_error(&error))?;
         // The stream holds the client, because dropping it would close the connection.
         Ok(futures::stream::unfold((receiver, client), |(mut receiver, client)| async move {
-            receiver.recv().await.map(|note| (note, (receiver, client)))
+            receiver.recv().await.map(|notification| (notification, (receiver, client)))
         })
         .boxed())
     }
 
     /// Returns the first row for each key. The queries are pipelined.
-    pub(super) async fn find(&self, sql: &str, keys: &[String]) -> Result<Vec<Option<ColumnValue>>, BoxError> {
+    pub(in crate::sql) async fn find(&self, sql: &str, keys: &[String]) -> Result<Vec<Option<ColumnValue>>, BoxError> {
         let client = self.acquire().await?;
         let found = try_join_all(keys.iter().map(|key| find_one(&client, sql, key))).await;
         client.release();
@@ -104,13 +104,13 @@ impl Postgres {
     }
 
     /// Checks that the statement can be executed.
-    pub(super) async fn check(&self, sql: &str, is_query: bool) -> Result<(), CheckError> {
+    pub(in crate::sql) async fn check(&self, sql: &str, is_query: bool) -> Result<(), CheckError> {
         let client = self.pool.get().await.map_err(|error| to_check_error(&error))?;
-        let answer =
+        let result =
             if is_query { query(&client, sql, &[""]).await.map(|_| ()) } else { client.batch_execute(sql).await };
-        match answer {
+        match result {
             Err(error) if error.code().is_some_and(is_no_such_value) => Ok(()),
-            answer => answer.map_err(|error| to_check_error(&error)),
+            result => result.map_err(|error| to_check_error(&error)),
         }
     }
 
@@ -118,7 +118,7 @@ impl Postgres {
         Ok(ConnectionGuard::new(self.pool.get().await.map_err(|error| describe_error(&error))?, self.tls.clone()))
     }
 
-    pub(super) async fn begin(&self, turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
+    pub(in crate::sql) async fn begin(&self, turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
         let client = self.client().await?;
         self.ensure_tables(&client).await?;
         let [store, partition, ring, epoch] = &turn.parameters();
@@ -139,18 +139,18 @@ impl Postgres {
             ("nats_ring_turns", statements::CREATE_TURNS_TABLE),
             ("nats_ring_refused", statements::CREATE_REJECTED_TABLE),
         ] {
-            let there = query(client, "SELECT CAST(to_regclass(CAST($1 AS text)) AS text)", &[name]).await;
-            let there = there.map_err(|error| failed(&error))?;
-            if there.first().is_some_and(|row| row.try_get::<_, Option<&str>>(0).is_ok_and(|name| name.is_some())) {
+            let found = query(client, "SELECT CAST(to_regclass(CAST($1 AS text)) AS text)", &[name]).await;
+            let found = found.map_err(|error| failed(&error))?;
+            if found.first().is_some_and(|row| row.try_get::<_, Option<&str>>(0).is_ok_and(|name| name.is_some())) {
                 continue;
             }
             // If several nodes create the table at once, some may get a unique violation.
             if let Err(error) = client.batch_execute(table).await
                 && error.code() != Some(&SqlState::UNIQUE_VIOLATION)
             {
-                let why = describe_error(&error);
+                let cause = describe_error(&error);
                 return Err(WriteError::Failed(
-                    format!("{why}; allow the database user to create this table, or create it yourself: {table}")
+                    format!("{cause}; allow the database user to create this table, or create it yourself: {table}")
                         .into(),
                 ));
             }
@@ -159,22 +159,24 @@ impl Postgres {
         Ok(())
     }
 
-    pub(super) async fn write(
+    pub(in crate::sql) async fn write(
         &self,
         turn: &StoreTurn<'_>,
-        statements: (&RowStatements, bool),
-        (rows, upto): (Vec<RowChange>, Version),
+        statements: &RowStatements,
+        is_json_configured: bool,
+        rows: Vec<RowChange>,
+        last_version: Version,
     ) -> Result<(), WriteError> {
         let mut client = self.acquire().await.map_err(|error| WriteError::Failed(error.into()))?;
-        let mut tries = 1..=CONFLICT_RETRIES;
+        let mut retries = 1..=CONFLICT_RETRIES;
         loop {
-            let written = try_write(&mut client, turn, statements, (&rows, upto)).await;
+            let written = try_write(&mut client, turn, statements, is_json_configured, &rows, last_version).await;
             match written {
                 // Conflict with another transaction.
-                Err(TransactionError::Conflict(_)) if tries.next().is_some() => {}
+                Err(TransactionError::Conflict(_)) if retries.next().is_some() => {}
                 written => {
                     client.release();
-                    return written.map_err(|why| match why {
+                    return written.map_err(|cause| match cause {
                         TransactionError::Failed(error) => error,
                         TransactionError::Conflict(reason) => WriteError::Failed(reason.into()),
                     });
@@ -183,16 +185,16 @@ impl Postgres {
         }
     }
 
-    pub(super) async fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
+    pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
         let client = self.client().await?;
         let parameters = row.iter().map(|text| (text.as_deref().map(AsText), Type::UNKNOWN));
-        let kept = client.query_typed_raw(statements::RECORD_REJECTED, parameters).await;
+        let recorded = client.query_typed_raw(statements::RECORD_REJECTED, parameters).await;
         // Errors arrive through the row stream, even though the statement returns no rows.
-        let kept = std::pin::pin!(kept.map_err(|error| failed(&error))?).next().await;
-        kept.transpose().map(|_| ()).map_err(|error| failed(&error))
+        let recorded = std::pin::pin!(recorded.map_err(|error| failed(&error))?).next().await;
+        recorded.transpose().map(|_| ()).map_err(|error| failed(&error))
     }
 
-    pub(super) async fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
+    pub(in crate::sql) async fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
         let client = self.client().await?;
         self.ensure_tables(&client).await?;
         let rows = query(&client, statements::LIST_REJECTED, &[store]).await.map_err(|error| failed(&error))?;
@@ -207,12 +209,12 @@ impl Postgres {
         rows.iter().map(row).collect::<Result<_, _>>().map_err(|error: tokio_postgres::Error| failed(&error))
     }
 
-    pub(super) async fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
+    pub(in crate::sql) async fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
         let client = self.client().await?;
         query(&client, statements::DELETE_REJECTED, &[store, key]).await.map(|_| ()).map_err(|error| failed(&error))
     }
 
-    pub(super) async fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
+    pub(in crate::sql) async fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
         let client = self.pool.get().await.map_err(|error| describe_error(&error))?;
         let rows = client.simple_query(query).await.map_err(|error| describe_error(&error))?;
         let first = |message: &SimpleQueryMessage| match message {
@@ -222,7 +224,7 @@ impl Postgres {
         Ok(rows.iter().filter_map(first).collect())
     }
 
-    pub(super) async fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
+    pub(in crate::sql) async fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         let client = self.client().await?;
         self.ensure_tables(&client).await?;
         let parameters: [(&(dyn ToSql + Sync), Type); 2] =
@@ -238,7 +240,7 @@ impl Postgres {
 async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<ColumnValue>, BoxError> {
     match query(client, sql, &[key]).await {
         // `07` matches the row of 7, which belongs to a different cache key.
-        Ok(rows) => rows.first().filter(|row| is_key(row, 2, key)).map(cell).transpose(),
+        Ok(rows) => rows.first().filter(|row| is_key(row, 2, key)).map(column_value).transpose(),
         // For example, 'abc' cannot match a row in a numeric column.
         Err(error) if error.code().is_some_and(is_no_such_value) => Ok(None),
         Err(error) => Err(describe_error(&error).into()),
@@ -247,7 +249,7 @@ async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<Column
 
 /// Whether the row's key has exactly this text. A null key, as returned for a custom query, always matches.
 fn is_key(row: &Row, column: usize, key: &str) -> bool {
-    row.try_get::<_, Option<&str>>(column).is_ok_and(|there| there.is_none_or(|there| there == key))
+    row.try_get::<_, Option<&str>>(column).is_ok_and(|stored_key| stored_key.is_none_or(|stored_key| stored_key == key))
 }
 
 /// Why a transaction did not commit.
@@ -269,38 +271,40 @@ impl From<tokio_postgres::Error> for TransactionError {
 async fn try_write(
     client: &mut Object,
     store_turn: &StoreTurn<'_>,
-    (statements, keeps_json): (&RowStatements, bool),
-    (rows, upto): (&[RowChange], Version),
+    statements: &RowStatements,
+    is_json_configured: bool,
+    rows: &[RowChange],
+    last_version: Version,
 ) -> Result<(), TransactionError> {
     let transaction = client.transaction().await?;
     // Check constraints per statement, so that a violation can be attributed to its row.
     transaction.batch_execute("SET CONSTRAINTS ALL IMMEDIATE").await?;
     let [store, partition, ring, epoch] = &store_turn.parameters();
-    let (written_epoch, written_sequence) = (upto.epoch.get().to_string(), upto.sequence.to_string());
+    let (written_epoch, written_sequence) = (last_version.epoch.get().to_string(), last_version.sequence.to_string());
     let turn = [store, partition, ring, epoch, &written_epoch, &written_sequence].map(|text| AsText(text));
     let turn: Vec<(&(dyn ToSql + Sync), Type)> = turn.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
     if transaction.execute_typed(statements::ADVANCE, &turn).await? == 0 {
         drop(transaction);
         return Err(TransactionError::Failed(fencing_error(client, store_turn).await));
     }
-    let look = format!("SELECT CAST(pg_typeof(({})) AS text)", statements.probe_type);
-    let value_type = transaction.query_typed(&look, &[]).await?;
-    let column = ColumnKind::of(value_type.first().and_then(|row| row.try_get(0).ok()), keeps_json);
+    let probe = format!("SELECT CAST(pg_typeof(({})) AS text)", statements.probe_type);
+    let value_type = transaction.query_typed(&probe, &[]).await?;
+    let column = ColumnKind::of(value_type.first().and_then(|row| row.try_get(0).ok()), is_json_configured);
     let mut texts = Vec::with_capacity(rows.len());
     for (number, RowChange { key, value }) in rows.iter().enumerate() {
         let value = value.clone().map(|value| column.text(value)).transpose();
-        let refused = |reason| TransactionError::Failed(WriteError::Refused { number, reason });
-        texts.push((key.as_str(), value.map_err(refused)?));
+        let rejected = |reason| TransactionError::Failed(WriteError::Refused { number, reason });
+        texts.push((key.as_str(), value.map_err(rejected)?));
     }
     // The writes are pipelined.
-    let done = join_all(
-        texts.iter().map(|(key, value)| write_row(&transaction, store_turn, statements, (key, value.as_deref()))),
+    let written = join_all(
+        texts.iter().map(|(key, value)| write_row(&transaction, store_turn, statements, key, value.as_deref())),
     );
-    for (number, done) in done.await.into_iter().enumerate() {
+    for (number, written) in written.await.into_iter().enumerate() {
         let key = texts[number].0;
-        match done {
-            Ok(Some(there)) if there != key => {
-                let reason = format!("the table stores the key as '{there}', not '{key}'");
+        match written {
+            Ok(Some(stored_key)) if stored_key != key => {
+                let reason = format!("the table stores the key as '{stored_key}', not '{key}'");
                 return Err(TransactionError::Failed(WriteError::Refused { number, reason }));
             }
             Ok(_) => {}
@@ -316,13 +320,14 @@ async fn write_row(
     transaction: &Transaction<'_>,
     turn: &StoreTurn<'_>,
     statements: &RowStatements,
-    (key, value): (&str, Option<&str>),
+    key: &str,
+    value: Option<&str>,
 ) -> Result<Option<String>, tokio_postgres::Error> {
     let (key_text, value_text) = (AsText(key), value.map(AsText));
     let key: (&(dyn ToSql + Sync), Type) = (&key_text, Type::UNKNOWN);
-    let full = format!("{}{}", turn.prefix, key_text.0);
-    let (store, full) = (AsText(turn.store), AsText(&full));
-    let forget: [(&(dyn ToSql + Sync), Type); 2] = [(&store, Type::UNKNOWN), (&full, Type::UNKNOWN)];
+    let cache_key = format!("{}{}", turn.prefix, key_text.0);
+    let (store, cache_key) = (AsText(turn.store), AsText(&cache_key));
+    let rejected_key: [(&(dyn ToSql + Sync), Type); 2] = [(&store, Type::UNKNOWN), (&cache_key, Type::UNKNOWN)];
     let written = async {
         match &value_text {
             Some(value) => transaction.query_typed(&statements.put, &[key, (value, Type::UNKNOWN)]).await,
@@ -330,10 +335,11 @@ async fn write_row(
         }
     };
     // This write supersedes any rejected write recorded for the key.
-    let (written, forgotten) = futures::join!(written, transaction.execute_typed(statements::DELETE_REJECTED, &forget));
-    let there = written?.first().map(|row| row.try_get(0)).transpose()?;
-    forgotten?;
-    Ok(there)
+    let (written, cleared) =
+        futures::join!(written, transaction.execute_typed(statements::DELETE_REJECTED, &rejected_key));
+    let stored_key = written?.first().map(|row| row.try_get(0)).transpose()?;
+    cleared?;
+    Ok(stored_key)
 }
 
 /// Classifies the error of one row. Errors are permanent for that row, except those caused by the connection, the
@@ -388,17 +394,17 @@ enum ColumnKind {
 }
 
 impl ColumnKind {
-    fn of(kind: Option<&str>, keeps_json: bool) -> Self {
+    fn of(kind: Option<&str>, is_json_configured: bool) -> Self {
         match kind {
             Some("json" | "jsonb") => Self::Json,
             Some("bytea") => Self::Bytes,
-            _ if keeps_json => Self::Json,
+            _ if is_json_configured => Self::Json,
             _ => Self::Text,
         }
     }
 
     /// Encodes the value in the server's text format.
-    fn text(&self, value: RowValue) -> Result<String, String> {
+    fn text(&self, value: ColumnValue) -> Result<String, String> {
         match self {
             Self::Json => value.into_json(),
             Self::Text => value.into_text(),
@@ -433,7 +439,7 @@ fn is_no_such_value(code: &SqlState) -> bool {
 }
 
 /// Decodes a row that holds the value as text and the name of its type.
-fn cell(row: &Row) -> Result<ColumnValue, BoxError> {
+fn column_value(row: &Row) -> Result<ColumnValue, BoxError> {
     let (text, kind): (Option<String>, String) = (row.try_get(0)?, row.try_get(1)?);
     let Some(text) = text else { return Ok(ColumnValue::Json("null".to_owned())) };
     Ok(match kind.as_str() {

@@ -11,18 +11,18 @@ use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertS
 
 use crate::host::pem;
 
-pub(super) enum Trust {
+pub(super) enum TlsVerification {
     Unverified,
     /// The CA certificates in this file, or the system's if `None`.
     Authorities(Option<String>),
 }
 
-impl Trust {
+impl TlsVerification {
     /// Extracts the TLS parameters that the client library does not support. Returns the rewritten URL and the
     /// verification mode.
     pub(super) fn extract_from(url: &str) -> Result<(String, Self), String> {
-        let Some((place, parameters)) = url.split_once('?') else { return Ok((url.to_owned(), Self::Unverified)) };
-        let (mut kept, mut mode, mut authorities) = (Vec::new(), "", None);
+        let Some((base, parameters)) = url.split_once('?') else { return Ok((url.to_owned(), Self::Unverified)) };
+        let (mut retained, mut mode, mut authorities) = (Vec::new(), "", None);
         for parameter in parameters.split('&') {
             match parameter.split_once('=') {
                 Some(("sslmode", value)) => mode = value,
@@ -30,19 +30,19 @@ impl Trust {
                     let file = percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned();
                     authorities = Some(file).filter(|file| file != "system");
                 }
-                _ => kept.push(parameter.to_owned()),
+                _ => retained.push(parameter.to_owned()),
             }
         }
-        let (sent, trust) = match mode {
+        let (client_mode, trust) = match mode {
             "verify-full" => ("require", Self::Authorities(authorities)),
             "verify-ca" => return Err("sslmode=verify-ca is not supported; use verify-full".to_owned()),
             _ if authorities.is_some() => ("require", Self::Authorities(authorities)),
             mode => (mode, Self::Unverified),
         };
-        if !sent.is_empty() {
-            kept.push(format!("sslmode={sent}"));
+        if !client_mode.is_empty() {
+            retained.push(format!("sslmode={client_mode}"));
         }
-        Ok((format!("{place}?{}", kept.join("&")), trust))
+        Ok((format!("{base}?{}", retained.join("&")), trust))
     }
 
     pub(super) fn config(&self) -> Result<ClientConfig, String> {

@@ -1,0 +1,53 @@
+//! The admin API: inspects and configures a ring without joining it.
+//!
+//! Start at [`Admin`]. It reads the ring's bucket and writes only the `config` key. Liveness is never inferred from
+//! timestamps, only from the lease records and from renewals observed while watching.
+//!
+//! - `types`, `error`: the results, which are plain data that serialises to JSON, and the errors.
+//! - `bucket`, `bucket_view`: read and decode the bucket.
+//! - `overview`, `events`: the ring's state, and its changes.
+//! - `preview`, `safety`: run the nodes' planner to preview a change, or to check that a node can stop.
+//! - `config`: changes the configuration.
+//! - `drain`, `node_reports`: requests that go directly to the nodes.
+
+mod bucket;
+mod bucket_view;
+mod config;
+mod drain;
+mod error;
+mod events;
+mod handle;
+mod node_reports;
+mod overview;
+mod preview;
+mod safety;
+mod types;
+
+pub use error::AdminError;
+pub use handle::Admin;
+pub use node_reports::{NodeReports, SuspendedNode};
+pub use types::{
+    ConfigChange, ConfigView, DrainOptions, DrainStep, DrainSteps, NodeOverview, NodeShare, NodeState, Overview,
+    OwnershipState, PartitionMove, PartitionOverview, Preview, Reason, ReservationOverview, RingEvent, RingEvents,
+    Safety,
+};
+
+/// The former name of [`ConfigChange`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ConfigChange`")]
+pub type Change = ConfigChange;
+
+/// The former name of [`NodeReports`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `NodeReports`")]
+pub type Told = NodeReports;
+
+/// The former name of [`ReservationOverview`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ReservationOverview`")]
+pub type PlacesKeptFor = ReservationOverview;
+
+/// The former name of [`OwnershipState`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `OwnershipState`")]
+pub use types::OwnershipState as PartitionStanding;

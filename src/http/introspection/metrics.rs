@@ -1,0 +1,159 @@
+//! Converts the status of a node and the statistics of its cache to metrics.
+
+use crate::cache::{CacheService, CacheStats, Held, LoadStats, NearStats, RepairStats};
+use crate::health::{AlertKind, Health};
+use crate::metrics::{Gauges, SampledMetric};
+use crate::node::{PartitionState, Status, WaitsFor};
+use crate::types::NodeName;
+
+/// Builds the gauges for a scrape from the node's status, its totals of dropped messages and retries, and the cache's
+/// metrics.
+pub fn node_gauges(status: &Status, dropped_messages: u64, resends: u64, cache: Vec<SampledMetric>) -> Gauges {
+    Gauges {
+        partitions: status.partitions.len(),
+        owned_partitions: status.owned(),
+        partitions_by_state: partitions_by_state(status),
+        members_by_state: members_by_state(status),
+        moves_under_way: status.moves.len(),
+        under_replicated: status.under_replicated_here(),
+        learners: status.learners(),
+        copied_bytes: status.copied_bytes,
+        difference_bytes: status.difference_bytes,
+        waiting_partitions: waiting_partitions(status),
+        plan_version: status.plan_version,
+        lease_margin: status.lease_margin,
+        suspended: status.suspended.is_some(),
+        suspension_margin: status.suspended.map_or(0.0, |suspended| suspended.remaining_seconds),
+        ready: status.not_ready.is_none(),
+        dropped_messages,
+        resends,
+        cache,
+    }
+}
+
+const HELD_ENTRIES_HELP: &str = "Entries on this node, by role: owned partitions or replicas";
+const HELD_BYTES_HELP: &str = "Memory used by entries in bytes, by role: owned partitions or replicas";
+
+/// Converts cache statistics to metrics.
+pub fn cache_metrics(stats: &CacheStats) -> Vec<SampledMetric> {
+    let held =
+        |field: fn(&Held) -> u64| vec![("owned", field(&stats.owned) as f64), ("copied", field(&stats.copied) as f64)];
+    vec![
+        SampledMetric::gauge("entries", "Entries on this node", stats.entries as f64),
+        SampledMetric::gauge("entries_with_ttl", "Entries on this node that have a TTL", stats.with_ttl as f64),
+        SampledMetric::gauge("bytes", "Memory used by entries in bytes, including overhead", stats.bytes as f64),
+        SampledMetric::gauges_by("held_entries", HELD_ENTRIES_HELP, "held_as", held(|held| held.entries)),
+        SampledMetric::gauges_by("held_bytes", HELD_BYTES_HELP, "held_as", held(|held| held.bytes)),
+        SampledMetric::gauge("capacity_bytes", "Memory limit for entries in bytes", stats.capacity_bytes as f64),
+        SampledMetric::counter("hits", "Reads that found a live entry", stats.hits),
+        SampledMetric::counter("misses", "Reads that found no live entry", stats.misses),
+        SampledMetric::counter("expired", "Entries removed because their TTL expired", stats.expired),
+        SampledMetric::counter("evicted", "Live entries evicted to free memory", stats.evicted),
+        SampledMetric::counter("failures", "Requests that returned an error", stats.failures),
+    ]
+}
+
+/// Metrics for this node's load and active alerts.
+pub(super) fn health_metrics(health: &Health, node: &NodeName) -> Vec<SampledMetric> {
+    let raised = health
+        .alerts
+        .iter()
+        .filter(|alert| alert.is_active() && alert.node.as_ref().is_none_or(|affected| affected == node));
+    let is_active = |kind: &AlertKind| (kind.name(), f64::from(raised.clone().any(|alert| alert.name == kind.name())));
+    let load = health.load.iter().find(|load| load.node == *node);
+    let (cpu, memory, utilisation) = load.map(|load| (load.cpu, load.memory, load.utilisation)).unwrap_or_default();
+    vec![
+        SampledMetric::gauges_by(
+            "alert_active",
+            "1 while the alert is active on this node",
+            "alert",
+            AlertKind::ALL.iter().map(is_active).collect(),
+        ),
+        SampledMetric::gauge(
+            "cpu_ratio",
+            "CPU time used in the last second, as a fraction of the process's limit",
+            cpu,
+        ),
+        SampledMetric::gauge("memory_ratio", "Resident memory, as a fraction of the process's limit", memory),
+        SampledMetric::gauge("utilisation_ratio", "The greater of the CPU and memory ratios", utilisation),
+    ]
+}
+
+/// Anti-entropy repair metrics for the replicas on this node.
+pub(super) fn repair_metrics(repairs: &RepairStats) -> [SampledMetric; 3] {
+    let compared = "Replica entries on this node that were compared with the owner's";
+    let repaired = "Replica entries on this node that differed from the owner's and were repaired";
+    [
+        SampledMetric::counter("compared_entries", compared, repairs.compared),
+        SampledMetric::counter("repaired_entries", repaired, repairs.repaired),
+        SampledMetric::counter("repair_bytes", "Bytes fetched from owners to repair replicas", repairs.fetched_bytes),
+    ]
+}
+
+/// Metrics for the backing databases, if there are any.
+pub(super) fn database_metrics(cache: &CacheService) -> Vec<SampledMetric> {
+    let all = cache.loads();
+    if all.is_empty() {
+        return Vec::new();
+    }
+    let sum = |field: fn(&LoadStats) -> u64| all.iter().map(|(_, stats)| field(stats)).sum();
+    let (write_failures, stale_answers) = cache.database_failures();
+    vec![
+        SampledMetric::counter("write_failures", "Failed attempts to write to a backing database", write_failures),
+        SampledMetric::counter(
+            "stale_answers",
+            "Requests served with a stale value because the backing database failed",
+            stale_answers,
+        ),
+        SampledMetric::counter("loaded_entries", "Entries loaded from a backing database", sum(|s| s.loaded)),
+        SampledMetric::counter("loaded_missing", "Keys not found in a backing database", sum(|s| s.missing)),
+        SampledMetric::counter("load_failures", "Keys that failed to load from a backing database", sum(|s| s.failed)),
+        SampledMetric::counter("load_queries", "Load queries sent to a backing database", sum(|s| s.calls)),
+        SampledMetric::counter("refused_writes", "Writes rejected by a backing database", cache.rejected_writes()),
+        SampledMetric::gauge(
+            "unwritten_bytes",
+            "Bytes of writes on this node that have not reached a backing database",
+            cache.on_its_way() as f64,
+        ),
+    ]
+}
+
+/// Metrics for the near cache.
+pub(super) fn near_cache_metrics(near: &NearStats) -> [SampledMetric; 4] {
+    [
+        SampledMetric::counter("near_hits", "Reads served from the near cache", near.hits),
+        SampledMetric::counter("near_misses", "Reads that missed the near cache and went to another node", near.misses),
+        SampledMetric::gauge("near_entries", "Entries in the near cache", near.entries as f64),
+        SampledMetric::gauge("near_bytes", "Memory used by the near cache in bytes", near.bytes as f64),
+    ]
+}
+
+fn waiting_partitions(status: &Status) -> Vec<(&'static str, usize)> {
+    let count = |what| status.waiting().filter(|(_, waits)| waits.what == what).count();
+    vec![("empty_start", count(WaitsFor::EmptyStart)), ("acceptance", count(WaitsFor::Acceptance))]
+}
+
+fn partitions_by_state(status: &Status) -> Vec<(&'static str, usize)> {
+    let states = [
+        (PartitionState::Unowned, "unowned"),
+        (PartitionState::Starting, "starting"),
+        (PartitionState::Serving, "serving"),
+        (PartitionState::Moving, "moving"),
+        (PartitionState::Orphaned, "orphaned"),
+    ];
+    let count = |state| status.partitions.iter().filter(|p| p.state == state).count();
+    states.into_iter().map(|(state, name)| (name, count(state))).collect()
+}
+
+/// Counts members by state. The well-known states come first, and are listed even at zero.
+pub(super) fn members_by_state(status: &Status) -> Vec<(&'static str, usize)> {
+    let mut counts: Vec<(&'static str, usize)> =
+        ["joining", "active", "draining", "left", "unreachable"].map(|state| (state, 0)).into();
+    for member in &status.members {
+        match counts.iter_mut().find(|(state, _)| *state == member.state) {
+            Some((_, count)) => *count += 1,
+            None => counts.push((member.state, 1)),
+        }
+    }
+    counts
+}

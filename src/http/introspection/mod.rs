@@ -1,0 +1,12 @@
+//! What a node reports about itself and the ring, independent of the transport.
+//!
+//! HTTP and plain NATS queries share this code, so they return the same JSON. Start at [`NodeView`]. [`bodies`] renders
+//! a view as JSON, `metrics` converts its contents to metrics, and [`front`] implements it for a cache node.
+
+pub mod bodies;
+pub mod front;
+mod metrics;
+mod view;
+
+pub use metrics::{cache_metrics, node_gauges};
+pub use view::{NodeView, OwnerView};

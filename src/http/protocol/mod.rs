@@ -1,0 +1,15 @@
+//! Converts between HTTP messages and the cache's types. Nothing here knows about routes or the node.
+//!
+//! Parsing is strict: input that would otherwise be ignored or altered is rejected with an [`ApiError`]. Start at
+//! `error`, then read `parameters`, `headers` and `body` for the parts of a request, and `response` for the reply.
+
+mod body;
+mod error;
+pub(super) mod headers;
+mod limits;
+pub(super) mod parameters;
+pub(super) mod response;
+
+pub(super) use body::BodyBudget;
+pub use error::ApiError;
+pub use limits::RequestLimits;

@@ -1,0 +1,28 @@
+//! The choice between the drivers that are built in.
+
+use std::sync::Arc;
+
+use futures::stream::BoxStream;
+
+use crate::service::BoxError;
+
+/// The driver of a database, with its connections.
+#[derive(Clone)]
+pub(super) enum Engine {
+    #[cfg(feature = "sqlite")]
+    Sqlite(Arc<super::sqlite::Sqlite>),
+    #[cfg(feature = "postgres")]
+    Postgres(Arc<super::postgres::Postgres>),
+}
+
+impl Engine {
+    /// Streams the payloads of later notifications on `channel`, until the connection closes.
+    pub(super) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
+        match self {
+            #[cfg(feature = "sqlite")]
+            Self::Sqlite(_) => Err("SQLite does not support change notifications".into()),
+            #[cfg(feature = "postgres")]
+            Self::Postgres(postgres) => postgres.listen(channel).await,
+        }
+    }
+}

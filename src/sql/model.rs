@@ -1,0 +1,97 @@
+//! The data that the loader and the writer exchange with the drivers.
+
+use crate::cache::{ContentType, NewEntry, Turn, WriteError};
+
+/// A write that the database rejected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusedRow {
+    /// The cache key, including its prefix.
+    pub key: String,
+    /// The value; `None` for a deletion.
+    pub value: Option<String>,
+    /// The database's error message.
+    pub reason: String,
+    /// The time of the rejection, in RFC 3339 format.
+    pub at: String,
+}
+
+/// A row to write, or to delete if `value` is `None`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct RowChange {
+    pub(super) key: String,
+    pub(super) value: Option<ColumnValue>,
+}
+
+/// A value read from a column, or one that has not yet been converted to its column's type.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ColumnValue {
+    Json(String),
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+impl ColumnValue {
+    /// Converts the value to an entry. `content_type` overrides the type that the value implies.
+    pub(super) fn into_entry(self, content_type: Option<&ContentType>) -> NewEntry {
+        let (value, implied): (Vec<u8>, _) = match self {
+            Self::Json(text) => (text.into(), ContentType::JSON),
+            Self::Text(text) => (text.into(), ContentType::TEXT),
+            Self::Bytes(bytes) => (bytes, ContentType::BINARY),
+        };
+        NewEntry { value: value.into(), content_type: content_type.cloned().unwrap_or(implied), ttl: None }
+    }
+
+    /// Converts the value for a text column. A JSON string is unquoted.
+    pub(super) fn into_text(self) -> Result<String, String> {
+        match self {
+            Self::Json(json) => Ok(serde_json::from_str::<String>(&json).unwrap_or(json)),
+            Self::Text(text) => Ok(text),
+            Self::Bytes(_) => Err("the column holds text, but the value is binary".to_owned()),
+        }
+    }
+
+    /// Converts the value for a JSON column.
+    pub(super) fn into_json(self) -> Result<String, String> {
+        match self {
+            Self::Json(json) => Ok(json),
+            Self::Text(text) => serde_json::to_string(&text).map_err(|error| error.to_string()),
+            Self::Bytes(_) => Err("the column holds JSON, but the value is binary".to_owned()),
+        }
+    }
+
+    pub(super) fn into_bytes(self) -> Vec<u8> {
+        match self {
+            Self::Json(text) | Self::Text(text) => text.into_bytes(),
+            Self::Bytes(bytes) => bytes,
+        }
+    }
+}
+
+/// A turn, with the store and table to which it applies.
+pub(super) struct StoreTurn<'a> {
+    pub(super) store: &'a str,
+    pub(super) table: &'a str,
+    /// The prefix of the cache keys.
+    pub(super) prefix: &'a str,
+    pub(super) turn: Turn,
+}
+
+impl StoreTurn<'_> {
+    /// Store, partition, ring, epoch.
+    pub(super) fn parameters(&self) -> [String; 4] {
+        let Turn { ring, partition, epoch } = self.turn;
+        [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
+    }
+
+    /// The error for a turn that is not current: either another `ring` writes to the table, or a later owner does.
+    pub(super) fn rejection(&self, ring: Option<String>) -> WriteError {
+        match ring {
+            Some(ring) => WriteError::Foreign(format!(
+                "table '{}' is written by another ring, {ring}; if that ring no longer exists, take the table over \
+                 with `nats-ring store adopt`",
+                self.table
+            )),
+            None => WriteError::Over,
+        }
+    }
+}

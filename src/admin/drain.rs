@@ -42,7 +42,6 @@ pub(super) async fn start(
     let first = DrainStep::Acknowledged { node: response.node, start: response.start, partitions: owned };
     let limit = options.limit.min(LIMIT_MAX);
     let deadline = Instant::now() + limit;
-
     let tracker = DrainTracker {
         bucket: bucket.clone(),
         id,

@@ -140,11 +140,18 @@ mod tests {
             let lease = Lease { incarnation, state: LeaseState::Live, beat: 1, lease_ms: 1000, resumed: None };
             let (zone, http, version) = (None, None, "0.1.0".to_owned());
             let (since, excluded, weight) = (Revision(since), Vec::new(), 1);
-            let state_of = MemberState::Active;
-            let return_ms = 0;
-            #[rustfmt::skip]
-            let member =
-                Member { incarnation, since, state: state_of, zone, weight, http, version, excluded, replicates, return_ms };
+            let member = Member {
+                incarnation,
+                since,
+                state: MemberState::Active,
+                zone,
+                weight,
+                http,
+                version,
+                excluded,
+                replicates,
+                return_ms: 0,
+            };
             state.leases.insert(node.clone(), lease);
             state.members.insert(node, member);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 
-use super::engine::Engine;
+use super::driver::Engine;
 use crate::cache::{CacheClient, Selection};
 use crate::types::panics;
 

@@ -4,12 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::change_listener;
-use super::engine::Engine;
-use super::error::DatabaseError;
+use super::driver::Engine;
 #[cfg(feature = "postgres")]
-use super::postgres::Postgres;
+use super::driver::Postgres;
 #[cfg(feature = "sqlite")]
-use super::sqlite::Sqlite;
+use super::driver::Sqlite;
+use super::model::DatabaseError;
 use crate::cache::CacheClient;
 use crate::service::BoxError;
 

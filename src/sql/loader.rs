@@ -6,10 +6,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::database::Database;
-use super::engine::Engine;
-use super::error::{CheckError, DatabaseError};
-use super::model::ColumnValue;
-use super::rows::Rows;
+use super::driver::Engine;
+use super::model::{CheckError, ColumnValue, DatabaseError, Rows};
 use crate::cache::{Loader, NewEntry};
 use crate::service::BoxError;
 

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use super::database::Database;
-use super::engine::Engine;
-use super::error::{CheckError, DatabaseError};
-use super::model::{ColumnValue, RefusedRow, RowChange, StoreTurn};
-use super::rows::Rows;
-use super::statements::RowStatements;
+use super::driver::Engine;
+use super::model::statements::RowStatements;
+use super::model::{CheckError, ColumnValue, DatabaseError, RefusedRow, RowChange, Rows, StoreTurn};
 use crate::cache::{ContentType, Turn, WriteError, Writer, Written};
 use crate::types::Version;
 

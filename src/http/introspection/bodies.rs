@@ -173,8 +173,9 @@ fn move_json(handoff: &MoveStatus) -> Value {
     json!({ "partition": handoff.partition, "to": handoff.to, "step": handoff.step, "elapsed_seconds": elapsed_seconds })
 }
 
-/// `{"node","phase","suspended","plan_version","replicas","consistency","on_loss","places_kept":[…],"partitions":[{"partition","owner","epoch",
-/// "state","in_sync","learners","short_of_memory","under_replicated","waits"},…],"nodes":[…]}`.
+/// `{"node","phase","suspended","plan_version","replicas","consistency","on_loss","places_kept":[…],"partitions":[…],
+/// "nodes":[…]}`. Each partition is
+/// `{"partition","owner","epoch","state","in_sync","learners","short_of_memory","under_replicated","waits"}`.
 pub fn ring(status: &Status) -> String {
     to_json(&RingBody {
         node: &status.node,

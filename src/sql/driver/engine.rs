@@ -8,7 +8,7 @@ use crate::service::BoxError;
 
 /// The driver of a database, with its connections.
 #[derive(Clone)]
-pub(super) enum Engine {
+pub(in crate::sql) enum Engine {
     #[cfg(feature = "sqlite")]
     Sqlite(Arc<super::sqlite::Sqlite>),
     #[cfg(feature = "postgres")]
@@ -17,7 +17,7 @@ pub(super) enum Engine {
 
 impl Engine {
     /// Streams the payloads of later notifications on `channel`, until the connection closes.
-    pub(super) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
+    pub(in crate::sql) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
         match self {
             #[cfg(feature = "sqlite")]
             Self::Sqlite(_) => Err("SQLite does not support change notifications".into()),

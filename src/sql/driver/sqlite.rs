@@ -11,30 +11,29 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Row, Transac
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::error::CheckError;
-use super::model::{ColumnValue, RefusedRow, RowChange, StoreTurn};
-use super::statements::{self, RowStatements};
 use crate::cache::WriteError;
 use crate::service::BoxError;
+use crate::sql::model::statements::{self, RowStatements};
+use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RowChange, StoreTurn};
 use crate::types::{Epoch, Version};
 
 /// How long to wait for another program's write lock.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A database file and its idle connections.
-pub(super) struct Sqlite {
+pub(in crate::sql) struct Sqlite {
     path: PathBuf,
     idle: Mutex<Vec<Connection>>,
     idle_max: usize,
 }
 
 impl Sqlite {
-    pub(super) fn new(path: PathBuf, idle_max: usize) -> Self {
+    pub(in crate::sql) fn new(path: PathBuf, idle_max: usize) -> Self {
         Self { path, idle: Mutex::default(), idle_max }
     }
 
     /// Returns the first row for each key: all columns as a JSON object if `is_whole_row`, otherwise the value column.
-    pub(super) fn find(
+    pub(in crate::sql) fn find(
         &self,
         sql: &str,
         keys: &[String],
@@ -82,7 +81,7 @@ impl Sqlite {
         Ok(output)
     }
 
-    pub(super) fn begin(&self, store_turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
+    pub(in crate::sql) fn begin(&self, store_turn: &StoreTurn<'_>) -> Result<Version, WriteError> {
         self.transact(|transaction| {
             for table in [statements::CREATE_TURNS_TABLE, statements::CREATE_REJECTED_TABLE] {
                 transaction.execute(table, []).map_err(failed)?;
@@ -98,7 +97,7 @@ impl Sqlite {
         })
     }
 
-    pub(super) fn write(
+    pub(in crate::sql) fn write(
         &self,
         turn: &StoreTurn<'_>,
         statements: &RowStatements,
@@ -144,7 +143,7 @@ impl Sqlite {
     }
 
     /// Checks that the query compiles and has exactly one parameter.
-    pub(super) fn check(&self, sql: &str) -> Result<(), CheckError> {
+    pub(in crate::sql) fn check(&self, sql: &str) -> Result<(), CheckError> {
         let connection = self.connection().map_err(|error| CheckError::Wrong(error.to_string()))?;
         let checked = connection.prepare(sql).map(|statement| statement.parameter_count());
         match checked {
@@ -157,7 +156,7 @@ impl Sqlite {
         }
     }
 
-    pub(super) fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
+    pub(in crate::sql) fn record_rejected(&self, row: &[Option<String>; 6]) -> Result<(), WriteError> {
         self.transact(|transaction| {
             transaction
                 .execute(&with_sqlite_placeholders(statements::RECORD_REJECTED), row.each_ref())
@@ -166,7 +165,7 @@ impl Sqlite {
         })
     }
 
-    pub(super) fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
+    pub(in crate::sql) fn list_rejected(&self, store: &str) -> Result<Vec<RefusedRow>, WriteError> {
         self.transact(|transaction| {
             transaction.execute(statements::CREATE_REJECTED_TABLE, []).map_err(failed)?;
             let mut list = transaction.prepare(&with_sqlite_placeholders(statements::LIST_REJECTED)).map_err(failed)?;
@@ -178,7 +177,7 @@ impl Sqlite {
         })
     }
 
-    pub(super) fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
+    pub(in crate::sql) fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
         self.transact(|transaction| {
             transaction
                 .execute(&with_sqlite_placeholders(statements::DELETE_REJECTED), [store, key])
@@ -187,7 +186,7 @@ impl Sqlite {
         })
     }
 
-    pub(super) fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
+    pub(in crate::sql) fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
         let connection = self.connection()?;
         let mut statement = connection.prepare(query)?;
         let mut rows = statement.query([])?;
@@ -202,7 +201,7 @@ impl Sqlite {
         Ok(found)
     }
 
-    pub(super) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
+    pub(in crate::sql) fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         self.transact(|transaction| {
             transaction.execute(statements::CREATE_TURNS_TABLE, []).map_err(failed)?;
             Ok(transaction.execute(&with_sqlite_placeholders(statements::ADOPT), [table, ring]).map_err(failed)? as u64)
@@ -341,7 +340,7 @@ fn json(value: ValueRef<'_>, is_json: bool) -> Result<String, BoxError> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::sql::Rows;
+    use crate::sql::model::Rows;
 
     fn database() -> (tempfile::TempDir, Sqlite) {
         let folder = tempfile::tempdir().unwrap();

@@ -73,12 +73,12 @@ impl Rows {
         self.with_content_type(content_type)
     }
 
-    pub(super) fn prefix(&self) -> &str {
+    pub(in crate::sql) fn prefix(&self) -> &str {
         &self.prefix
     }
 
     /// The table name as given; empty for a query.
-    pub(super) fn table(&self) -> &str {
+    pub(in crate::sql) fn table(&self) -> &str {
         match &self.source {
             RowSource::Table { table, .. } => table,
             RowSource::Query(_) => "",
@@ -86,7 +86,7 @@ impl Rows {
     }
 
     /// Builds the write statements. Fails unless this is a table with a value column.
-    pub(super) fn for_writing(&self) -> Result<RowStatements, DatabaseError> {
+    pub(in crate::sql) fn for_writing(&self) -> Result<RowStatements, DatabaseError> {
         match &self.source {
             RowSource::Table { table, key, value: Some(value) } => {
                 Ok(RowStatements::of(&quote_identifier(table)?, &quote_identifier(key)?, &quote_identifier(value)?))
@@ -95,18 +95,18 @@ impl Rows {
         }
     }
 
-    pub(super) fn content_type(&self) -> Option<&ContentType> {
+    pub(in crate::sql) fn content_type(&self) -> Option<&ContentType> {
         self.content_type.as_ref()
     }
 
     /// Whether the value is the whole row.
-    pub(super) fn is_whole_row(&self) -> bool {
+    pub(in crate::sql) fn is_whole_row(&self) -> bool {
         !matches!(&self.source, RowSource::Table { value: Some(_), .. })
     }
 
     /// Builds a query for the value as text, its type, and the key as stored.
     #[cfg(feature = "postgres")]
-    pub(super) fn for_postgres(&self) -> Result<String, InvalidIdentifier> {
+    pub(in crate::sql) fn for_postgres(&self) -> Result<String, InvalidIdentifier> {
         Ok(match &self.source {
             RowSource::Table { table, key, value } => {
                 let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
@@ -127,7 +127,7 @@ impl Rows {
 
     /// Builds a query for the key as stored (null for a custom query), followed by the value columns.
     #[cfg(feature = "sqlite")]
-    pub(super) fn for_sqlite(&self) -> Result<String, InvalidIdentifier> {
+    pub(in crate::sql) fn for_sqlite(&self) -> Result<String, InvalidIdentifier> {
         Ok(match &self.source {
             RowSource::Table { table, key, value } => {
                 // SQLite treats an unknown quoted name as a string literal, unless it is qualified with its table.

@@ -2,52 +2,56 @@
 //! partition at one epoch. Parameters are written `$1`, `$2`, and so on.
 
 /// One row per store and partition: the current turn, and the version up to which all writes are stored.
-pub(super) const CREATE_TURNS_TABLE: &str = "CREATE TABLE IF NOT EXISTS nats_ring_turns (store text NOT NULL, part integer NOT NULL, \
-     table_name text NOT NULL, ring text NOT NULL, epoch bigint NOT NULL, written_epoch bigint NOT NULL, \
-     written_sequence bigint NOT NULL, PRIMARY KEY (store, part))";
+pub(in crate::sql) const CREATE_TURNS_TABLE: &str = "\
+    CREATE TABLE IF NOT EXISTS nats_ring_turns (store text NOT NULL, part integer NOT NULL, table_name text NOT \
+    NULL, ring text NOT NULL, epoch bigint NOT NULL, written_epoch bigint NOT NULL, written_sequence bigint NOT \
+    NULL, PRIMARY KEY (store, part))";
 /// Writes that the database rejected.
-pub(super) const CREATE_REJECTED_TABLE: &str = "CREATE TABLE IF NOT EXISTS nats_ring_refused (store text NOT NULL, key text NOT NULL, version text NOT NULL, \
-     value text, reason text NOT NULL, refused_at text NOT NULL, PRIMARY KEY (store, key))";
+pub(in crate::sql) const CREATE_REJECTED_TABLE: &str = "\
+    CREATE TABLE IF NOT EXISTS nats_ring_refused (store text NOT NULL, key text NOT NULL, version text NOT NULL, \
+    value text, reason text NOT NULL, refused_at text NOT NULL, PRIMARY KEY (store, key))";
 
 /// Begins a turn, unless a later one has begun or another ring writes to the table. Parameters: store, partition, ring,
 /// epoch, table.
-pub(super) const BEGIN: &str = "INSERT INTO nats_ring_turns (store, part, ring, epoch, table_name, written_epoch, written_sequence) \
-     SELECT $1, CAST($2 AS integer), $3, CAST($4 AS bigint), $5, 0, 0 \
-     WHERE NOT EXISTS (SELECT 1 FROM nats_ring_turns WHERE table_name = $5 AND ring <> $3) \
-     ON CONFLICT (store, part) DO UPDATE SET epoch = excluded.epoch \
-     WHERE nats_ring_turns.ring = excluded.ring AND nats_ring_turns.epoch <= excluded.epoch \
-     RETURNING CAST(written_epoch AS text), CAST(written_sequence AS text)";
+pub(in crate::sql) const BEGIN: &str = "\
+    INSERT INTO nats_ring_turns (store, part, ring, epoch, table_name, written_epoch, written_sequence) SELECT \
+    $1, CAST($2 AS integer), $3, CAST($4 AS bigint), $5, 0, 0 WHERE NOT EXISTS (SELECT 1 FROM nats_ring_turns \
+    WHERE table_name = $5 AND ring <> $3) ON CONFLICT (store, part) DO UPDATE SET epoch = excluded.epoch WHERE \
+    nats_ring_turns.ring = excluded.ring AND nats_ring_turns.epoch <= excluded.epoch RETURNING \
+    CAST(written_epoch AS text), CAST(written_sequence AS text)";
 /// Records the last stored version, if the turn is still current. Parameters: store, partition, ring, epoch, and the
 /// version's epoch and sequence.
-pub(super) const ADVANCE: &str = "UPDATE nats_ring_turns SET written_epoch = $5, written_sequence = $6 \
+pub(in crate::sql) const ADVANCE: &str = "UPDATE nats_ring_turns SET written_epoch = $5, written_sequence = $6 \
      WHERE store = $1 AND part = $2 AND ring = $3 AND epoch = $4";
 /// Finds another ring that writes to the table.
-pub(super) const FIND_OTHER_RING: &str =
+pub(in crate::sql) const FIND_OTHER_RING: &str =
     "SELECT ring FROM nats_ring_turns WHERE table_name = $1 AND ring <> $2 LIMIT 1";
 /// Transfers all turns of a table to a ring that has not written to it yet.
-pub(super) const ADOPT: &str = "UPDATE nats_ring_turns SET ring = $2, epoch = 0, written_epoch = 0, written_sequence = 0 \
-     WHERE table_name = $1 AND ring <> $2";
-pub(super) const RECORD_REJECTED: &str = "INSERT INTO nats_ring_refused (store, key, version, value, reason, refused_at) \
-     VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT (store, key) DO UPDATE SET version = excluded.version, value = excluded.value, \
-     reason = excluded.reason, refused_at = excluded.refused_at";
+pub(in crate::sql) const ADOPT: &str = "\
+    UPDATE nats_ring_turns SET ring = $2, epoch = 0, written_epoch = 0, written_sequence = 0 WHERE table_name = \
+    $1 AND ring <> $2";
+pub(in crate::sql) const RECORD_REJECTED: &str = "\
+    INSERT INTO nats_ring_refused (store, key, version, value, reason, refused_at) VALUES ($1, $2, $3, $4, $5, \
+    $6) ON CONFLICT (store, key) DO UPDATE SET version = excluded.version, value = excluded.value, reason = \
+    excluded.reason, refused_at = excluded.refused_at";
 /// Lists a store's rejected writes, oldest first.
-pub(super) const LIST_REJECTED: &str =
+pub(in crate::sql) const LIST_REJECTED: &str =
     "SELECT key, value, reason, refused_at FROM nats_ring_refused WHERE store = $1 ORDER BY refused_at";
-pub(super) const DELETE_REJECTED: &str = "DELETE FROM nats_ring_refused WHERE store = $1 AND key = $2";
+pub(in crate::sql) const DELETE_REJECTED: &str = "DELETE FROM nats_ring_refused WHERE store = $1 AND key = $2";
 
 /// Statements that write and delete a row. Each returns the key as stored, because the database may coerce `07` to 7.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RowStatements {
+pub(in crate::sql) struct RowStatements {
     /// Parameters: key, value.
-    pub(super) update: String,
-    pub(super) insert: String,
+    pub(in crate::sql) update: String,
+    pub(in crate::sql) insert: String,
     /// Updates or inserts. Safe against a concurrent insert of the same key.
-    pub(super) put: String,
-    pub(super) delete: String,
+    pub(in crate::sql) put: String,
+    pub(in crate::sql) delete: String,
     /// Selects no rows, but reveals the type of the value column.
-    pub(super) probe_type: String,
+    pub(in crate::sql) probe_type: String,
     /// Fails if `put` could never succeed. Writes nothing.
-    pub(super) try_put: String,
+    pub(in crate::sql) try_put: String,
 }
 
 impl RowStatements {

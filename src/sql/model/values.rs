@@ -17,14 +17,14 @@ pub struct RefusedRow {
 
 /// A row to write, or to delete if `value` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RowChange {
-    pub(super) key: String,
-    pub(super) value: Option<ColumnValue>,
+pub(in crate::sql) struct RowChange {
+    pub(in crate::sql) key: String,
+    pub(in crate::sql) value: Option<ColumnValue>,
 }
 
 /// A value read from a column, or one that has not yet been converted to its column's type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ColumnValue {
+pub(in crate::sql) enum ColumnValue {
     Json(String),
     Text(String),
     Bytes(Vec<u8>),
@@ -32,7 +32,7 @@ pub(super) enum ColumnValue {
 
 impl ColumnValue {
     /// Converts the value to an entry. `content_type` overrides the type that the value implies.
-    pub(super) fn into_entry(self, content_type: Option<&ContentType>) -> NewEntry {
+    pub(in crate::sql) fn into_entry(self, content_type: Option<&ContentType>) -> NewEntry {
         let (value, implied): (Vec<u8>, _) = match self {
             Self::Json(text) => (text.into(), ContentType::JSON),
             Self::Text(text) => (text.into(), ContentType::TEXT),
@@ -42,7 +42,7 @@ impl ColumnValue {
     }
 
     /// Converts the value for a text column. A JSON string is unquoted.
-    pub(super) fn into_text(self) -> Result<String, String> {
+    pub(in crate::sql) fn into_text(self) -> Result<String, String> {
         match self {
             Self::Json(json) => Ok(serde_json::from_str::<String>(&json).unwrap_or(json)),
             Self::Text(text) => Ok(text),
@@ -51,7 +51,7 @@ impl ColumnValue {
     }
 
     /// Converts the value for a JSON column.
-    pub(super) fn into_json(self) -> Result<String, String> {
+    pub(in crate::sql) fn into_json(self) -> Result<String, String> {
         match self {
             Self::Json(json) => Ok(json),
             Self::Text(text) => serde_json::to_string(&text).map_err(|error| error.to_string()),
@@ -59,7 +59,7 @@ impl ColumnValue {
         }
     }
 
-    pub(super) fn into_bytes(self) -> Vec<u8> {
+    pub(in crate::sql) fn into_bytes(self) -> Vec<u8> {
         match self {
             Self::Json(text) | Self::Text(text) => text.into_bytes(),
             Self::Bytes(bytes) => bytes,
@@ -68,23 +68,23 @@ impl ColumnValue {
 }
 
 /// A turn, with the store and table to which it applies.
-pub(super) struct StoreTurn<'a> {
-    pub(super) store: &'a str,
-    pub(super) table: &'a str,
+pub(in crate::sql) struct StoreTurn<'a> {
+    pub(in crate::sql) store: &'a str,
+    pub(in crate::sql) table: &'a str,
     /// The prefix of the cache keys.
-    pub(super) prefix: &'a str,
-    pub(super) turn: Turn,
+    pub(in crate::sql) prefix: &'a str,
+    pub(in crate::sql) turn: Turn,
 }
 
 impl StoreTurn<'_> {
     /// Store, partition, ring, epoch.
-    pub(super) fn parameters(&self) -> [String; 4] {
+    pub(in crate::sql) fn parameters(&self) -> [String; 4] {
         let Turn { ring, partition, epoch } = self.turn;
         [self.store.to_owned(), partition.to_string(), ring.to_string(), epoch.get().to_string()]
     }
 
     /// The error for a turn that is not current: either another `ring` writes to the table, or a later owner does.
-    pub(super) fn rejection(&self, ring: Option<String>) -> WriteError {
+    pub(in crate::sql) fn rejection(&self, ring: Option<String>) -> WriteError {
         match ring {
             Some(ring) => WriteError::Foreign(format!(
                 "table '{}' is written by another ring, {ring}; if that ring no longer exists, take the table over \

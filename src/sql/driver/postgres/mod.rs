@@ -1,10 +1,10 @@
 //! The PostgreSQL driver.
 //!
-//! Start at `driver`. `tls` verifies the server's certificate, and `connection_guard` keeps a connection with an
-//! abandoned query out of the pool.
+//! Start at `queries`. `tls` verifies the server's certificate, and `connection_guard` keeps a
+//! connection with an abandoned query out of the pool.
 
 mod connection_guard;
-mod driver;
+mod queries;
 mod tls;
 
-pub(super) use driver::Postgres;
+pub(in crate::sql) use queries::Postgres;

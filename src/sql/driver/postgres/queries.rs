@@ -24,9 +24,8 @@ use super::connection_guard::ConnectionGuard;
 use super::tls::TlsVerification;
 use crate::cache::WriteError;
 use crate::service::BoxError;
-use crate::sql::error::CheckError;
-use crate::sql::model::{ColumnValue, RefusedRow, RowChange, StoreTurn};
-use crate::sql::statements::{self, RowStatements};
+use crate::sql::model::statements::{self, RowStatements};
+use crate::sql::model::{CheckError, ColumnValue, RefusedRow, RowChange, StoreTurn};
 use crate::types::{Epoch, Version};
 
 /// Maximum number of buffered notifications. The server queues any more.

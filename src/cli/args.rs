@@ -6,11 +6,11 @@ use clap::{Args, Parser, Subcommand};
 
 use super::commands::ClientCommand;
 use super::dev::{DemoArgs, DevArgs};
-use super::exit::Failure;
+use super::common::exit::Failure;
 use super::help::{HTTP, MEMORY, NATS, OBSERVABILITY, RING};
-use super::memory;
-use super::nats_args::NatsArgs;
-use super::renamed::RenamedArgs;
+use super::serve::memory_limit;
+use super::common::nats_args::NatsArgs;
+use super::serve::renamed_args::RenamedArgs;
 use crate::config::{AddedConfig, AddedSettings, Config, Settings};
 
 const AFTER_HELP: &str = "\
@@ -265,7 +265,7 @@ impl ServeArgs {
             ..self.nats.settings()
         };
         let mut settings = given.or(file);
-        settings.memory = settings.memory.or_else(|| memory::container_default(added.near_cache_bytes()));
+        settings.memory = settings.memory.or_else(|| memory_limit::container_default(added.near_cache_bytes()));
         let config = Config::new(settings)?;
         let added = added.check(&config)?;
         Ok((config, added))

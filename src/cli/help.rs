@@ -208,7 +208,7 @@ fn split_indented(line: &str) -> Vec<String> {
 mod tests {
     use clap::CommandFactory;
 
-    use super::super::args::Cli;
+    use crate::cli::args::Cli;
     use super::*;
 
     fn help(arguments: &[&str]) -> String {

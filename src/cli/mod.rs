@@ -12,26 +12,26 @@
 
 mod allocator;
 mod args;
-mod arguments;
+mod normalise;
 mod commands;
 mod dev;
 mod exit;
 mod help;
 mod http_client;
-mod life_file;
+mod incarnation_file;
 mod logging;
 mod login;
-mod memory;
+mod memory_limit;
 mod nats_args;
 #[cfg(feature = "otlp")]
 mod otlp;
-mod parent;
-mod renamed;
-mod serve;
+mod supervisor;
+mod renamed_args;
+mod lifecycle;
 mod signals;
-mod start;
+mod startup;
 mod stores;
-mod told;
+mod status_text;
 
 use std::ffi::OsString;
 use std::io::ErrorKind::BrokenPipe;
@@ -55,7 +55,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             Command::Serve(args) => args.into_config().and_then(|(config, added)| run_node(&arguments, config, added)),
             Command::Client(command) => {
                 // A misspelt variable could make the command act on the wrong ring.
-                for slip in arguments::typo_warnings(&Cli::command()) {
+                for slip in normalise::typo_warnings(&Cli::command()) {
                     let _ = writeln!(io::stderr(), "nats-ring: {slip}");
                 }
                 commands::run(*command).map(|()| ExitCode::SUCCESS)
@@ -73,8 +73,8 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
-    let program = arguments::without_empty_variables(Cli::command());
-    let arguments = arguments::command_first(arguments::with_two_dashes(arguments), &program);
+    let program = normalise::without_empty_variables(Cli::command());
+    let arguments = normalise::command_first(normalise::with_two_dashes(arguments), &program);
     let mut matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
         // Help is rendered only on request. The second parse selects the command and the form.
         ErrorKind::DisplayHelp => help::install(Cli::command()).try_get_matches_from(&arguments).err().unwrap_or(error),
@@ -86,17 +86,17 @@ fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
 fn run_node(arguments: &[OsString], config: Config, added: AddedConfig) -> Result<ExitCode, Failure> {
     logging::start(config.log_format)?;
     let no_runtime = |error| Failure::internal("cannot start the async runtime", error);
-    if added.supervise && !parent::is_supervised() {
+    if added.supervise && !supervisor::is_supervised() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
-        return runtime.block_on(parent::run(arguments, &config));
+        return runtime.block_on(supervisor::run(arguments, &config));
     }
-    arguments::typo_warnings(&Cli::command()).iter().for_each(|slip| tracing::warn!("{slip}"));
+    normalise::typo_warnings(&Cli::command()).iter().for_each(|slip| tracing::warn!("{slip}"));
     let runtime = tokio::runtime::Runtime::new().map_err(no_runtime)?;
     let ended = {
         #[cfg(feature = "otlp")]
         let _export =
             added.otlp.as_deref().map(|url| otlp::Export::start(url, &config, runtime.handle())).transpose()?;
-        runtime.block_on(serve::serve(config, added))
+        runtime.block_on(lifecycle::serve(config, added))
     };
     // Do not let remaining tasks delay the exit.
     runtime.shutdown_background();
@@ -118,8 +118,8 @@ fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), Failure> {
     let lines = text.lines().map(str::trim).take_while(|line| !ends(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let what = words.join(" ");
-    let what = arguments::as_typed(what.strip_prefix("error: ").unwrap_or(&what), arguments);
-    let what = arguments::negative_value(&what, arguments).unwrap_or(what);
-    let command = arguments::command_path(arguments, &Cli::command());
+    let what = normalise::as_typed(what.strip_prefix("error: ").unwrap_or(&what), arguments);
+    let what = normalise::negative_value(&what, arguments).unwrap_or(what);
+    let command = normalise::command_path(arguments, &Cli::command());
     Err(Failure::new(Code::Usage, format!("{what}: see {command} --help")))
 }

@@ -3,8 +3,8 @@
 //! [`Settings`] holds the raw strings from flags, environment and file, merged by precedence. `Config::new` turns them
 //! into a [`Config`], or a [`ConfigError`] that names the field, the value and the accepted range.
 
-mod added;
-mod context;
+mod extended;
+mod nats_context;
 mod nats;
 mod parse;
 mod settings;
@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use added::{AddedConfig, AddedSettings, HttpLogin};
+pub(crate) use extended::{AddedConfig, AddedSettings, HttpLogin};
 pub use nats::{DEFAULT_NATS, NatsConfig, NatsLogin, NatsTls};
 pub use settings::Settings;
 pub(crate) use store::{Lookup, StoreConfig, StoreConfigs, StoreMode};

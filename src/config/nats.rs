@@ -6,7 +6,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use super::{ConfigError, Settings, context, parse};
+use super::{ConfigError, Settings, nats_context, parse};
 
 /// Default NATS server URL.
 pub const DEFAULT_NATS: &str = "nats://localhost:4222";
@@ -87,7 +87,7 @@ impl NatsConfig {
     /// Returns a [`ConfigError`] for the first invalid setting.
     pub fn new(settings: Settings) -> Result<Self, ConfigError> {
         let settings = match settings.context.clone() {
-            Some(name) => settings.or(context::read(&name)?),
+            Some(name) => settings.or(nats_context::read(&name)?),
             None => settings,
         };
         let client_certificate = match (settings.nats_cert.as_deref(), settings.nats_key.as_deref()) {

@@ -11,10 +11,10 @@ use futures::StreamExt;
 use serde_json::Value;
 
 use super::args::{ControlArgs, DevRingArgs};
-use super::command::{self, ControlCommand};
+use super::protocol::{self, ControlCommand};
 use super::status;
-use crate::cli::exit::{Code, Failure};
-use crate::cli::login;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::login;
 use crate::config::{Config, Settings};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
@@ -77,7 +77,7 @@ impl Control {
 }
 
 fn topic(ring: &str, word: &str) -> String {
-    format!("{}.{word}", command::subject(ring))
+    format!("{}.{word}", protocol::subject(ring))
 }
 
 /// Validates and returns the ring name and the options for connecting to an existing NATS deployment.
@@ -127,7 +127,7 @@ pub(super) async fn send_command(
 
 /// Prints a response. An error response is printed only with `--json`, and always determines the exit code.
 fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), Failure> {
-    let error = command::error_of(response);
+    let error = protocol::error_of(response);
     let text = if json {
         format!("{response}\n")
     } else if error.is_some() {

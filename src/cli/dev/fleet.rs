@@ -9,12 +9,12 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
-use super::keeper::CleanupProcess;
+use super::cleanup::CleanupProcess;
 use super::logs;
-use super::member::{DevNode, DevNodeState};
-use super::node::{DevNodeProcess, LaunchConfig, NodeEvent, NodeEventKind, NodeEventSender};
-use super::server::is_free;
-use crate::cli::http_client::NodeHttpClient;
+use super::node::{DevNode, DevNodeState};
+use super::process::{DevNodeProcess, LaunchConfig, NodeEvent, NodeEventKind, NodeEventSender};
+use super::nats_server::is_free;
+use crate::cli::common::http_client::NodeHttpClient;
 use crate::types::{BootClock, Clock, NodeName};
 
 /// Timeout for each HTTP request that polls a node.

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use super::super::told::while_suspended;
-use super::node::{DevNodeProcess, NodeEventKind};
-use super::reading::Reading;
+use crate::cli::common::status_text::while_suspended;
+use super::process::{DevNodeProcess, NodeEventKind};
+use super::poll::Reading;
 use crate::types::Time;
 
 /// Consecutive failed polls after which a node counts as unresponsive. One failure may only mean that the node was

@@ -11,22 +11,22 @@
 //! - `demo`: the scripted demo.
 
 mod args;
-mod base;
-mod board;
-mod command;
+mod workspace;
+mod ring_state;
+mod protocol;
 mod control;
 mod demo;
 mod fleet;
 mod hints;
-mod keeper;
+mod cleanup;
 mod logs;
-mod member;
 mod node;
+mod process;
 mod pending;
-mod reading;
+mod poll;
 mod run;
 mod screen;
-mod server;
+mod nats_server;
 mod status;
 mod view;
 
@@ -36,11 +36,11 @@ use clap::Parser;
 
 use args::{ControlArgs, DevCommand};
 pub(super) use args::{DemoArgs, DevArgs};
-use command::{ControlCommand, NodeOperation};
+use protocol::{ControlCommand, NodeOperation};
 pub(super) use hints::BUILD_NOTICE;
 
-use super::exit::Failure;
-use super::nats_args::NatsArgs;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::nats_args::NatsArgs;
 use crate::config::Settings;
 
 /// Runs `nats-ring dev`, or sends one command to a running instance.
@@ -48,7 +48,7 @@ pub(super) fn dev(args: DevArgs) -> Result<(), Failure> {
     match args.command {
         None => block_on(run::run(args.run)),
         Some(DevCommand::Keeper) => {
-            keeper::run();
+            cleanup::run();
             Ok(())
         }
         Some(DevCommand::Add { name, how }) => send_command(&ControlCommand::Add(name), &how),

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::command;
+use super::protocol;
 use super::control::COMMAND_TIMEOUT;
-use super::member::{DevNode, DevNodeState};
+use super::node::{DevNode, DevNodeState};
 use crate::types::Time;
 
 pub(super) struct PendingCommand {
@@ -30,7 +30,7 @@ impl PendingCommand {
         let name = &self.node;
         let member = members.iter().find(|member| member.name == *name)?;
         let waited = now.since(self.since);
-        let done = |text: String| Some(command::success(name, &text, waited.as_secs_f64()));
+        let done = |text: String| Some(protocol::success(name, &text, waited.as_secs_f64()));
         let how = member.state.detail().unwrap_or_default();
         match (self.until, &member.state) {
             // Just thawed: the actual state is unknown until the next poll.
@@ -43,7 +43,7 @@ impl PendingCommand {
             (Until::Ready, DevNodeState::Ended(_))
                 if member.incarnation >= self.incarnation && !member.restart_pending =>
             {
-                Some(command::error_response("internal", &format!("{name} ended: {how}")))
+                Some(protocol::error_response("internal", &format!("{name} ended: {how}")))
             }
             (Until::Ended, DevNodeState::Ended(_)) => done(format!("{name} ended ({how})")),
             (Until::Ended, _) if member.incarnation > self.incarnation => {
@@ -55,7 +55,7 @@ impl PendingCommand {
                     member.state.label(),
                     member.log.display()
                 );
-                Some(command::error_response("timeout", &text))
+                Some(protocol::error_response("timeout", &text))
             }
             _ => None,
         }
@@ -89,7 +89,7 @@ mod tests {
         let answer = restart.outcome(&member(2, DevNodeState::Ready), Time::ZERO).unwrap();
         assert_eq!(message(&answer), "node-1 is ready");
         let answer = restart.outcome(&member(2, DevNodeState::Ended("exit code 5: taken".into())), Time::ZERO).unwrap();
-        assert_eq!(command::error_of(&answer), Some(("internal", "node-1 ended: exit code 5: taken")));
+        assert_eq!(protocol::error_of(&answer), Some(("internal", "node-1 ended: exit code 5: taken")));
     }
 
     #[test]
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(stop.outcome(&member(1, DevNodeState::Draining), limit), None);
         let late = Time::from_nanos(limit.as_nanos() + 1);
         let answer = stop.outcome(&member(1, DevNodeState::Draining), late).unwrap();
-        let (code, text) = command::error_of(&answer).unwrap();
+        let (code, text) = protocol::error_of(&answer).unwrap();
         assert!(code == "timeout" && text.contains("draining") && text.contains("node-1.log"), "{text}");
         let ended = stop.outcome(&member(1, DevNodeState::Ended("exit code 0".into())), late).unwrap();
         assert_eq!(message(&ended), "node-1 ended (exit code 0)");

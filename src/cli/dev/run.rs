@@ -10,22 +10,22 @@ use serde_json::Value;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::args::RunArgs;
-use super::base::{DevWorkspace, find_server, print};
-use super::board::{Readings, RingBoard};
-use super::command::{self, ControlCommand, NodeOperation};
+use super::workspace::{DevWorkspace, find_server, print};
+use super::ring_state::{Readings, RingBoard};
+use super::protocol::{self, ControlCommand, NodeOperation};
 use super::control::{self, Control, ControlRequest};
 use super::fleet::{Fleet, FleetConfig, FleetError};
 use super::hints;
-use super::keeper::CleanupProcess;
-use super::member::DevNodeState;
-use super::node::{LaunchConfig, NodeEvent};
+use super::cleanup::CleanupProcess;
+use super::node::DevNodeState;
+use super::process::{LaunchConfig, NodeEvent};
 use super::pending::{PendingCommand, Until};
 use super::screen::{KeyAction, Screen};
-use super::server::{PrivateServer, is_free};
+use super::nats_server::{PrivateServer, is_free};
 use super::status::{self, DevStatus};
 use super::view::ViewState;
-use crate::cli::exit::{Code, Failure};
-use crate::cli::signals::Signals;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::signals::Signals;
 use crate::connect::{ConnectOptions, Connection};
 use crate::types::{BootClock, Clock, Time};
 
@@ -234,7 +234,7 @@ impl Dev {
     }
 
     fn hints(&self) -> Vec<String> {
-        let address = |m: &super::member::DevNode| m.process.as_ref().and(m.address);
+        let address = |m: &super::node::DevNode| m.process.as_ref().and(m.address);
         let nodes: Vec<(&str, SocketAddr)> =
             self.fleet.members.iter().filter_map(|m| Some((m.name.as_str(), address(m)?))).collect();
         let nats_cli = find_nats_cli();
@@ -294,14 +294,14 @@ impl Dev {
     async fn handle_request(&mut self, asked: ControlRequest) {
         let ControlRequest { command, reply } = asked;
         let response = match command {
-            Err(reason) => command::error_response("bad_request", &reason),
+            Err(reason) => protocol::error_response("bad_request", &reason),
             Ok(ControlCommand::Status) => self.status(),
             Ok(_) if self.pending.len() >= PENDING_MAX => {
-                command::error_response("overloaded", "too many commands are pending; not executed: retry later")
+                protocol::error_response("overloaded", "too many commands are pending; not executed: retry later")
             }
             Ok(command) => match self.execute(command, reply.clone()) {
                 Ok(()) => return,
-                Err(refusal) => command::error_response(refusal.code(), &refusal.to_string()),
+                Err(refusal) => protocol::error_response(refusal.code(), &refusal.to_string()),
             },
         };
         self.control.respond(reply, &response).await;

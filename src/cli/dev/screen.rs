@@ -6,7 +6,7 @@ use crossterm::event::{Event, EventStream, KeyCode, KeyEvent, KeyEventKind, KeyM
 use futures::StreamExt;
 use ratatui::DefaultTerminal;
 
-use super::command::NodeOperation;
+use super::protocol::NodeOperation;
 use super::view::{self, ViewState};
 
 /// The action bound to a key.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::super::told;
-use super::board::RingBoard;
-use super::member::DevNode;
+use crate::cli::common::status_text;
+use super::ring_state::RingBoard;
+use super::node::DevNode;
 
 /// Number of recent events included.
 const EVENTS_SHOWN: usize = 10;
@@ -28,7 +28,7 @@ pub(super) fn json(status: &DevStatus<'_>) -> Value {
     let board = status.board;
     let nodes: Vec<Value> = status.members.iter().map(|member| node(member, board)).collect();
     let skipped = board.events.len().saturating_sub(EVENTS_SHOWN);
-    let event = |e: &super::board::BoardEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
+    let event = |e: &super::ring_state::BoardEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
     json!({
         "ring": status.ring,
         "nats": status.nats,
@@ -46,9 +46,9 @@ pub(super) fn json(status: &DevStatus<'_>) -> Value {
 
 /// Human-readable lines about replica syncs and waiting partitions.
 fn lines(board: &RingBoard) -> Vec<String> {
-    let summary = told::sync_summary(&board.syncs).map(|text| format!("replica syncs: {text}"));
-    let copies = told::sync_lines(&board.syncs, SYNCS_SHOWN).into_iter().map(|line| format!("  {line}"));
-    summary.into_iter().chain(copies).chain(told::waiting_lines(&board.waiting)).collect()
+    let summary = status_text::sync_summary(&board.syncs).map(|text| format!("replica syncs: {text}"));
+    let copies = status_text::sync_lines(&board.syncs, SYNCS_SHOWN).into_iter().map(|line| format!("  {line}"));
+    summary.into_iter().chain(copies).chain(status_text::waiting_lines(&board.waiting)).collect()
 }
 
 fn node(member: &DevNode, board: &RingBoard) -> Value {
@@ -126,7 +126,7 @@ mod tests {
     fn a_status_is_a_table_and_anything_else_one_line() {
         let board = RingBoard::default();
         let mut member = DevNode::new("node-1".to_owned(), "a".to_owned(), 8081, "node-1.log".into());
-        member.state = super::super::member::DevNodeState::Ended("exit code 5: taken".to_owned());
+        member.state = crate::cli::dev::node::DevNodeState::Ended("exit code 5: taken".to_owned());
         let whole = DevStatus { ring: "r", nats: "nats://x:1", up: Duration::ZERO, members: &[member], board: &board };
         let text = text(&json(&whole));
         assert!(text.starts_with("ring r on nats://x:1\nnode "), "{text}");

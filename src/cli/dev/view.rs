@@ -6,9 +6,9 @@ use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Borders, Cell as TableCell, Paragraph, Row, Table, Wrap};
 
-use super::super::told;
-use super::board::{PartitionCell, RingBoard};
-use super::member::{DevNode, DevNodeState};
+use crate::cli::common::status_text;
+use super::ring_state::{PartitionCell, RingBoard};
+use super::node::{DevNode, DevNodeState};
 
 /// Node colours, reused cyclically.
 const COLOURS: [Color; 10] = [
@@ -210,10 +210,10 @@ fn move_lines(picture: &ViewState<'_>, height: u16) -> Vec<Line<'static>> {
     // Leave half the space for replica syncs, if there are any.
     let moves_shown = if copies.learners > 0 { room / 2 } else { room };
     lines.extend(moves.iter().take(moves_shown).map(|text| Line::from(text.clone())));
-    if let Some(text) = told::sync_summary(copies) {
+    if let Some(text) = status_text::sync_summary(copies) {
         lines.push(Line::from(format!("replica syncs: {text}")).fg(Color::DarkGray));
         let room = usize::from(height).saturating_sub(lines.len() + 1);
-        lines.extend(told::sync_lines(copies, room).into_iter().map(Line::from));
+        lines.extend(status_text::sync_lines(copies, room).into_iter().map(Line::from));
     }
     lines
 }
@@ -237,7 +237,7 @@ fn draw_rest(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
 /// Draws the most recent events, newest last.
 fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
     let events = &picture.board.events;
-    let waiting = told::waiting_lines(&picture.board.waiting);
+    let waiting = status_text::waiting_lines(&picture.board.waiting);
     let room = usize::from(area.height.saturating_sub(2)).saturating_sub(waiting.len());
     let shown = events.iter().skip(events.len().saturating_sub(room)).map(|event| {
         let when = Span::raw(format!("{:>8.1} s  ", event.after.as_secs_f64())).fg(Color::DarkGray);
@@ -264,8 +264,8 @@ mod tests {
     use ratatui::backend::TestBackend;
     use ratatui::buffer::Buffer;
 
-    use super::super::hints::UNOPTIMISED;
-    use super::super::reading::{PolledMove, PolledPartition, Reading};
+    use crate::cli::dev::hints::UNOPTIMISED;
+    use crate::cli::dev::poll::{PolledMove, PolledPartition, Reading};
     use super::*;
     use crate::types::Time;
 

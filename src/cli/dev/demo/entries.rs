@@ -6,7 +6,7 @@ use futures::StreamExt;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use crate::cli::http_client::NodeHttpClient;
+use crate::cli::common::http_client::NodeHttpClient;
 use crate::types::{KeyHash, PartitionCount};
 
 const PER_PARTITION: usize = 5;

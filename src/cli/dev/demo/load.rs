@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::cast::RING;
+use super::cluster::RING;
 use super::entries;
-use crate::cli::http_client::NodeHttpClient;
+use crate::cli::common::http_client::NodeHttpClient;
 use crate::rpc::Bus;
 use crate::rpc::nats::NatsBus;
 use crate::types::{BootClock, Clock};

@@ -4,16 +4,16 @@
 //! Start at `story`, which has the steps. `cast` runs the processes, `entries` is the test data, and `load` generates
 //! background requests.
 
-mod cast;
+mod cluster;
 mod entries;
 mod load;
-mod story;
+mod steps;
 
 use super::args::DemoArgs;
-use super::base::print;
-use crate::cli::exit::{Code, Failure};
-use crate::cli::signals::Signals;
-use cast::DemoCluster;
+use super::workspace::print;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::signals::Signals;
+use cluster::DemoCluster;
 
 /// Runs the demo. An error names the step that failed.
 pub(super) async fn run(args: DemoArgs) -> Result<(), Failure> {
@@ -24,7 +24,7 @@ pub(super) async fn run(args: DemoArgs) -> Result<(), Failure> {
         _ = signals.next() => return Err(interrupted()),
     };
     let result = tokio::select! {
-        result = story::run_steps(&mut cluster) => result,
+        result = steps::run_steps(&mut cluster) => result,
         _ = signals.next() => Err(interrupted()),
     };
     let result = match result {

@@ -1,0 +1,48 @@
+//! Shared by the commands that change the ring's configuration: reports the result, and optionally waits for the change
+//! to take effect.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::cli::common::exit::Failure;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::output::CommandResult;
+use crate::admin::{Admin, Change};
+
+#[derive(Args)]
+pub(in crate::cli) struct ChangeArgs {
+    /// Wait up to this long, such as 1m, for partitions and replicas to finish moving
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl ChangeArgs {
+    pub(super) async fn admin(&self) -> Result<Admin, Failure> {
+        self.client.admin().await
+    }
+
+    /// Prints a current setting.
+    pub(super) fn show(&self, document: &serde_json::Value, text: &str) -> CommandResult {
+        let mut output = self.client.output();
+        if output.json { output.document(document) } else { output.line(text) }
+    }
+
+    /// Prints the result of a change. With `--wait`, first waits until the ring has settled.
+    pub(super) async fn report(&self, admin: &Admin, change: &Change, what: &str) -> CommandResult {
+        if let Some(limit) = self.wait {
+            admin.wait_at_rest(limit).await?;
+        }
+        let mut output = self.client.output();
+        if output.json {
+            return output.document(change);
+        }
+        output.line(&if change.changed { what.to_owned() } else { format!("nothing to change: {what}") })?;
+        for note in &change.notes {
+            output.line(&format!("note: {note}"))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,250 @@
+//! `drain`, `cordon`, `uncordon` and `safe-to-stop`: operations on one node.
+
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+use serde::Serialize;
+use tokio::time::MissedTickBehavior;
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::signals::Signals;
+use super::change::ChangeArgs;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::output::{CommandResult, Output};
+use crate::admin::{DrainOptions, DrainStep, DrainSteps};
+use crate::types::{BootClock, Clock, NodeName};
+
+pub(super) const CORDON_EXAMPLES: &str = "\
+The node keeps its partitions but is assigned no new ones. Undo this with `uncordon`.
+
+Examples:
+  nats-ring cordon node-2";
+pub(super) const UNCORDON_EXAMPLES: &str = "\
+Examples:
+  nats-ring uncordon node-2
+  nats-ring uncordon node-2 --wait 1m             # wait until the ring is balanced";
+pub(super) const DRAIN_EXAMPLES: &str = "\
+Has the same effect as sending SIGTERM to the node: it hands off its partitions and their data to
+other nodes, then exits with code 0. This command waits until the node has left. It exits with
+code 8 if the drain fails or takes longer than --for. Ctrl-C stops waiting (code 130) but does not
+stop the drain.
+
+Examples:
+  nats-ring drain node-2
+  nats-ring drain node-2 --json | jq -c '[.type, .left]'    # one line per progress update
+  nats-ring drain node-2 && echo 'node-2 has left'";
+pub(super) const SAFE_EXAMPLES: &str = "\
+Exits with code 0 if the node can be stopped with SIGTERM without losing data or leaving a
+partition without an owner. Otherwise exits with code 11 and prints the reasons on stderr. In a
+rolling restart, check and restart one node at a time.
+
+The check ignores consistency levels: quorum and strong requests are rejected if too few replicas
+remain.
+
+Examples:
+  nats-ring safe-to-stop node-2
+  nats-ring safe-to-stop node-2 --json | jq -r '.reasons[].code'
+  nats-ring safe-to-stop node-2 && nats-ring drain node-2";
+
+/// Interval for redrawing the elapsed time.
+const REDRAW_EVERY: Duration = Duration::from_millis(200);
+
+#[derive(Args)]
+pub(in crate::cli) struct NodeArgs {
+    /// Node name
+    node: NodeName,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct CordonArgs {
+    /// Node name
+    node: NodeName,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct DrainArgs {
+    /// Node name
+    node: NodeName,
+    /// Drain even if no other node can take the partitions; their data is lost unless the node has --data-dir
+    #[arg(long)]
+    force: bool,
+    /// Remove the node permanently: rebuild its replicas on other nodes first, even if it has --data-dir
+    #[arg(long)]
+    for_good: bool,
+    /// How long to wait for the drain; the drain itself continues after this time
+    #[arg(long = "for", value_name = "DURATION", default_value = "90s", value_parser = humantime::parse_duration)]
+    limit: Duration,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// A step and its time, as `drain --json` writes it.
+#[derive(Serialize)]
+struct TimedStep<'a> {
+    #[serde(flatten)]
+    step: &'a DrainStep,
+    elapsed_seconds: f64,
+}
+
+pub(super) async fn cordon(args: CordonArgs) -> CommandResult {
+    let admin = args.change.admin().await?;
+    let change = admin.cordon(&args.node).await?;
+    args.change
+        .report(&admin, &change, &format!("{} is cordoned: it keeps its partitions but gets no new ones", args.node))
+        .await
+}
+
+pub(super) async fn uncordon(args: CordonArgs) -> CommandResult {
+    let admin = args.change.admin().await?;
+    let change = admin.uncordon(&args.node).await?;
+    args.change.report(&admin, &change, &format!("{} is not cordoned: it can be assigned partitions", args.node)).await
+}
+
+pub(super) async fn safe_to_stop(args: NodeArgs) -> CommandResult {
+    let mut output = args.client.output();
+    let safety = args.client.admin().await?.safe_to_stop(&args.node).await?;
+    if output.json {
+        output.document(&safety)?;
+    }
+    if !safety.safe {
+        let reasons: Vec<&str> = safety.reasons.iter().map(|reason| reason.message.as_str()).collect();
+        let message = format!("{} is not safe to stop now: {}", args.node, reasons.join("; "));
+        return Err(Failure::new(Code::NotSafe, message).into());
+    }
+    if output.json { Ok(()) } else { output.line(&format!("{} can be stopped", args.node)) }
+}
+
+pub(super) async fn drain(args: DrainArgs) -> CommandResult {
+    let mut signals = Signals::listen()?;
+    let mut output = args.client.output();
+    let admin = args.client.admin().await?;
+    let steps =
+        admin.drain(&args.node, DrainOptions { force: args.force, limit: args.limit, for_good: args.for_good }).await?;
+    tokio::select! {
+        done = follow(steps, &args.node, &mut output) => done,
+        _ = signals.next() => {
+            let message = format!("stopped waiting; {} continues to drain", args.node);
+            Err(Failure::new(Code::Interrupted, message).into())
+        }
+    }
+}
+
+/// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.
+async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> CommandResult {
+    let began = BootClock.now();
+    let mut progress = DrainProgressLine { node, left: 0, total: 0 };
+    let mut redraw = tokio::time::interval(REDRAW_EVERY);
+    redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let step = tokio::select! {
+            step = steps.next() => step,
+            _ = redraw.tick(), if output.redraws() && progress.total > 0 => {
+                output.progress(&progress.text(BootClock.now().since(began)))?;
+                continue;
+            }
+        };
+        let elapsed = BootClock.now().since(began);
+        let Some(step) = step.transpose()? else {
+            return Err(Failure::internal("cannot follow the drain", "progress updates stopped").into());
+        };
+        if output.json {
+            output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?;
+        } else {
+            match &step {
+                DrainStep::Acknowledged { partitions, .. } => progress.update(*partitions, *partitions),
+                DrainStep::Progress { left, of } => progress.update(*left, *of),
+                DrainStep::Left { .. } => output.line(&format!("{node} has left after {}", shown(elapsed)))?,
+            }
+            if !matches!(step, DrainStep::Left { .. }) {
+                output.progress(&progress.text(elapsed))?;
+            }
+        }
+        if matches!(step, DrainStep::Left { .. }) {
+            return Ok(());
+        }
+    }
+}
+
+struct DrainProgressLine<'a> {
+    node: &'a NodeName,
+    left: usize,
+    total: usize,
+}
+
+impl DrainProgressLine<'_> {
+    fn update(&mut self, left: usize, of: usize) {
+        (self.left, self.total) = (left, of);
+    }
+
+    fn text(&self, elapsed: Duration) -> String {
+        let Self { node, left, total: of } = self;
+        format!("draining {node}: {left} of {of} partitions left, {}", shown(elapsed))
+    }
+}
+
+/// Formats a duration to a tenth of a second.
+fn shown(elapsed: Duration) -> String {
+    format!("{:.1} s", elapsed.as_secs_f64())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use crate::cli::common::output::Stop;
+    use crate::cli::common::output::tests::CapturedOutput;
+    use super::*;
+    use crate::admin::AdminError;
+
+    fn steps(end: Result<DrainStep, AdminError>) -> DrainSteps {
+        let node = NodeName::new("a").unwrap();
+        let begin =
+            [Ok(DrainStep::Acknowledged { node, start: 3, partitions: 2 }), Ok(DrainStep::Progress { left: 1, of: 2 })];
+        futures::stream::iter(begin.into_iter().chain([end])).boxed()
+    }
+
+    async fn followed(steps: DrainSteps, json: bool, redraw: bool) -> (CommandResult, String) {
+        let written = CapturedOutput::default();
+        let done = follow(steps, &NodeName::new("a").unwrap(), &mut written.output(json, false, redraw)).await;
+        (done, written.text())
+    }
+
+    fn left() -> Result<DrainStep, AdminError> {
+        Ok(DrainStep::Left { node: NodeName::new("a").unwrap() })
+    }
+
+    #[tokio::test]
+    async fn drain_progress_is_printed_as_lines_or_redrawn_in_place() {
+        let (done, lines) = followed(steps(left()), false, false).await;
+        assert!(done.is_ok());
+        let lines: Vec<&str> = lines.lines().collect();
+        assert_eq!(lines.len(), 3, "{lines:?}");
+        assert!(lines[1].starts_with("draining a: 1 of 2 partitions left, 0."), "{lines:?}");
+        assert!(lines[2].starts_with("a has left after 0."), "{lines:?}");
+
+        let (_, drawn) = followed(steps(left()), false, true).await;
+        assert_eq!(drawn.lines().count(), 1, "{drawn:?}");
+        assert!(drawn.contains("\u{1b}[2Kdraining a: 1 of 2"), "{drawn:?}");
+    }
+
+    #[tokio::test]
+    async fn as_json_each_step_is_a_line_with_its_time() {
+        let (_, text) = followed(steps(left()), true, true).await;
+        let lines: Vec<serde_json::Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        assert_eq!(lines[1]["type"], "progress");
+        assert_eq!((&lines[1]["left"], &lines[1]["of"]), (&1.into(), &2.into()));
+        assert!(lines[1]["elapsed_seconds"].as_f64().unwrap() < 60.0);
+        assert_eq!(lines[2]["type"], "left");
+    }
+
+    #[tokio::test]
+    async fn an_aborted_drain_exits_with_drain_incomplete() {
+        let node = NodeName::new("a").unwrap();
+        let (done, _) = followed(steps(Err(AdminError::DrainBroken { node, how: "evicted" })), false, false).await;
+        assert!(matches!(done, Err(Stop::Failed(Failure { code: Code::DrainIncomplete, .. }))), "{done:?}");
+    }
+}

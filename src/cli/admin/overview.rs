@@ -1,0 +1,473 @@
+//! The `status`, `nodes` and `ring` commands: the state of the ring as a summary, per node and per partition.
+
+use std::time::Duration;
+
+use anstyle::{AnsiColor, Style};
+use clap::Args;
+use serde::Serialize;
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::status_text;
+use super::alerts;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
+use super::partition_map;
+use crate::admin::{
+    ConfigView, NodeOverview, NodeState, Overview, PartitionMove, PartitionOverview, PlacesKeptFor, Told,
+};
+use crate::cache::CacheService;
+use crate::health::NodeLoad;
+use crate::http::front::queries;
+use crate::types::NodeName;
+
+pub(super) const STATUS_EXAMPLES: &str = "\
+The ring is healthy when every partition has a live owner, and at rest when no partitions or
+replicas are moving. A crashed node counts as live until its lease expires; --observe detects the
+crash sooner.
+
+Examples:
+  nats-ring status
+  nats-ring status --observe 3s                   # also check that all nodes renew their leases
+  nats-ring status --check || alert               # exit code 11 if the ring is not healthy
+  nats-ring status --json | jq .healthy
+  nats-ring status --platform sessions --nats nats://nats-1:4222";
+pub(super) const NODES_EXAMPLES: &str = "\
+Examples:
+  nats-ring nodes
+  nats-ring nodes --all                           # include nodes that have left
+  nats-ring nodes --json | jq -r '.nodes[] | select(.state == \"active\") | .node'";
+pub(super) const RING_EXAMPLES: &str = "\
+Each partition is shown as its owner's letter, or as a dot if it has no owner.
+
+Examples:
+  nats-ring ring
+  nats-ring ring --partitions                     # owner and replicas of each partition
+  nats-ring ring --color always | less -R
+  nats-ring ring --json | jq '.partitions[17].owner'";
+
+/// Maximum number of moves, and of full syncs in progress, that are listed individually.
+const MOVES_LISTED: usize = 8;
+
+#[derive(Args)]
+pub(in crate::cli) struct OverviewArgs {
+    /// Watch lease renewals for up to this long, and report nodes that do not renew as suspect
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    observe: Duration,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct StatusArgs {
+    /// Exit with code 11 if the ring is not healthy
+    #[arg(long)]
+    check: bool,
+    #[command(flatten)]
+    overview: OverviewArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct NodesArgs {
+    /// Include nodes that have left or were evicted (--json always includes them)
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    overview: OverviewArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct RingArgs {
+    /// List each partition's owner, epoch, in-sync replicas and learners (replicas that are still syncing)
+    #[arg(long)]
+    partitions: bool,
+    #[command(flatten)]
+    overview: OverviewArgs,
+}
+
+/// Output of `status --json`.
+#[derive(Serialize)]
+struct Summary<'a> {
+    ring: &'a str,
+    healthy: bool,
+    at_rest: bool,
+    partitions: u16,
+    unowned: usize,
+    orphaned: usize,
+    /// Partitions whose owner was not seen to renew its lease.
+    suspect: usize,
+    /// Partitions whose owner is suspended and not serving.
+    not_served: usize,
+    moving: usize,
+    /// Partitions with fewer live in-sync replicas than are both configured and possible with the current nodes.
+    under_replicated: usize,
+    /// Partitions with replicas being synced or dropped.
+    copying: usize,
+    /// Replica assignments reserved for offline nodes that may return.
+    places_kept: &'a [PlacesKeptFor],
+    copies_wanted: usize,
+    plan_version: u64,
+    coordinator: Option<&'a NodeName>,
+    config: &'a ConfigView,
+    nodes: &'a [NodeOverview],
+    warnings: &'a [String],
+    /// Status reported by the nodes themselves.
+    #[serde(flatten)]
+    told: &'a Told,
+}
+
+/// Output of `nodes --json`. Fields are in the same order as in `status --json`.
+#[derive(Serialize)]
+struct Nodes<'a> {
+    ring: &'a str,
+    nodes: &'a [NodeOverview],
+    load: &'a [NodeLoad],
+}
+
+impl<'a> Summary<'a> {
+    /// `nodes_respond` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
+    fn of(overview: &'a Overview, reports: &'a Told, nodes_respond: bool) -> Self {
+        let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
+        let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
+        let serves = |node: &NodeName| {
+            !reports.suspended.iter().any(|one| one.node == *node && !one.suspended.serves_with_copies)
+        };
+        let idle = overview.nodes.iter().filter(|node| !serves(&node.node) && node.state != NodeState::Suspect);
+        let not_served = idle.map(|node| node.owned).sum();
+        Self {
+            ring: overview.ring.as_str(),
+            healthy: nodes_respond && unowned + orphaned + not_served == 0 && suspects.is_empty(),
+            not_served,
+            at_rest: overview.plan_current && overview.moves.is_empty() && overview.copying.is_empty(),
+            partitions: overview.partition_count.get(),
+            unowned,
+            orphaned,
+            suspect: suspects.iter().map(|node| node.owned).sum(),
+            moving: overview.moves.len(),
+            under_replicated: overview.under_replicated.len(),
+            copying: overview.copying.len(),
+            places_kept: &overview.places_kept,
+            copies_wanted: overview.copies_wanted,
+            plan_version: overview.plan_version,
+            coordinator: overview.coordinator.as_ref(),
+            config: &overview.config,
+            nodes: &overview.nodes,
+            warnings: &overview.warnings,
+            told: reports,
+        }
+    }
+}
+
+impl OverviewArgs {
+    async fn fetch(&self) -> Result<Overview, Failure> {
+        Ok(self.client.admin().await?.overview(self.observe).await?)
+    }
+}
+
+/// Observation time when no owner responds. Long enough to detect missed renewals of leases of up to twice this
+/// duration.
+const UNRESPONSIVE_OBSERVE_TIME: Duration = Duration::from_secs(5);
+
+pub(super) async fn status(args: StatusArgs) -> CommandResult {
+    let OverviewArgs { client, observe } = &args.overview;
+    let mut output = client.output();
+    let fetched = async {
+        let admin = client.admin().await?;
+        let mut overview = admin.overview(*observe).await?;
+        let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
+        let (reports, stream, health) = tokio::join!(
+            admin.ask_nodes(&overview),
+            admin.answering_stream(&operations),
+            alerts::health_or_default(client)
+        );
+        // If all nodes have crashed, none is left to evict them, so observe the leases directly.
+        let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || reports.silent.contains(&node.node));
+        if observe.is_zero() && !reports.silent.is_empty() && all_silent {
+            overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
+        }
+        overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
+        overview.warnings.extend(stream.iter().map(ToString::to_string));
+        Ok((overview, reports, stream))
+    };
+    let (overview, reports, stream) = match fetched.await {
+        Ok(fetched) => fetched,
+        Err(failure) => return Err(client.with_node_status(failure).await.into()),
+    };
+    let summary = Summary::of(&overview, &reports, stream.is_none());
+    if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
+    if args.check && !summary.healthy {
+        let what = stream.map_or_else(|| partitions(&summary), |stream| stream.to_string());
+        let why = format!("ring '{}' is not healthy: {what}", summary.ring);
+        return Err(Failure::new(Code::NotSafe, why).into());
+    }
+    Ok(())
+}
+
+fn write_status(summary: &Summary<'_>, output: &mut Output) -> CommandResult {
+    let (style, word) = match (summary.healthy, summary.at_rest) {
+        (true, true) => (AnsiColor::Green.on_default().bold(), "healthy"),
+        (true, false) => (AnsiColor::Yellow.on_default().bold(), "healthy, rebalancing"),
+        (false, _) => (partition_map::alarm(), "not healthy"),
+    };
+    output.line(&format!("{}: {}", summary.ring, output.paint(style, word)))?;
+    let mut table = Table::default();
+    table.row(vec!["partitions".into(), partitions(summary).into()]);
+    table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
+    for kept in summary.places_kept {
+        table.row(vec!["reserved".into(), describe_reservation(kept).into()]);
+    }
+    if let Some(text) = status_text::sync_summary(&summary.told.copies_under_way) {
+        table.row(vec!["syncing".into(), text.into()]);
+    }
+    table.row(vec!["nodes".into(), describe_node_counts(summary.nodes).into()]);
+    if let Some(text) = status_text::suspended_nodes(&summary.told.suspended) {
+        table.row(vec!["suspended".into(), text.into()]);
+    }
+    let coordinator = summary.coordinator.map_or("none", NodeName::as_str);
+    table.row(vec!["plan".into(), format!("version {}, coordinator {coordinator}", summary.plan_version).into()]);
+    for (name, text) in operator_overrides(summary.config) {
+        table.row(vec![name.into(), text.into()]);
+    }
+    output.table(&table)?;
+    for line in status_text::sync_lines(&summary.told.copies_under_way, MOVES_LISTED) {
+        output.line(&format!("            {line}"))?;
+    }
+    for line in status_text::waiting_lines(summary.told) {
+        output.line(&output.paint(partition_map::alarm(), &line))?;
+    }
+    if !summary.told.silent.is_empty() {
+        let silent = status_text::names(&summary.told.silent);
+        let text =
+            format!("no response from {silent} within 1 s; a crashed node is listed as active until its lease expires");
+        output.line(&output.paint(AnsiColor::Yellow.on_default(), &text))?;
+    }
+    for warning in summary.warnings {
+        output.line(&output.paint(AnsiColor::Yellow.on_default(), &format!("warning: {warning}")))?;
+    }
+    Ok(())
+}
+
+/// `60 of 64 have a live owner, 4 without an owner, 3 moving`.
+fn partitions(summary: &Summary<'_>) -> String {
+    let held = usize::from(summary.partitions).saturating_sub(summary.unowned + summary.orphaned + summary.suspect);
+    let mut text = format!("{held} of {} have a live owner", summary.partitions);
+    for (count, what) in [
+        (summary.unowned, "without an owner"),
+        (summary.orphaned, "whose owner is down"),
+        (summary.suspect, "whose owner is not renewing its lease"),
+        (summary.not_served, "not served while JetStream is unavailable"),
+        (summary.moving, "moving"),
+    ] {
+        if count > 0 {
+            text.push_str(&format!(", {count} {what}"));
+        }
+    }
+    text
+}
+
+/// `2 per partition (3 configured, too few nodes), 5 under-replicated, 7 syncing; consistency quorum, on-loss wait`.
+fn describe_replicas(summary: &Summary<'_>) -> String {
+    let ConfigView { replicas, consistency, on_loss, .. } = summary.config;
+    let mut text = format!("{} per partition", summary.copies_wanted);
+    if summary.copies_wanted < replicas.get() {
+        text.push_str(&format!(" ({replicas} configured, too few nodes)"));
+    }
+    // Without a live node, replicas are only planned.
+    let syncing = if summary.nodes.iter().any(|node| node.state.is_live()) { summary.copying } else { 0 };
+    for (count, what) in [(summary.under_replicated, "under-replicated"), (syncing, "syncing")] {
+        if count > 0 {
+            text.push_str(&format!(", {count} {what}"));
+        }
+    }
+    format!("{text}; consistency {consistency}, on-loss {on_loss}")
+}
+
+/// `48 replicas stay assigned to node-3 for 30s after it went offline, in case it returns`.
+fn describe_reservation(kept: &PlacesKeptFor) -> String {
+    let PlacesKeptFor { node, places, for_ms } = kept;
+    let limit = humantime::format_duration(Duration::from_millis(*for_ms));
+    format!("{places} replicas stay assigned to {node} for {limit} after it went offline, in case it returns")
+}
+
+/// `3 active, 1 draining in zones a, b`.
+fn describe_node_counts(nodes: &[NodeOverview]) -> String {
+    let mut states: Vec<(&str, usize)> = Vec::new();
+    let live: Vec<&NodeOverview> = nodes.iter().filter(|node| node.state.is_live()).collect();
+    for node in &live {
+        let name = node.state.as_str();
+        match states.iter_mut().find(|(state, _)| *state == name) {
+            Some((_, count)) => *count += 1,
+            None => states.push((name, 1)),
+        }
+    }
+    if states.is_empty() {
+        return "none alive".to_owned();
+    }
+    let states: Vec<String> = states.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
+    let mut zones: Vec<&str> = live.iter().filter_map(|node| node.zone.as_deref()).collect();
+    zones.sort_unstable();
+    zones.dedup();
+    let zones = match zones.as_slice() {
+        [] => String::new(),
+        [zone] => format!(" in zone {zone}"),
+        zones => format!(" in zones {}", zones.join(", ")),
+    };
+    format!("{}{zones}", states.join(", "))
+}
+
+/// Table rows for the operator overrides in force: pause, cordons and pins.
+fn operator_overrides(config: &ConfigView) -> Vec<(&'static str, String)> {
+    let mut rows = Vec::new();
+    if config.paused {
+        rows.push(("paused", "no rebalancing until 'nats-ring resume'".to_owned()));
+    }
+    if !config.cordoned.is_empty() {
+        let nodes: Vec<&str> = config.cordoned.iter().map(NodeName::as_str).collect();
+        rows.push(("cordoned", nodes.join(", ")));
+    }
+    if !config.pins.is_empty() {
+        let pins: Vec<String> = config.pins.iter().map(|(partition, node)| format!("{partition} to {node}")).collect();
+        rows.push(("pinned", pins.join(", ")));
+    }
+    rows
+}
+
+pub(super) async fn nodes(args: NodesArgs) -> CommandResult {
+    let overview = args.overview.fetch().await?;
+    let load = alerts::health_or_default(&args.overview.client).await.load;
+    let mut output = args.overview.client.output();
+    if output.json {
+        return output.document(&Nodes { ring: overview.ring.as_str(), nodes: &overview.nodes, load: &load });
+    }
+    let shown = overview.nodes.iter().filter(|node| args.all || node.state.is_live() || node.owned > 0);
+    output.table(&nodes_table(shown, &load))
+}
+
+fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLoad]) -> Table {
+    let mut table =
+        Table::titled(&["node", "state", "zone", "weight", "partitions", "http", "version", "cpu", "memory", ""]);
+    for node in nodes {
+        let load = load.iter().find(|load| load.node == node.node && node.state.is_live());
+        let percent = |share: Option<f64>| {
+            TableCell::number(share.map_or_else(|| "-".to_owned(), |share| format!("{:.0}%", share * 100.0)))
+        };
+        let notes = [
+            (node.coordinator, "coordinator"),
+            (node.cordoned, "cordoned"),
+            (load.is_some_and(|load| load.degraded.is_some()), "degraded"),
+            (!node.excluded.is_empty(), "could not start some partitions"),
+        ];
+        let notes: Vec<&str> = notes.into_iter().filter_map(|(is, note)| is.then_some(note)).collect();
+        let owned = match node.planned == node.owned {
+            true => node.owned.to_string(),
+            false => format!("{} -> {}", node.owned, node.planned),
+        };
+        table.row(vec![
+            node.node.as_str().into(),
+            TableCell::from(node.state.as_str()).styled(state_style(node.state)),
+            node.zone.as_deref().unwrap_or("-").into(),
+            TableCell::number(node.weight.map_or_else(|| "-".to_owned(), |weight| weight.to_string())),
+            TableCell::number(owned),
+            node.http.as_deref().unwrap_or("-").into(),
+            node.version.as_deref().unwrap_or("-").into(),
+            percent(load.map(|load| load.cpu)),
+            percent(load.map(|load| load.memory)),
+            notes.join(", ").into(),
+        ]);
+    }
+    table
+}
+
+fn state_style(state: NodeState) -> Style {
+    match state {
+        NodeState::Active => AnsiColor::Green.on_default(),
+        NodeState::Joining | NodeState::Draining => AnsiColor::Yellow.on_default(),
+        NodeState::Left => Style::new().dimmed(),
+        NodeState::Suspect | NodeState::Evicted => partition_map::alarm(),
+    }
+}
+
+pub(super) async fn ring(args: RingArgs) -> CommandResult {
+    let overview = args.overview.fetch().await?;
+    let mut output = args.overview.client.output();
+    match (output.json, args.partitions) {
+        (true, _) => output.document(&overview),
+        (false, true) => output.table(&partitions_table(&overview.partitions)),
+        (false, false) => write_ring(&overview, &mut output),
+    }
+}
+
+fn partitions_table(partitions: &[PartitionOverview]) -> Table {
+    let mut table = Table::titled(&["partition", "owner", "epoch", "in sync", "learners", ""]);
+    let names = |names: &[NodeName]| match names {
+        [] => "-".to_owned(),
+        names => names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(" "),
+    };
+    for one in partitions {
+        table.row(vec![
+            TableCell::number(one.partition),
+            one.owner.as_ref().map_or("-", NodeName::as_str).into(),
+            TableCell::number(one.epoch),
+            names(&one.replicas).into(),
+            names(&one.learners).into(),
+            if one.under_replicated { "under-replicated" } else { "" }.into(),
+        ]);
+    }
+    table
+}
+
+fn write_ring(overview: &Overview, output: &mut Output) -> CommandResult {
+    let shown: Vec<&NodeOverview> =
+        overview.nodes.iter().filter(|node| node.state.is_live() || node.owned > 0).collect();
+    let number = |owner: &NodeName| shown.iter().position(|node| node.node == *owner);
+    let owners: Vec<Option<usize>> =
+        overview.partitions.iter().map(|partition| partition.owner.as_ref().and_then(number)).collect();
+    for row in partition_map::rows(&owners, output) {
+        output.line(&row)?;
+    }
+    output.line("")?;
+    write_legend(&shown, output)?;
+    if !overview.unowned.is_empty() {
+        let text = format!("        .  {} without an owner", overview.unowned.len());
+        output.line(&output.paint(partition_map::alarm(), &text))?;
+    }
+    if !overview.under_replicated.is_empty() {
+        let text = format!("        {} under-replicated: see --partitions", overview.under_replicated.len());
+        output.line(&output.paint(AnsiColor::Yellow.on_default(), &text))?;
+    }
+    write_moves(&overview.moves, output)
+}
+
+fn write_legend(nodes: &[&NodeOverview], output: &mut Output) -> CommandResult {
+    let most = nodes.iter().map(|node| node.owned).max().unwrap_or(0);
+    let mut table = Table::default();
+    for (number, node) in nodes.iter().enumerate() {
+        let state = if node.state == NodeState::Active { "" } else { node.state.as_str() };
+        table.row(vec![
+            "      ".into(),
+            TableCell::from(partition_map::symbol(number)).styled(partition_map::style(number)),
+            node.node.as_str().into(),
+            node.zone.as_ref().map_or_else(String::new, |zone| format!("zone {zone}")).into(),
+            TableCell::number(node.owned),
+            partition_map::bar(node.owned, most).into(),
+            TableCell::from(state).styled(state_style(node.state)),
+        ]);
+    }
+    output.table(&table)
+}
+
+fn write_moves(moves: &[PartitionMove], output: &mut Output) -> CommandResult {
+    let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
+    if !moves.is_empty() {
+        output.line("")?;
+    }
+    for one in moves.iter().take(MOVES_LISTED) {
+        output.line(&format!("{:>6}  {} -> {}", one.partition.get(), name(&one.from), name(&one.to)))?;
+    }
+    match moves.len().saturating_sub(MOVES_LISTED) {
+        0 => Ok(()),
+        more => output.line(&format!("        and {more} more moves")),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,68 @@
+//! The `owner` command: shows a key's owner and in-sync replicas.
+
+use anstyle::Style;
+use clap::Args;
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use crate::cli::common::exit::Failure;
+use crate::cli::common::status_text;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::response::{field, optional_field, shown};
+use crate::cli::common::output::CommandResult;
+use crate::rpc::status::{Suspended, Waits};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  nats-ring owner user:1
+  nats-ring owner user:1 --json | jq -r .owner";
+
+#[derive(Args)]
+pub(in crate::cli) struct OwnerArgs {
+    /// Key to look up (1 to 1024 bytes)
+    key: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> CommandResult {
+    let mut output = client.output();
+    let response = client.request("owner", json!({ "key": key }).to_string()).await?;
+    if output.json {
+        return output.line(response.get());
+    }
+    let text = |name: &str| Ok::<_, Failure>(field(&response, name)?.map_or_else(|| "?".to_owned(), shown));
+    let (partition, epoch) = (text("partition")?, text("epoch")?);
+    let waits = optional_field::<Waits>(&response, "waits")?;
+    match text("owner")?.as_str() {
+        owner if waits.is_some() && owner != "null" => {
+            output.line(&format!("{owner} owned partition {partition} at epoch {epoch}, but is down"))?;
+        }
+        "null" => output.line(&format!("partition {partition} currently has no owner"))?,
+        owner => {
+            let owner = output.paint(Style::new().bold(), owner);
+            output.line(&format!("{owner} owns partition {partition} at epoch {epoch}{}", followers(&response)?))?;
+        }
+    }
+    if let Some(waits) = waits {
+        output.line(&status_text::waits(&waits))?;
+    }
+    match optional_field::<Suspended>(&response, "suspended")? {
+        Some(suspended) => {
+            let node = text("node")?;
+            output.line(&format!("the responding node {node} is suspended: it {}", status_text::while_suspended(suspended)))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Formats the owner's followers. Falls back to the `replicas` field if the response has no `in_sync`; empty if an
+/// older node sends neither.
+fn followers(response: &RawValue) -> Result<String, Failure> {
+    let in_sync = optional_field::<Vec<String>>(response, "in_sync")?;
+    let replicas = in_sync.or(optional_field(response, "replicas")?).unwrap_or_default();
+    let owner = field(response, "owner")?.map(shown);
+    let others: Vec<&str> =
+        replicas.iter().map(String::as_str).filter(|name| owner.as_deref() != Some(*name)).collect();
+    Ok(if others.is_empty() { String::new() } else { format!(", in sync with {}", others.join(", ")) })
+}

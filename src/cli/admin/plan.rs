@@ -1,0 +1,136 @@
+//! The `plan` command: previews the moves caused by adding or removing a node. Changes nothing.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
+use super::partition_map;
+use crate::admin::Preview;
+use crate::types::NodeName;
+
+pub(super) const EXAMPLES: &str = "\
+This is a dry run: nothing is changed. The result includes moves that are already pending.
+
+Examples:
+  nats-ring plan --without node-2
+  nats-ring plan --with node-4:zone-b
+  nats-ring plan --with node-4 --weight 2 --json | jq '.moves | length'";
+
+#[derive(Args)]
+pub(in crate::cli) struct PlanArgs {
+    /// Preview removing this node
+    #[arg(long, value_name = "NODE", required_unless_present = "with")]
+    without: Option<NodeName>,
+    /// Preview adding a node with this name and, optionally, failure zone
+    #[arg(long, value_name = "NAME[:ZONE]", conflicts_with = "without", value_parser = newcomer)]
+    with: Option<(NodeName, Option<String>)>,
+    /// Weight of the added node
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, conflicts_with = "without",
+        value_parser = clap::value_parser!(u32).range(1..=1000))]
+    weight: u32,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Parses `NAME[:ZONE]`, such as `node-4:zone-b` or `node-4`.
+fn newcomer(text: &str) -> Result<(NodeName, Option<String>), String> {
+    let (name, zone) = text.split_once(':').map_or((text, None), |(name, zone)| (name, Some(zone)));
+    if zone == Some("") {
+        return Err("the zone after ':' is empty: expected NAME or NAME:ZONE".to_owned());
+    }
+    let name = NodeName::new(name).map_err(|error| error.to_string())?;
+    Ok((name, zone.map(str::to_owned)))
+}
+
+pub(super) async fn plan(args: PlanArgs) -> CommandResult {
+    let mut output = args.client.output();
+    let admin = args.client.admin().await?;
+    let preview = match (&args.without, &args.with) {
+        (Some(node), _) => admin.plan_without(node).await?,
+        (None, Some((node, zone))) => admin.plan_with(node, zone.as_deref(), args.weight).await?,
+        // Unreachable: clap requires one of the two flags.
+        (None, None) => return Ok(()),
+    };
+    if output.json { output.document(&preview) } else { write(&preview, &mut output) }
+}
+
+fn write(preview: &Preview, output: &mut Output) -> CommandResult {
+    let count = preview.moves.len();
+    output.line(&format!("{count} partition{} would move", if count == 1 { "" } else { "s" }))?;
+    if preview.paused {
+        output.line("note: rebalancing is paused, so only required moves are shown")?;
+    }
+    if !preview.stranded.is_empty() {
+        let text = format!("{} partitions would have no owner", preview.stranded.len());
+        output.line(&output.paint(partition_map::alarm(), &text))?;
+    }
+    let mut by_route: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
+    let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
+    for one in &preview.moves {
+        by_route.entry((name(&one.from), name(&one.to))).or_default().push(one.partition.to_string());
+    }
+    let mut table = Table::titled(&["from", "to", "count", "partitions"]);
+    for ((from, to), partitions) in &by_route {
+        table.row(vec![
+            from.as_str().into(),
+            to.as_str().into(),
+            TableCell::number(partitions.len()),
+            partitions.join(" ").into(),
+        ]);
+    }
+    if !by_route.is_empty() {
+        output.table(&table)?;
+    }
+    output.line("")?;
+    let mut shares = Table::titled(&["node", "before", "after"]);
+    for share in &preview.nodes {
+        shares.row(vec![share.node.as_str().into(), TableCell::number(share.before), TableCell::number(share.after)]);
+    }
+    output.table(&shares)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use crate::cli::common::output::tests::CapturedOutput;
+    use super::*;
+    use crate::admin::{NodeShare, PartitionMove};
+    use crate::types::PartitionId;
+
+    #[test]
+    fn added_node_is_parsed_with_optional_zone() {
+        let name = NodeName::new("n-4").unwrap();
+        assert_eq!(newcomer("n-4:zone b:1"), Ok((name.clone(), Some("zone b:1".to_owned()))));
+        assert_eq!(newcomer("n-4"), Ok((name, None)));
+        assert!(newcomer("n-4:").unwrap_err().contains("zone"));
+        assert!(newcomer("n.4:b").unwrap_err().contains("n.4"));
+    }
+
+    #[test]
+    fn preview_groups_moves_by_route_and_shows_shares() {
+        let node = |name: &str| NodeName::new(name).unwrap();
+        let one = |partition, from: Option<&str>, to: &str| PartitionMove {
+            partition: PartitionId::new(partition),
+            from: from.map(node),
+            to: Some(node(to)),
+        };
+        let preview = Preview {
+            moves: vec![one(1, Some("a"), "b"), one(4, Some("a"), "b"), one(2, None, "b")],
+            nodes: vec![NodeShare { node: node("a"), before: 2, after: 0 }],
+            stranded: vec![],
+            paused: false,
+        };
+        let written = CapturedOutput::default();
+        write(&preview, &mut written.output(false, false, false)).unwrap();
+        let expected = "3 partitions would move\n\
+                        from    to  count  partitions\n\
+                        (none)  b       1  2\n\
+            a       b       2  1 4\n\
+                        \n\
+                        node  before  after\n\
+            a          2      0\n";
+        assert_eq!(written.text(), expected);
+    }
+}

@@ -1,0 +1,174 @@
+//! `replicas`, `consistency`, `on-loss`, `default-ttl` and `read-from`: ring-wide settings.
+
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::cli::common::exit::{Code, Failure};
+use super::change::ChangeArgs;
+use crate::cli::data::entry;
+use crate::cli::common::output::CommandResult;
+use crate::types::{Consistency, Factor, OnLoss, ReadFrom};
+
+pub(super) const REPLICAS_EXAMPLES: &str = "\
+The count includes the owner. A partition never has more replicas than the ring has nodes. New
+replicas are synced while the ring serves requests; surplus replicas are dropped.
+
+Examples:
+  nats-ring replicas 3
+  nats-ring replicas 2 --wait 5m                  # wait until every partition has 2 replicas
+  nats-ring replicas 3 --json | jq -r '.notes[]'  # warns if there are too few nodes";
+pub(super) const CONSISTENCY_EXAMPLES: &str = "\
+Applies to requests that do not set their own level. A write is acknowledged when:
+  eventual  the owner has applied it
+  quorum    every in-sync replica has it; a majority of the configured replicas must be in sync
+  strong    every in-sync replica has it; all configured replicas must be in sync
+If too few replicas are in sync, the request is rejected and not executed.
+
+Examples:
+  nats-ring consistency quorum
+  nats-ring consistency eventual --json | jq .changed";
+pub(super) const ON_LOSS_EXAMPLES: &str = "\
+Applies to a partition that has lost all its replicas:
+  accept    the partition restarts empty
+  wait      the partition is unavailable until you run `on-loss accept`, then restarts empty
+Waiting does not recover lost data; it makes sure that you notice the loss.
+
+Examples:
+  nats-ring on-loss wait
+  nats-ring on-loss accept                        # also restarts partitions that are waiting now";
+
+pub(super) const DEFAULT_TTL_EXAMPLES: &str = "\
+Applies to entries that are written without a TTL from now on. Existing entries do not change. To
+keep one entry from expiring, write it and then run `nats-ring persist KEY`.
+
+Examples:
+  nats-ring default-ttl                           # show the current setting
+  nats-ring default-ttl 24h
+  nats-ring default-ttl 30m --sliding             # expire 30 minutes after the last read
+  nats-ring default-ttl none";
+
+pub(super) const READ_FROM_EXAMPLES: &str = "\
+Applies to HTTP and NATS reads at eventual consistency that do not set their own read preference. A
+replica may lack the owner's latest writes; its response is marked as a replica read.
+
+Examples:
+  nats-ring read-from                             # show the current setting
+  nats-ring read-from nearest                     # use the receiving node's replica, if it has one
+  nats-ring read-from available                   # use a replica if the owner does not respond";
+
+#[derive(Args)]
+pub(in crate::cli) struct ReadFromArgs {
+    /// Read preference: owner, available, nearest or any; omit to show the current setting
+    #[arg(value_name = "PREFERENCE")]
+    from: Option<ReadFrom>,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct DefaultTtlArgs {
+    /// Default TTL, such as 24h, or none; omit to show the current setting
+    #[arg(value_name = "DURATION")]
+    ttl: Option<String>,
+    /// Restart the TTL each time the value is read
+    #[arg(long, requires = "ttl")]
+    sliding: bool,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct ReplicasArgs {
+    /// Replicas per partition, including the owner: 1 to 7
+    #[arg(value_name = "COUNT", allow_negative_numbers = true)]
+    replicas: Factor,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct ConsistencyArgs {
+    /// Consistency level: eventual, quorum or strong
+    #[arg(value_name = "LEVEL")]
+    consistency: Consistency,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct OnLossArgs {
+    /// Policy: accept or wait
+    #[arg(value_name = "POLICY")]
+    on_loss: OnLoss,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+pub(super) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
+    let describe = |ttl: Option<Duration>, sliding| match ttl {
+        Some(ttl) if sliding => {
+            format!("entries written without a TTL expire {} after the last read", humantime::format_duration(ttl))
+        }
+        Some(ttl) => format!("entries written without a TTL expire after {}", humantime::format_duration(ttl)),
+        None => "entries written without a TTL never expire".to_owned(),
+    };
+    let wanted = match args.ttl.as_deref() {
+        None => {
+            let admin = args.change.admin().await?;
+            let (ttl, sliding) = (admin.default_ttl().await?, admin.is_ttl_sliding().await?);
+            let seconds = ttl.map(|ttl| ttl.as_secs_f64());
+            return args
+                .change
+                .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &describe(ttl, sliding));
+        }
+        Some("none") => None,
+        Some(text) => {
+            Some(entry::ttl(text).map_err(|why| Failure::new(Code::Usage, format!("invalid TTL '{text}': {why}")))?)
+        }
+    };
+    let admin = args.change.admin().await?;
+    let change = match wanted {
+        Some(ttl) if args.sliding => admin.set_sliding_ttl(ttl).await?,
+        _ => admin.set_default_ttl(wanted).await?,
+    };
+    args.change.report(&admin, &change, &describe(wanted, args.sliding)).await
+}
+
+pub(super) async fn read_from(args: ReadFromArgs) -> CommandResult {
+    let describe = |from: ReadFrom| format!("default read preference: {from}");
+    let admin = args.change.admin().await?;
+    let Some(from) = args.from else {
+        let from = admin.reads_from().await?;
+        return args.change.show(&serde_json::json!({ "read_from": from }), &describe(from));
+    };
+    let change = admin.set_reads_from(from).await?;
+    args.change.report(&admin, &change, &describe(from)).await
+}
+
+pub(super) async fn replicas(args: ReplicasArgs) -> CommandResult {
+    let admin = args.change.admin().await?;
+    let change = admin.set_replicas(args.replicas).await?;
+    let what = match args.replicas.get() {
+        1 => "1 replica per partition: the owner only".to_owned(),
+        copies => format!("{copies} replicas per partition, including the owner"),
+    };
+    args.change.report(&admin, &change, &what).await
+}
+
+pub(super) async fn consistency(args: ConsistencyArgs) -> CommandResult {
+    let admin = args.change.admin().await?;
+    let change = admin.set_consistency(args.consistency).await?;
+    let what = format!("default consistency level: {}", args.consistency);
+    args.change.report(&admin, &change, &what).await
+}
+
+pub(super) async fn on_loss(args: OnLossArgs) -> CommandResult {
+    let admin = args.change.admin().await?;
+    let change = admin.set_on_loss(args.on_loss).await?;
+    let what = match args.on_loss {
+        OnLoss::Accept => "a partition that loses all its replicas restarts empty",
+        OnLoss::Wait => "a partition that loses all its replicas is unavailable until you accept the loss",
+    };
+    args.change.report(&admin, &change, what).await
+}

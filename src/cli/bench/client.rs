@@ -1,0 +1,180 @@
+//! The benchmark's clients: the library, plain NATS messages, or HTTP.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::ValueEnum;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::http_client::NodeHttpClient;
+use crate::cli::common::client::ClientArgs;
+use super::measurements::BenchOutcome;
+use super::workload::BenchRequest;
+use crate::cache::{CacheClient, Limits};
+use crate::client::{ClientError, RingClient};
+use crate::rpc::{Bus, subject};
+use crate::types::{Consistency, RingName};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(in crate::cli) enum FrontKind {
+    /// The Rust client library, which sends each request directly to the key's owner
+    Library,
+    /// JSON requests over NATS, received by any node
+    Nats,
+    /// HTTP requests to all nodes in turn, over keep-alive connections
+    Http,
+}
+
+/// A connected client of one kind.
+pub(super) enum BenchClient {
+    Library(CacheClient),
+    Nats { bus: Arc<dyn Bus>, ring: RingName, consistency: Option<Consistency> },
+    Http { http: NodeHttpClient, nodes: Vec<String>, next: AtomicUsize },
+}
+
+impl BenchClient {
+    pub(super) async fn open(
+        kind: FrontKind,
+        client: &ClientArgs,
+        consistency: Option<Consistency>,
+        (at, token): (&[String], Option<&str>),
+    ) -> Result<Self, Failure> {
+        Ok(match kind {
+            FrontKind::Library => {
+                let ring = RingClient::connect(client.connect_options()?, client.platform.clone()).await;
+                let ring = ring.map_err(|error| match error {
+                    ClientError::Connect(error) => error.into(),
+                    error => Failure::new(Code::NoRing, error.to_string()),
+                })?;
+                let cache =
+                    CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(REQUEST_TIMEOUT, REQUEST_TIMEOUT);
+                Self::Library(match consistency {
+                    Some(consistency) => cache.with_consistency(consistency),
+                    None => cache,
+                })
+            }
+            FrontKind::Nats => Self::Nats { bus: client.bus().await?, ring: client.platform.clone(), consistency },
+            FrontKind::Http => {
+                let nodes = match at {
+                    [] => nodes_of_ring(client).await?,
+                    at => at.to_vec(),
+                };
+                let token = token.map(|token| ("authorization", format!("Bearer {token}")));
+                let level = consistency.map(|level| ("consistency", level.to_string()));
+                let headers = token.into_iter().chain(level);
+                let http = headers
+                    .fold(NodeHttpClient::new(REQUEST_TIMEOUT), |http, (name, value)| http.with_header(name, value));
+                for node in &nodes {
+                    check(&http, node, client).await?;
+                }
+                Self::Http { http, nodes, next: AtomicUsize::new(0) }
+            }
+        })
+    }
+
+    /// Sends one request. A written entry expires after `ttl`.
+    pub(super) async fn send(
+        &self,
+        request: &BenchRequest,
+        value: &Bytes,
+        ttl: Duration,
+    ) -> Result<BenchOutcome, String> {
+        match self {
+            Self::Library(cache) => by_library(cache, request, value, ttl).await,
+            Self::Nats { bus, ring, consistency } => {
+                let raw = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
+                let (operation, body) = match request {
+                    BenchRequest::Read(key) => ("get", json!({ "key": key, "consistency": consistency })),
+                    BenchRequest::Write(key) => {
+                        let body =
+                            json!({ "key": key, "value": raw()?, "ttl": ttl.as_secs(), "consistency": consistency });
+                        ("set", body)
+                    }
+                };
+                let (subject, body) = (subject::entry(ring, operation), body.to_string().into());
+                let answer = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
+                read_json(&answer.map_err(|error| error.to_string())?.payload)
+            }
+            Self::Http { http, nodes, next } => {
+                let node = &nodes[next.fetch_add(1, Ordering::Relaxed) % nodes.len()];
+                let answer = match request {
+                    BenchRequest::Read(key) => http.get(node, &format!("/v1/keys/{key}")).await,
+                    BenchRequest::Write(key) => {
+                        let path = format!("/v1/keys/{key}?ttl={}", ttl.as_secs());
+                        http.put(node, &path, value.clone()).await
+                    }
+                }?;
+                match answer.status {
+                    200..=299 => Ok(BenchOutcome::Done),
+                    404 => Ok(BenchOutcome::NotFound),
+                    _ => Err(reason(&answer.body)),
+                }
+            }
+        }
+    }
+}
+
+/// The HTTP addresses that the nodes advertise.
+async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, Failure> {
+    let overview = client.admin().await?.overview(Duration::ZERO).await?;
+    let nodes: Vec<String> = overview.nodes.into_iter().filter_map(|node| node.http).collect();
+    if nodes.is_empty() {
+        return Err(Failure::new(Code::NoRing, "no node of the ring serves HTTP: start one with --http"));
+    }
+    Ok(nodes)
+}
+
+/// Checks that the address reaches this ring. From this host it may be unreachable, or belong to another ring.
+async fn check(http: &NodeHttpClient, node: &str, client: &ClientArgs) -> Result<(), Failure> {
+    let answer = http.get(node, "/stats").await;
+    let ring = answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
+    if ring.is_some_and(|stats| stats["ring"]["name"].as_str() == Some(client.platform.as_str())) {
+        return Ok(());
+    }
+    let ring = &client.platform;
+    let message = format!(
+        "no node of the ring '{ring}' responds at http://{node}: pass addresses that are reachable from here with \
+         --http-at, and the token with --http-token if the nodes require one"
+    );
+    Err(Failure::new(Code::NoRing, message))
+}
+
+async fn by_library(
+    cache: &CacheClient,
+    request: &BenchRequest,
+    value: &Bytes,
+    ttl: Duration,
+) -> Result<BenchOutcome, String> {
+    match request {
+        BenchRequest::Read(key) => {
+            let reply = cache.get(key.clone().into()).await.map_err(|error| error.to_string())?;
+            Ok(if reply.found.is_some() { BenchOutcome::Done } else { BenchOutcome::NotFound })
+        }
+        BenchRequest::Write(key) => {
+            cache.set(key.clone().into(), value.clone(), Some(ttl)).await.map_err(|error| error.to_string())?;
+            Ok(BenchOutcome::Done)
+        }
+    }
+}
+
+fn read_json(payload: &[u8]) -> Result<BenchOutcome, String> {
+    let answer: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
+    match answer.get("error") {
+        Some(_) => Err(reason(payload)),
+        None if answer["found"] == json!(false) => Ok(BenchOutcome::NotFound),
+        None => Ok(BenchOutcome::Done),
+    }
+}
+
+/// Formats the message and code of a JSON error response.
+fn reason(body: &[u8]) -> String {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    let of = |field: &str| body["error"][field].as_str().unwrap_or("not reported");
+    format!("{} ({})", of("message"), of("code"))
+}

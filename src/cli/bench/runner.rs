@@ -1,0 +1,126 @@
+//! Paces the benchmark, at a fixed concurrency or a fixed rate.
+//!
+//! At a fixed rate, latency is measured from when a request was due, so it includes waiting behind slow responses.
+//! Otherwise one slow response would hide all the requests that should have been sent meanwhile (coordinated omission).
+#![allow(clippy::disallowed_methods)] // Benchmark timing does not affect the ring's decisions.
+
+use std::cell::RefCell;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::stream::{self, StreamExt, TryStreamExt};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::time::Instant;
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::output::CommandResult;
+use super::measurements::Measurements;
+use super::client::BenchClient;
+use super::workload::{BenchRequest, Workload};
+
+/// How long the entries outlive the measurement.
+const TTL_MARGIN: Duration = Duration::from_secs(300);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Concurrent requests while the keys are stored.
+const FILL_CONCURRENCY: usize = 128;
+
+/// The concurrency, rate and duration of a run.
+pub(super) struct BenchPace {
+    pub(super) in_flight: u32,
+    /// Requests per second; `None` for as many as possible.
+    pub(super) rate: Option<u32>,
+    pub(super) duration: Duration,
+}
+
+type ProgressFn<'a> = &'a mut dyn FnMut(&str) -> CommandResult;
+
+/// Stores every key once.
+pub(super) async fn fill(
+    front: &BenchClient,
+    load: &Workload,
+    duration: Duration,
+    progress: ProgressFn<'_>,
+) -> CommandResult {
+    let (ttl, stored) = (duration + TTL_MARGIN, AtomicU64::new(0));
+    let filling = stream::iter((0..load.keys).map(Ok)).try_for_each_concurrent(FILL_CONCURRENCY, |number| {
+        let stored = &stored;
+        async move {
+            front.send(&BenchRequest::Write(load.key(number)), &load.value, ttl).await?;
+            stored.fetch_add(1, Ordering::Relaxed);
+            Ok::<(), String>(())
+        }
+    });
+    let text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), load.keys);
+    let filled = with_progress(filling, progress, text).await?;
+    filled.map_err(|error| Failure::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
+}
+
+/// Sends requests for the duration of the run and returns their measurements.
+pub(super) async fn measure(
+    front: &BenchClient,
+    load: &Workload,
+    pace: &BenchPace,
+    progress: ProgressFn<'_>,
+) -> CommandResult<Measurements> {
+    // Shared by all clients and created before the clock starts: histograms are large, and allocating them would count
+    // as the ring's latency.
+    let measurements = RefCell::new(
+        Measurements::new().map_err(|error| Failure::internal("cannot create the latency histograms", error))?,
+    );
+    let (began, sent) = (Instant::now(), AtomicU64::new(0));
+    let clients = stream::iter(0..pace.in_flight)
+        .for_each_concurrent(None, |_| client(front, load, pace, (began, &sent, &measurements)));
+    let text = || {
+        let (seconds, answered) = (began.elapsed().as_secs_f64(), measurements.borrow().succeeded());
+        format!("{seconds:.0} s  {:.0} requests/s", answered as f64 / seconds)
+    };
+    with_progress(clients, progress, text).await?;
+    measurements.borrow_mut().elapsed = began.elapsed();
+    Ok(measurements.into_inner())
+}
+
+/// Sends requests one at a time until the run ends.
+async fn client(
+    front: &BenchClient,
+    load: &Workload,
+    pace: &BenchPace,
+    (began, sent, measurements): (Instant, &AtomicU64, &RefCell<Measurements>),
+) {
+    let mut rng = SmallRng::from_rng(&mut rand::rng());
+    let (end, ttl) = (began + pace.duration, pace.duration + TTL_MARGIN);
+    loop {
+        let due = match pace.rate {
+            Some(rate) => {
+                let number = sent.fetch_add(1, Ordering::Relaxed);
+                let due = began + Duration::from_secs_f64(number as f64 / f64::from(rate));
+                tokio::time::sleep_until(due.min(end)).await;
+                due
+            }
+            None => Instant::now(),
+        };
+        if due >= end || Instant::now() >= end {
+            return;
+        }
+        let request = load.next_request(&mut rng);
+        let answer = front.send(&request, &load.value, ttl).await;
+        measurements.borrow_mut().count(&request, due.elapsed(), answer);
+    }
+}
+
+/// Awaits `work` and reports its progress periodically.
+async fn with_progress<T>(
+    work: impl Future<Output = T>,
+    progress: ProgressFn<'_>,
+    text: impl Fn() -> String,
+) -> CommandResult<T> {
+    let mut every = tokio::time::interval(PROGRESS_INTERVAL);
+    tokio::pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return Ok(done),
+            _ = every.tick() => progress(&text())?,
+        }
+    }
+}

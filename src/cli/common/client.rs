@@ -1,0 +1,330 @@
+//! The options that all client commands share (ring, NATS connection, output format), and sending one request to the
+//! ring.
+//!
+//! Start at `ClientArgs::request`. Every attempt of a request has the same request ID, so a write is executed once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Args, ColorChoice};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::exit::{Code, Failure};
+use super::nats_args::NatsArgs;
+use super::status_text::while_suspended;
+use super::output::Output;
+use crate::admin::Admin;
+use crate::cache::table::find;
+use crate::connect::{ConnectOptions, Connection};
+use crate::rpc::nats::NatsBus;
+use crate::rpc::status::Suspended;
+use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RequestError, cause, subject};
+use crate::types::{Chance, ErrorCode, Executed, NodeName, RequestId, RingName};
+
+/// Default for `--timeout`.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Tells a node how long to wait for an owner, in milliseconds.
+const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
+/// How long to wait for a response before sending a second attempt.
+const RESEND_AFTER: Duration = Duration::from_secs(1);
+/// Polling interval while another caller loads the entry.
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A node's timeout is this much shorter than the client's, so that its error arrives in time.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
+
+#[derive(Args, Clone)]
+pub(super) struct ClientArgs {
+    /// Ring name
+    #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME", default_value = "cache-platform")]
+    pub(super) platform: RingName,
+    /// Print JSON, one document per line
+    #[arg(long)]
+    pub(super) json: bool,
+    /// Timeout for connecting and for each response, such as 500ms [default: 5s]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub(super) timeout: Option<Duration>,
+    /// When to use colour; auto means on a terminal unless NO_COLOR is set
+    #[arg(long, value_name = "WHEN", default_value = "auto")]
+    pub(super) color: ColorChoice,
+    #[command(flatten)]
+    nats: NatsArgs,
+}
+
+impl ClientArgs {
+    pub(super) fn output(&self) -> Output {
+        Output::stdout(self.json, self.color)
+    }
+
+    /// The timeout for connecting to NATS and for each response.
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(TIMEOUT)
+    }
+
+    pub(super) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
+        self.nats.clone().connect_options(self.timeout())
+    }
+
+    /// Connects to NATS.
+    pub(super) async fn connect(&self) -> Result<Connection, Failure> {
+        Ok(Connection::open(&self.connect_options()?).await?)
+    }
+
+    /// Connects without requiring JetStream, because nodes can respond while it is unavailable.
+    async fn connect_core(&self) -> Result<Connection, Failure> {
+        Ok(Connection::open_core(&self.connect_options()?).await?)
+    }
+
+    /// Opens the ring's admin interface.
+    pub(super) async fn admin(&self) -> Result<Admin, Failure> {
+        let admin = Admin::open(&self.connect().await?, &self.platform).await?;
+        Ok(admin.with_timeout(self.timeout()))
+    }
+
+    /// Opens a core NATS bus.
+    pub(super) async fn bus(&self) -> Result<Arc<dyn Bus>, Failure> {
+        Ok(Arc::new(NatsBus::new(self.connect_core().await?)))
+    }
+
+    /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.
+    pub(super) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, Failure> {
+        let bus = NatsBus::new(self.connect_core().await?);
+        let timeout = self.timeout();
+        let node_timeout = timeout.saturating_sub(TIMEOUT_MARGIN).max(timeout / 2);
+        let headers = vec![
+            (TIMEOUT_HEADER.to_owned(), node_timeout.as_millis().max(1).to_string()),
+            // All attempts share one request ID, so a write is executed once.
+            (REQUEST_ID_HEADER.to_owned(), RequestId::draw(&Chance::real()).to_string()),
+        ];
+        let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
+        let request = Message { payload: Bytes::from(body), ..request };
+        let mut answer = send_with_retries(&bus, request.clone(), timeout).await;
+        if is_loading(&answer) {
+            // The owner waits only briefly for a load, so poll.
+            let loaded = async {
+                while is_loading(&answer) {
+                    tokio::time::sleep(LOAD_POLL_INTERVAL).await;
+                    answer = send_with_retries(&bus, request.clone(), timeout).await;
+                }
+            };
+            let _ = tokio::time::timeout(timeout, loaded).await;
+        }
+        let reads =
+            matches!(operation, "keys" | "count" | "hot" | "stats") || find(operation).is_ok_and(|spec| spec.reads);
+        parse_response(operation, answer.map_err(|error| self.no_response_failure(&error, reads))?)
+    }
+
+    /// Adds a node's own status to a failure to read the ring's bucket, because nodes may still serve while JetStream
+    /// is unavailable.
+    pub(super) async fn with_node_status(&self, failure: Failure) -> Failure {
+        #[derive(Deserialize)]
+        struct NodeStatsResponse {
+            node: NodeStatusFields,
+        }
+        #[derive(Deserialize)]
+        struct NodeStatusFields {
+            name: NodeName,
+            phase: String,
+            suspended: Option<Suspended>,
+        }
+        if failure.code != Code::Nats {
+            return failure;
+        }
+        let Ok(answer) = self.request("stats", String::new()).await else { return failure };
+        let Ok(NodeStatsResponse { node }) = serde_json::from_str(answer.get()) else { return failure };
+        let does = node.suspended.map_or(String::new(), |suspended| format!(", {}", while_suspended(suspended)));
+        Failure::new(failure.code, format!("{}; node '{}' reports: {}{does}", failure.message, node.name, node.phase))
+    }
+
+    fn no_response_failure(&self, error: &RequestError, reads: bool) -> Failure {
+        match error {
+            RequestError::NoResponders(_) => Failure::new(
+                Code::NoRing,
+                format!("no node of ring '{}' responds: check --platform and --nats, or start a node", self.platform),
+            ),
+            RequestError::Timeout(_, waited) if reads => {
+                Failure::new(Code::Unknown, format!("no response within {waited:?}: retry with a longer --timeout"))
+            }
+            // A frozen node forwards the request when it resumes, so reading the key now proves nothing.
+            RequestError::Timeout(_, waited) => Failure::new(
+                Code::Unknown,
+                format!(
+                    "no response within {waited:?}; the request may have been executed or may still be executed \
+                     later: retry (with a longer --timeout) only if executing it twice is harmless"
+                ),
+            ),
+            RequestError::NotSent(error @ BusError::TooLarge { .. }) => {
+                Failure::new(Code::Usage, format!("request not sent: {error}: use a smaller value"))
+            }
+            RequestError::NotSent(error) => {
+                Failure::new(Code::TryAgain, format!("request not sent: {error}: try again"))
+            }
+        }
+    }
+}
+
+/// Sends the request, and sends it again after one second, two more seconds and so on, because NATS may deliver it to a
+/// frozen or partitioned node.
+async fn send_with_retries(bus: &dyn Bus, request: Message, timeout: Duration) -> Result<Message, RequestError> {
+    let (mut attempts, mut wait, mut left) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
+    let mut best: Option<Result<Message, RequestError>> = None;
+    loop {
+        let Message { subject, headers, payload, .. } = request.clone();
+        attempts.push(async move { bus.request(&subject, headers, payload, left).await });
+        let again = tokio::time::sleep(wait.min(left));
+        tokio::pin!(again);
+        loop {
+            tokio::select! {
+                Some(answer) = attempts.next() => {
+                    if best.as_ref().is_none_or(|best| rank(&answer) > rank(best)) {
+                        best = Some(answer);
+                    }
+                    // While another attempt is in flight, only a definitive response ends the wait.
+                    if let Some(best) = best.take_if(|best| attempts.is_empty() || rank(best) == RANK_DEFINITIVE) {
+                        return best;
+                    }
+                }
+                () = &mut again, if left > wait => break,
+            }
+        }
+        left = left.saturating_sub(wait);
+        wait *= 2;
+    }
+}
+
+/// Whether another caller is loading the entry.
+fn is_loading(answer: &Result<Message, RequestError>) -> bool {
+    let body = answer.as_ref().ok().and_then(|answer| serde_json::from_slice(&answer.payload).ok());
+    body.is_some_and(|ErrorBody { error }| error.code == ErrorCode::Loading.as_str())
+}
+
+const RANK_DEFINITIVE: u8 = 3;
+
+/// Ranks an attempt's result by how much it reveals. That a later attempt was not executed says nothing about earlier
+/// ones.
+fn rank(answer: &Result<Message, RequestError>) -> u8 {
+    let is_gone = |body: ErrorBody| body.error.code == ErrorCode::AnswerGone.as_str();
+    match answer {
+        // The original response may still be in flight.
+        Ok(answer) if serde_json::from_slice(&answer.payload).is_ok_and(is_gone) => 2,
+        Ok(_) => RANK_DEFINITIVE,
+        Err(RequestError::Timeout(..)) => 1,
+        Err(_) => 0,
+    }
+}
+
+#[derive(Deserialize)]
+struct ErrorBody {
+    error: ErrorText,
+}
+
+#[derive(Deserialize)]
+struct ErrorText {
+    code: String,
+    message: String,
+}
+
+/// Returns the JSON of a response, or the error that it reports.
+fn parse_response(operation: &str, answer: Message) -> Result<Box<RawValue>, Failure> {
+    if let Ok(ErrorBody { error }) = serde_json::from_slice(&answer.payload) {
+        return Err(failure_from_error(operation, &error));
+    }
+    serde_json::from_slice(&answer.payload).map_err(|error| {
+        Failure::internal("the response is not JSON (another service may be using the ring's subjects)", error)
+    })
+}
+
+/// The error's code decides the exit code. A verdict and advice are added only if the message has none.
+fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) -> Failure {
+    let known = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
+    let (exit, verdict, advice) = match (known, known.executed()) {
+        (ErrorCode::NotFound, _) => (Code::NotFound, None, "check the name"),
+        (ErrorCode::PreconditionFailed, _) => (Code::TryAgain, Some("not executed"), "read the entry again"),
+        (ErrorCode::Internal, _) => (Code::Internal, None, "see the log of the node that responded"),
+        (_, Executed::No) => (Code::Usage, None, "correct the request"),
+        (_, Executed::NotNow) => (Code::TryAgain, Some("not executed"), "safe to retry"),
+        (_, Executed::Before) => (Code::Unknown, Some("already executed"), "read the entry to see the result"),
+        (_, Executed::Perhaps) => {
+            (Code::Unknown, Some("may have been executed"), "retry only if executing it twice is harmless")
+        }
+    };
+    let is_verdict =
+        |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
+    let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
+        || message.split("; ").skip(1).any(|clause| !is_verdict(clause));
+    let is_current = message.starts_with("not executed: ") || message.contains("been applied");
+    if operation == "invalidate" && exit == Code::TryAgain && !is_current {
+        // Earlier releases report the verdict of one partition as that of the whole invalidation.
+        let hint = "the invalidation may have been applied to some partitions and should be repeated";
+        return Failure::new(exit, format!("{} ({code}): {hint}", cause(message)));
+    }
+    let hints = [verdict.filter(|_| !is_verdict(message)), Some(advice).filter(|_| !has_advice)];
+    let hint = hints.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let separator = if hint.is_empty() { "" } else { ": " };
+    Failure::new(exit, format!("{message} ({code}){separator}{hint}"))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn read(payload: &'static str) -> Result<Box<RawValue>, Failure> {
+        parse_response("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
+    }
+
+    #[test]
+    fn a_response_is_returned_unchanged() {
+        let text = r#"{"found":true,"value":12345678901234567890.10}"#;
+        assert_eq!(read(text).unwrap().get(), text);
+    }
+
+    #[test]
+    fn each_error_has_an_exit_code_that_says_whether_it_was_executed() {
+        for (code, exit) in [
+            ("bad_request", Code::Usage),
+            ("too_large", Code::Usage),
+            ("not_found", Code::NotFound),
+            ("precondition_failed", Code::TryAgain),
+            ("overloaded", Code::TryAgain),
+            ("unavailable", Code::TryAgain),
+            ("not_enough_replicas", Code::TryAgain),
+            ("unknown", Code::Unknown),
+            ("internal", Code::Internal),
+        ] {
+            let body = serde_json::json!({ "error": { "code": code, "message": "it\nis so" } }).to_string();
+            let failure = read(Box::leak(body.into_boxed_str())).unwrap_err();
+            assert_eq!(failure.code, exit, "{code}");
+            assert_eq!(failure.to_string().lines().count(), 1, "{failure}");
+        }
+        assert_eq!(read("hello").unwrap_err().code, Code::Internal);
+    }
+
+    #[test]
+    fn the_verdict_and_the_advice_appear_once() {
+        for (code, message, hint) in [
+            ("precondition_failed", "not executed: the key exists", ": read the entry again"),
+            ("precondition_failed", "the key exists; nothing was executed", ": read the entry again"),
+            ("unavailable", "not executed: no owner; safe to retry", ""),
+            ("unavailable", "no owner", ": not executed, safe to retry"),
+            ("unknown", "outcome unknown: no response; read the key before retrying", ""),
+            ("unknown", "no response", ": may have been executed, retry only if executing it twice is harmless"),
+            ("bad_request", "the prefix is empty; use all", ""),
+        ] {
+            let failure = failure_from_error("set", &ErrorText { code: code.to_owned(), message: message.to_owned() });
+            assert_eq!(failure.message, format!("{message} ({code}){hint}"));
+        }
+    }
+
+    #[test]
+    fn a_partly_applied_invalidation_is_never_reported_as_not_executed() {
+        let partly = "the invalidation may have been applied to some partitions and should be repeated";
+        for message in [format!("{partly}: no owner"), "no owner; nothing was executed".to_owned()] {
+            let text = failure_from_error("invalidate", &ErrorText { code: "unavailable".to_owned(), message }).message;
+            assert!(text.matches(partly).count() == 1 && !text.contains("executed"), "{text}");
+        }
+    }
+}

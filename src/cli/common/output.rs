@@ -1,0 +1,348 @@
+//! Command output: text or JSON, with or without colour, to any writer.
+//!
+//! A failed write returns a [`Stop`]. A closed pipe, as with `| head`, stops the command but is not a failure.
+
+use std::io::{self, IsTerminal, Write};
+
+use anstyle::Style;
+use clap::ColorChoice;
+use serde::Serialize;
+
+use super::exit::Failure;
+use crate::admin::AdminError;
+
+/// Erases the terminal's current line.
+const ERASE_LINE: &str = "\r\x1b[2K";
+
+/// Why a command stopped early.
+#[derive(Debug)]
+pub(super) enum Stop {
+    Failed(Failure),
+    /// The reader of the output has closed the pipe.
+    PipeClosed,
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<AdminError> for Stop {
+    fn from(error: AdminError) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl From<io::Error> for Stop {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self::PipeClosed,
+            _ => Self::Failed(Failure::internal("cannot write the output", error)),
+        }
+    }
+}
+
+/// The result of a command or one of its steps.
+pub(super) type CommandResult<T = ()> = Result<T, Stop>;
+
+/// Escapes control characters, except newlines and tabs.
+pub(super) fn printable(text: &str) -> String {
+    let is_harmless = |c: char| !c.is_control() || matches!(c, '\n' | '\t');
+    text.chars().map(|c| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() }).collect()
+}
+
+/// Maximum length of a key in a table cell.
+const CELL_MAX_CHARS: usize = 80;
+
+/// Like `one_line`, but truncates long text.
+pub(super) fn truncated_line(text: &str) -> String {
+    match text.char_indices().nth(CELL_MAX_CHARS) {
+        Some((end, _)) => one_line(&text[..end]) + "…",
+        None => one_line(text),
+    }
+}
+
+/// Escapes untrusted text so that it can neither control the terminal nor pass for another line.
+pub(super) fn one_line(text: &str) -> String {
+    // Bidirectional text controls.
+    let is_bidi_control =
+        |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_harmless = |c: char| !c.is_control() && !is_bidi_control(c) && !matches!(c, '\u{2028}' | '\u{2029}');
+    let shown = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
+    text.chars().map(shown).collect()
+}
+
+/// A command's output.
+pub(super) struct Output {
+    writer: Box<dyn Write>,
+    /// Whether to print JSON.
+    pub(super) json: bool,
+    /// Whether to use colour.
+    pub(super) colour: bool,
+    /// Whether progress is redrawn in place.
+    redraw: bool,
+    /// The progress line currently on screen.
+    drawn: String,
+}
+
+impl Output {
+    /// The process's standard output.
+    pub(super) fn stdout(json: bool, colour: ColorChoice) -> Self {
+        let terminal = io::stdout().is_terminal();
+        let given = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let colour = match colour {
+            ColorChoice::Always => true,
+            ColorChoice::Never => false,
+            ColorChoice::Auto => terminal && !given("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb"),
+        };
+        Self::to(Box::new(io::stdout()), json, colour, terminal)
+    }
+
+    /// Writes to any writer.
+    pub(super) fn to(to: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
+        Self { writer: to, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
+    }
+
+    /// Prints one line.
+    pub(super) fn line(&mut self, text: &str) -> CommandResult {
+        if !self.drawn.is_empty() {
+            self.drawn.clear();
+            write!(self.writer, "{ERASE_LINE}")?;
+        }
+        writeln!(self.writer, "{text}")?;
+        Ok(self.writer.flush()?)
+    }
+
+    /// Prints a stored value. On a terminal, control characters are escaped.
+    pub(super) fn value(&mut self, text: &str) -> CommandResult {
+        if self.redraw { self.line(&printable(text)) } else { self.line(text) }
+    }
+
+    /// Writes raw bytes, without a trailing newline.
+    pub(super) fn bytes(&mut self, bytes: &[u8]) -> CommandResult {
+        self.writer.write_all(bytes)?;
+        Ok(self.writer.flush()?)
+    }
+
+    /// One JSON document, on one line.
+    pub(super) fn document(&mut self, document: &impl Serialize) -> CommandResult {
+        let text = serde_json::to_string(document)
+            .map_err(|error| Failure::internal("cannot encode the response as JSON", error))?;
+        self.line(&text)
+    }
+
+    /// Shows progress by overwriting the previous progress line, or on a new line if the output is not a terminal.
+    pub(super) fn progress(&mut self, text: &str) -> CommandResult {
+        if !self.redraw {
+            return self.line(text);
+        }
+        if self.drawn != text {
+            text.clone_into(&mut self.drawn);
+            write!(self.writer, "{ERASE_LINE}{text}")?;
+            self.writer.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Whether [`Self::progress`] overwrites its previous line, and so can be called frequently.
+    pub(super) fn redraws(&self) -> bool {
+        self.redraw
+    }
+
+    /// Applies the style if colour is enabled.
+    pub(super) fn paint(&self, style: Style, text: &str) -> String {
+        if self.colour { format!("{style}{text}{style:#}") } else { text.to_owned() }
+    }
+
+    /// Prints a table, with two spaces between columns.
+    pub(super) fn table(&mut self, table: &Table) -> CommandResult {
+        for line in table.lines(self.colour) {
+            self.line(&line)?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Output {
+    /// Ends the progress line, so that later output such as an error starts on its own line.
+    fn drop(&mut self) {
+        if !self.drawn.is_empty() {
+            let _ = writeln!(self.writer).and_then(|()| self.writer.flush());
+        }
+    }
+}
+
+pub(super) struct TableCell {
+    text: String,
+    style: Style,
+    right: bool,
+}
+
+impl TableCell {
+    /// A right-aligned number.
+    pub(super) fn number(number: impl std::fmt::Display) -> Self {
+        Self { text: number.to_string(), style: Style::new(), right: true }
+    }
+
+    pub(super) fn styled(self, style: Style) -> Self {
+        Self { style, ..self }
+    }
+}
+
+impl<T: Into<String>> From<T> for TableCell {
+    fn from(text: T) -> Self {
+        Self { text: text.into(), style: Style::new(), right: false }
+    }
+}
+
+/// Rows of cells.
+#[derive(Default)]
+pub(super) struct Table {
+    rows: Vec<Vec<TableCell>>,
+}
+
+impl Table {
+    /// Creates a table with a header row.
+    pub(super) fn titled(titles: &[&str]) -> Self {
+        let titles = titles.iter().map(|title| TableCell::from(*title).styled(Style::new().dimmed())).collect();
+        Self { rows: vec![titles] }
+    }
+
+    /// Appends a row.
+    pub(super) fn row(&mut self, cells: Vec<TableCell>) {
+        self.rows.push(cells);
+    }
+
+    /// Renders the table. A column that contains numbers is right-aligned, including its header.
+    fn lines(&self, colour: bool) -> Vec<String> {
+        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
+        let cells = |column: usize| self.rows.iter().filter_map(move |row| row.get(column));
+        let widths: Vec<usize> =
+            (0..columns).map(|c| cells(c).map(|cell| cell.text.chars().count()).max().unwrap_or(0)).collect();
+        let right: Vec<bool> = (0..columns).map(|c| cells(c).any(|cell| cell.right)).collect();
+        let line = |row: &Vec<TableCell>| {
+            let mut line = String::new();
+            for (column, cell) in row.iter().enumerate() {
+                let gap = widths[column] - cell.text.chars().count();
+                let style = cell.style;
+                let text = if colour { format!("{style}{}{style:#}", cell.text) } else { cell.text.clone() };
+                let (before, after) = if right[column] { (gap, 0) } else { (0, gap) };
+                line.push_str(&format!("{:before$}{text}{:after$}  ", "", ""));
+            }
+            line.trim_end().to_owned()
+        };
+        self.rows.iter().map(line).collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+pub(super) mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use anstyle::AnsiColor;
+
+    use super::*;
+
+    /// Captures output for assertions.
+    #[derive(Clone, Default)]
+    pub(in super::super) struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
+
+    impl CapturedOutput {
+        pub(in super::super) fn text(&self) -> String {
+            String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+        }
+
+        /// An output that writes here.
+        pub(in super::super) fn output(&self, json: bool, colour: bool, redraw: bool) -> Output {
+            Output::to(Box::new(self.clone()), json, colour, redraw)
+        }
+    }
+
+    impl Write for CapturedOutput {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().unwrap().write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// A pipe whose reader has closed it.
+    struct ClosedPipe;
+
+    impl Write for ClosedPipe {
+        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+            Err(io::ErrorKind::BrokenPipe.into())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn table() -> Table {
+        let mut table = Table::titled(&["node", "held"]);
+        table.row(vec![TableCell::from("a").styled(AnsiColor::Green.on_default()), TableCell::number(7)]);
+        table.row(vec!["longer".into(), TableCell::number(21)]);
+        table
+    }
+
+    #[test]
+    fn columns_line_up_and_numbers_are_right_aligned() {
+        assert_eq!(table().lines(false), ["node    held", "a          7", "longer    21"]);
+    }
+
+    #[test]
+    fn colour_changes_no_column() {
+        let coloured = table().lines(true);
+        assert!(coloured[1].contains("\u{1b}[32ma\u{1b}[0m"), "{coloured:?}");
+        let mut plain = String::new();
+        let mut escaped = false;
+        for c in coloured[1].chars() {
+            match c {
+                '\u{1b}' => escaped = true,
+                'm' if escaped => escaped = false,
+                c if !escaped => plain.push(c),
+                _ => {}
+            }
+        }
+        assert_eq!(plain, "a          7");
+    }
+
+    #[test]
+    fn terminal_control_characters_are_escaped() {
+        assert!(!printable("\u{1b}[2Jgone").contains('\u{1b}'));
+        assert_eq!(one_line("Zoë\n\u{1b}[2J"), "Zoë\\n\\u{1b}[2J");
+    }
+
+    #[test]
+    fn progress_is_one_line_per_change_or_redrawn_in_place() {
+        let (lines, redrawn) = (CapturedOutput::default(), CapturedOutput::default());
+        for (written, redraw) in [(&lines, false), (&redrawn, true)] {
+            let mut output = written.output(false, false, redraw);
+            output.progress("2 left").unwrap();
+            output.progress("1 left").unwrap();
+            output.line("done").unwrap();
+        }
+        assert_eq!(lines.text(), "2 left\n1 left\ndone\n");
+        assert_eq!(redrawn.text(), "\r\u{1b}[2K2 left\r\u{1b}[2K1 left\r\u{1b}[2Kdone\n");
+    }
+
+    #[test]
+    fn the_last_progress_line_ends_with_a_newline() {
+        let written = CapturedOutput::default();
+        written.output(false, false, true).progress("2 left").unwrap();
+        assert_eq!(written.text(), "\r\u{1b}[2K2 left\n");
+    }
+
+    #[test]
+    fn a_closed_pipe_is_not_a_failure() {
+        let mut output = Output::to(Box::new(ClosedPipe), false, false, false);
+        assert!(matches!(output.line("x"), Err(Stop::PipeClosed)));
+        let full: Stop = io::Error::from(io::ErrorKind::StorageFull).into();
+        assert!(matches!(full, Stop::Failed(_)));
+    }
+}

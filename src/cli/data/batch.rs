@@ -1,0 +1,162 @@
+//! `mget`, `mset` and `mdelete`: several keys in one batch request.
+
+use clap::Args;
+use serde::Deserialize;
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::client::ClientArgs;
+use super::entry;
+use crate::cli::common::response::{field, is, shown};
+use crate::cli::common::output::{CommandResult, Output, printable};
+use crate::types::{ErrorCode, Executed};
+
+pub(super) const GET_EXAMPLES: &str = "\
+Prints one line per existing key: the key, a tab and the value. Exits with code 10 if any key is
+missing.
+
+Examples:
+  nats-ring mget user:1 user:2 user:3
+  nats-ring mget $(cat keys.txt) --json | jq .value";
+pub(super) const SET_EXAMPLES: &str = "\
+Not atomic: some keys may be stored while others fail. The first failure is reported.
+
+Examples:
+  nats-ring mset user:1 Alice user:2 Bob
+  nats-ring mset a 1 b 2 --ttl 5m";
+pub(super) const DELETE_EXAMPLES: &str = "\
+Examples:
+  nats-ring mdelete user:1 user:2";
+
+#[derive(Args)]
+pub(in crate::cli) struct MultiKeyArgs {
+    /// One or more keys
+    #[arg(required = true, value_name = "KEY")]
+    keys: Vec<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct PairsArgs {
+    /// Key and value pairs; each value is JSON or plain text
+    #[arg(required = true, value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
+    pairs: Vec<String>,
+    /// Expire the keys after this time, such as 90 (seconds), 5m or 1h30m
+    #[arg(long, value_name = "DURATION", value_parser = entry::ttl)]
+    ttl: Option<std::time::Duration>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Deserialize)]
+struct BatchResponseBody {
+    answers: Vec<Box<RawValue>>,
+}
+
+/// Sends the commands in one batch and returns their responses in order.
+pub(super) async fn send_batch(
+    client: &ClientArgs,
+    commands: Vec<serde_json::Value>,
+) -> Result<Vec<Box<RawValue>>, Failure> {
+    let answer = client.request("batch", json!({ "commands": commands }).to_string()).await?;
+    let answers: BatchResponseBody =
+        serde_json::from_str(answer.get()).map_err(|error| Failure::internal("unexpected response format", error))?;
+    Ok(answers.answers)
+}
+
+/// Prints each response, and fails if any of them is an error.
+fn show(
+    output: &mut Output,
+    (keys, answers): (&[&str], &[Box<RawValue>]),
+    line: impl Fn(&str, &RawValue) -> Result<Option<String>, Failure>,
+) -> CommandResult {
+    for (key, answer) in keys.iter().zip(answers) {
+        if output.json {
+            output.line(answer.get())?;
+        } else if field(answer, "error")?.is_none()
+            && let Some(line) = line(key, answer)?
+        {
+            output.value(&line)?;
+        }
+    }
+    failure(keys, answers)?.map_or(Ok(()), |failure| Err(failure.into()))
+}
+
+/// The error to exit with. An unknown outcome takes precedence, because scripts retry after [`Code::TryAgain`].
+fn failure(keys: &[&str], answers: &[Box<RawValue>]) -> Result<Option<Failure>, Failure> {
+    let mut first = None;
+    for (key, answer) in keys.iter().zip(answers) {
+        let Some(error) = field(answer, "error")? else { continue };
+        let text = |name| field(error, name).map(|value| value.map(shown).unwrap_or_default());
+        let message = format!("some keys failed, including '{}': {}", printable(key), text("message")?);
+        let executed = ErrorCode::named(&text("code")?).map_or(Executed::Perhaps, ErrorCode::executed);
+        if matches!(executed, Executed::Perhaps | Executed::Before) {
+            return Ok(Some(Failure::new(Code::Unknown, message)));
+        }
+        first.get_or_insert(Failure::new(Code::TryAgain, message));
+    }
+    Ok(first)
+}
+
+pub(super) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
+    let commands = keys.iter().map(|key| json!({ "command": "get", "key": key })).collect();
+    let answers = send_batch(&client, commands).await?;
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    show(&mut client.output(), (&keys, &answers), |key, answer| {
+        Ok(field(answer, "value")?.map(|value| format!("{key}\t{}", shown(value))))
+    })?;
+    let missing = keys.iter().zip(&answers).find(|(_, answer)| is(answer, "found", "false").unwrap_or(false));
+    match missing {
+        Some((key, _)) => Err(Failure::new(Code::NotFound, format!("key '{}' not found", printable(key))).into()),
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
+    let (pairs, rest) = pairs.as_chunks::<2>();
+    if let [key] = rest {
+        return Err(Failure::new(
+            Code::Usage,
+            format!("key '{}' has no value: expected KEY VALUE pairs", printable(key)),
+        )
+        .into());
+    }
+    let mut commands = Vec::new();
+    for [key, value] in pairs {
+        let value = entry::value(value, std::io::empty(), false)?;
+        commands.push(json!({ "command": "set", "key": key, "value": value, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }));
+    }
+    let answers = send_batch(&client, commands).await?;
+    let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();
+    show(&mut client.output(), (&keys, &answers), |key, _| Ok(Some(format!("stored '{key}'"))))
+}
+
+pub(super) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
+    let commands = keys.iter().map(|key| json!({ "command": "delete", "key": key })).collect();
+    let answers = send_batch(&client, commands).await?;
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    show(&mut client.output(), (&keys, &answers), |key, answer| {
+        let deleted = is(answer, "deleted", "true")?;
+        Ok(Some(if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") }))
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_of_any_key_decides_the_exit_code() {
+        let exit_code = |codes: [Option<&str>; 2]| {
+            let answer = |code: Option<&str>| code.map_or(json!({}), |code| json!({"error": {"code": code}}));
+            let answers = codes.map(|code| serde_json::value::to_raw_value(&answer(code)).unwrap());
+            failure(&["a", "b"], &answers).unwrap().map(|failure| failure.code)
+        };
+        assert_eq!(exit_code([None, None]), None);
+        assert_eq!(exit_code([None, Some("unavailable")]), Some(Code::TryAgain));
+        assert_eq!(exit_code([Some("unavailable"), Some("unknown")]), Some(Code::Unknown));
+    }
+}

@@ -1,0 +1,376 @@
+//! The single-key commands from the cache's command table: `get`, `set`, `incr` and the rest.
+//!
+//! Each command sends one plain JSON request, and chooses its output from the fields of the response.
+
+use std::io::Read;
+use std::time::Duration;
+
+use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
+use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Map, Value};
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::client::ClientArgs;
+use super::entry_args::{self, Shorthand};
+use crate::cli::common::response::{decoded, field, is, optional_field, shown};
+use crate::cli::common::output::{CommandResult, Output, Table, printable};
+use crate::cache::MAX_TTL_SECONDS;
+use crate::cache::table::{Spec, Takes};
+use crate::types::{Consistency, Decimal};
+
+/// Exceeds any server's `max_payload`, and only bounds memory use.
+const STDIN_MAX_BYTES: u64 = 64 * 1024 * 1024;
+/// Fields that are shown first, in this order. All others follow.
+const SHOWN_FIRST: [&str; 13] = [
+    "key",
+    "found",
+    "partition",
+    "node",
+    "epoch",
+    "version",
+    "age",
+    "ttl",
+    "bytes",
+    "content_type",
+    "replicas",
+    "in_sync",
+    "consistency",
+];
+
+/// A parsed single-key command.
+pub(in crate::cli) struct EntryCommand {
+    spec: &'static Spec,
+    shorthand: Option<Shorthand>,
+    key: String,
+    value: Option<String>,
+    must_be_json: bool,
+    by: Option<Decimal>,
+    ttl: Option<Duration>,
+    new_ttl: Option<Duration>,
+    refresh: Option<Duration>,
+    if_version: Option<String>,
+    if_absent: bool,
+    tags: Vec<String>,
+    consistency: Option<Consistency>,
+    client: ClientArgs,
+}
+
+#[derive(Serialize)]
+struct EntryRequestBody<'a> {
+    key: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consistency: Option<Consistency>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    by: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    new_ttl: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refresh: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    if_version: Option<&'a str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    if_absent: bool,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    tags: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Box<RawValue>>,
+}
+
+impl Subcommand for EntryCommand {
+    fn augment_subcommands(program: Command) -> Command {
+        program.subcommands(entry_args::commands())
+    }
+
+    fn augment_subcommands_for_update(program: Command) -> Command {
+        Self::augment_subcommands(program)
+    }
+
+    fn has_subcommand(name: &str) -> bool {
+        entry_args::find(name).is_some()
+    }
+}
+
+impl FromArgMatches for EntryCommand {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let missing = || clap::Error::new(clap::error::ErrorKind::MissingSubcommand);
+        let (name, given) = matches.subcommand().ok_or_else(missing)?;
+        let (spec, shorthand) = entry_args::find(name).ok_or_else(missing)?;
+        // Arguments that the command does not define are read as absent.
+        let text = |name: &str| given.try_get_one::<String>(name).ok().flatten().cloned();
+        let span = |name: &str| given.try_get_one::<Duration>(name).ok().flatten().copied();
+        let is_set = |name: &str| given.try_get_one::<bool>(name).ok().flatten().copied().unwrap_or(false);
+        let default_by = (shorthand == Some(Shorthand::Decr)).then(|| Decimal::from(-1));
+        Ok(Self {
+            spec,
+            shorthand,
+            key: text("key").ok_or_else(missing)?,
+            value: text("value"),
+            must_be_json: is_set("value-json"),
+            by: given.try_get_one::<Decimal>("by").ok().flatten().copied().or(default_by),
+            ttl: span("ttl").or(span("expiry")),
+            new_ttl: span("new-ttl"),
+            refresh: span("refresh"),
+            if_version: text("if-version"),
+            if_absent: is_set("if-absent"),
+            tags: given.try_get_many::<String>("tag").ok().flatten().into_iter().flatten().cloned().collect(),
+            consistency: given.get_one::<Consistency>("consistency").copied(),
+            client: ClientArgs::from_arg_matches(given)?,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+/// Parses a TTL: a duration or a number of seconds.
+pub(super) fn ttl(text: &str) -> Result<Duration, String> {
+    // `humantime` reads `M` as months, which users rarely mean. Its years have 365.25 days, so `10y` is clamped below.
+    if text.trim_end().ends_with('M') {
+        return Err("the unit M is ambiguous: use 5m for minutes or 5months for months".to_owned());
+    }
+    let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    // On the wire 0 means no expiry, so an entry meant to expire at once would never expire.
+    let ttl = seconds.or_else(|| humantime::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
+    let ttl =
+        ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
+    let longest = Duration::from_secs(MAX_TTL_SECONDS);
+    if ttl >= longest + Duration::from_secs(3 * 24 * 3600) {
+        return Err("expected at most 10 years (3650d)".to_owned());
+    }
+    Ok(ttl.min(longest))
+}
+
+pub(super) async fn run(args: EntryCommand) -> CommandResult {
+    let mut output = args.client.output();
+    let value = args.value.as_deref().map(|given| value(given, std::io::stdin(), args.must_be_json)).transpose()?;
+    let by = args.by.map(|by| RawValue::from_string(by.to_string())).transpose();
+    let body = EntryRequestBody {
+        key: &args.key,
+        consistency: args.consistency,
+        by: by.map_err(encode_failure)?,
+        ttl: args.ttl.map(|ttl| ttl.as_secs_f64()),
+        refresh: args.refresh.map(|before| before.as_secs_f64()),
+        new_ttl: args.new_ttl.map(|ttl| ttl.as_secs_f64()),
+        if_version: args.if_version.as_deref(),
+        if_absent: args.if_absent,
+        tags: &args.tags,
+        value,
+    };
+    let answer = args.client.request(args.spec.name, serde_json::to_string(&body).map_err(encode_failure)?).await?;
+    show(&args, &answer, &mut output)
+}
+
+fn encode_failure(error: serde_json::Error) -> Failure {
+    Failure::internal("cannot encode the request", error)
+}
+
+/// Prints a response according to the fields that it contains.
+fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> CommandResult {
+    let key = printable(&args.key);
+    let absent = ["found", "exists", "touched", "persisted"];
+    let is_absent =
+        absent.iter().try_fold(false, |so_far, name| Ok::<_, Failure>(so_far || is(answer, name, "false")?))?;
+    // A command that stores a value succeeds without a previous entry.
+    let is_absent = is_absent && args.spec.takes != Takes::Value;
+    if output.json {
+        output.line(answer.get())?;
+    }
+    if let Some(seconds) = field(answer, "stale")?.filter(|_| !output.json) {
+        eprintln!("nats-ring: read from a replica: the value may be up to {} s stale", shown(seconds));
+    }
+    if let Some(permit) = field(answer, "permit")? {
+        let seconds = field(answer, "permit_seconds")?.and_then(|seconds| shown(seconds).parse::<f64>().ok());
+        let (permit, seconds) = (shown(permit), seconds.unwrap_or_default());
+        let yours =
+            format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
+        if field(answer, "version")?.is_none() {
+            return Err(Failure::new(Code::NotFound, format!("key '{key}' not found; {yours}")).into());
+        }
+        eprintln!("nats-ring: key '{key}' expires soon; {yours} --ttl DURATION (repeat any --tag)");
+    }
+    if is_absent {
+        return Err(Failure::new(Code::NotFound, format!("key '{key}' not found")).into());
+    }
+    if output.json {
+        return Ok(());
+    }
+    if args.shorthand == Some(Shorthand::Ttl) {
+        return output.line(&remaining(optional_field(answer, "ttl")?));
+    }
+    match field(answer, "value")? {
+        Some(value) if is(answer, "encoding", "\"base64\"")? => return output.bytes(&decoded(value)?),
+        Some(value) => return output.value(&shown(value)),
+        None => {}
+    }
+    if is(answer, "success", "true")? {
+        return output.line(&format!("stored '{key}'{}", node_and_version(answer)?));
+    }
+    for (name, done) in
+        [("deleted", "deleted"), ("evicted", "evicted"), ("touched", "touched"), ("persisted", "persisted")]
+    {
+        if is(answer, name, "true")? {
+            return output.line(&format!("{done} '{key}'"));
+        }
+    }
+    if is(answer, "exists", "true")? {
+        return output.line(&format!("'{key}' exists"));
+    }
+    if is(answer, "evicted", "false")? {
+        return output.line(&format!("'{key}' was not in the cache"));
+    }
+    if is(answer, "deleted", "false")? {
+        return output.line(&format!("'{key}' did not exist"));
+    }
+    if args.spec.takes == Takes::Value {
+        // There was no previous entry to print.
+        return Ok(());
+    }
+    let fields: Map<String, Value> = serde_json::from_str(answer.get())
+        .map_err(|error| Failure::internal("the response is not a JSON object", error))?;
+    output.table(&details(&fields))
+}
+
+/// Whole seconds, rounded up so that a key that exists never shows 0.
+fn remaining(ttl_seconds: Option<f64>) -> String {
+    ttl_seconds.map_or_else(|| "none".to_owned(), |seconds| seconds.ceil().max(1.0).to_string())
+}
+
+/// ` at node-1 version 4.17`.
+fn node_and_version(answer: &RawValue) -> Result<String, Failure> {
+    let mut text = String::new();
+    for (word, name) in [("at", "node"), ("version", "version")] {
+        if let Some(value) = field(answer, name)? {
+            text.push_str(&format!(" {word} {}", shown(value)));
+        }
+    }
+    Ok(text)
+}
+
+/// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
+pub(super) fn value(given: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, Failure> {
+    let text = if given == "-" { read(stdin)? } else { given.to_owned() };
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let error = match serde_json::from_str(text) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    if must_be_json {
+        return Err(Failure::new(
+            Code::Usage,
+            format!("the value is not valid JSON ({error}): correct it or omit --value-json"),
+        ));
+    }
+    if text.trim_start().starts_with(['{', '[']) {
+        eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
+    }
+    to_raw_value(text).map_err(|error| Failure::internal("cannot encode the value", error))
+}
+
+/// Reads all of stdin and removes one trailing newline.
+fn read(stdin: impl Read) -> Result<String, Failure> {
+    let unreadable = |why: String| Failure::new(Code::Usage, format!("cannot read the value from stdin: {why}"));
+    let mut bytes = Vec::new();
+    let read = stdin.take(STDIN_MAX_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
+    if u64::try_from(read).is_ok_and(|read| read == STDIN_MAX_BYTES) {
+        return Err(unreadable(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
+    }
+    let mut text = String::from_utf8(bytes).map_err(|error| {
+        let encoding = crate::cache::json::wrong_encoding_hint(error.as_bytes());
+        unreadable(
+            encoding.map_or_else(|| "the input is not UTF-8; store binary values over HTTP".to_owned(), str::to_owned),
+        )
+    })?;
+    let line_end = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
+    text.truncate(text.len() - line_end);
+    Ok(text)
+}
+
+/// One row per field, well-known fields first. Includes unknown fields from newer nodes.
+fn details(fields: &Map<String, Value>) -> Table {
+    let mut table = Table::default();
+    let known = SHOWN_FIRST.iter().filter_map(|name| fields.get_key_value(*name));
+    let others = fields.iter().filter(|(name, _)| !SHOWN_FIRST.contains(&name.as_str()));
+    for (name, value) in known.chain(others) {
+        let text = match (name.as_str(), value) {
+            ("ttl", Value::Null) => "none".to_owned(),
+            ("ttl" | "age", Value::Number(seconds)) => format!("{seconds} s"),
+            (_, Value::String(text)) => text.clone(),
+            (_, other) => other.to_string(),
+        };
+        table.row(vec![name.replace('_', " ").into(), text.into()]);
+    }
+    table
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use crate::cli::common::output::tests::CapturedOutput;
+    use super::*;
+
+    fn value_of(given: &str, stdin: &str) -> String {
+        value(given, stdin.as_bytes(), false).unwrap().get().to_owned()
+    }
+
+    #[test]
+    fn a_value_is_json_where_it_is_json_and_else_text() {
+        for (given, json) in [
+            ("42", "42"),
+            ("12345678901234567890.10", "12345678901234567890.10"),
+            ("{\"a\":1}", "{\"a\":1}"),
+            ("\u{feff}{\"a\":1}", "{\"a\":1}"),
+            ("\"42\"", "\"42\""),
+            ("null", "null"),
+            ("Alice", "\"Alice\""),
+            ("{oops", "\"{oops\""),
+            ("", "\"\""),
+        ] {
+            assert_eq!(value_of(given, ""), json);
+        }
+        assert!(value("[1,]", &b""[..], true).unwrap_err().message.contains("column 4"));
+    }
+
+    #[test]
+    fn stdin_loses_one_line_end_and_no_more() {
+        assert_eq!(value_of("-", "line\n"), "\"line\"");
+        assert_eq!(value_of("-", "line\r\n"), "\"line\"");
+        assert_eq!(value_of("-", "two\n\n"), "\"two\\n\"");
+        assert_eq!(value_of("-", "[1,\n2]\n"), "[1,\n2]");
+        for (bytes, names) in [(&b"\xff"[..], "UTF-8"), (b"\xff\xfe1\0", "UTF-16")] {
+            let refused = value("-", bytes, false).unwrap_err();
+            assert!(refused.code == Code::Usage && refused.message.contains(names), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_ttl_is_a_duration_or_a_number_of_seconds() {
+        let ten_years = MAX_TTL_SECONDS as f64;
+        for (text, seconds) in
+            [("90", 90.0), ("1.5", 1.5), ("90s", 90.0), ("5m", 300.0), ("1h 30m", 5400.0), ("10y", ten_years)]
+        {
+            assert_eq!(ttl(text).unwrap(), Duration::from_secs_f64(seconds), "{text}");
+        }
+        for text in ["-1", "soon", "", "inf", "0", "0s", "5M", "36500d"] {
+            assert!(ttl(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_remaining_ttl_is_rounded_up_to_whole_seconds() {
+        let shown = [Some(59.001), Some(60.0), Some(0.0), Some(315_360_000.0), None].map(remaining);
+        assert_eq!(shown, ["60", "60", "1", "315360000", "none"]);
+    }
+
+    #[test]
+    fn inspect_shows_known_fields_first_and_omits_none() {
+        let fields = serde_json::json!({ "zeal": [1], "ttl": null, "age": 2.5, "node": "a", "found": true });
+        let written = CapturedOutput::default();
+        written.output(false, false, false).table(&details(fields.as_object().unwrap())).unwrap();
+        assert_eq!(written.text(), "found  true\nnode   a\nage    2.5 s\nttl    none\nzeal   [1]\n");
+    }
+}

@@ -1,0 +1,169 @@
+//! The `keys`, `count`, `invalidate` and `top` commands, which operate on the whole cache.
+
+use std::io::{self, IsTerminal, Write};
+
+use clap::Args;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::response::{field, optional_field, shown};
+use crate::cli::common::output::{CommandResult, Table, TableCell, truncated_line};
+
+pub(super) const KEYS_EXAMPLES: &str = "\
+Prints one key per line, in no particular order. A key that exists throughout the listing appears
+at least once, even if partitions move.
+
+Examples:
+  nats-ring keys
+  nats-ring keys --prefix user: | wc -l
+  nats-ring keys --tag catalogue --limit 20";
+pub(super) const COUNT_EXAMPLES: &str = "\
+Examples:
+  nats-ring count
+  nats-ring count --prefix session:";
+pub(super) const INVALIDATE_EXAMPLES: &str = "\
+Invalidates all matching entries written before the command, on owners and replicas. It takes
+effect immediately, regardless of how many entries match.
+
+Examples:
+  nats-ring invalidate --tag product:42
+  nats-ring invalidate --prefix page: --dry-run   # only count the matching keys
+  nats-ring invalidate --all";
+
+pub(super) const TOP_EXAMPLES: &str = "\
+Shows requests per second over the last few seconds, measured at each key's owner. Reads served by
+near caches are not counted.
+
+Examples:
+  nats-ring top
+  watch nats-ring top --limit 40
+  nats-ring top --json | jq '.keys[0]'";
+
+/// Which entries.
+#[derive(Args)]
+struct SelectionArgs {
+    /// Select keys with this prefix
+    #[arg(long, value_name = "TEXT", conflicts_with = "tag")]
+    prefix: Option<String>,
+    /// Select keys with this tag
+    #[arg(long, value_name = "TAG")]
+    tag: Option<String>,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct ListKeysArgs {
+    #[command(flatten)]
+    of: SelectionArgs,
+    /// Maximum number of keys [default: all]
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct CountArgs {
+    #[command(flatten)]
+    of: SelectionArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct InvalidateArgs {
+    #[command(flatten)]
+    of: SelectionArgs,
+    /// Select all keys
+    #[arg(long, conflicts_with_all = ["prefix", "tag"])]
+    all: bool,
+    /// Count the matching keys without invalidating them
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Args)]
+pub(in crate::cli) struct TopArgs {
+    /// Maximum number of keys [default: 20]
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// One row of the `hot` response.
+#[derive(Deserialize)]
+struct HotRow {
+    key: String,
+    per_second: u64,
+    node: String,
+}
+
+pub(super) async fn top(TopArgs { limit, client }: TopArgs) -> CommandResult {
+    let mut output = client.output();
+    let response = client.request("hot", json!({ "limit": limit }).to_string()).await?;
+    if output.json {
+        return output.line(response.get());
+    }
+    let keys = optional_field::<Vec<HotRow>>(&response, "keys")?.unwrap_or_default();
+    if keys.is_empty() {
+        return output.line("no hot keys");
+    }
+    let mut table = Table::titled(&["requests/s", "key", "owner"]);
+    for HotRow { key, per_second, node } in keys {
+        table.row(vec![TableCell::number(per_second), truncated_line(&key).into(), node.into()]);
+    }
+    output.table(&table)
+}
+
+pub(super) async fn keys(ListKeysArgs { of, limit, client }: ListKeysArgs) -> CommandResult {
+    let mut output = client.output();
+    let (mut left, mut cursor) = (limit.unwrap_or(usize::MAX), None);
+    while left > 0 {
+        let body = json!({ "prefix": of.prefix, "tag": of.tag, "limit": left.min(10_000), "cursor": cursor });
+        let page = client.request("keys", body.to_string()).await?;
+        let keys = optional_field::<Vec<String>>(&page, "keys")?.unwrap_or_default();
+        left = left.saturating_sub(keys.len());
+        for key in keys {
+            if output.json { output.document(&key)? } else { output.value(&key)? }
+        }
+        cursor = optional_field::<String>(&page, "cursor")?;
+        // Show progress only if stdout is redirected; on a terminal the keys themselves show progress.
+        if io::stderr().is_terminal() && !io::stdout().is_terminal() {
+            let end = if cursor.is_none() || left == 0 { "\n" } else { "" };
+            let _ = write!(io::stderr(), "\r{} keys{end}", limit.unwrap_or(usize::MAX) - left);
+        }
+        if cursor.is_none() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn count(CountArgs { of, client }: CountArgs) -> CommandResult {
+    let mut output = client.output();
+    let response = client.request("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
+    match field(&response, "count")? {
+        Some(count) if !output.json => output.line(count.get()),
+        _ => output.line(response.get()),
+    }
+}
+
+pub(super) async fn invalidate(InvalidateArgs { of, all, dry_run, client }: InvalidateArgs) -> CommandResult {
+    if !all && of.prefix.is_none() && of.tag.is_none() {
+        return Err(Failure::new(Code::Usage, "no keys selected: use --prefix, --tag or --all".to_owned()).into());
+    }
+    let mut output = client.output();
+    if dry_run {
+        let response = client.request("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
+        let count = field(&response, "count")?.map_or_else(|| "?".to_owned(), shown);
+        let text = format!("would invalidate {count} {}", if count == "1" { "key" } else { "keys" });
+        return output.line(if output.json { response.get() } else { &text });
+    }
+    let body = json!({ "prefix": of.prefix, "tag": of.tag, "all": all });
+    let response = client.request("invalidate", body.to_string()).await?;
+    if output.json { output.line(response.get()) } else { output.line("invalidated") }
+}

@@ -1,0 +1,181 @@
+//! The demo's cluster: a private NATS server, the nodes and the clients, with helpers that wait for a condition.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::cli::dev::workspace::{DevWorkspace, find_server, print};
+use crate::cli::dev::ring_state::{Readings, RingBoard};
+use crate::cli::dev::fleet::{Fleet, FleetConfig};
+use crate::cli::dev::node::DevNodeState;
+use crate::cli::dev::process::LaunchConfig;
+use crate::cli::dev::nats_server::PrivateServer;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::http_client::NodeHttpClient;
+use crate::cli::common::signals::Signals;
+use crate::connect::{ConnectOptions, Connection};
+use crate::rpc::nats::NatsBus;
+use crate::types::{BootClock, Clock, Time};
+
+/// Name of the demo's ring.
+pub(super) const RING: &str = "demo";
+const ZONES: usize = 2;
+/// Timeout for each wait in a step. Generous, because the machine may be busy.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for a crashed process to be reaped and its last log lines read.
+const EXIT_DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// All processes and connections of the demo.
+pub(super) struct DemoCluster {
+    pub(super) fleet: Fleet,
+    pub(super) board: RingBoard,
+    pub(super) http: NodeHttpClient,
+    pub(super) bus: NatsBus,
+    server: PrivateServer,
+    base: DevWorkspace,
+    started: Time,
+}
+
+impl DemoCluster {
+    /// Starts the NATS server, but no nodes.
+    pub(super) async fn start(logs: Option<PathBuf>) -> Result<Self, Failure> {
+        let begin = BootClock.now();
+        let (base, mut keeper) = DevWorkspace::open(logs)?;
+        let (found, port) = find_server(0).await?;
+        let server = base.start_server(&found, port, &mut keeper).await?;
+        let connection = Connection::open(&ConnectOptions::new([server.url.clone()])).await?;
+        let recipe = LaunchConfig {
+            program: base.program.clone(),
+            nats: server.url.clone(),
+            ring: RING.to_owned(),
+            env_to_remove: std::env::vars_os().map(|(name, _)| name).filter(is_setting).collect(),
+            flags: Vec::new(),
+        };
+        let ground = FleetConfig { recipe, zones: ZONES, http_from: 0, logs: base.logs.clone() };
+        let cast = Self {
+            fleet: Fleet::new(ground, keeper),
+            board: RingBoard::default(),
+            http: NodeHttpClient::new(REQUEST_TIMEOUT),
+            bus: NatsBus::new(connection),
+            server,
+            base,
+            started: begin,
+        };
+        cast.log(&format!("NATS {} started ({})", found.version, found.program.display()));
+        Ok(cast)
+    }
+
+    /// Prints a line, prefixed with the elapsed time.
+    pub(super) fn log(&self, text: &str) {
+        print(&format!("{:>6.1} s  {text}", BootClock.now().since(self.started).as_secs_f64()));
+    }
+
+    /// Processes node events until `condition` holds, and returns the time taken.
+    ///
+    /// Fails if a node exits unexpectedly, or on timeout, with a description of the cluster's state.
+    pub(super) async fn wait_until(
+        &mut self,
+        what: &str,
+        condition: impl Fn(&Fleet, &RingBoard) -> bool,
+    ) -> Result<Duration, Failure> {
+        let since = BootClock.now();
+        while !condition(&self.fleet, &self.board) {
+            if let Some(ended) = self.unexpected_exit() {
+                return Err(self.failed(&format!("{what}: {ended}")));
+            }
+            let left = STEP_TIMEOUT.saturating_sub(BootClock.now().since(since));
+            let Ok(Some(event)) = tokio::time::timeout(left, self.fleet.next()).await else {
+                return Err(
+                    self.failed(&format!("{what}: timed out after {STEP_TIMEOUT:?}; {}", self.describe_state()))
+                );
+            };
+            self.fleet.handle_event(event);
+            let members = self.fleet.members.iter().filter(|member| member.process.is_some());
+            let readings: Readings<'_> = members.map(|m| (m.name.as_str(), m.reading.as_ref())).collect();
+            self.board.update(&readings, BootClock.now());
+        }
+        Ok(BootClock.now().since(since))
+    }
+
+    /// Describes the first node that exited unexpectedly, if any.
+    fn unexpected_exit(&self) -> Option<String> {
+        let ended = self.fleet.members.iter().find(|member| member.failed)?;
+        Some(format!("{} ended ({})", ended.name, ended.state.detail().unwrap_or_default()))
+    }
+
+    /// Adds an unexpected node exit to `failure` as its likely cause. Waits briefly, because requests can fail before
+    /// the exit is noticed.
+    pub(super) async fn with_cause(&mut self, failure: Failure) -> Failure {
+        let exit_detected = async {
+            while self.unexpected_exit().is_none()
+                && let Some(event) = self.fleet.next().await
+            {
+                self.fleet.handle_event(event);
+            }
+        };
+        // A timeout means that no node crashed.
+        let _ = tokio::time::timeout(EXIT_DETECTION_TIMEOUT, exit_detected).await;
+        match self.unexpected_exit() {
+            Some(ended) if !failure.message.contains(&ended) => {
+                Failure::new(failure.code, format!("{}; before this failure, {ended}", failure.message))
+            }
+            _ => failure,
+        }
+    }
+
+    /// Describes each node's state and partition count.
+    fn describe_state(&self) -> String {
+        let one = |m: &crate::cli::dev::node::DevNode| {
+            format!("{} is {} with {} partitions", m.name, m.state.label(), self.board.owned_count(&m.name))
+        };
+        let nodes: Vec<String> = self.fleet.members.iter().map(one).collect();
+        format!("{}; {} of {} partitions served", nodes.join(", "), self.board.served(), self.board.cells.len())
+    }
+
+    /// Builds the failure that ends the demo.
+    pub(super) fn failed(&self, what: &str) -> Failure {
+        let logs = if self.base.keeps_logs {
+            format!("see {}", self.base.logs.display())
+        } else {
+            "run it again with --logs DIR to keep the logs".to_owned()
+        };
+        Failure::new(Code::Internal, format!("the demo failed: {what}; {logs}"))
+    }
+
+    /// Addresses of the ready nodes, excluding the one at index `without`.
+    pub(super) fn addresses(&self, without: Option<usize>) -> Vec<SocketAddr> {
+        let members = self.fleet.members.iter().enumerate();
+        let runs = members.filter(|(at, member)| member.state == DevNodeState::Ready && Some(*at) != without);
+        runs.filter_map(|(_, member)| member.address).collect()
+    }
+
+    /// Number of partitions owned by each running node.
+    pub(super) fn shares(&self) -> Vec<usize> {
+        let runs = self.fleet.members.iter().filter(|member| member.process.is_some());
+        runs.map(|member| self.board.owned_count(&member.name)).collect()
+    }
+
+    /// Stops all processes. Returns the demo's total duration in seconds.
+    pub(super) async fn shut_down(mut self, signals: &mut Signals) -> Result<f64, Failure> {
+        let hurry = async {
+            signals.next().await;
+        };
+        self.fleet.shut_down(hurry, |_| ()).await;
+        let ended = self.unexpected_exit().map(|ended| self.failed(&format!("unclean shutdown: {ended}")));
+        let Self { server, base, started: begin, .. } = self;
+        server.stop().await;
+        drop(base);
+        let seconds = BootClock.now().since(begin).as_secs_f64();
+        if ended.is_none() {
+            let text = "all nodes drained and exited with code 0; NATS stopped and temporary files removed";
+            print(&format!("{seconds:>6.1} s  {text}"));
+        }
+        ended.map_or(Ok(seconds), Err)
+    }
+}
+
+/// Matches the variables to remove, so that the demo's nodes always run with default settings.
+fn is_setting(name: &std::ffi::OsString) -> bool {
+    name.to_string_lossy().starts_with("NATS_RING_")
+}

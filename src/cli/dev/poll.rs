@@ -1,0 +1,115 @@
+//! Polls a node's `/stats`, `/ring` and `/metrics` for its status and its view of the ring.
+
+use std::net::SocketAddr;
+use std::str;
+
+use serde::Deserialize;
+
+use crate::cli::common::http_client::{HttpResponse, NodeHttpClient};
+use crate::rpc::status::{LearnerStatus, Suspended, Waits};
+
+/// Result of polling one node.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Reading {
+    /// Reason why the node is not ready; `None` if it is ready.
+    pub(super) not_ready: Option<String>,
+    /// `joining`, `active`, `suspended`, `draining`, `left`.
+    pub(super) phase: String,
+    pub(super) partitions: Vec<PolledPartition>,
+    pub(super) moves: Vec<PolledMove>,
+    /// Present only while the node is suspended.
+    pub(super) suspended: Option<Suspended>,
+    /// Requests executed or rejected since the node started.
+    pub(super) requests: u64,
+}
+
+/// One partition, as that node sees it.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub(super) struct PolledPartition {
+    pub(super) owner: Option<String>,
+    pub(super) epoch: u64,
+    pub(super) state: String,
+    /// Replicas that are catching up. Reported only by the owner.
+    #[serde(default)]
+    pub(super) learners: Vec<LearnerStatus>,
+    /// Present if the partition has lost all replicas and is waiting for one to return.
+    pub(super) waits: Option<Waits>,
+}
+
+/// An outgoing handoff in progress.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub(super) struct PolledMove {
+    pub(super) partition: u32,
+    pub(super) to: String,
+}
+
+#[derive(Deserialize)]
+struct PolledStats {
+    node: PolledNodeStats,
+    ring: PolledRingStats,
+}
+
+#[derive(Deserialize)]
+struct PolledNodeStats {
+    phase: String,
+    not_ready: Option<String>,
+    suspended: Option<Suspended>,
+}
+
+#[derive(Deserialize)]
+struct PolledRingStats {
+    moves: Vec<PolledMove>,
+}
+
+#[derive(Deserialize)]
+struct PolledRing {
+    partitions: Vec<PolledPartition>,
+}
+
+/// Polls a node once.
+pub(super) async fn poll(http: &NodeHttpClient, node: SocketAddr) -> Result<Reading, String> {
+    let PolledStats { node: about, ring } = parse(&http.get(node, "/stats").await?)?;
+    let PolledRing { partitions } = parse(&http.get(node, "/ring").await?)?;
+    let metrics = http.get(node, "/metrics").await?;
+    let requests = str::from_utf8(&metrics.body).map_or(0, count_requests);
+    let PolledNodeStats { phase, not_ready, suspended } = about;
+    Ok(Reading { not_ready, phase, partitions, moves: ring.moves, suspended, requests })
+}
+
+fn parse<'a, T: Deserialize<'a>>(response: &'a HttpResponse) -> Result<T, String> {
+    if response.status != 200 {
+        return Err(format!("HTTP {}", response.status));
+    }
+    serde_json::from_slice(&response.body).map_err(|error| error.to_string())
+}
+
+/// Sums the request counters over all operations and outcomes.
+fn count_requests(metrics: &str) -> u64 {
+    let counters = metrics.lines().filter(|line| line.starts_with("nats_ring_requests_total"));
+    counters.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_summed_over_operations_and_outcomes() {
+        let text = "# TYPE nats_ring_requests counter\nnats_ring_requests_total{operation=\"get\",outcome=\"ok\"} 7\n\
+                    nats_ring_requests_total{operation=\"set\",outcome=\"ok\"} 5\nnats_ring_ready 1\n# EOF\n";
+        assert_eq!(count_requests(text), 12);
+    }
+
+    #[test]
+    fn unknown_fields_are_ignored_and_http_errors_are_reported() {
+        let body =
+            r#"{"version":3,"partitions":[{"partition":0,"owner":null,"epoch":0,"state":"unowned"}],"nodes":[]}"#;
+        let ring: PolledRing = parse(&HttpResponse { status: 200, body: body.into() }).unwrap();
+        assert_eq!(ring.partitions, [PolledPartition { state: "unowned".into(), ..PolledPartition::default() }]);
+        assert_eq!(
+            parse::<PolledRing>(&HttpResponse { status: 503, body: body.into() }).err(),
+            Some("HTTP 503".to_owned())
+        );
+    }
+}

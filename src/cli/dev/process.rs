@@ -1,0 +1,159 @@
+//! Runs one node as a child process: spawns, polls and signals it, and reports [`NodeEvent`]s. The exit is reported
+//! once.
+//!
+//! One task both sends signals and reaps the child, so a signal cannot reach another process that reused the PID.
+
+use std::ffi::OsString;
+use std::fs::OpenOptions;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::logs;
+use super::poll::{self, Reading};
+use crate::cli::common::http_client::NodeHttpClient;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// How often the log is read until it contains the listening address.
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(30);
+/// Maximum number of queued signals.
+const SIGNALS_MAX: usize = 16;
+
+/// An event from one incarnation of a node.
+#[derive(Debug)]
+pub(super) struct NodeEvent {
+    pub(super) node: String,
+    pub(super) incarnation: u64,
+    pub(super) kind: NodeEventKind,
+}
+
+#[derive(Debug)]
+pub(super) enum NodeEventKind {
+    Listening(SocketAddr),
+    Polled(Box<Result<Reading, String>>),
+    Exited(Option<ExitStatus>),
+}
+
+/// How to start a node.
+#[derive(Debug, Clone)]
+pub(super) struct LaunchConfig {
+    pub(super) program: PathBuf,
+    pub(super) nats: String,
+    pub(super) ring: String,
+    /// Environment variables to remove.
+    pub(super) env_to_remove: Vec<OsString>,
+    pub(super) flags: Vec<String>,
+}
+
+/// A running node process. Dropping it kills the process.
+pub(super) struct DevNodeProcess {
+    pub(super) pid: u32,
+    signals: mpsc::Sender<Signal>,
+    _owner: AbortOnDropHandle<()>,
+    _poller: AbortOnDropHandle<()>,
+}
+
+/// Sends events, tagged with the node's name and incarnation.
+#[derive(Clone)]
+pub(super) struct NodeEventSender {
+    pub(super) node: String,
+    pub(super) incarnation: u64,
+    pub(super) events: mpsc::Sender<NodeEvent>,
+}
+
+impl NodeEventSender {
+    async fn send(&self, what: NodeEventKind) {
+        // The receiver is dropped at shutdown.
+        let _ =
+            self.events.send(NodeEvent { node: self.node.clone(), incarnation: self.incarnation, kind: what }).await;
+    }
+}
+
+impl DevNodeProcess {
+    /// Starts a node. If `port` is 0, the node picks a free port, which is then read from its log.
+    pub(super) fn spawn(
+        recipe: &LaunchConfig,
+        zone: &str,
+        port: u16,
+        log: &Path,
+        http: NodeHttpClient,
+        sender: NodeEventSender,
+    ) -> std::io::Result<Self> {
+        let from = logs::length(log);
+        let mut child = command(recipe, &sender.node, zone, port, log)?.spawn()?;
+        let pid = child.id().unwrap_or_default();
+        let (signals, mut wanted) = mpsc::channel(SIGNALS_MAX);
+        let exit_sender = sender.clone();
+        let owner = tokio::spawn(async move {
+            let status = wait_for_exit(&mut child, pid, &mut wanted).await;
+            exit_sender.send(NodeEventKind::Exited(status)).await;
+        });
+        let known = (port != 0).then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let poller = tokio::spawn(poll_node(http, known, log.to_owned(), from, sender));
+        Ok(Self { pid, signals, _owner: AbortOnDropHandle::new(owner), _poller: AbortOnDropHandle::new(poller) })
+    }
+
+    /// Sends a signal, unless the process has exited.
+    pub(super) fn signal(&self, signal: Signal) {
+        // A full queue already holds the same signals.
+        let _ = self.signals.try_send(signal);
+    }
+}
+
+fn command(recipe: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path) -> std::io::Result<Command> {
+    let output = OpenOptions::new().create(true).append(true).open(log)?;
+    let mut command = Command::new(&recipe.program);
+    command.args(["serve", "--node", node, "--zone", zone, "--http", &format!(":{port}")]);
+    command.args(["--nats", &recipe.nats, "--platform", &recipe.ring]).args(&recipe.flags);
+    for variable in &recipe.env_to_remove {
+        command.env_remove(variable);
+    }
+    // Disable the supervisor, so that signals reach the node process itself.
+    command.env("NATS_RING_SUPERVISE", "false").env_remove("NATS_RING_WATCHED");
+    if port == 0 {
+        // A log filter could hide the line with the address.
+        command.env_remove("RUST_LOG");
+    }
+    command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+    // In its own process group, the node does not receive Ctrl-C, so `dev` can shut down in order.
+    command.process_group(0).kill_on_drop(true);
+    Ok(command)
+}
+
+async fn wait_for_exit(child: &mut Child, pid: u32, wanted: &mut mpsc::Receiver<Signal>) -> Option<ExitStatus> {
+    let process = Pid::from_raw(pid.cast_signed());
+    loop {
+        tokio::select! {
+            status = child.wait() => return status.ok(),
+            Some(signal) = wanted.recv() => {
+                if let Some(process) = process {
+                    let _ = kill_process(process, signal);
+                }
+            }
+        }
+    }
+}
+
+/// Determines the node's HTTP address, then polls it until aborted.
+async fn poll_node(http: NodeHttpClient, known: Option<SocketAddr>, log: PathBuf, from: u64, sender: NodeEventSender) {
+    let address = loop {
+        if let Some(address) = known.or_else(|| logs::listening_address(&logs::since(&log, from))) {
+            break address;
+        }
+        sleep(ADDRESS_POLL_INTERVAL).await;
+    };
+    sender.send(NodeEventKind::Listening(address)).await;
+    let mut ticks = interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        sender.send(NodeEventKind::Polled(Box::new(poll::poll(&http, address).await))).await;
+    }
+}

@@ -1,0 +1,220 @@
+//! Lenient argument handling: accepts one-dash long flags and flags before the command, treats empty variables as
+//! unset, and warns of misspelt variables.
+
+use std::ffi::{OsStr, OsString};
+
+use clap::builder::Resettable;
+use clap::{Arg, Command};
+
+const PREFIX: &str = "NATS_RING_";
+const USER: &str = "NATS_RING_NATS_USER";
+const PASSWORD: &str = "NATS_RING_NATS_PASSWORD";
+/// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
+/// another program: Kubernetes sets some for a service with this name.
+const TYPO_SIMILARITY_MIN: f64 = 0.75;
+/// The only short flags: `-h` and `-V`.
+const SHORT_FLAGS: &[u8] = b"hV";
+
+/// Rewrites Go-style long flags (`-node x`, `-node=x`) with two dashes, up to `--`.
+///
+/// No argument accepts a separate value that starts with a dash and a letter, so such a word is always a flag.
+pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
+    let mut arguments = arguments.to_vec();
+    for word in arguments.iter_mut().skip(1).take_while(|word| *word != "--") {
+        if is_one_dash_long_flag(word.as_encoded_bytes()) {
+            *word = OsString::from_iter([OsStr::new("-"), word.as_os_str()]);
+        }
+    }
+    arguments
+}
+
+fn is_one_dash_long_flag(word: &[u8]) -> bool {
+    let name = word.strip_prefix(b"-").and_then(|rest| rest.split(|byte| *byte == b'=').next()).unwrap_or_default();
+    name.len() > 1 && name[0].is_ascii_lowercase() && !name.iter().all(|byte| SHORT_FLAGS.contains(byte))
+}
+
+/// Clap's error message, with each quoted one-dash flag spelled as the user typed it.
+pub(super) fn as_typed(message: &str, arguments: &[OsString]) -> String {
+    let words = arguments.iter().filter_map(|word| word.to_str()?.split('=').next());
+    let flags = words.filter(|word| is_one_dash_long_flag(word.as_bytes()));
+    flags.fold(message.to_owned(), |message, flag| message.replace(&format!("'-{flag}'"), &format!("'{flag}'")))
+}
+
+/// A better message if clap took a word such as `-5s` for the short flag `-5`.
+pub(super) fn negative_value(message: &str, arguments: &[OsString]) -> Option<String> {
+    let (flag, _) = message.strip_prefix("unexpected argument '")?.split_once('\'')?;
+    flag.strip_prefix('-')?.parse::<u8>().ok()?;
+    let mut words = arguments.iter().filter_map(|word| word.to_str());
+    let word = words.find(|word| word.starts_with(flag) && word.parse::<f64>().is_err())?;
+    let duration =
+        if humantime::parse_duration(&word[1..]).is_ok() { "a TTL or duration cannot be negative; " } else { "" };
+    Some(format!("invalid value '{word}': {duration}put -- before a key or value that starts with a dash"))
+}
+
+/// The command that the arguments name, such as `nats-ring dev kill`.
+pub(super) fn command_path(arguments: &[OsString], program: &Command) -> String {
+    let (mut command, mut path) = (program, program.get_name().to_owned());
+    for word in command_first(with_two_dashes(arguments), program).iter().skip(1) {
+        let Some(subcommand) = command.find_subcommand(word) else { break };
+        command = subcommand;
+        path = format!("{path} {}", command.get_name());
+    }
+    path
+}
+
+/// Moves the command before any leading flags: `nats-ring --json status` becomes `nats-ring status --json`.
+pub(super) fn command_first(arguments: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
+    let mut arguments: Vec<OsString> = arguments.into_iter().collect();
+    if let Some(command) = command_after_flags(&arguments, program) {
+        let name = arguments.remove(command);
+        arguments.insert(1, name);
+    }
+    arguments
+}
+
+/// The index of the command, if flags precede it.
+fn command_after_flags(arguments: &[OsString], program: &Command) -> Option<usize> {
+    let mut at = 1;
+    while let Some(flag) = arguments.get(at)?.to_str()?.strip_prefix("--").filter(|name| !name.is_empty()) {
+        let takes_next = !flag.contains('=') && takes_value(find(program, flag)?, arguments.get(at + 1)?, program);
+        at += if takes_next { 2 } else { 1 };
+    }
+    // The top level has no positional arguments, so any other word is reported as an unknown command.
+    (at > 1 && at < arguments.len() && !arguments[at].to_str()?.starts_with('-')).then_some(at)
+}
+
+/// Whether `next` is the value of `flag`. A command name is never an optional value: `--supervise serve`.
+fn takes_value(flag: &Arg, next: &OsStr, program: &Command) -> bool {
+    let is_optional = flag.get_num_args().is_some_and(|count| count.min_values() == 0);
+    let is_no_value = || next.as_encoded_bytes().starts_with(b"-") || program.find_subcommand(next).is_some();
+    flag.get_action().takes_values() && !flag.is_require_equals_set() && !(is_optional && is_no_value())
+}
+
+/// Finds a flag by name in the program or any of its commands.
+fn find<'a>(program: &'a Command, flag: &str) -> Option<&'a Arg> {
+    let mut all = program.get_arguments().chain(program.get_subcommands().flat_map(Command::get_arguments));
+    all.find(|argument| argument.get_long() == Some(flag))
+}
+
+/// Makes the program treat empty environment variables as unset.
+pub(super) fn without_empty_variables(program: Command) -> Command {
+    let program = program.mut_args(|argument| match argument.get_env() {
+        Some(name) if name.to_str().is_some_and(is_unset) => argument.env(Resettable::Reset),
+        _ => argument,
+    });
+    program.mut_subcommands(without_empty_variables)
+}
+
+fn is_unset(name: &str) -> bool {
+    let is_empty = |name| std::env::var_os(name).is_some_and(|value| value.is_empty());
+    // A user may have an empty password.
+    is_empty(name) && (name != PASSWORD || std::env::var_os(USER).is_none_or(|user| user.is_empty()))
+}
+
+/// Returns a warning for each variable that looks like a misspelt setting.
+pub(super) fn typo_warnings(program: &Command) -> Vec<String> {
+    let known: Vec<&str> = program.get_arguments().filter_map(|argument| argument.get_env()?.to_str()).collect();
+    let given = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    given.filter_map(|name| typo_warning(&name, &known)).collect()
+}
+
+fn typo_warning(name: &str, known: &[&str]) -> Option<String> {
+    let own = name.strip_prefix(PREFIX).filter(|_| !known.contains(&name))?;
+    let similarity = |other: &&str| strsim::normalized_damerau_levenshtein(own, other.trim_start_matches(PREFIX));
+    let nearest = known
+        .iter()
+        .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
+        .filter(|other| similarity(other) >= TYPO_SIMILARITY_MIN)?;
+    Some(format!("ignoring unknown variable {name}: did you mean {nearest}?"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::ffi::OsStrExt;
+
+    use clap::CommandFactory;
+
+    use crate::cli::args::Cli;
+    use super::*;
+
+    #[test]
+    fn leading_flags_move_after_the_command_and_other_lines_are_unchanged() {
+        let ordered = |line: &str| {
+            let words = command_first(line.split(' ').map(OsString::from), &Cli::command());
+            words.into_iter().map(|word| word.into_string().unwrap_or_default()).collect::<Vec<_>>().join(" ")
+        };
+        for (given, meant) in [
+            ("n --nats a:1 status --check", "n status --nats a:1 --check"),
+            ("n --json --platform=x get key", "n get --json --platform=x key"),
+            ("n --nats-tls-first ring", "n ring --nats-tls-first"),
+            ("n --json sttus", "n sttus --json"),
+            ("n --supervise serve", "n serve --supervise"),
+            ("n --supervise false serve", "n serve --supervise false"),
+            ("n --supervise --node a serve", "n serve --supervise --node a"),
+        ] {
+            assert_eq!(ordered(given), meant);
+        }
+        for same in [
+            "n",
+            "n status --json",
+            "n --node status",
+            "n --node status --http :0",
+            "n --nope status",
+            "n -- status",
+            "n --node",
+        ] {
+            assert_eq!(ordered(same), same);
+        }
+    }
+
+    fn rewritten(line: &str) -> String {
+        let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        with_two_dashes(&words).join(OsStr::new(" ")).display().to_string()
+    }
+
+    #[test]
+    fn long_flags_with_one_dash_get_a_second() {
+        assert_eq!(rewritten("n -node a -http :1 -zone=-b -help"), "n --node a --http :1 --zone=-b --help");
+        assert_eq!(rewritten("n -json incr k -5 -new-ttl 1m"), "n --json incr k -5 --new-ttl 1m");
+        assert_eq!(rewritten("n dev -nodes 2 -- -lease 1s"), "n dev --nodes 2 -- -lease 1s");
+    }
+
+    #[test]
+    fn numbers_short_flags_and_words_after_a_double_dash_are_not_rewritten() {
+        for same in ["-n -h", "n -hV", "n -Vh", "n set k -", "n set k -1e3", "n set k -- -node", "n --zone=-node"] {
+            assert_eq!(rewritten(same), same);
+        }
+    }
+
+    #[test]
+    fn arguments_that_are_not_utf8_keep_their_bytes() {
+        let words = |all: [&[u8]; 4]| all.map(|bytes| OsStr::from_bytes(bytes).to_owned());
+        let given = words([b"n", b"-config=\xff.toml", b"\xff", b"-\xff\xfe"]);
+        assert_eq!(with_two_dashes(&given), words([b"n", b"--config=\xff.toml", b"\xff", b"-\xff\xfe"]));
+    }
+
+    /// `with_two_dashes` relies on this.
+    #[test]
+    fn no_argument_accepts_a_word_that_looks_like_a_one_dash_flag() {
+        let program = Cli::command();
+        let mut open = vec![&program];
+        while let Some(command) = open.pop() {
+            for arg in command.get_arguments() {
+                let is_free_form = arg.is_allow_hyphen_values_set() || arg.is_trailing_var_arg_set();
+                assert!(!is_free_form && arg.get_short().is_none(), "{} {}", command.get_name(), arg.get_id());
+                assert!(arg.get_long().is_none_or(|long| is_one_dash_long_flag(format!("-{long}").as_bytes())));
+            }
+            open.extend(command.get_subcommands());
+        }
+    }
+
+    #[test]
+    fn a_misspelt_variable_is_reported_with_a_suggestion() {
+        let known = ["NATS_RING_MEMORY", "NATS_RING_NATS_USER", "NATS_RING_HTTP"];
+        let warning = typo_warning("NATS_RING_MEMMORY", &known);
+        assert!(warning.is_some_and(|warning| warning.ends_with("did you mean NATS_RING_MEMORY?")));
+        for fine in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
+            assert_eq!(typo_warning(fine, &known), None, "{fine}");
+        }
+    }
+}

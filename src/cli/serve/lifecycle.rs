@@ -1,0 +1,308 @@
+//! Lifecycle of a node process: startup, serving, draining and exit. Start at `serve`.
+//!
+//! HTTP starts before the node joins the ring, and stops only after it has left.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::allocator;
+use crate::cli::common::exit::{Code, Failure};
+use super::memory_limit;
+use super::supervisor::{IncarnationReporter, Parent};
+use crate::cli::common::signals::Signals;
+use super::startup::{self, StartedNode};
+use super::stores;
+use crate::cache::CacheClient;
+use crate::config::{AddedConfig, Config, HttpLogin};
+use crate::host::container::is_container;
+use crate::http::front::{Answers, Front, count_events};
+use crate::http::{
+    self, Access, App, AppSlot, AppState, ConnectionLimits, RequestLimits, ServeEnd, TlsFiles, WatchHub,
+};
+use crate::node::Ring;
+use crate::ring::Event;
+use crate::service::Service;
+
+/// Time allowed for in-flight HTTP requests to finish after the node has left.
+const HTTP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Drain timeout after the parent has exited, because no supervisor is left to kill a stuck node.
+const ORPHAN_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The HTTP server. It listens from startup, and reports the node as unavailable until `app` is set.
+struct HttpFrontEnd {
+    serving: JoinHandle<ServeEnd>,
+    app: watch::Sender<Option<App>>,
+    /// Credentials required from clients.
+    login: HttpLogin,
+    /// Cancelled when shutdown begins, to steer clients to other nodes.
+    leaving: CancellationToken,
+    stop: CancellationToken,
+    /// How long to keep serving after a shutdown signal before draining (`--drain-delay`).
+    drain_delay: Duration,
+    /// Size in bytes and maximum staleness of the near cache.
+    near_cache: Option<(u64, Duration)>,
+}
+
+impl HttpFrontEnd {
+    fn open(listener: TcpListener, added: &AddedConfig) -> Result<Self, Failure> {
+        let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
+        let (app, apps) = AppSlot::pending();
+        let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
+        let ends = (leaving.clone(), stop.clone().cancelled_owned());
+        let serving = tokio::spawn(http::serve_over(listener, (apps, http_tls(added)?), limits, ends));
+        let (login, delay, near_cache) = (added.http_login.clone(), added.drain_delay, added.near_cache);
+        Ok(Self { serving, app, login, leaving, stop, drain_delay: delay, near_cache })
+    }
+}
+
+/// Runs a node until it is stopped or leaves the ring by itself.
+pub(super) async fn serve(config: Config, added: AddedConfig) -> Result<(), Failure> {
+    let mut signals = Signals::listen()?;
+    memory_limit::log_limit(config.memory_bytes + added.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
+    let (mut parent, parent_exited) = Parent::split(Parent::find());
+    let mut parent_exited = pin!(parent_exited);
+    if let Some(file) = &added.life_file {
+        parent.write_to(file, &config.platform).await?;
+    }
+    let listener = startup::bind(config.http).await?;
+    let address =
+        listener.local_addr().map_err(|error| Failure::internal("cannot determine the HTTP address", error))?;
+    warn_about_exposure(address, &added);
+    let front_end = HttpFrontEnd::open(listener, &added)?;
+    let started = tokio::select! {
+        started = startup::start(&config, added, address) => started?,
+        signal = signals.next() => {
+            tracing::info!(signal, "stopped before joining the ring");
+            return Ok(());
+        }
+        () = &mut parent_exited => return Ok(()),
+    };
+    let (cache, weighed) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
+    let keeping = allocator::tune_page_retention(config.memory_bytes, move || weighed.stats().bytes);
+    let _keeping = AbortOnDropHandle::new(tokio::spawn(keeping));
+    let ended = run_until_left(started, front_end, address, (signals, &mut parent, parent_exited)).await;
+    let ended = ended.and_then(|()| match cache.abandoned_writes() {
+        0 => Ok(()),
+        // The pending writes are persisted with the replicas, for the next process.
+        _ if config.keep.is_some() => Ok(()),
+        writes => Err(Failure::new(Code::DrainIncomplete, lost_writes_message(writes))),
+    });
+    // An interrupted node still holds its lease, which the parent must end.
+    if !ended.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
+        parent.report(None).await;
+    }
+    ended
+}
+
+fn lost_writes_message(writes: u64) -> String {
+    format!(
+        "{writes} writes are lost: the backing database did not accept them before the last node holding them stopped; \
+         see the log for the cause, and use --data-dir to preserve pending writes across restarts"
+    )
+}
+
+/// Warns if HTTP on this address is unreachable, unauthenticated or unencrypted.
+fn warn_about_exposure(address: SocketAddr, added: &AddedConfig) {
+    if address.ip().is_loopback() {
+        if is_container() {
+            // A container's loopback interface is not reachable from outside.
+            let port = address.port();
+            tracing::warn!(%address, "HTTP is unreachable from outside this container: use --http 0.0.0.0:{port}");
+        }
+        return;
+    }
+    match (&added.http_login, &added.http_tls) {
+        (HttpLogin::None, _) => tracing::warn!(
+            %address,
+            "HTTP has no authentication, so anyone who can reach it can read, change and delete all entries: set \
+             --http-token, or --http-user and --http-password"
+        ),
+        (_, None) => {
+            tracing::warn!(%address, "HTTP credentials and data are unencrypted: set --http-cert and --http-key")
+        }
+        _ => {}
+    }
+}
+
+/// Request bodies do not count towards `--memory` and are copied while being handled, so a small node buffers fewer
+/// bytes at once.
+fn request_limits(node: &StartedNode) -> RequestLimits {
+    let (usual, bound_bytes) =
+        (RequestLimits::default(), node.cache.memory().map_or(u64::MAX, |memory| memory.bound_bytes));
+    RequestLimits {
+        all_bodies_bytes: (bound_bytes / 32).clamp(8 << 20, usual.all_bodies_bytes as u64) as usize,
+        ..usual
+    }
+}
+
+fn http_tls(added: &AddedConfig) -> Result<Option<Arc<TlsFiles>>, Failure> {
+    let Some((certificate, key)) = added.http_tls.clone() else { return Ok(None) };
+    let wrong = |reason| {
+        Failure::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))
+    };
+    TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(wrong)
+}
+
+/// Starts the background tasks and serves until the node has left. HTTP keeps forwarding requests during the drain.
+async fn run_until_left(
+    node: StartedNode,
+    mut front_end: HttpFrontEnd,
+    address: SocketAddr,
+    (mut signals, parent, parent_exited): (Signals, &mut IncarnationReporter, impl Future<Output = ()>),
+) -> Result<(), Failure> {
+    front_end.app.send_replace(Some(app(&front_end, &node)));
+    tracing::info!(%address, node = %node.ring.status().node, "http listening");
+    tokio::spawn(count_events(&node.ring, Arc::clone(&node.metrics)));
+    let sweeper = tokio::spawn(Arc::clone(&node.cache).keep_sweeping());
+    let publisher = Arc::clone(&node.cache).keep_telling(node.ring.bus(), node.ring.status().ring);
+    let _publisher = AbortOnDropHandle::new(tokio::spawn(publisher));
+    let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
+    let _loader = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&node.cache).keep_loading(client.clone())));
+    let _listening = stores::listen(&node.stores, &client)?;
+    let ring = node.ring.downgrade();
+    node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_stay()));
+    let status = node.ring.status();
+    let agreeing = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
+    let _agreeing = AbortOnDropHandle::new(tokio::spawn(agreeing));
+    let ring = node.ring.clone();
+    let comparing = Arc::clone(&node.cache).keep_comparing(client, move || ring.copies_held());
+    let _comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
+    let ended = tokio::select! {
+        ended = wait_until_left(&node.ring, &mut signals, parent_exited, (&front_end.leaving, front_end.drain_delay)) => ended,
+        () = report_incarnations(&node.ring, parent) => Ok(()),
+        stopped = &mut front_end.serving => {
+            sweeper.abort();
+            let left = node.ring.shutdown().await;
+            return Err(http_stopped(stopped, left.is_ok()));
+        }
+    };
+    front_end.stop.cancel();
+    tokio::select! {
+        finished = tokio::time::timeout(HTTP_STOP_TIMEOUT, &mut front_end.serving) => {
+            if finished.is_err() {
+                tracing::warn!(limit = ?HTTP_STOP_TIMEOUT, "stopping with HTTP requests still in flight");
+            }
+        }
+        _ = signals.next() => {}
+    }
+    sweeper.abort();
+    node.ring.journal_written().await;
+    ended
+}
+
+/// Reports each new incarnation to the parent. Never returns.
+async fn report_incarnations(ring: &Ring, parent: &mut IncarnationReporter) {
+    let (mut events, mut reported) = (ring.events(), None);
+    loop {
+        let incarnation = ring.life();
+        if incarnation != reported {
+            parent.report(incarnation.as_ref()).await;
+            reported = incarnation;
+        }
+        if matches!(events.recv().await, Err(RecvError::Closed)) {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Waits until the node has left the ring. Starts a drain on a signal or when the parent exits.
+async fn wait_until_left(
+    ring: &Ring,
+    signals: &mut Signals,
+    parent_exited: impl Future<Output = ()>,
+    (leaving, delay): (&CancellationToken, Duration),
+) -> Result<(), Failure> {
+    let limit = tokio::select! {
+        ended = ring.wait() => return Ok(ended?),
+        signal = signals.next() => {
+            tracing::info!(signal, "draining; to stop immediately, send another signal after one second");
+            Duration::MAX
+        }
+        () = parent_exited => {
+            tracing::warn!("the supervising parent process exited; draining");
+            ORPHAN_DRAIN_TIMEOUT
+        }
+    };
+    leaving.cancel();
+    if limit == Duration::MAX {
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            ended = ring.wait() => return Ok(ended?),
+            _ = signals.next() => {}
+        }
+    }
+    ring.drain();
+    tokio::select! {
+        ended = ring.wait() => {
+            ended?;
+            tracing::info!("drained and left");
+            Ok(())
+        }
+        signal = signals.next() => {
+            let message = format!("drain interrupted by a second {signal}; other nodes will take over");
+            Err(Failure::new(Code::Interrupted, message))
+        }
+        () = tokio::time::sleep(limit) => {
+            let message = format!("drain timed out {limit:?} after the parent exited; other nodes will take over");
+            Err(Failure::new(Code::Interrupted, message))
+        }
+    }
+}
+
+/// Cancels `leaving` when the node starts to drain, whatever triggered the drain.
+async fn until_draining(mut events: Receiver<Arc<Event>>, leaving: CancellationToken) {
+    loop {
+        match events.recv().await {
+            Ok(event) if *event == Event::Draining => return leaving.cancel(),
+            Err(RecvError::Closed) => return leaving.cancel(),
+            _ => {}
+        }
+    }
+}
+
+fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> Failure {
+    let reason = stopped.map_or_else(|error| error.to_string(), |_| "the server task exited".to_owned());
+    let node = if left { "the node left the ring" } else { "the node did not leave cleanly" };
+    Failure::internal("the HTTP server stopped unexpectedly", format!("{reason}; {node}"))
+}
+
+/// Builds the HTTP application for a started node.
+fn app(HttpFrontEnd { login, leaving, near_cache, .. }: &HttpFrontEnd, node: &StartedNode) -> App {
+    let client = CacheClient::new(Arc::new(node.ring.clone()), node.cache.limits());
+    let client = match *near_cache {
+        Some((max_bytes, max_staleness)) => {
+            tracing::info!(
+                max_bytes,
+                ?max_staleness,
+                "near cache enabled; reads through this node may be stale by up to max_staleness"
+            );
+            client.with_near_cache(max_bytes, max_staleness)
+        }
+        None => client,
+    };
+    node.cache.register_near_cache(&client);
+    let (cache, metrics) = (Arc::clone(&node.cache), Arc::clone(&node.metrics));
+    node.ring.answer_queries(Arc::new(Answers { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
+    let front = Front { ring: node.ring.clone(), cache, metrics };
+    let hub = WatchHub::new(node.ring.bus(), node.ring.status().ring);
+    let state = AppState::new(client, Arc::new(front), request_limits(node)).watched_by(hub);
+    tokio::spawn(until_draining(node.ring.events(), leaving.clone()));
+    let access = match login.clone() {
+        HttpLogin::None => None,
+        HttpLogin::Token(token) => Some(Access::Token(token)),
+        HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
+    };
+    App::new(state.leaving_once(leaving.clone()), access)
+}

@@ -1,0 +1,110 @@
+//! Builds the loaders and writers for a node's backing databases from its settings. `agreement` checks that all nodes
+//! have the same settings.
+
+mod agreement;
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::cli::common::exit::{Code, Failure};
+use crate::cache::{BackingStore, CacheClient, ContentType};
+use crate::config::{Lookup, StoreConfig, StoreMode};
+use crate::sql::{CheckError, Database, DatabaseError, RowLoader, RowWriter, Rows};
+pub(super) use agreement::check_agreement;
+
+/// Timeout for checking a database's table or query at startup.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A database and the mapping of its rows to entries.
+pub(super) struct NamedStore {
+    pub(super) database: Database,
+    pub(super) prefix: String,
+    rows: Rows,
+}
+
+impl NamedStore {
+    fn unusable(&self, error: &DatabaseError) -> Failure {
+        not_usable(&self.prefix, error)
+    }
+
+    fn loader(&self) -> Result<RowLoader, Failure> {
+        self.database.load(&self.rows).map_err(|error| self.unusable(&error))
+    }
+
+    pub(super) fn writer(&self) -> Result<RowWriter, Failure> {
+        self.database.write(&self.rows).map_err(|error| self.unusable(&error))
+    }
+}
+
+fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> Failure {
+    Failure::new(Code::Usage, format!("cannot use store '{prefix}': {reason}"))
+}
+
+/// Resolves a store's settings into a database handle and a row mapping.
+pub(super) fn resolve(store: &StoreConfig) -> Result<NamedStore, Failure> {
+    let prefix = store.prefix.clone();
+    let database = Database::at(&store.url, store.connections).map_err(|error| not_usable(&prefix, error))?;
+    let rows = match &store.lookup {
+        Lookup::Table { table, key, value: None } => Rows::of_table(table, key),
+        Lookup::Table { table, key, value: Some(value) } => Rows::of_table(table, key).value(value),
+        Lookup::Query(query) => Rows::of_query(query),
+    };
+    let rows = match &store.content_type {
+        Some(text) => rows.typed(ContentType::new(text).map_err(|error| not_usable(&prefix, error.message))?),
+        None => rows,
+    };
+    Ok(NamedStore { database, rows: rows.after(&prefix), prefix })
+}
+
+/// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
+pub(super) async fn open(stores: &[StoreConfig]) -> Result<Vec<BackingStore>, Failure> {
+    try_join_all(stores.iter().map(open_one)).await
+}
+
+async fn open_one(store: &StoreConfig) -> Result<BackingStore, Failure> {
+    let resolved = resolve(store)?;
+    let loader = resolved.loader()?;
+    let writer = if store.mode == StoreMode::Read { None } else { Some(resolved.writer()?) };
+    let checked = async {
+        loader.check().await?;
+        match &writer {
+            Some(writer) => writer.check().await,
+            None => Ok(()),
+        }
+    };
+    let NamedStore { database, prefix, .. } = &resolved;
+    match tokio::time::timeout(CHECK_TIMEOUT, checked).await {
+        Ok(Ok(())) => tracing::info!(%database, prefix, "cache misses are loaded from this database"),
+        Ok(Err(CheckError::Wrong(reason))) => return Err(not_usable(prefix, format!("{database} reports: {reason}"))),
+        Ok(Err(CheckError::Away(reason))) => {
+            tracing::warn!(%database, prefix, reason, "the backing database is unavailable; starting anyway")
+        }
+        Err(_) => tracing::warn!(%database, prefix, "the backing database is not responding; starting anyway"),
+    }
+    let backing = BackingStore::new(loader);
+    let backing = match (store.mode, writer) {
+        (StoreMode::WriteThrough, Some(writer)) => backing.write_through(writer),
+        (StoreMode::WriteBehind(delay), Some(writer)) => backing.write_behind(writer, delay),
+        _ => backing,
+    };
+    Ok(backing
+        .for_keys(store.prefix.clone())
+        .ttl(store.ttl)
+        .stale_while_revalidate(store.while_revalidate)
+        .stale_if_error(store.if_error)
+        .missing_for(store.missing_for)
+        .timeout(store.timeout)
+        .loads_at_once(store.connections))
+}
+
+/// Evicts entries when their database sends a change notification, until the returned handles are dropped.
+pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<AbortOnDropHandle<()>>, Failure> {
+    let channels = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
+    let listening = channels.map(|(store, channel)| {
+        let NamedStore { database, prefix, .. } = resolve(store)?;
+        Ok(AbortOnDropHandle::new(tokio::spawn(database.keep_evicting(channel, prefix, cache.clone()))))
+    });
+    listening.collect()
+}

@@ -1,0 +1,186 @@
+//! The supervising parent process (`--supervise`). It runs the node as a child and holds no data. If the node dies, the
+//! parent ends its lease, so that other nodes take over without waiting for expiry.
+//!
+//! The node's stdin is a socket to the parent. The node reports its current incarnation on it, and learns of the
+//! parent's exit when it closes. `run` is the parent's side; `Parent` is the node's.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream as StdStream;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{ExitCode, ExitStatus, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use crate::cli::common::exit::Failure;
+use crate::cli::common::incarnation_file::{IncarnationFile, IncarnationRecord};
+use crate::cli::common::login;
+use crate::cli::common::signals::Signals;
+use crate::config::Config;
+use crate::connect::{ConnectOptions, Connection};
+use crate::coord::end_lease;
+use crate::coord::nats::NatsStore;
+use crate::types::{NodeId, RingName};
+
+/// Set in the child's environment to mark it as the supervised node.
+const VARIABLE: &str = "NATS_RING_HAS_PARENT";
+/// Time allowed for ending the lease. After that, the default lease has expired anyway.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for reading the remaining lines after the node has exited.
+const READ_TIMEOUT: Duration = Duration::from_millis(200);
+/// By shell convention, a process killed by a signal exits with this plus the signal number.
+const SIGNAL_EXIT_BASE: i32 = 128;
+
+/// Whether this process is a supervised child.
+pub(super) fn is_supervised() -> bool {
+    std::env::var_os(VARIABLE).is_some()
+}
+
+/// Runs the node as a child process with the same arguments, forwards signals to it, and returns its exit code.
+///
+/// # Errors
+/// Fails if the child cannot be started.
+pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitCode, Failure> {
+    let fail = |error: io::Error| Failure::internal("cannot run the node as a child process", error);
+    let mut signals = Signals::listen()?;
+    let (parent_end, child_end) = StdStream::pair().map_err(fail)?;
+    parent_end.set_nonblocking(true).map_err(fail)?;
+    let mut command = Command::new(std::env::current_exe().map_err(fail)?);
+    command.args(arguments.iter().skip(1)).env(VARIABLE, "1").stdin(Stdio::from(OwnedFd::from(child_end)));
+    let child = command.spawn().map_err(fail)?;
+    // `command` holds the child's end of the socket, which must close when the child exits.
+    drop(command);
+    let (status, incarnation) =
+        watch(child, UnixStream::from_std(parent_end).map_err(fail)?, &mut signals).await.map_err(fail)?;
+    if let Some(incarnation) = incarnation {
+        match timeout(NOTIFY_TIMEOUT, end_node_lease(config, &incarnation)).await {
+            Ok(Ok(true)) => {
+                tracing::warn!(node = %incarnation.node, %status, "node process died; other nodes were notified")
+            }
+            Ok(Ok(false)) => {}
+            Ok(Err(failure)) => {
+                tracing::warn!(node = %incarnation.node, %status, reason = failure.message, "{NOTIFY_FAILED}")
+            }
+            Err(_) => {
+                tracing::warn!(node = %incarnation.node, %status, reason = "NATS did not respond", "{NOTIFY_FAILED}")
+            }
+        }
+    }
+    let code = status.code().or_else(|| status.signal().map(|signal| SIGNAL_EXIT_BASE + signal)).unwrap_or(1);
+    Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
+}
+
+const NOTIFY_FAILED: &str = "node process died; cannot notify other nodes, which will take over when its lease expires";
+
+/// Waits for the node to exit. Returns its exit status and last incarnation, or no incarnation if it had left the ring.
+async fn watch(
+    mut child: Child,
+    from_node: UnixStream,
+    signals: &mut Signals,
+) -> io::Result<(ExitStatus, Option<NodeId>)> {
+    let mut lines = BufReader::new(from_node).lines();
+    let (mut incarnation, mut open) = (None, true);
+    let status = loop {
+        tokio::select! {
+            status = child.wait() => break status?,
+            signal = signals.next() => {
+                let signal = if signal == "INT" { Signal::INT } else { Signal::TERM };
+                if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+                    // The child may have just exited.
+                    let _ = kill_process(pid, signal);
+                }
+            }
+            line = lines.next_line(), if open => match line {
+                Ok(Some(line)) => incarnation = serde_json::from_str(&line).unwrap_or_default(),
+                _ => open = false,
+            },
+        }
+    };
+    while let Ok(Ok(Some(line))) = timeout(READ_TIMEOUT, lines.next_line()).await {
+        incarnation = serde_json::from_str(&line).unwrap_or_default();
+    }
+    Ok((status, incarnation))
+}
+
+async fn end_node_lease(config: &Config, incarnation: &NodeId) -> Result<bool, Failure> {
+    let name = format!("{} {} parent", config.platform, config.node);
+    let options = ConnectOptions { name, ..login::connect_options(&config.nats, NOTIFY_TIMEOUT)? };
+    let connection = Connection::open_core(&options).await?;
+    match NatsStore::find(&connection, &config.platform).await? {
+        Some(store) => Ok(end_lease(&store, incarnation, NOTIFY_TIMEOUT).await?),
+        None => Ok(false),
+    }
+}
+
+/// The node's end of the socket.
+pub(super) struct Parent {
+    writer: OwnedWriteHalf,
+    reader: OwnedReadHalf,
+}
+
+impl Parent {
+    /// Returns `None` if the node is not supervised.
+    pub(super) fn find() -> Option<Self> {
+        let stream = StdStream::from(io::stdin().as_fd().try_clone_to_owned().ok().filter(|_| is_supervised())?);
+        // If the variable is set but stdin is not a socket, there is no parent.
+        stream.peer_addr().and_then(|_| stream.set_nonblocking(true)).ok()?;
+        let (reader, writer) = UnixStream::from_std(stream).ok()?.into_split();
+        Some(Self { writer, reader })
+    }
+
+    /// Splits into a reporter and a future that completes when the parent exits. Without a parent, the future never
+    /// completes.
+    pub(super) fn split(parent: Option<Self>) -> (IncarnationReporter, impl Future<Output = ()>) {
+        let (writer, reader) = parent.map(|parent| (parent.writer, parent.reader)).unzip();
+        let gone = async move {
+            match reader {
+                // The parent never writes, so the read returns only when the socket closes.
+                Some(mut reader) => _ = reader.read(&mut [0]).await,
+                None => std::future::pending().await,
+            }
+        };
+        (IncarnationReporter { parent: writer, file: None }, gone)
+    }
+}
+
+/// Reports the node's incarnation to the parent and to the `--life-file`, where these exist.
+pub(super) struct IncarnationReporter {
+    parent: Option<OwnedWriteHalf>,
+    /// Leaked, so that it stays locked until the process exits. A free lock must prove that no part of the node is
+    /// running.
+    file: Option<(&'static mut IncarnationFile, RingName)>,
+}
+
+impl IncarnationReporter {
+    /// Also reports to `file` from now on.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or locked.
+    pub(super) async fn write_to(&mut self, file: &Path, ring: &RingName) -> Result<(), Failure> {
+        self.file = Some((Box::leak(Box::new(IncarnationFile::acquire(file).await?)), ring.clone()));
+        Ok(())
+    }
+
+    /// Reports the current incarnation, or `None` once the node has left the ring.
+    pub(super) async fn report(&mut self, incarnation: Option<&NodeId>) {
+        if let Some((file, ring)) = &mut self.file {
+            let incarnation = incarnation.map(|node| IncarnationRecord { ring: ring.clone(), node: node.clone() });
+            if let Err(error) = file.write(incarnation.as_ref()) {
+                tracing::warn!(%error, "cannot write the --life-file");
+            }
+        }
+        if let Some(parent) = &mut self.parent {
+            let line = serde_json::to_string(&incarnation).unwrap_or_default() + "\n";
+            // The parent may have exited.
+            let _ = parent.write_all(line.as_bytes()).await;
+        }
+    }
+}

@@ -1,37 +1,18 @@
-//! The commands that query or change a running ring. They work over NATS, so they need no node's address and start no
-//! node.
+//! The list of client commands, and their dispatch to `data`, `bench` and `admin`.
 //!
-//! Results go to stdout as text or JSON. A failure prints one line to stderr and exits with a code from `exit`. There
-//! is one file per topic; `client` has the shared options and `output` the formatting.
-
-mod alerts;
-mod placement;
-mod bench;
-mod change;
-mod client;
-mod completion;
-mod ring_settings;
-mod ended;
-mod entry;
-mod entry_args;
-mod response;
-mod journal;
-mod batch;
-mod maintenance;
-mod output;
-mod overview;
-mod owner;
-mod partition_map;
-mod plan;
-mod keyspace;
-mod store;
-mod watch;
+//! Client commands work over NATS, so they need no node's address and start no node. Results go to stdout as text or
+//! JSON.
 
 use clap::Subcommand;
 
+use super::admin::{
+    alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ring_settings, store, watch,
+};
 use super::common::exit::Failure;
-use super::common::logging;
-use output::{CommandResult, Stop};
+use super::common::output::{CommandResult, Stop};
+use super::common::{logging, runtime};
+use super::data::{batch, entry, keyspace};
+use super::{bench, completion};
 
 #[derive(Subcommand)]
 pub(super) enum ClientCommand {
@@ -141,13 +122,7 @@ pub(super) enum ClientCommand {
 /// [`Failure`], with a message and an exit code.
 pub(super) fn run(command: ClientCommand) -> Result<(), Failure> {
     logging::start_if_enabled()?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::internal("cannot start the async runtime", error))?;
-    let ended = runtime.block_on(dispatch(command));
-    runtime.shutdown_background();
-    match ended {
+    match runtime::block_on(dispatch(command)) {
         Ok(()) | Err(Stop::PipeClosed) => Ok(()),
         Err(Stop::Failed(failure)) => Err(failure),
     }

@@ -5,12 +5,8 @@
 use anstyle::Style;
 use clap::{Arg, Command};
 
-pub(super) const NATS: &str = "NATS options";
-pub(super) const HTTP: &str = "HTTP options";
-pub(super) const RING: &str = "Ring options";
-pub(super) const MEMORY: &str = "Memory options";
-pub(super) const PERSISTENCE: &str = "Persistence options";
-pub(super) const OBSERVABILITY: &str = "Observability options";
+use super::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, PERSISTENCE, RING};
+
 /// Heading for flags that do not specify one.
 const GENERAL: &str = "Options";
 const FLAG_GROUPS: [&str; 7] = [GENERAL, NATS, HTTP, RING, MEMORY, PERSISTENCE, OBSERVABILITY];
@@ -208,8 +204,8 @@ fn split_indented(line: &str) -> Vec<String> {
 mod tests {
     use clap::CommandFactory;
 
-    use crate::cli::args::Cli;
     use super::*;
+    use crate::cli::args::Cli;
 
     fn help(arguments: &[&str]) -> String {
         install(Cli::command()).try_get_matches_from(["nats-ring"].iter().chain(arguments)).unwrap_err().to_string()

@@ -1,37 +1,30 @@
-//! The `nats-ring` program. Start at `run`.
+//! The `nats-ring` program. Start at [`run`].
 //!
-//! Logs go to stderr. On failure, the last line is `nats-ring: <problem>: <remedy>` and the exit code is one of those
-//! in `exit`.
+//! Logs go to stderr. On failure, the last line is `nats-ring: <problem>: <remedy>` and the exit code is a [`Code`].
 //!
-//! - Command line: `args` and `nats_args` define it, `arguments` normalises it, `renamed` handles old flag names, and
-//!   `help` renders the help.
-//! - Running a node: `login` builds the NATS credentials, `start` assembles the node, `serve` runs it, and `otlp`
-//!   exports its spans.
-//! - Crash reporting: `parent` and `life_file`.
-//! - Other commands: `commands` queries or changes a running ring, and `dev` runs a local ring.
+//! The sub-layers, each of which uses only earlier ones:
+//!
+//! 1. `common`: exit codes, logging, shared flags, requests to the ring and output.
+//! 2. `serve`: runs a node.
+//! 3. `data`: the commands that read and write entries.
+//! 4. `bench`: measures a running ring.
+//! 5. `admin`: the commands that show or change the ring itself.
+//! 6. `dev`: runs a local ring, for `dev` and `demo`.
+//!
+//! The files beside this one assemble the command line: `args` and `commands` list the commands, `normalise` rewrites
+//! the arguments before parsing, and `help` and `completion` are generated from the result.
 
-mod allocator;
+mod admin;
 mod args;
-mod normalise;
+mod bench;
 mod commands;
+mod common;
+mod completion;
+mod data;
 mod dev;
-mod exit;
 mod help;
-mod http_client;
-mod incarnation_file;
-mod logging;
-mod login;
-mod memory_limit;
-mod nats_args;
-#[cfg(feature = "otlp")]
-mod otlp;
-mod supervisor;
-mod renamed_args;
-mod lifecycle;
-mod signals;
-mod startup;
-mod stores;
-mod status_text;
+mod normalise;
+mod serve;
 
 use std::ffi::OsString;
 use std::io::ErrorKind::BrokenPipe;
@@ -41,10 +34,9 @@ use std::process::ExitCode;
 use clap::error::{Error, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 
-pub use allocator::give_freed_memory_back_at_once;
-pub use exit::{Code, Failure};
+pub use common::exit::{Code, Failure};
+pub use serve::give_freed_memory_back_at_once;
 
-use crate::config::{AddedConfig, Config};
 use args::{Cli, Command};
 
 /// Runs the program and returns its exit code.
@@ -52,10 +44,10 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let ended = match parse(&arguments) {
         Ok(cli) => match cli.into_command() {
-            Command::Serve(args) => args.into_config().and_then(|(config, added)| run_node(&arguments, config, added)),
+            Command::Serve(args) => serve::run(&arguments, *args, typo_warnings),
             Command::Client(command) => {
                 // A misspelt variable could make the command act on the wrong ring.
-                for slip in normalise::typo_warnings(&Cli::command()) {
+                for slip in typo_warnings() {
                     let _ = writeln!(io::stderr(), "nats-ring: {slip}");
                 }
                 commands::run(*command).map(|()| ExitCode::SUCCESS)
@@ -72,6 +64,10 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     })
 }
 
+fn typo_warnings() -> Vec<String> {
+    normalise::typo_warnings(&Cli::command())
+}
+
 fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
     let program = normalise::without_empty_variables(Cli::command());
     let arguments = normalise::command_first(normalise::with_two_dashes(arguments), &program);
@@ -81,26 +77,6 @@ fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
         _ => error,
     })?;
     Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))
-}
-
-fn run_node(arguments: &[OsString], config: Config, added: AddedConfig) -> Result<ExitCode, Failure> {
-    logging::start(config.log_format)?;
-    let no_runtime = |error| Failure::internal("cannot start the async runtime", error);
-    if added.supervise && !supervisor::is_supervised() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
-        return runtime.block_on(supervisor::run(arguments, &config));
-    }
-    normalise::typo_warnings(&Cli::command()).iter().for_each(|slip| tracing::warn!("{slip}"));
-    let runtime = tokio::runtime::Runtime::new().map_err(no_runtime)?;
-    let ended = {
-        #[cfg(feature = "otlp")]
-        let _export =
-            added.otlp.as_deref().map(|url| otlp::Export::start(url, &config, runtime.handle())).transpose()?;
-        runtime.block_on(lifecycle::serve(config, added))
-    };
-    // Do not let remaining tasks delay the exit.
-    runtime.shutdown_background();
-    ended.map(|()| ExitCode::SUCCESS)
 }
 
 /// Prints the help or version if requested. Converts any other parse error into a one-line usage failure.

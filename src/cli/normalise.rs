@@ -134,8 +134,8 @@ mod tests {
 
     use clap::CommandFactory;
 
-    use crate::cli::args::Cli;
     use super::*;
+    use crate::cli::args::Cli;
 
     #[test]
     fn leading_flags_move_after_the_command_and_other_lines_are_unchanged() {

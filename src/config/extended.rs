@@ -1,12 +1,14 @@
-//! Node settings that are not in [`Settings`] and [`Config`]. Callers construct those public structs with literals, so
-//! adding fields to them would be a breaking change.
+//! Node settings that are not in [`Settings`](super::Settings) and [`Config`]. Callers construct those public structs
+//! with literals, so adding fields to them would be a breaking change.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::error::ConfigError;
+use super::node::Config;
+use super::parse;
 use super::store::{self, StoreConfig, StoreSettings};
-use super::{Config, ConfigError, parse};
 
 macro_rules! added {
     ($($field:ident $name:literal $what:literal),* $(,)?) => {

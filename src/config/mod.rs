@@ -2,186 +2,26 @@
 //!
 //! [`Settings`] holds the raw strings from flags, environment and file, merged by precedence. `Config::new` turns them
 //! into a [`Config`], or a [`ConfigError`] that names the field, the value and the accepted range.
+//!
+//! Start at `node`. `file` and `nats_context` read layers of settings, and `parse` checks single values. `nats`,
+//! `store` and `extended` validate the NATS, database and remaining settings.
 
+mod error;
 mod extended;
-mod nats_context;
+mod file;
+mod keys;
 mod nats;
+mod nats_context;
+mod node;
 mod parse;
 mod settings;
 mod store;
-mod text;
 
-use std::fmt;
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::time::Duration;
-
+pub use error::ConfigError;
 pub(crate) use extended::{AddedConfig, AddedSettings, HttpLogin};
+pub(crate) use file::read_stores;
 pub use nats::{DEFAULT_NATS, NatsConfig, NatsLogin, NatsTls};
+pub use node::{Config, LogFormat};
+pub(crate) use parse::is_same_value;
 pub use settings::Settings;
-pub(crate) use store::{Lookup, StoreConfig, StoreConfigs, StoreMode};
-
-use crate::types::{Consistency, Factor, KeyHash, NodeName, OnLoss, PartitionCount, RingName};
-
-/// Format of log lines.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum LogFormat {
-    /// Human-readable text.
-    #[default]
-    Text,
-    /// One JSON object per line.
-    Json,
-}
-
-/// All settings of a node.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Config {
-    /// This node's name.
-    pub node: NodeName,
-    /// NATS servers, credentials and TLS settings.
-    pub nats: NatsConfig,
-    /// HTTP listen address. Port 0 picks a free port.
-    pub http: SocketAddr,
-    /// Number of partitions in the ring.
-    pub partitions: PartitionCount,
-    /// Hash function that maps keys to partitions.
-    pub key_hash: KeyHash,
-    /// Name of the ring.
-    pub platform: RingName,
-    /// Failure zone, if any.
-    pub zone: Option<String>,
-    /// Share of the partitions, relative to other nodes.
-    pub weight: u32,
-    /// Lease duration: how long other nodes wait before taking over from this one.
-    pub lease: Duration,
-    /// Memory limit of the cache.
-    pub memory_bytes: u64,
-    /// Replicas per partition. A ring-wide setting, used when this node creates the ring.
-    pub replicas: Option<Factor>,
-    /// Default consistency level. Used when this node creates the ring.
-    pub consistency: Option<Consistency>,
-    /// Policy for a partition that loses all replicas. Used when this node creates the ring.
-    pub on_loss: Option<OnLoss>,
-    /// Maximum number of concurrent full syncs that this node sends.
-    pub copy_parallel: usize,
-    /// Combined rate limit of those full syncs.
-    pub copy_bytes_per_second: u64,
-    /// How long an offline node's replica assignments, and the writes that it misses, are retained for its return. Zero
-    /// disables this.
-    pub return_delay: Duration,
-    /// How long this node's replicas stay assigned to it after it is evicted.
-    pub evicted_delay: Duration,
-    /// `--data-dir`: where this node saves its replicas for the next start; `None` disables persistence.
-    pub keep: Option<PathBuf>,
-    /// JetStream replicas of the ring's bucket. Defaults to 3 on a cluster, otherwise 1.
-    pub kv_replicas: Option<usize>,
-    /// How long to wait for NATS at startup.
-    pub wait: Duration,
-    /// Format of log lines.
-    pub log_format: LogFormat,
-}
-
-impl fmt::Debug for Config {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Config")
-            .field("node", &self.node)
-            .field("platform", &self.platform)
-            .field("nats", &self.nats)
-            .field("http", &self.http)
-            .field("partitions", &self.partitions.get())
-            .finish_non_exhaustive()
-    }
-}
-
-impl Config {
-    /// Validates the settings and applies defaults.
-    ///
-    /// # Errors
-    /// Returns a [`ConfigError`] for the first invalid setting.
-    pub fn new(settings: Settings) -> Result<Self, ConfigError> {
-        let nats = NatsConfig::new(settings.clone())?;
-        Ok(Self {
-            nats,
-            node: parse::or_default("node", settings.node, "node-1", parse::name)?,
-            http: parse::or_default("http", settings.http, ":8080", parse::http_address)?,
-            partitions: settings
-                .partitions
-                .map_or(Ok(PartitionCount::DEFAULT), |text| parse::checked("partitions", &text, parse::partitions))?,
-            key_hash: settings
-                .key_hash
-                .map_or(Ok(KeyHash::default()), |text| parse::checked("key-hash", &text, parse::key_hash))?,
-            platform: parse::or_default("platform", settings.platform, "cache-platform", parse::name)?,
-            zone: parse::optional("zone", settings.zone, parse::zone)?,
-            weight: parse::or_default("weight", settings.weight, "1", parse::weight)?,
-            lease: parse::or_default("lease", settings.lease, "3s", parse::lease)?,
-            memory_bytes: parse::or_default("memory", settings.memory, "1GiB", parse::memory)?,
-            replicas: parse::optional("replicas", settings.replicas, parse::replicas)?,
-            consistency: parse::optional("consistency", settings.consistency, parse::consistency)?,
-            on_loss: parse::optional("on-loss", settings.on_loss, parse::on_loss)?,
-            copy_parallel: parse::or_default("copy-parallel", settings.copy_parallel, "4", parse::copy_parallel)?,
-            copy_bytes_per_second: parse::or_default("copy-rate", settings.copy_rate, "100MB", parse::copy_rate)?,
-            return_delay: parse::or_default("return-delay", settings.return_delay, "30s", parse::return_delay)?,
-            evicted_delay: parse::or_default("evicted-delay", settings.evicted_delay, "0s", parse::return_delay)?,
-            keep: parse::optional("keep", settings.keep, parse::folder)?,
-            kv_replicas: parse::optional("kv-replicas", settings.kv_replicas, parse::kv_replicas)?,
-            wait: parse::or_default("wait", settings.wait, "30s", parse::wait)?,
-            log_format: parse::or_default("log-format", settings.log_format, "text", parse::log_format)?,
-        })
-    }
-}
-
-/// The message of [`ConfigError::Invalid`]. It has both names of a renamed setting.
-fn invalid(field: &str, given: &str, limit: &str) -> String {
-    let renamed = settings::RENAMED.iter().find(|(_, old)| *old == field);
-    let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
-    // The value itself is valid if only another setting is missing.
-    if limit.starts_with("requires ") {
-        format!("{name} {limit}")
-    } else {
-        format!("invalid {name} '{given}': {limit}")
-    }
-}
-
-/// Whether the values given under a setting's new and old names are equivalent. `setting` is the new name.
-pub(crate) fn is_same_value(setting: &str, a: &str, b: &str) -> bool {
-    let (a, b) = (a.trim(), b.trim());
-    a == b || setting == "supervise" && parse::boolean(a).is_ok_and(|a| parse::boolean(b) == Ok(a))
-}
-
-/// An invalid configuration. The message is one line that says what to change.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
-    /// A value is outside its limits.
-    #[error("{}", invalid(field, given, limit))]
-    Invalid {
-        /// Name of the setting: that of its flag and of its key in the file. Renamed settings keep their original
-        /// names here: `keep`, `keep-every` and `watched`.
-        field: &'static str,
-        /// The rejected value.
-        given: String,
-        /// Description of the accepted values.
-        limit: String,
-    },
-    /// Several authentication methods are set, or one is incomplete.
-    #[error("invalid NATS credentials: {0}")]
-    Credentials(&'static str),
-    /// Only one of the client certificate and its key is set.
-    #[error("incomplete NATS TLS settings: set both nats-cert and nats-key")]
-    HalfCertificate,
-    /// The context of `--context` cannot be used.
-    #[error("cannot use context '{}': {reason}", name.escape_debug())]
-    Context {
-        /// The context's name.
-        name: String,
-        /// Why the context is unusable.
-        reason: String,
-    },
-    /// The file of `--config` cannot be used.
-    #[error("cannot use config file '{}': {reason}", file.display())]
-    File {
-        /// The file's path.
-        file: PathBuf,
-        /// Why the file is unusable.
-        reason: String,
-    },
-}
+pub(crate) use store::{Lookup, StoreConfig, StoreMode};

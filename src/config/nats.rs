@@ -6,7 +6,9 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use super::{ConfigError, Settings, nats_context, parse};
+use super::error::ConfigError;
+use super::settings::Settings;
+use super::{nats_context, parse};
 
 /// Default NATS server URL.
 pub const DEFAULT_NATS: &str = "nats://localhost:4222";
@@ -102,12 +104,33 @@ impl NatsConfig {
         };
         let inbox_prefix = settings.nats_inbox_prefix.as_deref();
         Ok(Self {
-            login: parse::login(&settings)?,
+            login: login(&settings)?,
             tls,
             inbox_prefix: inbox_prefix
                 .map(|text| parse::checked("nats-inbox-prefix", text, parse::inbox_prefix))
                 .transpose()?,
             servers: parse::or_default("nats", settings.nats, DEFAULT_NATS, parse::servers)?,
         })
+    }
+}
+
+/// Returns the credentials. At most one authentication method may be set, and it must be complete.
+fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
+    let user = match (&settings.nats_user, &settings.nats_password) {
+        (Some(user), Some(password)) => {
+            Some(NatsLogin::UserPassword { user: user.clone(), password: password.clone() })
+        }
+        (None, None) => None,
+        _ => return Err(ConfigError::Credentials("set both nats-user and nats-password")),
+    };
+    let token = settings.nats_token.clone().map(NatsLogin::Token);
+    let creds = settings.nats_creds.as_ref().map(|file| NatsLogin::CredsFile(parse::path(file)));
+    let nkey = settings.nats_nkey.as_ref().map(|file| NatsLogin::NkeySeedFile(parse::path(file)));
+    let mut all = [user, token, creds, nkey].into_iter().flatten();
+    match (all.next(), all.next()) {
+        (one, None) => Ok(one.unwrap_or_default()),
+        _ => Err(ConfigError::Credentials(
+            "set only one of nats-user (with nats-password), nats-token, nats-creds and nats-nkey",
+        )),
     }
 }

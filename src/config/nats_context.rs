@@ -8,7 +8,8 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::{ConfigError, Settings};
+use super::error::ConfigError;
+use super::settings::Settings;
 use crate::host::text_file;
 
 /// File format of `nats context`, without the fields that do not affect the connection.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
-use super::{ConfigError, LogFormat, NatsLogin, Settings};
+use super::error::ConfigError;
 use crate::types::{Consistency, Factor, KeyHash, NAME_MAX_BYTES, OnLoss, PartitionCount};
 
 const LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
@@ -32,7 +32,7 @@ const INBOX_PREFIX_MAX_BYTES: usize = 128;
 const SHOWN_MAX_CHARS: usize = 80;
 
 /// The error describes the accepted values.
-type Parsed<T> = Result<T, String>;
+pub(super) type Parsed<T> = Result<T, String>;
 
 /// Parses a setting, using `default` if it is unset.
 pub(super) fn or_default<T>(
@@ -101,6 +101,12 @@ pub(super) fn boolean(text: &str) -> Parsed<bool> {
         "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
         _ => Err("expected true or false (or yes/no, on/off, 1/0)".to_owned()),
     }
+}
+
+/// Whether the values given under a setting's new and old names are equivalent. `setting` is the new name.
+pub(crate) fn is_same_value(setting: &str, a: &str, b: &str) -> bool {
+    let (a, b) = (a.trim(), b.trim());
+    a == b || setting == "supervise" && boolean(a).is_ok_and(|a| boolean(b) == Ok(a))
 }
 
 /// One or more subject tokens, none of them a wildcard.
@@ -271,33 +277,4 @@ pub(super) fn file(text: &str) -> Parsed<PathBuf> {
 pub(super) fn kv_replicas(text: &str) -> Parsed<usize> {
     let copies = text.parse().ok().filter(|copies| KV_REPLICAS.contains(copies));
     copies.ok_or_else(|| "expected 1, 3 or 5, and at most the number of JetStream servers".to_owned())
-}
-
-pub(super) fn log_format(text: &str) -> Parsed<LogFormat> {
-    match text {
-        "text" => Ok(LogFormat::Text),
-        "json" => Ok(LogFormat::Json),
-        _ => Err("expected text or json".to_owned()),
-    }
-}
-
-/// Returns the credentials. At most one authentication method may be set, and it must be complete.
-pub(super) fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
-    let user = match (&settings.nats_user, &settings.nats_password) {
-        (Some(user), Some(password)) => {
-            Some(NatsLogin::UserPassword { user: user.clone(), password: password.clone() })
-        }
-        (None, None) => None,
-        _ => return Err(ConfigError::Credentials("set both nats-user and nats-password")),
-    };
-    let token = settings.nats_token.clone().map(NatsLogin::Token);
-    let creds = settings.nats_creds.as_ref().map(|file| NatsLogin::CredsFile(path(file)));
-    let nkey = settings.nats_nkey.as_ref().map(|file| NatsLogin::NkeySeedFile(path(file)));
-    let mut all = [user, token, creds, nkey].into_iter().flatten();
-    match (all.next(), all.next()) {
-        (one, None) => Ok(one.unwrap_or_default()),
-        _ => Err(ConfigError::Credentials(
-            "set only one of nats-user (with nats-password), nats-token, nats-creds and nats-nkey",
-        )),
-    }
 }

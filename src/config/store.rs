@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::Path;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::{ConfigError, Settings, parse};
+use super::error::ConfigError;
+use super::parse;
 
 /// Characters to percent-encode in a substituted URL component. The colon is exempt, so that a variable can hold
 /// `host:port`.
@@ -88,20 +88,6 @@ impl fmt::Debug for StoreConfig {
             .field("prefix", &self.prefix)
             .field("lookup", &self.lookup)
             .finish_non_exhaustive()
-    }
-}
-
-/// All stores defined in a settings file.
-pub(crate) struct StoreConfigs(pub(crate) Vec<StoreConfig>);
-
-impl StoreConfigs {
-    /// Reads a settings file and validates only its stores.
-    ///
-    /// # Errors
-    /// Returns a [`ConfigError`] if the file is unreadable or a store is invalid.
-    pub(crate) fn of_file(path: &Path) -> Result<Self, ConfigError> {
-        let (_, added) = Settings::read_file(path)?;
-        checked(added.stores).map(Self)
     }
 }
 

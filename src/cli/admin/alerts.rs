@@ -5,13 +5,13 @@ use std::time::Duration;
 use anstyle::{AnsiColor, Style};
 use clap::Args;
 
-use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::{CommandResult, Output, one_line};
 use crate::health::{Alert, Health};
 use crate::types::NodeName;
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
   nats-ring alerts
   nats-ring alerts --check || page                # exit code 11 if an alert is active
@@ -40,7 +40,7 @@ pub(super) async fn health_or_default(client: &ClientArgs) -> Health {
     tokio::time::timeout(OPTIONAL_HEALTH_TIMEOUT, health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-pub(super) async fn alerts(args: AlertsArgs) -> CommandResult {
+pub(in crate::cli) async fn alerts(args: AlertsArgs) -> CommandResult {
     let (health, mut output) = (health(&args.client).await?, args.client.output());
     match &health.alerts[..] {
         _ if output.json => output.document(&health),

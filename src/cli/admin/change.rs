@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::cli::common::exit::Failure;
-use crate::cli::common::client::ClientArgs;
-use crate::cli::common::output::CommandResult;
 use crate::admin::{Admin, Change};
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::output::CommandResult;
 
 #[derive(Args)]
 pub(in crate::cli) struct ChangeArgs {

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Serialize;
 
+use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::incarnation_file::IncarnationFile;
-use crate::cli::common::client::ClientArgs;
 use crate::cli::common::output::CommandResult;
 use crate::coord::nats::NatsStore;
 use crate::coord::revoke_lease;
 use crate::types::NodeName;
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::cli) const EXAMPLES: &str = "\
 Run this after a node's process has exited, so that the other nodes take over without waiting for
 its lease to expire. It does nothing if the node has already left, and exits with code 11 if the
 node is still running. The file identifies one incarnation, so a restarted node is never affected.
@@ -38,7 +38,7 @@ struct EndedReport {
     ended: bool,
 }
 
-pub(super) async fn ended(args: EndedArgs) -> CommandResult {
+pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
     let path = args.life_file.display();
     let unread = |error| Failure::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
     let mut report = EndedReport { node: None, ended: false };

@@ -5,15 +5,15 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::signals::Signals;
 use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::{CommandResult, Output, Stop, one_line};
+use crate::cli::common::signals::Signals;
 use crate::journal::{Journal, JournalEntry, JournalQuery};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, KeyHash, PartitionCount};
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::cli) const EXAMPLES: &str = "\
 The journal is written only by nodes started with --journal, which sets the retention (such as 7d).
 
 Examples:
@@ -74,7 +74,7 @@ impl JournalArgs {
     }
 }
 
-pub(super) async fn journal(args: JournalArgs) -> CommandResult {
+pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let (mut query, mut output) = (args.query().await?, args.client.output());
     let journal = Journal::of(&args.client.connect().await?, &args.client.platform);

@@ -7,24 +7,25 @@ use futures::StreamExt;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::signals::Signals;
 use super::change::ChangeArgs;
-use crate::cli::common::client::ClientArgs;
-use crate::cli::common::output::{CommandResult, Output};
 use crate::admin::{DrainOptions, DrainStep, DrainSteps};
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::output::{CommandResult, Output};
+use crate::cli::common::signals::Signals;
+use crate::cli::common::status_text::format_elapsed;
 use crate::types::{BootClock, Clock, NodeName};
 
-pub(super) const CORDON_EXAMPLES: &str = "\
+pub(in crate::cli) const CORDON_EXAMPLES: &str = "\
 The node keeps its partitions but is assigned no new ones. Undo this with `uncordon`.
 
 Examples:
   nats-ring cordon node-2";
-pub(super) const UNCORDON_EXAMPLES: &str = "\
+pub(in crate::cli) const UNCORDON_EXAMPLES: &str = "\
 Examples:
   nats-ring uncordon node-2
   nats-ring uncordon node-2 --wait 1m             # wait until the ring is balanced";
-pub(super) const DRAIN_EXAMPLES: &str = "\
+pub(in crate::cli) const DRAIN_EXAMPLES: &str = "\
 Has the same effect as sending SIGTERM to the node: it hands off its partitions and their data to
 other nodes, then exits with code 0. This command waits until the node has left. It exits with
 code 8 if the drain fails or takes longer than --for. Ctrl-C stops waiting (code 130) but does not
@@ -34,7 +35,7 @@ Examples:
   nats-ring drain node-2
   nats-ring drain node-2 --json | jq -c '[.type, .left]'    # one line per progress update
   nats-ring drain node-2 && echo 'node-2 has left'";
-pub(super) const SAFE_EXAMPLES: &str = "\
+pub(in crate::cli) const SAFE_EXAMPLES: &str = "\
 Exits with code 0 if the node can be stopped with SIGTERM without losing data or leaving a
 partition without an owner. Otherwise exits with code 11 and prints the reasons on stderr. In a
 rolling restart, check and restart one node at a time.
@@ -91,7 +92,7 @@ struct TimedStep<'a> {
     elapsed_seconds: f64,
 }
 
-pub(super) async fn cordon(args: CordonArgs) -> CommandResult {
+pub(in crate::cli) async fn cordon(args: CordonArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.cordon(&args.node).await?;
     args.change
@@ -99,13 +100,13 @@ pub(super) async fn cordon(args: CordonArgs) -> CommandResult {
         .await
 }
 
-pub(super) async fn uncordon(args: CordonArgs) -> CommandResult {
+pub(in crate::cli) async fn uncordon(args: CordonArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.uncordon(&args.node).await?;
     args.change.report(&admin, &change, &format!("{} is not cordoned: it can be assigned partitions", args.node)).await
 }
 
-pub(super) async fn safe_to_stop(args: NodeArgs) -> CommandResult {
+pub(in crate::cli) async fn safe_to_stop(args: NodeArgs) -> CommandResult {
     let mut output = args.client.output();
     let safety = args.client.admin().await?.safe_to_stop(&args.node).await?;
     if output.json {
@@ -119,7 +120,7 @@ pub(super) async fn safe_to_stop(args: NodeArgs) -> CommandResult {
     if output.json { Ok(()) } else { output.line(&format!("{} can be stopped", args.node)) }
 }
 
-pub(super) async fn drain(args: DrainArgs) -> CommandResult {
+pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let mut output = args.client.output();
     let admin = args.client.admin().await?;
@@ -158,7 +159,7 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
             match &step {
                 DrainStep::Acknowledged { partitions, .. } => progress.update(*partitions, *partitions),
                 DrainStep::Progress { left, of } => progress.update(*left, *of),
-                DrainStep::Left { .. } => output.line(&format!("{node} has left after {}", shown(elapsed)))?,
+                DrainStep::Left { .. } => output.line(&format!("{node} has left after {}", format_elapsed(elapsed)))?,
             }
             if !matches!(step, DrainStep::Left { .. }) {
                 output.progress(&progress.text(elapsed))?;
@@ -183,22 +184,17 @@ impl DrainProgressLine<'_> {
 
     fn text(&self, elapsed: Duration) -> String {
         let Self { node, left, total: of } = self;
-        format!("draining {node}: {left} of {of} partitions left, {}", shown(elapsed))
+        format!("draining {node}: {left} of {of} partitions left, {}", format_elapsed(elapsed))
     }
-}
-
-/// Formats a duration to a tenth of a second.
-fn shown(elapsed: Duration) -> String {
-    format!("{:.1} s", elapsed.as_secs_f64())
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use crate::cli::common::output::Stop;
-    use crate::cli::common::output::tests::CapturedOutput;
     use super::*;
     use crate::admin::AdminError;
+    use crate::cli::common::output::Stop;
+    use crate::cli::common::output::tests::CapturedOutput;
 
     fn steps(end: Result<DrainStep, AdminError>) -> DrainSteps {
         let node = NodeName::new("a").unwrap();

@@ -5,14 +5,14 @@ use clap::Args;
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::cli::common::exit::Failure;
-use crate::cli::common::status_text;
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::response::{field, optional_field, shown};
+use crate::cli::common::exit::Failure;
 use crate::cli::common::output::CommandResult;
+use crate::cli::common::response::{field, optional_field, shown};
+use crate::cli::common::status_text;
 use crate::rpc::status::{Suspended, Waits};
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
   nats-ring owner user:1
   nats-ring owner user:1 --json | jq -r .owner";
@@ -25,7 +25,7 @@ pub(in crate::cli) struct OwnerArgs {
     client: ClientArgs,
 }
 
-pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> CommandResult {
+pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> CommandResult {
     let mut output = client.output();
     let response = client.request("owner", json!({ "key": key }).to_string()).await?;
     if output.json {
@@ -50,7 +50,10 @@ pub(super) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> CommandResult
     match optional_field::<Suspended>(&response, "suspended")? {
         Some(suspended) => {
             let node = text("node")?;
-            output.line(&format!("the responding node {node} is suspended: it {}", status_text::while_suspended(suspended)))
+            output.line(&format!(
+                "the responding node {node} is suspended: it {}",
+                status_text::while_suspended(suspended)
+            ))
         }
         None => Ok(()),
     }

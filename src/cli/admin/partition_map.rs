@@ -73,8 +73,8 @@ pub(super) fn rows(owners: &[Option<usize>], output: &Output) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::common::output::tests::CapturedOutput;
     use super::*;
+    use crate::cli::common::output::tests::CapturedOutput;
 
     #[test]
     fn each_cell_shows_its_owners_letter() {

@@ -6,24 +6,24 @@ use super::change::ChangeArgs;
 use crate::cli::common::output::CommandResult;
 use crate::types::{NodeName, PartitionId};
 
-pub(super) const PAUSE_EXAMPLES: &str = "\
+pub(in crate::cli) const PAUSE_EXAMPLES: &str = "\
 No partitions move between healthy nodes until you run `resume`. Partitions of a node that fails or
 drains are still reassigned.
 
 Examples:
   nats-ring pause";
-pub(super) const RESUME_EXAMPLES: &str = "\
+pub(in crate::cli) const RESUME_EXAMPLES: &str = "\
 Examples:
   nats-ring resume
   nats-ring resume --wait 1m                      # wait until the ring is balanced";
-pub(super) const MOVE_EXAMPLES: &str = "\
+pub(in crate::cli) const MOVE_EXAMPLES: &str = "\
 The partition stays pinned to the node until you run `unpin`. While the node is unavailable,
 another node owns the partition.
 
 Examples:
   nats-ring move 17 node-2
   nats-ring move 17 node-2 --wait 30s             # wait until the partition has moved";
-pub(super) const UNPIN_EXAMPLES: &str = "\
+pub(in crate::cli) const UNPIN_EXAMPLES: &str = "\
 Examples:
   nats-ring unpin 17";
 
@@ -45,25 +45,25 @@ pub(in crate::cli) struct UnpinArgs {
     change: ChangeArgs,
 }
 
-pub(super) async fn pause(args: ChangeArgs) -> CommandResult {
+pub(in crate::cli) async fn pause(args: ChangeArgs) -> CommandResult {
     let admin = args.admin().await?;
     let change = admin.pause().await?;
     args.report(&admin, &change, "rebalancing is paused until 'nats-ring resume'").await
 }
 
-pub(super) async fn resume(args: ChangeArgs) -> CommandResult {
+pub(in crate::cli) async fn resume(args: ChangeArgs) -> CommandResult {
     let admin = args.admin().await?;
     let change = admin.resume().await?;
     args.report(&admin, &change, "rebalancing is enabled").await
 }
 
-pub(super) async fn pin(args: MoveArgs) -> CommandResult {
+pub(in crate::cli) async fn pin(args: MoveArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.pin(PartitionId::new(args.partition), &args.node).await?;
     args.change.report(&admin, &change, &format!("partition {} is pinned to {}", args.partition, args.node)).await
 }
 
-pub(super) async fn unpin(args: UnpinArgs) -> CommandResult {
+pub(in crate::cli) async fn unpin(args: UnpinArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.unpin(PartitionId::new(args.partition)).await?;
     args.change.report(&admin, &change, &format!("partition {} is not pinned", args.partition)).await

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 
-use crate::cli::common::client::ClientArgs;
-use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use super::partition_map;
 use crate::admin::Preview;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::types::NodeName;
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::cli) const EXAMPLES: &str = "\
 This is a dry run: nothing is changed. The result includes moves that are already pending.
 
 Examples:
@@ -44,7 +44,7 @@ fn newcomer(text: &str) -> Result<(NodeName, Option<String>), String> {
     Ok((name, zone.map(str::to_owned)))
 }
 
-pub(super) async fn plan(args: PlanArgs) -> CommandResult {
+pub(in crate::cli) async fn plan(args: PlanArgs) -> CommandResult {
     let mut output = args.client.output();
     let admin = args.client.admin().await?;
     let preview = match (&args.without, &args.with) {
@@ -94,9 +94,9 @@ fn write(preview: &Preview, output: &mut Output) -> CommandResult {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use crate::cli::common::output::tests::CapturedOutput;
     use super::*;
     use crate::admin::{NodeShare, PartitionMove};
+    use crate::cli::common::output::tests::CapturedOutput;
     use crate::types::PartitionId;
 
     #[test]

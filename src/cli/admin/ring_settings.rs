@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::cli::common::exit::{Code, Failure};
 use super::change::ChangeArgs;
-use crate::cli::data::entry;
+use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::CommandResult;
+use crate::cli::data::input::parse_ttl;
 use crate::types::{Consistency, Factor, OnLoss, ReadFrom};
 
-pub(super) const REPLICAS_EXAMPLES: &str = "\
+pub(in crate::cli) const REPLICAS_EXAMPLES: &str = "\
 The count includes the owner. A partition never has more replicas than the ring has nodes. New
 replicas are synced while the ring serves requests; surplus replicas are dropped.
 
@@ -18,7 +18,7 @@ Examples:
   nats-ring replicas 3
   nats-ring replicas 2 --wait 5m                  # wait until every partition has 2 replicas
   nats-ring replicas 3 --json | jq -r '.notes[]'  # warns if there are too few nodes";
-pub(super) const CONSISTENCY_EXAMPLES: &str = "\
+pub(in crate::cli) const CONSISTENCY_EXAMPLES: &str = "\
 Applies to requests that do not set their own level. A write is acknowledged when:
   eventual  the owner has applied it
   quorum    every in-sync replica has it; a majority of the configured replicas must be in sync
@@ -28,7 +28,7 @@ If too few replicas are in sync, the request is rejected and not executed.
 Examples:
   nats-ring consistency quorum
   nats-ring consistency eventual --json | jq .changed";
-pub(super) const ON_LOSS_EXAMPLES: &str = "\
+pub(in crate::cli) const ON_LOSS_EXAMPLES: &str = "\
 Applies to a partition that has lost all its replicas:
   accept    the partition restarts empty
   wait      the partition is unavailable until you run `on-loss accept`, then restarts empty
@@ -38,7 +38,7 @@ Examples:
   nats-ring on-loss wait
   nats-ring on-loss accept                        # also restarts partitions that are waiting now";
 
-pub(super) const DEFAULT_TTL_EXAMPLES: &str = "\
+pub(in crate::cli) const DEFAULT_TTL_EXAMPLES: &str = "\
 Applies to entries that are written without a TTL from now on. Existing entries do not change. To
 keep one entry from expiring, write it and then run `nats-ring persist KEY`.
 
@@ -48,7 +48,7 @@ Examples:
   nats-ring default-ttl 30m --sliding             # expire 30 minutes after the last read
   nats-ring default-ttl none";
 
-pub(super) const READ_FROM_EXAMPLES: &str = "\
+pub(in crate::cli) const READ_FROM_EXAMPLES: &str = "\
 Applies to HTTP and NATS reads at eventual consistency that do not set their own read preference. A
 replica may lack the owner's latest writes; its response is marked as a replica read.
 
@@ -105,7 +105,7 @@ pub(in crate::cli) struct OnLossArgs {
     change: ChangeArgs,
 }
 
-pub(super) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
+pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
     let describe = |ttl: Option<Duration>, sliding| match ttl {
         Some(ttl) if sliding => {
             format!("entries written without a TTL expire {} after the last read", humantime::format_duration(ttl))
@@ -124,7 +124,7 @@ pub(super) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
         }
         Some("none") => None,
         Some(text) => {
-            Some(entry::ttl(text).map_err(|why| Failure::new(Code::Usage, format!("invalid TTL '{text}': {why}")))?)
+            Some(parse_ttl(text).map_err(|why| Failure::new(Code::Usage, format!("invalid TTL '{text}': {why}")))?)
         }
     };
     let admin = args.change.admin().await?;
@@ -135,7 +135,7 @@ pub(super) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
     args.change.report(&admin, &change, &describe(wanted, args.sliding)).await
 }
 
-pub(super) async fn read_from(args: ReadFromArgs) -> CommandResult {
+pub(in crate::cli) async fn read_from(args: ReadFromArgs) -> CommandResult {
     let describe = |from: ReadFrom| format!("default read preference: {from}");
     let admin = args.change.admin().await?;
     let Some(from) = args.from else {
@@ -146,7 +146,7 @@ pub(super) async fn read_from(args: ReadFromArgs) -> CommandResult {
     args.change.report(&admin, &change, &describe(from)).await
 }
 
-pub(super) async fn replicas(args: ReplicasArgs) -> CommandResult {
+pub(in crate::cli) async fn replicas(args: ReplicasArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_replicas(args.replicas).await?;
     let what = match args.replicas.get() {
@@ -156,14 +156,14 @@ pub(super) async fn replicas(args: ReplicasArgs) -> CommandResult {
     args.change.report(&admin, &change, &what).await
 }
 
-pub(super) async fn consistency(args: ConsistencyArgs) -> CommandResult {
+pub(in crate::cli) async fn consistency(args: ConsistencyArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_consistency(args.consistency).await?;
     let what = format!("default consistency level: {}", args.consistency);
     args.change.report(&admin, &change, &what).await
 }
 
-pub(super) async fn on_loss(args: OnLossArgs) -> CommandResult {
+pub(in crate::cli) async fn on_loss(args: OnLossArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.set_on_loss(args.on_loss).await?;
     let what = match args.on_loss {

@@ -11,16 +11,16 @@ use futures::StreamExt;
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::serve::stores::{self, NamedStore};
 use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::output::{CommandResult, Output, Table, TableCell, printable, truncated_line};
 use crate::cli::common::response::{field, is, shown};
 use crate::cli::data::batch;
-use crate::cli::common::output::{CommandResult, Output, Table, TableCell, printable, truncated_line};
-use crate::config::{StoreConfig, StoreConfigs, StoreMode};
+use crate::cli::serve::stores::{self, NamedStore};
+use crate::config::{StoreConfig, StoreMode, read_stores};
 use crate::sql::RefusedRow;
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
   nats-ring store refused --config ring.toml      # list writes that the database rejected
   nats-ring store retry --config ring.toml        # retry them after fixing the cause
@@ -75,7 +75,7 @@ struct WarmArgs {
 
 impl StoreSelectionArgs {
     fn stores(&self, which: impl Fn(&StoreConfig) -> bool) -> Result<Vec<NamedStore>, Failure> {
-        let StoreConfigs(all) = StoreConfigs::of_file(&self.config)?;
+        let all = read_stores(&self.config)?;
         let chosen =
             |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && which(store);
         let chosen: Vec<_> = all.iter().filter(chosen).map(stores::resolve).collect::<Result<_, _>>()?;
@@ -98,7 +98,7 @@ fn database_error(error: impl std::fmt::Display) -> Failure {
     Failure::new(Code::TryAgain, format!("database error: {error}"))
 }
 
-pub(super) async fn store(args: StoreArgs) -> CommandResult {
+pub(in crate::cli) async fn store(args: StoreArgs) -> CommandResult {
     match args.what {
         StoreCommand::Refused(of) => refused(of).await,
         StoreCommand::Retry(of) => retry(of).await,

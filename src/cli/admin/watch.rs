@@ -8,16 +8,16 @@ use futures::StreamExt;
 use serde::Serialize;
 use time::OffsetDateTime;
 
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::signals::Signals;
-use crate::cli::common::client::ClientArgs;
-use crate::cli::common::output::{CommandResult, Output, printable};
 use super::partition_map;
 use crate::admin::{ConfigView, RingEvent, RingEvents};
 use crate::cache::{EntryChange, EntryEvent, EntryWatch, Watched};
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::output::{CommandResult, Output, printable};
+use crate::cli::common::signals::Signals;
 use crate::types::NodeName;
 
-pub(super) const EXAMPLES: &str = "\
+pub(in crate::cli) const EXAMPLES: &str = "\
 Shows ring events, or changes to entries if you give a key, --prefix or --tag. Stops on Ctrl-C,
 after --count events or after --for, whichever comes first, and exits with code 0.
 
@@ -57,7 +57,7 @@ struct TimestampedEvent<'a> {
     event: &'a RingEvent,
 }
 
-pub(super) async fn watch(args: WatchArgs) -> CommandResult {
+pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let mut output = args.client.output();
     let ended = async {
@@ -73,7 +73,7 @@ pub(super) async fn watch(args: WatchArgs) -> CommandResult {
         let watch = EntryWatch::open(args.client.bus().await?, &args.client.platform).await;
         let watch = watch.map_err(|error| Failure::new(Code::Nats, format!("{error}: try again")))?;
         return tokio::select! {
-            done = follow_entries(watch, (&watched, args.count), &mut output) => done,
+            done = follow_entries(watch, &watched, args.count, &mut output) => done,
             () = ended => Ok(()),
             _ = signals.next() => Ok(()),
         };
@@ -88,7 +88,8 @@ pub(super) async fn watch(args: WatchArgs) -> CommandResult {
 
 async fn follow_entries(
     mut watch: EntryWatch,
-    (watched, count): (&Watched, Option<u64>),
+    watched: &Watched,
+    count: Option<u64>,
     output: &mut Output,
 ) -> CommandResult {
     let mut printed = 0;
@@ -210,9 +211,9 @@ fn names(nodes: &[NodeName]) -> String {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use super::*;
     use crate::cli::common::output::Stop;
     use crate::cli::common::output::tests::CapturedOutput;
-    use super::*;
 
     fn events() -> RingEvents {
         let node = NodeName::new("a").unwrap();

@@ -9,12 +9,12 @@ use clap::ValueEnum;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::http_client::NodeHttpClient;
-use crate::cli::common::client::ClientArgs;
 use super::measurements::BenchOutcome;
 use super::workload::BenchRequest;
 use crate::cache::{CacheClient, Limits};
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::http_client::NodeHttpClient;
 use crate::client::{ClientError, RingClient};
 use crate::rpc::{Bus, subject};
 use crate::types::{Consistency, RingName};
@@ -43,7 +43,8 @@ impl BenchClient {
         kind: FrontKind,
         client: &ClientArgs,
         consistency: Option<Consistency>,
-        (at, token): (&[String], Option<&str>),
+        at: &[String],
+        token: Option<&str>,
     ) -> Result<Self, Failure> {
         Ok(match kind {
             FrontKind::Library => {

@@ -1,25 +1,27 @@
-//! `bench`: measures the throughput and latency of a running ring through its client interfaces.
+//! `bench`: measures the throughput and latency of a running ring through its client interfaces. It touches only its
+//! own keys, which have a random prefix and expire.
 //!
-//! `load` generates requests, `front` sends them, `run` paces them and `figures` holds the measurements.
+//! Start at `bench`. `workload` generates requests, `client` sends them, `runner` paces them and `measurements` records
+//! the results.
 
-mod measurements;
 mod client;
-mod workload;
+mod measurements;
 mod runner;
+mod workload;
 
 use std::time::Duration;
 
 use clap::Args;
 
-use crate::cli::dev::BUILD_NOTICE;
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::signals::Signals;
-use crate::cli::common::client::ClientArgs;
-use crate::cli::common::output::{CommandResult, Table, TableCell};
 use crate::cache::MAX_VALUE_BYTES;
+use crate::cli::common::build_notice::BUILD_NOTICE;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
+use crate::cli::common::signals::Signals;
 use crate::types::Consistency;
-use measurements::{Latencies, Results};
 use client::{BenchClient, FrontKind};
+use measurements::{Latencies, Results};
 use workload::Workload;
 
 pub(super) const EXAMPLES: &str = "\
@@ -99,7 +101,7 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let load = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
     let front =
-        BenchClient::open(args.by, &args.client, args.consistency, (&args.http_at, args.http_token.as_deref())).await?;
+        BenchClient::open(args.by, &args.client, args.consistency, &args.http_at, args.http_token.as_deref()).await?;
     if let Some(notice) = BUILD_NOTICE {
         eprintln!("{notice}");
     }
@@ -144,7 +146,7 @@ fn table(results: &Results) -> Table {
     table
 }
 
-fn report_misses_and_errors(output: &mut crate::cli::common::output::Output, results: &Results) -> CommandResult {
+fn report_misses_and_errors(output: &mut Output, results: &Results) -> CommandResult {
     if results.not_found > 0 {
         output.line(&format!(
             "{} reads missed, probably because keys were evicted: lower --keys or --value-size, or \

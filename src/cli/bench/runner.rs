@@ -13,11 +13,11 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
+use super::client::BenchClient;
+use super::measurements::Measurements;
+use super::workload::{BenchRequest, Workload};
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::CommandResult;
-use super::measurements::Measurements;
-use super::client::BenchClient;
-use super::workload::{BenchRequest, Workload};
 
 /// How long the entries outlive the measurement.
 const TTL_MARGIN: Duration = Duration::from_secs(300);
@@ -70,7 +70,7 @@ pub(super) async fn measure(
     );
     let (began, sent) = (Instant::now(), AtomicU64::new(0));
     let clients = stream::iter(0..pace.in_flight)
-        .for_each_concurrent(None, |_| client(front, load, pace, (began, &sent, &measurements)));
+        .for_each_concurrent(None, |_| send_until_end(front, load, pace, began, &sent, &measurements));
     let text = || {
         let (seconds, answered) = (began.elapsed().as_secs_f64(), measurements.borrow().succeeded());
         format!("{seconds:.0} s  {:.0} requests/s", answered as f64 / seconds)
@@ -81,11 +81,13 @@ pub(super) async fn measure(
 }
 
 /// Sends requests one at a time until the run ends.
-async fn client(
+async fn send_until_end(
     front: &BenchClient,
     load: &Workload,
     pace: &BenchPace,
-    (began, sent, measurements): (Instant, &AtomicU64, &RefCell<Measurements>),
+    began: Instant,
+    sent: &AtomicU64,
+    measurements: &RefCell<Measurements>,
 ) {
     let mut rng = SmallRng::from_rng(&mut rand::rng());
     let (end, ttl) = (began + pace.duration, pace.duration + TTL_MARGIN);

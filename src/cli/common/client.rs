@@ -15,8 +15,8 @@ use serde_json::value::RawValue;
 
 use super::exit::{Code, Failure};
 use super::nats_args::NatsArgs;
-use super::status_text::while_suspended;
 use super::output::Output;
+use super::status_text::while_suspended;
 use crate::admin::Admin;
 use crate::cache::table::find;
 use crate::connect::{ConnectOptions, Connection};
@@ -37,16 +37,16 @@ const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 #[derive(Args, Clone)]
-pub(super) struct ClientArgs {
+pub(in crate::cli) struct ClientArgs {
     /// Ring name
     #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME", default_value = "cache-platform")]
-    pub(super) platform: RingName,
+    pub(in crate::cli) platform: RingName,
     /// Print JSON, one document per line
     #[arg(long)]
-    pub(super) json: bool,
+    pub(in crate::cli) json: bool,
     /// Timeout for connecting and for each response, such as 500ms [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub(super) timeout: Option<Duration>,
+    pub(in crate::cli) timeout: Option<Duration>,
     /// When to use colour; auto means on a terminal unless NO_COLOR is set
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     pub(super) color: ColorChoice,
@@ -55,21 +55,21 @@ pub(super) struct ClientArgs {
 }
 
 impl ClientArgs {
-    pub(super) fn output(&self) -> Output {
+    pub(in crate::cli) fn output(&self) -> Output {
         Output::stdout(self.json, self.color)
     }
 
     /// The timeout for connecting to NATS and for each response.
-    pub(super) fn timeout(&self) -> Duration {
+    pub(in crate::cli) fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(TIMEOUT)
     }
 
-    pub(super) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
+    pub(in crate::cli) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
         self.nats.clone().connect_options(self.timeout())
     }
 
     /// Connects to NATS.
-    pub(super) async fn connect(&self) -> Result<Connection, Failure> {
+    pub(in crate::cli) async fn connect(&self) -> Result<Connection, Failure> {
         Ok(Connection::open(&self.connect_options()?).await?)
     }
 
@@ -79,18 +79,18 @@ impl ClientArgs {
     }
 
     /// Opens the ring's admin interface.
-    pub(super) async fn admin(&self) -> Result<Admin, Failure> {
+    pub(in crate::cli) async fn admin(&self) -> Result<Admin, Failure> {
         let admin = Admin::open(&self.connect().await?, &self.platform).await?;
         Ok(admin.with_timeout(self.timeout()))
     }
 
     /// Opens a core NATS bus.
-    pub(super) async fn bus(&self) -> Result<Arc<dyn Bus>, Failure> {
+    pub(in crate::cli) async fn bus(&self) -> Result<Arc<dyn Bus>, Failure> {
         Ok(Arc::new(NatsBus::new(self.connect_core().await?)))
     }
 
     /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.
-    pub(super) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, Failure> {
+    pub(in crate::cli) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, Failure> {
         let bus = NatsBus::new(self.connect_core().await?);
         let timeout = self.timeout();
         let node_timeout = timeout.saturating_sub(TIMEOUT_MARGIN).max(timeout / 2);
@@ -119,7 +119,7 @@ impl ClientArgs {
 
     /// Adds a node's own status to a failure to read the ring's bucket, because nodes may still serve while JetStream
     /// is unavailable.
-    pub(super) async fn with_node_status(&self, failure: Failure) -> Failure {
+    pub(in crate::cli) async fn with_node_status(&self, failure: Failure) -> Failure {
         #[derive(Deserialize)]
         struct NodeStatsResponse {
             node: NodeStatusFields,

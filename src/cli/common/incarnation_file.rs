@@ -19,13 +19,13 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Contents of the file while the node holds a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct IncarnationRecord {
-    pub(super) ring: RingName,
-    pub(super) node: NodeId,
+pub(in crate::cli) struct IncarnationRecord {
+    pub(in crate::cli) ring: RingName,
+    pub(in crate::cli) node: NodeId,
 }
 
 /// The open file, exclusively locked.
-pub(super) struct IncarnationFile(File);
+pub(in crate::cli) struct IncarnationFile(File);
 
 fn fail(path: &Path, what: impl std::fmt::Display) -> Failure {
     Failure::new(Code::Usage, format!("cannot use life file '{}': {what}; check --life-file", path.display()))
@@ -37,7 +37,7 @@ impl IncarnationFile {
     ///
     /// # Errors
     /// Fails if the file cannot be opened for writing, or another running node keeps it locked.
-    pub(super) async fn acquire(path: &Path) -> Result<Self, Failure> {
+    pub(in crate::cli) async fn acquire(path: &Path) -> Result<Self, Failure> {
         for _ in 0..LOCK_ATTEMPTS {
             if let Some(own) = Self::try_open_locked(path, true)? {
                 return Ok(own);
@@ -53,7 +53,7 @@ impl IncarnationFile {
     ///
     /// # Errors
     /// Fails if the file does not exist or cannot be opened.
-    pub(super) fn open_if_exited(path: &Path) -> Result<Option<Self>, Failure> {
+    pub(in crate::cli) fn open_if_exited(path: &Path) -> Result<Option<Self>, Failure> {
         Self::try_open_locked(path, false)
     }
 
@@ -68,7 +68,7 @@ impl IncarnationFile {
     }
 
     /// Records the incarnation. `None` empties the file, meaning that the node has left the ring.
-    pub(super) fn write(&mut self, record: Option<&IncarnationRecord>) -> std::io::Result<()> {
+    pub(in crate::cli) fn write(&mut self, record: Option<&IncarnationRecord>) -> std::io::Result<()> {
         let text = record.map(serde_json::to_string).transpose()?.unwrap_or_default();
         self.0.rewind()?;
         self.0.set_len(0)?;
@@ -76,7 +76,7 @@ impl IncarnationFile {
     }
 
     /// Returns the recorded incarnation, or `None` if the node had left the ring.
-    pub(super) fn read(&mut self) -> std::io::Result<Option<IncarnationRecord>> {
+    pub(in crate::cli) fn read(&mut self) -> std::io::Result<Option<IncarnationRecord>> {
         let mut text = String::new();
         self.0.rewind()?;
         self.0.read_to_string(&mut text)?;

@@ -43,7 +43,7 @@ fn normalise_levels(wanted: &str) -> String {
 ///
 /// # Errors
 /// Returns a [`Failure`] if `RUST_LOG` is invalid.
-pub(super) fn start_if_enabled() -> Result<(), Failure> {
+pub(in crate::cli) fn start_if_enabled() -> Result<(), Failure> {
     if std::env::var_os(VARIABLE).is_some() { start(LogFormat::Text) } else { Ok(()) }
 }
 
@@ -51,7 +51,7 @@ pub(super) fn start_if_enabled() -> Result<(), Failure> {
 ///
 /// # Errors
 /// Returns a [`Failure`] if `RUST_LOG` is invalid.
-pub(super) fn start(format: LogFormat) -> Result<(), Failure> {
+pub(in crate::cli) fn start(format: LogFormat) -> Result<(), Failure> {
     let wanted = std::env::var(VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let wanted = wanted.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), normalise_levels);
     let client = if QUIETER.contains(&wanted.trim()) { &wanted } else { CLIENT_FILTER };

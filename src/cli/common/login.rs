@@ -13,7 +13,7 @@ use crate::host::text_file;
 /// Minimum length of an NKey seed.
 const SEED_CHARS_MIN: usize = 50;
 
-pub(super) fn connect_options(nats: &NatsConfig, wait: Duration) -> Result<ConnectOptions, Failure> {
+pub(in crate::cli) fn connect_options(nats: &NatsConfig, wait: Duration) -> Result<ConnectOptions, Failure> {
     let tls = Tls {
         required: false,
         first: nats.tls.first,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::exit::Failure;
-use crate::cli::help::NATS;
+use super::help_headings::NATS;
 use super::login;
 use crate::config::{NatsConfig, Settings};
 use crate::connect::ConnectOptions;
@@ -13,50 +13,50 @@ use crate::connect::ConnectOptions;
 // The values are strings, so that they are validated with the settings file's and give the same messages. Not a doc
 // comment, because clap would show it as each command's description.
 #[derive(Args, Clone, Default)]
-pub(super) struct NatsArgs {
+pub(in crate::cli) struct NatsArgs {
     /// NATS server URLs, comma-separated [default: nats://localhost:4222]
     #[arg(long, env = "NATS_RING_NATS", value_name = "URLS", help_heading = NATS, hide_env_values = true)]
-    pub(super) nats: Option<String>,
+    nats: Option<String>,
     /// Use this nats CLI context for connection settings not given elsewhere
     #[arg(long, env = "NATS_RING_CONTEXT", value_name = "NAME", help_heading = NATS)]
-    pub(super) context: Option<String>,
+    context: Option<String>,
     /// User name for NATS; requires --nats-password
     #[arg(long, env = "NATS_RING_NATS_USER", value_name = "USER", help_heading = NATS)]
-    pub(super) nats_user: Option<String>,
+    nats_user: Option<String>,
     /// Password for NATS. Prefer the variable: other users of the machine can see flags
     #[arg(long, env = "NATS_RING_NATS_PASSWORD", value_name = "PASSWORD", help_heading = NATS, hide_env_values = true)]
-    pub(super) nats_password: Option<String>,
+    nats_password: Option<String>,
     /// Token for NATS. Prefer the variable: other users of the machine can see flags
     #[arg(long, env = "NATS_RING_NATS_TOKEN", value_name = "TOKEN", help_heading = NATS, hide_env_values = true)]
-    pub(super) nats_token: Option<String>,
+    nats_token: Option<String>,
     /// NATS credentials file (.creds)
     #[arg(long, env = "NATS_RING_NATS_CREDS", value_name = "FILE", help_heading = NATS)]
-    pub(super) nats_creds: Option<String>,
+    nats_creds: Option<String>,
     /// File containing an NKey seed
     #[arg(long, env = "NATS_RING_NATS_NKEY", value_name = "FILE", help_heading = NATS)]
-    pub(super) nats_nkey: Option<String>,
+    nats_nkey: Option<String>,
     /// Require TLS and trust the CA certificates in this PEM file instead of the system's
     #[arg(long, env = "NATS_RING_NATS_CA", value_name = "FILE", help_heading = NATS)]
-    pub(super) nats_ca: Option<String>,
+    nats_ca: Option<String>,
     /// Require TLS and present this client certificate (PEM); requires --nats-key
     #[arg(long, env = "NATS_RING_NATS_CERT", value_name = "FILE", help_heading = NATS)]
-    pub(super) nats_cert: Option<String>,
+    nats_cert: Option<String>,
     /// Private key (PEM) for --nats-cert
     #[arg(long, env = "NATS_RING_NATS_KEY", value_name = "FILE", help_heading = NATS)]
-    pub(super) nats_key: Option<String>,
+    nats_key: Option<String>,
     /// Start with the TLS handshake, for servers configured with handshake_first
     #[arg(long, env = "NATS_RING_NATS_TLS_FIRST", value_name = "BOOL", help_heading = NATS)]
     // Without the `=`, the flag would take the key in `get --nats-tls-first KEY` as its value.
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub(super) nats_tls_first: Option<String>,
+    nats_tls_first: Option<String>,
     /// Prefix of reply subjects [default: _INBOX]
     #[arg(long, env = "NATS_RING_NATS_INBOX_PREFIX", value_name = "SUBJECT", help_heading = NATS)]
-    pub(super) nats_inbox_prefix: Option<String>,
+    nats_inbox_prefix: Option<String>,
 }
 
 impl NatsArgs {
     /// Converts the flags into a settings layer.
-    pub(super) fn settings(self) -> Settings {
+    pub(in crate::cli) fn settings(self) -> Settings {
         Settings {
             nats: self.nats,
             context: self.context,
@@ -78,7 +78,7 @@ impl NatsArgs {
     ///
     /// # Errors
     /// Returns a [`Failure`] if a flag, the context or a referenced file is invalid.
-    pub(super) fn connect_options(self, wait: Duration) -> Result<ConnectOptions, Failure> {
+    pub(in crate::cli) fn connect_options(self, wait: Duration) -> Result<ConnectOptions, Failure> {
         login::connect_options(&NatsConfig::new(self.settings())?, wait)
     }
 }
@@ -88,8 +88,8 @@ impl NatsArgs {
 mod tests {
     use clap::Parser;
 
-    use crate::cli::common::exit::Code;
     use super::*;
+    use crate::cli::common::exit::Code;
 
     #[derive(Parser)]
     struct Any {

@@ -16,7 +16,7 @@ const ERASE_LINE: &str = "\r\x1b[2K";
 
 /// Why a command stopped early.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(in crate::cli) enum Stop {
     Failed(Failure),
     /// The reader of the output has closed the pipe.
     PipeClosed,
@@ -44,10 +44,10 @@ impl From<io::Error> for Stop {
 }
 
 /// The result of a command or one of its steps.
-pub(super) type CommandResult<T = ()> = Result<T, Stop>;
+pub(in crate::cli) type CommandResult<T = ()> = Result<T, Stop>;
 
 /// Escapes control characters, except newlines and tabs.
-pub(super) fn printable(text: &str) -> String {
+pub(in crate::cli) fn printable(text: &str) -> String {
     let is_harmless = |c: char| !c.is_control() || matches!(c, '\n' | '\t');
     text.chars().map(|c| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() }).collect()
 }
@@ -56,7 +56,7 @@ pub(super) fn printable(text: &str) -> String {
 const CELL_MAX_CHARS: usize = 80;
 
 /// Like `one_line`, but truncates long text.
-pub(super) fn truncated_line(text: &str) -> String {
+pub(in crate::cli) fn truncated_line(text: &str) -> String {
     match text.char_indices().nth(CELL_MAX_CHARS) {
         Some((end, _)) => one_line(&text[..end]) + "…",
         None => one_line(text),
@@ -64,7 +64,7 @@ pub(super) fn truncated_line(text: &str) -> String {
 }
 
 /// Escapes untrusted text so that it can neither control the terminal nor pass for another line.
-pub(super) fn one_line(text: &str) -> String {
+pub(in crate::cli) fn one_line(text: &str) -> String {
     // Bidirectional text controls.
     let is_bidi_control =
         |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
@@ -74,12 +74,12 @@ pub(super) fn one_line(text: &str) -> String {
 }
 
 /// A command's output.
-pub(super) struct Output {
+pub(in crate::cli) struct Output {
     writer: Box<dyn Write>,
     /// Whether to print JSON.
-    pub(super) json: bool,
+    pub(in crate::cli) json: bool,
     /// Whether to use colour.
-    pub(super) colour: bool,
+    pub(in crate::cli) colour: bool,
     /// Whether progress is redrawn in place.
     redraw: bool,
     /// The progress line currently on screen.
@@ -88,7 +88,7 @@ pub(super) struct Output {
 
 impl Output {
     /// The process's standard output.
-    pub(super) fn stdout(json: bool, colour: ColorChoice) -> Self {
+    pub(in crate::cli) fn stdout(json: bool, colour: ColorChoice) -> Self {
         let terminal = io::stdout().is_terminal();
         let given = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let colour = match colour {
@@ -100,12 +100,12 @@ impl Output {
     }
 
     /// Writes to any writer.
-    pub(super) fn to(to: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
+    pub(in crate::cli) fn to(to: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
         Self { writer: to, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
     }
 
     /// Prints one line.
-    pub(super) fn line(&mut self, text: &str) -> CommandResult {
+    pub(in crate::cli) fn line(&mut self, text: &str) -> CommandResult {
         if !self.drawn.is_empty() {
             self.drawn.clear();
             write!(self.writer, "{ERASE_LINE}")?;
@@ -115,25 +115,25 @@ impl Output {
     }
 
     /// Prints a stored value. On a terminal, control characters are escaped.
-    pub(super) fn value(&mut self, text: &str) -> CommandResult {
+    pub(in crate::cli) fn value(&mut self, text: &str) -> CommandResult {
         if self.redraw { self.line(&printable(text)) } else { self.line(text) }
     }
 
     /// Writes raw bytes, without a trailing newline.
-    pub(super) fn bytes(&mut self, bytes: &[u8]) -> CommandResult {
+    pub(in crate::cli) fn bytes(&mut self, bytes: &[u8]) -> CommandResult {
         self.writer.write_all(bytes)?;
         Ok(self.writer.flush()?)
     }
 
     /// One JSON document, on one line.
-    pub(super) fn document(&mut self, document: &impl Serialize) -> CommandResult {
+    pub(in crate::cli) fn document(&mut self, document: &impl Serialize) -> CommandResult {
         let text = serde_json::to_string(document)
             .map_err(|error| Failure::internal("cannot encode the response as JSON", error))?;
         self.line(&text)
     }
 
     /// Shows progress by overwriting the previous progress line, or on a new line if the output is not a terminal.
-    pub(super) fn progress(&mut self, text: &str) -> CommandResult {
+    pub(in crate::cli) fn progress(&mut self, text: &str) -> CommandResult {
         if !self.redraw {
             return self.line(text);
         }
@@ -146,17 +146,17 @@ impl Output {
     }
 
     /// Whether [`Self::progress`] overwrites its previous line, and so can be called frequently.
-    pub(super) fn redraws(&self) -> bool {
+    pub(in crate::cli) fn redraws(&self) -> bool {
         self.redraw
     }
 
     /// Applies the style if colour is enabled.
-    pub(super) fn paint(&self, style: Style, text: &str) -> String {
+    pub(in crate::cli) fn paint(&self, style: Style, text: &str) -> String {
         if self.colour { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }
 
     /// Prints a table, with two spaces between columns.
-    pub(super) fn table(&mut self, table: &Table) -> CommandResult {
+    pub(in crate::cli) fn table(&mut self, table: &Table) -> CommandResult {
         for line in table.lines(self.colour) {
             self.line(&line)?;
         }
@@ -173,7 +173,7 @@ impl Drop for Output {
     }
 }
 
-pub(super) struct TableCell {
+pub(in crate::cli) struct TableCell {
     text: String,
     style: Style,
     right: bool,
@@ -181,11 +181,11 @@ pub(super) struct TableCell {
 
 impl TableCell {
     /// A right-aligned number.
-    pub(super) fn number(number: impl std::fmt::Display) -> Self {
+    pub(in crate::cli) fn number(number: impl std::fmt::Display) -> Self {
         Self { text: number.to_string(), style: Style::new(), right: true }
     }
 
-    pub(super) fn styled(self, style: Style) -> Self {
+    pub(in crate::cli) fn styled(self, style: Style) -> Self {
         Self { style, ..self }
     }
 }
@@ -198,19 +198,19 @@ impl<T: Into<String>> From<T> for TableCell {
 
 /// Rows of cells.
 #[derive(Default)]
-pub(super) struct Table {
+pub(in crate::cli) struct Table {
     rows: Vec<Vec<TableCell>>,
 }
 
 impl Table {
     /// Creates a table with a header row.
-    pub(super) fn titled(titles: &[&str]) -> Self {
+    pub(in crate::cli) fn titled(titles: &[&str]) -> Self {
         let titles = titles.iter().map(|title| TableCell::from(*title).styled(Style::new().dimmed())).collect();
         Self { rows: vec![titles] }
     }
 
     /// Appends a row.
-    pub(super) fn row(&mut self, cells: Vec<TableCell>) {
+    pub(in crate::cli) fn row(&mut self, cells: Vec<TableCell>) {
         self.rows.push(cells);
     }
 
@@ -238,7 +238,7 @@ impl Table {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-pub(super) mod tests {
+pub(in crate::cli) mod tests {
     use std::sync::{Arc, Mutex};
 
     use anstyle::AnsiColor;
@@ -247,15 +247,15 @@ pub(super) mod tests {
 
     /// Captures output for assertions.
     #[derive(Clone, Default)]
-    pub(in super::super) struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
+    pub(in crate::cli) struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
     impl CapturedOutput {
-        pub(in super::super) fn text(&self) -> String {
+        pub(in crate::cli) fn text(&self) -> String {
             String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
         }
 
         /// An output that writes here.
-        pub(in super::super) fn output(&self, json: bool, colour: bool, redraw: bool) -> Output {
+        pub(in crate::cli) fn output(&self, json: bool, colour: bool, redraw: bool) -> Output {
             Output::to(Box::new(self.clone()), json, colour, redraw)
         }
     }

@@ -13,7 +13,7 @@ use super::exit::Failure;
 const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// All shutdown signals, as one stream.
-pub(super) struct Signals {
+pub(in crate::cli) struct Signals {
     last: Option<Instant>,
     interrupt: Signal,
     terminate: Signal,
@@ -23,7 +23,7 @@ pub(super) struct Signals {
 
 impl Signals {
     /// Installs the handlers. From then on, these signals no longer terminate the process.
-    pub(super) fn listen() -> Result<Self, Failure> {
+    pub(in crate::cli) fn listen() -> Result<Self, Failure> {
         let open = |kind| signal(kind).map_err(|error| Failure::internal("cannot install signal handlers", error));
         let hang_up = if ignores_hang_up() { None } else { Some(open(SignalKind::hangup())?) };
         let (interrupt, terminate) = (open(SignalKind::interrupt())?, open(SignalKind::terminate())?);
@@ -31,7 +31,7 @@ impl Signals {
     }
 
     /// Waits for the next signal and returns its name.
-    pub(super) async fn next(&mut self) -> &'static str {
+    pub(in crate::cli) async fn next(&mut self) -> &'static str {
         loop {
             let name = tokio::select! {
                 _ = self.interrupt.recv() => "INT",

@@ -1,5 +1,7 @@
 //! Formats node status reports as text: replica syncs, suspended nodes and waiting partitions. Does no I/O.
 
+use std::time::Duration;
+
 use bytesize::ByteSize;
 
 use crate::admin::{SuspendedNode, Told};
@@ -13,7 +15,7 @@ const PARTITIONS_NAMED: usize = 8;
 type WaitGroupKey<'a> = (WaitsFor, Vec<&'a NodeName>);
 
 /// Formats a sync's progress, omitting unknown parts: `1.2 MB of 4.5 MB, 900.0 kB/s, 4 s left`.
-pub(super) fn progress(learner: &LearnerStatus) -> String {
+pub(in crate::cli) fn progress(learner: &LearnerStatus) -> String {
     let LearnerStatus { copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *learner;
     match total_bytes {
         None if copied_bytes == 0 => "not started".to_owned(),
@@ -34,7 +36,7 @@ fn format_progress(copied: u64, total: Option<u64>, per_second: Option<u64>, rem
 }
 
 /// Summarises all syncs: `14 in progress: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`. Returns `None` if there are none.
-pub(super) fn sync_summary(copies: &CopiesUnderWay) -> Option<String> {
+pub(in crate::cli) fn sync_summary(copies: &CopiesUnderWay) -> Option<String> {
     let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *copies;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
     // The size of a sync is unknown until it starts.
@@ -50,14 +52,14 @@ pub(super) fn sync_line(CopyStatus { partition, from, learner }: &CopyStatus) ->
 }
 
 /// One line each for the first `listed_max` syncs, then a count of the rest.
-pub(super) fn sync_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
+pub(in crate::cli) fn sync_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
     let listed = copies.listed.iter().take(listed_max).map(sync_line);
     let more = copies.learners.saturating_sub(copies.listed.len().min(listed_max));
     listed.chain((more > 0 && listed_max > 0).then(|| format!("and {more} more"))).collect()
 }
 
 /// `serves requests that all replicas confirm, for another 21 s`.
-pub(super) fn while_suspended(suspended: Suspended) -> String {
+pub(in crate::cli) fn while_suspended(suspended: Suspended) -> String {
     match suspended.serves_with_copies {
         true => format!(
             "serves requests that all replicas confirm, for another {}",
@@ -68,13 +70,13 @@ pub(super) fn while_suspended(suspended: Suspended) -> String {
 }
 
 /// Lists the suspended nodes and whether each is serving.
-pub(super) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String> {
+pub(in crate::cli) fn suspended_nodes(nodes: &[SuspendedNode]) -> Option<String> {
     let of = |one: &SuspendedNode| format!("{} ({})", one.node, while_suspended(one.suspended));
     (!nodes.is_empty()).then(|| nodes.iter().map(of).collect::<Vec<_>>().join(", "))
 }
 
 /// `all replicas lost (node-1, node-2); waiting another 21 s; …`.
-pub(super) fn waits(waits: &Waits) -> String {
+pub(in crate::cli) fn waits(waits: &Waits) -> String {
     let lost = names(&waits.lost);
     let until = match (waits.what, waits.remaining_seconds) {
         (WaitsFor::EmptyStart, Some(seconds)) => format!("waiting another {}", format_seconds(seconds)),
@@ -84,7 +86,7 @@ pub(super) fn waits(waits: &Waits) -> String {
 }
 
 /// One line per group of waiting partitions, then a count of those not listed.
-pub(super) fn waiting_lines(reports: &Told) -> Vec<String> {
+pub(in crate::cli) fn waiting_lines(reports: &Told) -> Vec<String> {
     let mut groups: Vec<(WaitGroupKey<'_>, Vec<&Waiting>)> = Vec::new();
     for one in &reports.waiting {
         let mut lost: Vec<&NodeName> = one.waits.lost.iter().collect();
@@ -111,7 +113,7 @@ pub(super) fn waiting_lines(reports: &Told) -> Vec<String> {
 }
 
 /// Joins names with commas.
-pub(super) fn names(names: &[NodeName]) -> String {
+pub(in crate::cli) fn names(names: &[NodeName]) -> String {
     names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
 
@@ -122,6 +124,11 @@ fn bytes(count: u64) -> String {
 /// Formats seconds, with one decimal below 10 s.
 pub(super) fn format_seconds(seconds: f64) -> String {
     if seconds < 10.0 { format!("{seconds:.1} s") } else { format!("{seconds:.0} s") }
+}
+
+/// Formats a duration to a tenth of a second: `1.5 s`.
+pub(in crate::cli) fn format_elapsed(elapsed: Duration) -> String {
+    format!("{:.1} s", elapsed.as_secs_f64())
 }
 
 #[cfg(test)]

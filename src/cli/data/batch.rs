@@ -5,27 +5,27 @@ use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::cli::common::exit::{Code, Failure};
+use super::input::{parse_ttl, parse_value};
 use crate::cli::common::client::ClientArgs;
-use super::entry;
-use crate::cli::common::response::{field, is, shown};
+use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::{CommandResult, Output, printable};
+use crate::cli::common::response::{field, is, shown};
 use crate::types::{ErrorCode, Executed};
 
-pub(super) const GET_EXAMPLES: &str = "\
+pub(in crate::cli) const GET_EXAMPLES: &str = "\
 Prints one line per existing key: the key, a tab and the value. Exits with code 10 if any key is
 missing.
 
 Examples:
   nats-ring mget user:1 user:2 user:3
   nats-ring mget $(cat keys.txt) --json | jq .value";
-pub(super) const SET_EXAMPLES: &str = "\
+pub(in crate::cli) const SET_EXAMPLES: &str = "\
 Not atomic: some keys may be stored while others fail. The first failure is reported.
 
 Examples:
   nats-ring mset user:1 Alice user:2 Bob
   nats-ring mset a 1 b 2 --ttl 5m";
-pub(super) const DELETE_EXAMPLES: &str = "\
+pub(in crate::cli) const DELETE_EXAMPLES: &str = "\
 Examples:
   nats-ring mdelete user:1 user:2";
 
@@ -44,7 +44,7 @@ pub(in crate::cli) struct PairsArgs {
     #[arg(required = true, value_names = ["KEY", "VALUE"], allow_negative_numbers = true)]
     pairs: Vec<String>,
     /// Expire the keys after this time, such as 90 (seconds), 5m or 1h30m
-    #[arg(long, value_name = "DURATION", value_parser = entry::ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<std::time::Duration>,
     #[command(flatten)]
     client: ClientArgs,
@@ -56,7 +56,7 @@ struct BatchResponseBody {
 }
 
 /// Sends the commands in one batch and returns their responses in order.
-pub(super) async fn send_batch(
+pub(in crate::cli) async fn send_batch(
     client: &ClientArgs,
     commands: Vec<serde_json::Value>,
 ) -> Result<Vec<Box<RawValue>>, Failure> {
@@ -69,7 +69,8 @@ pub(super) async fn send_batch(
 /// Prints each response, and fails if any of them is an error.
 fn show(
     output: &mut Output,
-    (keys, answers): (&[&str], &[Box<RawValue>]),
+    keys: &[&str],
+    answers: &[Box<RawValue>],
     line: impl Fn(&str, &RawValue) -> Result<Option<String>, Failure>,
 ) -> CommandResult {
     for (key, answer) in keys.iter().zip(answers) {
@@ -81,11 +82,11 @@ fn show(
             output.value(&line)?;
         }
     }
-    failure(keys, answers)?.map_or(Ok(()), |failure| Err(failure.into()))
+    batch_failure(keys, answers)?.map_or(Ok(()), |failure| Err(failure.into()))
 }
 
 /// The error to exit with. An unknown outcome takes precedence, because scripts retry after [`Code::TryAgain`].
-fn failure(keys: &[&str], answers: &[Box<RawValue>]) -> Result<Option<Failure>, Failure> {
+fn batch_failure(keys: &[&str], answers: &[Box<RawValue>]) -> Result<Option<Failure>, Failure> {
     let mut first = None;
     for (key, answer) in keys.iter().zip(answers) {
         let Some(error) = field(answer, "error")? else { continue };
@@ -100,11 +101,11 @@ fn failure(keys: &[&str], answers: &[Box<RawValue>]) -> Result<Option<Failure>, 
     Ok(first)
 }
 
-pub(super) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
+pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
     let commands = keys.iter().map(|key| json!({ "command": "get", "key": key })).collect();
     let answers = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    show(&mut client.output(), (&keys, &answers), |key, answer| {
+    show(&mut client.output(), &keys, &answers, |key, answer| {
         Ok(field(answer, "value")?.map(|value| format!("{key}\t{}", shown(value))))
     })?;
     let missing = keys.iter().zip(&answers).find(|(_, answer)| is(answer, "found", "false").unwrap_or(false));
@@ -114,7 +115,7 @@ pub(super) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandR
     }
 }
 
-pub(super) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
+pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if let [key] = rest {
         return Err(Failure::new(
@@ -125,19 +126,19 @@ pub(super) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandR
     }
     let mut commands = Vec::new();
     for [key, value] in pairs {
-        let value = entry::value(value, std::io::empty(), false)?;
+        let value = parse_value(value, std::io::empty(), false)?;
         commands.push(json!({ "command": "set", "key": key, "value": value, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }));
     }
     let answers = send_batch(&client, commands).await?;
     let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();
-    show(&mut client.output(), (&keys, &answers), |key, _| Ok(Some(format!("stored '{key}'"))))
+    show(&mut client.output(), &keys, &answers, |key, _| Ok(Some(format!("stored '{key}'"))))
 }
 
-pub(super) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
+pub(in crate::cli) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
     let commands = keys.iter().map(|key| json!({ "command": "delete", "key": key })).collect();
     let answers = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    show(&mut client.output(), (&keys, &answers), |key, answer| {
+    show(&mut client.output(), &keys, &answers, |key, answer| {
         let deleted = is(answer, "deleted", "true")?;
         Ok(Some(if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") }))
     })
@@ -153,7 +154,7 @@ mod tests {
         let exit_code = |codes: [Option<&str>; 2]| {
             let answer = |code: Option<&str>| code.map_or(json!({}), |code| json!({"error": {"code": code}}));
             let answers = codes.map(|code| serde_json::value::to_raw_value(&answer(code)).unwrap());
-            failure(&["a", "b"], &answers).unwrap().map(|failure| failure.code)
+            batch_failure(&["a", "b"], &answers).unwrap().map(|failure| failure.code)
         };
         assert_eq!(exit_code([None, None]), None);
         assert_eq!(exit_code([None, Some("unavailable")]), Some(Code::TryAgain));

@@ -3,10 +3,10 @@
 
 use clap::{Arg, ArgAction, Args, Command, value_parser};
 
-use crate::cli::common::client::ClientArgs;
-use super::entry::ttl;
+use super::input::parse_ttl;
 use crate::cache::json;
 use crate::cache::table::{self, COMMANDS, Spec, Takes, TakesTtl};
+use crate::cli::common::client::ClientArgs;
 use crate::types::{Consistency, Decimal};
 
 /// A Redis-style command that exists only on the command line and sends a command of the table.
@@ -66,7 +66,7 @@ fn adapt(shorthand: Shorthand, command: Command) -> Command {
             by.value_parser(negated_number).help("Amount to subtract; may be negative or a decimal [default: 1]")
         }),
         Shorthand::Expire => {
-            let expiry = Arg::new("expiry").value_name("TTL").allow_negative_numbers(true).value_parser(ttl);
+            let expiry = Arg::new("expiry").value_name("TTL").allow_negative_numbers(true).value_parser(parse_ttl);
             // A conflict takes precedence over `required`, so `--ttl` alone is accepted.
             let expiry = expiry.required(true).conflicts_with("ttl");
             command
@@ -119,15 +119,15 @@ fn flags(spec: &Spec) -> Vec<Arg> {
             "give-up" => "Cache \"not found\" for this long, such as 90 (seconds), 5m or 1h30m",
             _ => "Expire the key after this time, such as 90 (seconds), 5m or 1h30m",
         };
-        flags.push(flag("ttl", "DURATION", help).value_parser(ttl).required(spec.ttl == TakesTtl::Required));
+        flags.push(flag("ttl", "DURATION", help).value_parser(parse_ttl).required(spec.ttl == TakesTtl::Required));
     }
     if spec.refresh {
         let help = "Within this time of expiry, give one caller a load permit along with the value";
-        flags.push(flag("refresh", "DURATION", help).value_parser(ttl));
+        flags.push(flag("refresh", "DURATION", help).value_parser(parse_ttl));
     }
     if spec.new_ttl {
         let help = "Set this TTL only if the command creates the key";
-        flags.push(flag("new-ttl", "DURATION", help).value_parser(ttl).conflicts_with("ttl"));
+        flags.push(flag("new-ttl", "DURATION", help).value_parser(parse_ttl).conflicts_with("ttl"));
     }
     if spec.condition {
         flags.push(match spec.name {

@@ -6,12 +6,12 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::response::{field, optional_field, shown};
+use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::output::{CommandResult, Table, TableCell, truncated_line};
+use crate::cli::common::response::{field, optional_field, shown};
 
-pub(super) const KEYS_EXAMPLES: &str = "\
+pub(in crate::cli) const KEYS_EXAMPLES: &str = "\
 Prints one key per line, in no particular order. A key that exists throughout the listing appears
 at least once, even if partitions move.
 
@@ -19,11 +19,11 @@ Examples:
   nats-ring keys
   nats-ring keys --prefix user: | wc -l
   nats-ring keys --tag catalogue --limit 20";
-pub(super) const COUNT_EXAMPLES: &str = "\
+pub(in crate::cli) const COUNT_EXAMPLES: &str = "\
 Examples:
   nats-ring count
   nats-ring count --prefix session:";
-pub(super) const INVALIDATE_EXAMPLES: &str = "\
+pub(in crate::cli) const INVALIDATE_EXAMPLES: &str = "\
 Invalidates all matching entries written before the command, on owners and replicas. It takes
 effect immediately, regardless of how many entries match.
 
@@ -32,7 +32,7 @@ Examples:
   nats-ring invalidate --prefix page: --dry-run   # only count the matching keys
   nats-ring invalidate --all";
 
-pub(super) const TOP_EXAMPLES: &str = "\
+pub(in crate::cli) const TOP_EXAMPLES: &str = "\
 Shows requests per second over the last few seconds, measured at each key's owner. Reads served by
 near caches are not counted.
 
@@ -102,7 +102,7 @@ struct HotRow {
     node: String,
 }
 
-pub(super) async fn top(TopArgs { limit, client }: TopArgs) -> CommandResult {
+pub(in crate::cli) async fn top(TopArgs { limit, client }: TopArgs) -> CommandResult {
     let mut output = client.output();
     let response = client.request("hot", json!({ "limit": limit }).to_string()).await?;
     if output.json {
@@ -119,7 +119,7 @@ pub(super) async fn top(TopArgs { limit, client }: TopArgs) -> CommandResult {
     output.table(&table)
 }
 
-pub(super) async fn keys(ListKeysArgs { of, limit, client }: ListKeysArgs) -> CommandResult {
+pub(in crate::cli) async fn keys(ListKeysArgs { of, limit, client }: ListKeysArgs) -> CommandResult {
     let mut output = client.output();
     let (mut left, mut cursor) = (limit.unwrap_or(usize::MAX), None);
     while left > 0 {
@@ -143,7 +143,7 @@ pub(super) async fn keys(ListKeysArgs { of, limit, client }: ListKeysArgs) -> Co
     Ok(())
 }
 
-pub(super) async fn count(CountArgs { of, client }: CountArgs) -> CommandResult {
+pub(in crate::cli) async fn count(CountArgs { of, client }: CountArgs) -> CommandResult {
     let mut output = client.output();
     let response = client.request("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
     match field(&response, "count")? {
@@ -152,7 +152,7 @@ pub(super) async fn count(CountArgs { of, client }: CountArgs) -> CommandResult 
     }
 }
 
-pub(super) async fn invalidate(InvalidateArgs { of, all, dry_run, client }: InvalidateArgs) -> CommandResult {
+pub(in crate::cli) async fn invalidate(InvalidateArgs { of, all, dry_run, client }: InvalidateArgs) -> CommandResult {
     if !all && of.prefix.is_none() && of.tag.is_none() {
         return Err(Failure::new(Code::Usage, "no keys selected: use --prefix, --tag or --all".to_owned()).into());
     }

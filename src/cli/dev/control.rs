@@ -7,6 +7,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::Parser;
 use futures::StreamExt;
 use serde_json::Value;
 
@@ -15,6 +16,7 @@ use super::protocol::{self, ControlCommand};
 use super::status;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::login;
+use crate::cli::common::nats_args::NatsArgs;
 use crate::config::{Config, Settings};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
@@ -80,9 +82,24 @@ fn topic(ring: &str, word: &str) -> String {
     format!("{}.{word}", protocol::subject(ring))
 }
 
+/// Reads credentials for an existing NATS deployment from the same environment variables as the nodes.
+#[derive(Parser)]
+struct FromEnvironment {
+    #[command(flatten)]
+    nats: NatsArgs,
+}
+
+fn credentials() -> Result<Settings, Failure> {
+    let read = FromEnvironment::try_parse_from(["nats-ring"]);
+    let nats = read.map_err(|error| Failure::internal("invalid NATS settings in the environment", error))?.nats;
+    // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
+    // else.
+    Ok(Settings { nats: None, context: None, ..nats.settings() })
+}
+
 /// Validates and returns the ring name and the options for connecting to an existing NATS deployment.
 pub(super) fn target(at: &DevRingArgs) -> Result<(String, ConnectOptions), Failure> {
-    let from_environment = super::credentials()?;
+    let from_environment = credentials()?;
     let config = Config::new(Settings { nats: at.nats.clone(), platform: at.platform.clone(), ..from_environment })?;
     Ok((config.platform.as_str().to_owned(), login::connect_options(&config.nats, config.wait)?))
 }

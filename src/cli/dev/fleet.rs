@@ -11,9 +11,9 @@ use tokio::sync::mpsc;
 
 use super::cleanup::CleanupProcess;
 use super::logs;
+use super::nats_server::is_free;
 use super::node::{DevNode, DevNodeState};
 use super::process::{DevNodeProcess, LaunchConfig, NodeEvent, NodeEventKind, NodeEventSender};
-use super::nats_server::is_free;
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::types::{BootClock, Clock, NodeName};
 

@@ -3,45 +3,40 @@
 //!
 //! Start at `run`, the main loop of `dev`. The other modules are:
 //!
-//! - `fleet`, `member`, `node` and `reading`: the set of nodes, and one node's state, process and polled status.
-//! - `board`: the merged view of the ring, which `view` and `screen` draw.
-//! - `control`, `command` and `pending`: commands from a second terminal.
-//! - `server`: the private NATS server.
-//! - `keeper`: cleanup if `dev` is killed.
+//! - `fleet`, `node`, `process` and `poll`: the set of nodes, and one node's state, process and polled status.
+//! - `ring_state`: the merged view of the ring, which `view` and `screen` draw.
+//! - `control`, `protocol` and `pending`: commands from a second terminal.
+//! - `workspace`, `nats_server` and `logs`: the temporary directory, the private NATS server and the log files.
+//! - `cleanup`: a helper process that cleans up if `dev` is killed.
+//! - `status` and `hints`: the text of `dev status`, and the commands to try.
 //! - `demo`: the scripted demo.
 
 mod args;
-mod workspace;
-mod ring_state;
-mod protocol;
+mod cleanup;
 mod control;
 mod demo;
 mod fleet;
 mod hints;
-mod cleanup;
 mod logs;
+mod nats_server;
 mod node;
-mod process;
 mod pending;
 mod poll;
+mod process;
+mod protocol;
+mod ring_state;
 mod run;
 mod screen;
-mod nats_server;
 mod status;
 mod view;
-
-use std::future::Future;
-
-use clap::Parser;
+mod workspace;
 
 use args::{ControlArgs, DevCommand};
 pub(super) use args::{DemoArgs, DevArgs};
 use protocol::{ControlCommand, NodeOperation};
-pub(super) use hints::BUILD_NOTICE;
 
 use crate::cli::common::exit::Failure;
-use crate::cli::common::nats_args::NatsArgs;
-use crate::config::Settings;
+use crate::cli::common::runtime::block_on;
 
 /// Runs `nats-ring dev`, or sends one command to a running instance.
 pub(super) fn dev(args: DevArgs) -> Result<(), Failure> {
@@ -63,30 +58,6 @@ pub(super) fn dev(args: DevArgs) -> Result<(), Failure> {
 
 fn send_command(command: &ControlCommand, how: &ControlArgs) -> Result<(), Failure> {
     block_on(control::send_command(command, how, &mut std::io::stdout()))
-}
-
-/// One thread is enough, because the nodes are separate processes.
-fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::internal("cannot start the async runtime", error))?;
-    let ended = runtime.block_on(work);
-    runtime.shutdown_background();
-    ended
-}
-
-/// Reads credentials for an existing NATS deployment from the same environment variables as the nodes.
-#[derive(Parser)]
-struct FromEnvironment {
-    #[command(flatten)]
-    nats: NatsArgs,
-}
-
-fn credentials() -> Result<Settings, Failure> {
-    let read = FromEnvironment::try_parse_from(["nats-ring"]);
-    let nats = read.map_err(|error| Failure::internal("invalid NATS settings in the environment", error))?.nats;
-    // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
-    // else.
-    Ok(NatsArgs { nats: None, context: None, ..nats }.settings())
 }
 
 /// `nats-ring demo`.

@@ -125,7 +125,7 @@ fn configuration(port: u16, store: &Path) -> String {
 }
 
 impl PrivateServer {
-    /// Spawns the server without waiting for it, so that its PID can be registered with the `Keeper` first.
+    /// Spawns the server without waiting for it, so that its PID can be registered with the `CleanupProcess` first.
     pub(super) fn spawn(found: &ServerBinary, port: u16, folder: &Path, log: PathBuf) -> Result<Self, Failure> {
         let fail = |error: std::io::Error| Failure::internal("cannot start nats-server", error);
         let file = folder.join("nats.conf");

@@ -6,11 +6,10 @@ use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitStatus;
-use std::time::Duration;
 
-use crate::cli::common::status_text::while_suspended;
-use super::process::{DevNodeProcess, NodeEventKind};
 use super::poll::Reading;
+use super::process::{DevNodeProcess, NodeEventKind};
+use crate::cli::common::status_text::{format_elapsed, while_suspended};
 use crate::types::Time;
 
 /// Consecutive failed polls after which a node counts as unresponsive. One failure may only mean that the node was
@@ -194,7 +193,7 @@ impl DevNode {
         let line = match (&self.state, &next) {
             (DevNodeState::Starting, DevNodeState::Ready) => {
                 let address = self.address.map(|address| format!(" on http://{address}")).unwrap_or_default();
-                Some(format!("{} ready{address} after {}", self.name, seconds(now.since(self.started))))
+                Some(format!("{} ready{address} after {}", self.name, format_elapsed(now.since(self.started))))
             }
             (_, DevNodeState::Ready) => Some(format!("{} ready again", self.name)),
             (DevNodeState::NotReady(_), DevNodeState::NotReady(_)) => None,
@@ -223,11 +222,6 @@ impl DevNode {
         self.state = DevNodeState::Ended(how);
         line
     }
-}
-
-/// Formats a duration such as `1.5 s`.
-pub(super) fn seconds(span: Duration) -> String {
-    format!("{:.1} s", span.as_secs_f64())
 }
 
 #[cfg(test)]

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::protocol;
 use super::control::COMMAND_TIMEOUT;
 use super::node::{DevNode, DevNodeState};
+use super::protocol;
 use crate::types::Time;
 
 pub(super) struct PendingCommand {

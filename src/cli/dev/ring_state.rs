@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::node::seconds;
 use super::poll::{PolledPartition, Reading};
 use crate::admin::Told;
+use crate::cli::common::status_text::format_elapsed;
 use crate::rpc::status::{CopiesUnderWay, CopyStatus, LISTED_MAX, LearnerStatus, Suspended, Waiting};
 use crate::types::{NodeName, PartitionId, Time};
 
@@ -102,7 +102,7 @@ impl RingBoard {
             }
             (Some(since), 0) => {
                 self.outage_since = None;
-                Some(format!("all {total} partitions are served again after {}", seconds(now.since(since))))
+                Some(format!("all {total} partitions are served again after {}", format_elapsed(now.since(since))))
             }
             (None, 0) if total > 0 && !self.was_complete => {
                 self.was_complete = true;

@@ -10,20 +10,21 @@ use serde_json::Value;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::args::RunArgs;
-use super::workspace::{DevWorkspace, find_server, print};
-use super::ring_state::{Readings, RingBoard};
-use super::protocol::{self, ControlCommand, NodeOperation};
+use super::cleanup::CleanupProcess;
 use super::control::{self, Control, ControlRequest};
 use super::fleet::{Fleet, FleetConfig, FleetError};
 use super::hints;
-use super::cleanup::CleanupProcess;
-use super::node::DevNodeState;
-use super::process::{LaunchConfig, NodeEvent};
-use super::pending::{PendingCommand, Until};
-use super::screen::{KeyAction, Screen};
 use super::nats_server::{PrivateServer, is_free};
+use super::node::{DevNode, DevNodeState};
+use super::pending::{PendingCommand, Until};
+use super::process::{LaunchConfig, NodeEvent};
+use super::protocol::{self, ControlCommand, NodeOperation};
+use super::ring_state::{Readings, RingBoard};
+use super::screen::{KeyAction, Screen};
 use super::status::{self, DevStatus};
 use super::view::ViewState;
+use super::workspace::{DevWorkspace, find_server, print};
+use crate::cli::common::build_notice::BUILD_NOTICE;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::signals::Signals;
 use crate::connect::{ConnectOptions, Connection};
@@ -227,14 +228,14 @@ impl Dev {
         print(&format!("\nRing '{}' is ready, with NATS on {}. Logs: {}\n", self.ring, self.nats, self.logs));
         print("Try these in another terminal, in this directory:");
         self.hints().iter().for_each(|line| print(&format!("  {line}")));
-        if let Some(notice) = hints::BUILD_NOTICE {
+        if let Some(notice) = BUILD_NOTICE {
             print(&format!("\n{notice}"));
         }
         print("\nPress Ctrl-C to stop the ring.\n");
     }
 
     fn hints(&self) -> Vec<String> {
-        let address = |m: &super::node::DevNode| m.process.as_ref().and(m.address);
+        let address = |m: &DevNode| m.process.as_ref().and(m.address);
         let nodes: Vec<(&str, SocketAddr)> =
             self.fleet.members.iter().filter_map(|m| Some((m.name.as_str(), address(m)?))).collect();
         let nats_cli = find_nats_cli();
@@ -254,7 +255,7 @@ impl Dev {
         let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, up.as_secs_f64());
         let picture = ViewState {
             title,
-            notice: hints::BUILD_NOTICE,
+            notice: BUILD_NOTICE,
             members: &self.fleet.members,
             board: &self.board,
             selected: self.selected,

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cli::common::status_text;
-use super::ring_state::RingBoard;
 use super::node::DevNode;
+use super::ring_state::{BoardEvent, RingBoard};
+use crate::cli::common::status_text;
 
 /// Number of recent events included.
 const EVENTS_SHOWN: usize = 10;
@@ -28,7 +28,7 @@ pub(super) fn json(status: &DevStatus<'_>) -> Value {
     let board = status.board;
     let nodes: Vec<Value> = status.members.iter().map(|member| node(member, board)).collect();
     let skipped = board.events.len().saturating_sub(EVENTS_SHOWN);
-    let event = |e: &super::ring_state::BoardEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
+    let event = |e: &BoardEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
     json!({
         "ring": status.ring,
         "nats": status.nats,

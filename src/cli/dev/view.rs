@@ -6,9 +6,9 @@ use ratatui::style::{Color, Modifier, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Borders, Cell as TableCell, Paragraph, Row, Table, Wrap};
 
-use crate::cli::common::status_text;
-use super::ring_state::{PartitionCell, RingBoard};
 use super::node::{DevNode, DevNodeState};
+use super::ring_state::{PartitionCell, RingBoard};
+use crate::cli::common::status_text;
 
 /// Node colours, reused cyclically.
 const COLOURS: [Color; 10] = [
@@ -101,7 +101,7 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
     let most = owned.iter().copied().max().unwrap_or(0).max(1);
     let header = Row::new(["", "#", "node", "zone", "state", "http", "pid", "partitions", "req/s"]).fg(Color::DarkGray);
     let rows = picture.members.iter().zip(&owned).enumerate();
-    let rows = rows.map(|(at, (member, owned))| node_row(at, member, (*owned, most), at == picture.selected));
+    let rows = rows.map(|(at, (member, owned))| node_row(at, member, *owned, most, at == picture.selected));
     let widths = [
         Constraint::Length(1),
         Constraint::Length(2),
@@ -116,8 +116,8 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
     frame.render_widget(Table::new(rows, widths).header(header).block(framed(" nodes ")), area);
 }
 
-/// `owned_count` is this node's partition count and `most` the highest count, which scales the bar.
-fn node_row(at: usize, member: &DevNode, (owned, most): (usize, usize), selected: bool) -> Row<'_> {
+/// `owned` is this node's partition count and `most` the highest count, which scales the bar.
+fn node_row(at: usize, member: &DevNode, owned: usize, most: usize, selected: bool) -> Row<'_> {
     let tone = match member.state {
         DevNodeState::Ready => Color::Green,
         DevNodeState::Starting | DevNodeState::Draining | DevNodeState::NotReady(_) => Color::Yellow,
@@ -264,9 +264,9 @@ mod tests {
     use ratatui::backend::TestBackend;
     use ratatui::buffer::Buffer;
 
-    use crate::cli::dev::hints::UNOPTIMISED;
-    use crate::cli::dev::poll::{PolledMove, PolledPartition, Reading};
     use super::*;
+    use crate::cli::common::build_notice::UNOPTIMISED;
+    use crate::cli::dev::poll::{PolledMove, PolledPartition, Reading};
     use crate::types::Time;
 
     const WIDTH: u16 = 80;

@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::allocator;
-use crate::cli::common::exit::{Code, Failure};
 use super::memory_limit;
-use super::supervisor::{IncarnationReporter, Parent};
-use crate::cli::common::signals::Signals;
 use super::startup::{self, StartedNode};
 use super::stores;
+use super::supervisor::{IncarnationReporter, Parent};
 use crate::cache::CacheClient;
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::signals::Signals;
 use crate::config::{AddedConfig, Config, HttpLogin};
 use crate::host::container::is_container;
 use crate::http::front::{Answers, Front, count_events};
@@ -92,7 +92,7 @@ pub(super) async fn serve(config: Config, added: AddedConfig) -> Result<(), Fail
     let (cache, weighed) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
     let keeping = allocator::tune_page_retention(config.memory_bytes, move || weighed.stats().bytes);
     let _keeping = AbortOnDropHandle::new(tokio::spawn(keeping));
-    let ended = run_until_left(started, front_end, address, (signals, &mut parent, parent_exited)).await;
+    let ended = run_until_left(started, front_end, address, signals, &mut parent, parent_exited).await;
     let ended = ended.and_then(|()| match cache.abandoned_writes() {
         0 => Ok(()),
         // The pending writes are persisted with the replicas, for the next process.
@@ -160,7 +160,9 @@ async fn run_until_left(
     node: StartedNode,
     mut front_end: HttpFrontEnd,
     address: SocketAddr,
-    (mut signals, parent, parent_exited): (Signals, &mut IncarnationReporter, impl Future<Output = ()>),
+    mut signals: Signals,
+    parent: &mut IncarnationReporter,
+    parent_exited: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     front_end.app.send_replace(Some(app(&front_end, &node)));
     tracing::info!(%address, node = %node.ring.status().node, "http listening");
@@ -180,7 +182,7 @@ async fn run_until_left(
     let comparing = Arc::clone(&node.cache).keep_comparing(client, move || ring.copies_held());
     let _comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
     let ended = tokio::select! {
-        ended = wait_until_left(&node.ring, &mut signals, parent_exited, (&front_end.leaving, front_end.drain_delay)) => ended,
+        ended = wait_until_left(&node.ring, &mut signals, parent_exited, &front_end.leaving, front_end.drain_delay) => ended,
         () = report_incarnations(&node.ring, parent) => Ok(()),
         stopped = &mut front_end.serving => {
             sweeper.abort();
@@ -222,7 +224,8 @@ async fn wait_until_left(
     ring: &Ring,
     signals: &mut Signals,
     parent_exited: impl Future<Output = ()>,
-    (leaving, delay): (&CancellationToken, Duration),
+    leaving: &CancellationToken,
+    delay: Duration,
 ) -> Result<(), Failure> {
     let limit = tokio::select! {
         ended = ring.wait() => return Ok(ended?),

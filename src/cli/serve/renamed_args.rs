@@ -7,7 +7,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
 use crate::cli::common::exit::{Code, Failure};
-use crate::cli::help;
+use crate::cli::common::help_headings;
 use crate::config::is_same_value;
 
 struct Spelling {
@@ -30,7 +30,7 @@ const DATA_DIR: Renamed = Renamed {
     old: Spelling { flag: "keep", variable: "NATS_RING_KEEP" },
     value_name: "DIR",
     implied: None,
-    heading: help::PERSISTENCE,
+    heading: help_headings::PERSISTENCE,
     help: "Save this node's replicas here on shutdown (up to 4 GB, unencrypted) and load them at startup \
            [default: none]",
 };
@@ -40,7 +40,7 @@ const SNAPSHOT_INTERVAL: Renamed = Renamed {
     old: Spelling { flag: "keep-every", variable: "NATS_RING_KEEP_EVERY" },
     value_name: "DURATION",
     implied: None,
-    heading: help::PERSISTENCE,
+    heading: help_headings::PERSISTENCE,
     help: "Survive crashes: keep a write-ahead log in --data-dir and take a snapshot this often, 10s to 1h \
            [default: off]",
 };
@@ -50,7 +50,7 @@ const SUPERVISE: Renamed = Renamed {
     old: Spelling { flag: "watched", variable: "NATS_RING_WATCHED" },
     value_name: "BOOL",
     implied: Some("true"),
-    heading: help::RING,
+    heading: help_headings::RING,
     help: "Run the node under a parent process that reports a crash, so failover does not wait for the lease to \
            expire. Does not restart the node [default: true]",
 };

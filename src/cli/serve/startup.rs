@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::common::exit::{Code, Failure};
-use crate::cli::common::login;
 use super::stores;
 use crate::cache::{CacheConfig, CacheService, Limits};
+use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::login;
 use crate::config::{AddedConfig, Config, StoreConfig};
 use crate::connect::{ConnectOptions, Connections};
 use crate::http::front::{Counting, queries};

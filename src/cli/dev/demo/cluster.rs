@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::cli::dev::workspace::{DevWorkspace, find_server, print};
-use crate::cli::dev::ring_state::{Readings, RingBoard};
-use crate::cli::dev::fleet::{Fleet, FleetConfig};
-use crate::cli::dev::node::DevNodeState;
-use crate::cli::dev::process::LaunchConfig;
-use crate::cli::dev::nats_server::PrivateServer;
 use crate::cli::common::exit::{Code, Failure};
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::cli::common::signals::Signals;
+use crate::cli::dev::fleet::{Fleet, FleetConfig};
+use crate::cli::dev::nats_server::PrivateServer;
+use crate::cli::dev::node::{DevNode, DevNodeState};
+use crate::cli::dev::process::LaunchConfig;
+use crate::cli::dev::ring_state::{Readings, RingBoard};
+use crate::cli::dev::workspace::{DevWorkspace, find_server, print};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::types::{BootClock, Clock, Time};
@@ -126,7 +126,7 @@ impl DemoCluster {
 
     /// Describes each node's state and partition count.
     fn describe_state(&self) -> String {
-        let one = |m: &crate::cli::dev::node::DevNode| {
+        let one = |m: &DevNode| {
             format!("{} is {} with {} partitions", m.name, m.state.label(), self.board.owned_count(&m.name))
         };
         let nodes: Vec<String> = self.fleet.members.iter().map(one).collect();

@@ -1,8 +1,8 @@
 //! `nats-ring demo`: runs five nodes in two zones, then adds, drains, kills and freezes nodes. Each step is verified
 //! and printed with its time. The first failure ends the demo.
 //!
-//! Start at `story`, which has the steps. `cast` runs the processes, `entries` is the test data, and `load` generates
-//! background requests.
+//! Start at `steps`. `cluster` runs the processes, `entries` is the test data, and `load` generates background
+//! requests.
 
 mod cluster;
 mod entries;

@@ -8,8 +8,9 @@ use tokio::time::sleep;
 use super::cluster::DemoCluster;
 use super::entries::{self, DemoEntries, ReadResults};
 use super::load::{BackgroundLoad, DemoLoadStats};
-use crate::cli::dev::node::{DevNodeState, seconds};
 use crate::cli::common::exit::Failure;
+use crate::cli::common::status_text::format_elapsed;
+use crate::cli::dev::node::DevNodeState;
 use crate::types::{BootClock, Clock};
 
 const NODES: usize = 5;
@@ -38,7 +39,7 @@ pub(super) async fn run_steps(cluster: &mut DemoCluster) -> Result<String, Failu
          were available again after {}.",
         joined.requests + drained.requests,
         entries.all().len(),
-        seconds(gap)
+        format_elapsed(gap)
     ))
 }
 
@@ -55,7 +56,7 @@ async fn start_nodes(cluster: &mut DemoCluster) -> Result<(), Failure> {
     let shares: Vec<String> = cluster.shares().iter().map(ToString::to_string).collect();
     cluster.log(&format!(
         "{NODES} nodes in zones a and b are ready after {}; they own {} partitions",
-        seconds(took),
+        format_elapsed(took),
         shares.join(", ")
     ));
     Ok(())
@@ -125,7 +126,7 @@ async fn join(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoLo
     }
     cluster.log(&format!(
         "{name} joined under load after {}: {moved} partitions moved, all to the new node",
-        seconds(took)
+        format_elapsed(took)
     ));
     report_load(cluster, &tally);
     read_all(cluster, entries).await?;
@@ -159,7 +160,7 @@ async fn drain(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoL
     }
     cluster.log(&format!(
         "{name} drained under load (SIGTERM): it handed off all partitions and exited with code 0 after {}",
-        seconds(took)
+        format_elapsed(took)
     ));
     report_load(cluster, &tally);
     read_all(cluster, entries).await?;
@@ -186,7 +187,7 @@ async fn kill(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<Durati
     wait_for_responses(cluster, &nodes, &entries.one_each()).await?;
     let gap = BootClock.now().since(begin);
     cluster.wait_until("waiting for failover from the killed node", |_, board| board.is_complete()).await?;
-    cluster.log(&format!("all {} partitions were available again after {}", owners.len(), seconds(gap)));
+    cluster.log(&format!("all {} partitions were available again after {}", owners.len(), format_elapsed(gap)));
 
     let found = entries::get(&cluster.http, &nodes[..1], &entries.all()).await;
     expect_all_correct(cluster, &found, entries.all().len())?;
@@ -211,7 +212,7 @@ async fn freeze(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), 
     }
     cluster.log(&format!(
         "{name} frozen (SIGSTOP): after {} other nodes owned its {held} partitions, each at a higher epoch",
-        seconds(taken)
+        format_elapsed(taken)
     ));
     cluster.fleet.thaw(FROZEN).map_err(|refusal| cluster.failed(&refusal.to_string()))?;
     let back = cluster.wait_until("waiting for the thawed node to rejoin", |fleet, board| {
@@ -230,7 +231,7 @@ async fn freeze(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), 
     expect_all_correct(cluster, &found, owned_keys.len())?;
     cluster.log(&format!(
         "{name} thawed (SIGCONT): it detected its eviction and rejoined after {}; no data lost",
-        seconds(back)
+        format_elapsed(back)
     ));
     Ok(())
 }

@@ -52,7 +52,7 @@ fn difference<'a>(here: &'a StoreFingerprints, there: &'a StoreFingerprints) -> 
 }
 
 /// Broadcasts this node's fingerprints and compares those of other nodes. Never returns.
-pub(in crate::cli) async fn check_agreement(
+pub(in crate::cli::serve) async fn check_agreement(
     bus: Arc<dyn Bus>,
     ring: RingName,
     node: NodeName,

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cli::common::exit::{Code, Failure};
 use crate::cache::{BackingStore, CacheClient, ContentType};
+use crate::cli::common::exit::{Code, Failure};
 use crate::config::{Lookup, StoreConfig, StoreMode};
 use crate::sql::{CheckError, Database, DatabaseError, RowLoader, RowWriter, Rows};
 pub(super) use agreement::check_agreement;
@@ -18,9 +18,9 @@ pub(super) use agreement::check_agreement;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A database and the mapping of its rows to entries.
-pub(super) struct NamedStore {
-    pub(super) database: Database,
-    pub(super) prefix: String,
+pub(in crate::cli) struct NamedStore {
+    pub(in crate::cli) database: Database,
+    pub(in crate::cli) prefix: String,
     rows: Rows,
 }
 
@@ -33,7 +33,7 @@ impl NamedStore {
         self.database.load(&self.rows).map_err(|error| self.unusable(&error))
     }
 
-    pub(super) fn writer(&self) -> Result<RowWriter, Failure> {
+    pub(in crate::cli) fn writer(&self) -> Result<RowWriter, Failure> {
         self.database.write(&self.rows).map_err(|error| self.unusable(&error))
     }
 }
@@ -43,7 +43,7 @@ fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> Failure {
 }
 
 /// Resolves a store's settings into a database handle and a row mapping.
-pub(super) fn resolve(store: &StoreConfig) -> Result<NamedStore, Failure> {
+pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<NamedStore, Failure> {
     let prefix = store.prefix.clone();
     let database = Database::at(&store.url, store.connections).map_err(|error| not_usable(&prefix, error))?;
     let rows = match &store.lookup {

@@ -1,0 +1,22 @@
+//! The commands that show or change the ring itself, one file per topic.
+//!
+//! Most call [`crate::admin`], which holds the logic; these files only define flags and format results. Start at
+//! `placement` for a small example.
+//!
+//! - Showing the ring: `overview` (drawn with `partition_map`), `owner`, `plan`, `watch`, `alerts` and `journal`.
+//! - Changing it: `placement`, `ring_settings`, `maintenance` and `ended`. `change` has their `--wait` flag and report.
+//! - `store`: the backing databases.
+
+pub(super) mod alerts;
+pub(super) mod change;
+pub(super) mod ended;
+pub(super) mod journal;
+pub(super) mod maintenance;
+pub(super) mod overview;
+pub(super) mod owner;
+mod partition_map;
+pub(super) mod placement;
+pub(super) mod plan;
+pub(super) mod ring_settings;
+pub(super) mod store;
+pub(super) mod watch;

@@ -1,0 +1,8 @@
+//! The headings under which `--help` groups flags.
+
+pub(in crate::cli) const NATS: &str = "NATS options";
+pub(in crate::cli) const HTTP: &str = "HTTP options";
+pub(in crate::cli) const RING: &str = "Ring options";
+pub(in crate::cli) const MEMORY: &str = "Memory options";
+pub(in crate::cli) const PERSISTENCE: &str = "Persistence options";
+pub(in crate::cli) const OBSERVABILITY: &str = "Observability options";

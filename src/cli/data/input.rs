@@ -1,0 +1,122 @@
+//! Parses the TTLs and values given on the command line or on stdin.
+
+use std::io::Read;
+use std::time::Duration;
+
+use serde_json::value::{RawValue, to_raw_value};
+
+use crate::cache::MAX_TTL_SECONDS;
+use crate::cli::common::exit::{Code, Failure};
+
+/// Exceeds any server's `max_payload`, and only bounds memory use.
+const STDIN_MAX_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Parses a TTL: a duration or a number of seconds.
+pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
+    // `humantime` reads `M` as months, which users rarely mean. Its years have 365.25 days, so `10y` is clamped below.
+    if text.trim_end().ends_with('M') {
+        return Err("the unit M is ambiguous: use 5m for minutes or 5months for months".to_owned());
+    }
+    let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    // On the wire 0 means no expiry, so an entry meant to expire at once would never expire.
+    let ttl = seconds.or_else(|| humantime::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
+    let ttl =
+        ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
+    let longest = Duration::from_secs(MAX_TTL_SECONDS);
+    if ttl >= longest + Duration::from_secs(3 * 24 * 3600) {
+        return Err("expected at most 10 years (3650d)".to_owned());
+    }
+    Ok(ttl.min(longest))
+}
+
+/// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
+pub(super) fn parse_value(given: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, Failure> {
+    let text = if given == "-" { read_stdin(stdin)? } else { given.to_owned() };
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let error = match serde_json::from_str(text) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    if must_be_json {
+        return Err(Failure::new(
+            Code::Usage,
+            format!("the value is not valid JSON ({error}): correct it or omit --value-json"),
+        ));
+    }
+    if text.trim_start().starts_with(['{', '[']) {
+        eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
+    }
+    to_raw_value(text).map_err(|error| Failure::internal("cannot encode the value", error))
+}
+
+/// Reads all of stdin and removes one trailing newline.
+fn read_stdin(stdin: impl Read) -> Result<String, Failure> {
+    let unreadable = |why: String| Failure::new(Code::Usage, format!("cannot read the value from stdin: {why}"));
+    let mut bytes = Vec::new();
+    let read = stdin.take(STDIN_MAX_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
+    if u64::try_from(read).is_ok_and(|read| read == STDIN_MAX_BYTES) {
+        return Err(unreadable(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
+    }
+    let mut text = String::from_utf8(bytes).map_err(|error| {
+        let encoding = crate::cache::json::wrong_encoding_hint(error.as_bytes());
+        unreadable(
+            encoding.map_or_else(|| "the input is not UTF-8; store binary values over HTTP".to_owned(), str::to_owned),
+        )
+    })?;
+    let line_end = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
+    text.truncate(text.len() - line_end);
+    Ok(text)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn value_of(given: &str, stdin: &str) -> String {
+        parse_value(given, stdin.as_bytes(), false).unwrap().get().to_owned()
+    }
+
+    #[test]
+    fn a_value_is_json_where_it_is_json_and_else_text() {
+        for (given, json) in [
+            ("42", "42"),
+            ("12345678901234567890.10", "12345678901234567890.10"),
+            ("{\"a\":1}", "{\"a\":1}"),
+            ("\u{feff}{\"a\":1}", "{\"a\":1}"),
+            ("\"42\"", "\"42\""),
+            ("null", "null"),
+            ("Alice", "\"Alice\""),
+            ("{oops", "\"{oops\""),
+            ("", "\"\""),
+        ] {
+            assert_eq!(value_of(given, ""), json);
+        }
+        assert!(parse_value("[1,]", &b""[..], true).unwrap_err().message.contains("column 4"));
+    }
+
+    #[test]
+    fn stdin_loses_one_line_end_and_no_more() {
+        assert_eq!(value_of("-", "line\n"), "\"line\"");
+        assert_eq!(value_of("-", "line\r\n"), "\"line\"");
+        assert_eq!(value_of("-", "two\n\n"), "\"two\\n\"");
+        assert_eq!(value_of("-", "[1,\n2]\n"), "[1,\n2]");
+        for (bytes, names) in [(&b"\xff"[..], "UTF-8"), (b"\xff\xfe1\0", "UTF-16")] {
+            let refused = parse_value("-", bytes, false).unwrap_err();
+            assert!(refused.code == Code::Usage && refused.message.contains(names), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_ttl_is_a_duration_or_a_number_of_seconds() {
+        let ten_years = MAX_TTL_SECONDS as f64;
+        for (text, seconds) in
+            [("90", 90.0), ("1.5", 1.5), ("90s", 90.0), ("5m", 300.0), ("1h 30m", 5400.0), ("10y", ten_years)]
+        {
+            assert_eq!(parse_ttl(text).unwrap(), Duration::from_secs_f64(seconds), "{text}");
+        }
+        for text in ["-1", "soon", "", "inf", "0", "0s", "5M", "36500d"] {
+            assert!(parse_ttl(text).is_err(), "{text}");
+        }
+    }
+}

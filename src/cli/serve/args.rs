@@ -1,0 +1,185 @@
+//! A node's flags and environment variables, and their merge with the settings file.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::memory_limit;
+use super::renamed_args::RenamedArgs;
+use crate::cli::common::exit::Failure;
+use crate::cli::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, RING};
+use crate::cli::common::nats_args::NatsArgs;
+use crate::config::{AddedConfig, AddedSettings, Config, Settings};
+
+/// Values are strings, so that flags and the settings file share their validation and error messages.
+#[derive(Args)]
+pub(in crate::cli) struct ServeArgs {
+    /// Settings file (.toml, .yaml or .json) with flag names as keys
+    #[arg(long, env = "NATS_RING_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    nats: NatsArgs,
+    /// How long to wait for NATS at startup [default: 30s]
+    #[arg(long, env = "NATS_RING_WAIT", value_name = "DURATION", help_heading = NATS)]
+    wait: Option<String>,
+    /// Replicas of the ring's metadata bucket: 1, 3 or 5 [default: 3 on a JetStream cluster, otherwise 1]
+    #[arg(long, env = "NATS_RING_KV_REPLICAS", value_name = "COUNT", help_heading = NATS)]
+    #[arg(allow_negative_numbers = true)]
+    kv_replicas: Option<String>,
+    /// Listen address: :PORT for loopback, 0.0.0.0:PORT for all interfaces, :0 for any free port [default: :8080]
+    #[arg(long, env = "NATS_RING_HTTP", value_name = "ADDRESS", help_heading = HTTP)]
+    http: Option<String>,
+    /// Require this bearer token, except for /health and /ready [default: no authentication]
+    #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", help_heading = HTTP, hide_env_values = true)]
+    http_token: Option<String>,
+    /// Require basic authentication as this user; requires --http-password
+    #[arg(long, env = "NATS_RING_HTTP_USER", value_name = "USER", help_heading = HTTP)]
+    http_user: Option<String>,
+    /// Password for --http-user. Prefer the variable: other users of the machine can see flags
+    #[arg(long, env = "NATS_RING_HTTP_PASSWORD", value_name = "PASSWORD", help_heading = HTTP, hide_env_values = true)]
+    http_password: Option<String>,
+    /// Serve HTTPS with this certificate (PEM); requires --http-key [default: plain HTTP]
+    #[arg(long, env = "NATS_RING_HTTP_CERT", value_name = "FILE", help_heading = HTTP)]
+    http_cert: Option<String>,
+    /// Private key (PEM) for --http-cert
+    #[arg(long, env = "NATS_RING_HTTP_KEY", value_name = "FILE", help_heading = HTTP)]
+    http_key: Option<String>,
+    /// On shutdown, fail /ready but keep serving for this long, so load balancers can remove the node [default: 0s]
+    #[arg(long, env = "NATS_RING_DRAIN_DELAY", value_name = "DURATION", help_heading = HTTP)]
+    drain_delay: Option<String>,
+    /// Node name, unique within the ring [default: node-1]
+    #[arg(long, env = "NATS_RING_NODE", value_name = "NAME", help_heading = RING)]
+    node: Option<String>,
+    /// Ring name and NATS subject prefix [default: cache-platform]
+    #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME", help_heading = RING)]
+    platform: Option<String>,
+    /// Number of partitions, fixed at ring creation [default: 64]
+    #[arg(long, env = "NATS_RING_PARTITIONS", value_name = "COUNT", help_heading = RING, allow_negative_numbers = true)]
+    partitions: Option<String>,
+    /// Key hash, fixed at ring creation: xxh3, or nats to match NATS subject mappings [default: xxh3]
+    #[arg(long, env = "NATS_RING_KEY_HASH", value_name = "HASH", help_heading = RING)]
+    key_hash: Option<String>,
+    /// Replicas per partition in a new ring, including the owner's: 1 to 7. Change later with `nats-ring replicas`
+    /// [default: 3]
+    #[arg(long, env = "NATS_RING_REPLICAS", value_name = "COUNT", help_heading = RING, allow_negative_numbers = true)]
+    replicas: Option<String>,
+    /// Default consistency of a new ring: eventual, quorum or strong. Change later with `nats-ring consistency`
+    /// [default: eventual]
+    #[arg(long, env = "NATS_RING_CONSISTENCY", value_name = "LEVEL", help_heading = RING)]
+    consistency: Option<String>,
+    /// Policy of a new ring when a partition loses all replicas: accept (restart it empty) or wait. Change later with
+    /// `nats-ring on-loss` [default: accept]
+    #[arg(long, env = "NATS_RING_ON_LOSS", value_name = "POLICY", help_heading = RING)]
+    on_loss: Option<String>,
+    /// Failure zone; replicas are spread across zones [default: none]
+    #[arg(long, env = "NATS_RING_ZONE", value_name = "ZONE", help_heading = RING)]
+    zone: Option<String>,
+    /// This node's share of the partitions, relative to other nodes [default: 1]
+    #[arg(long, env = "NATS_RING_WEIGHT", value_name = "NUMBER", help_heading = RING, allow_negative_numbers = true)]
+    weight: Option<String>,
+    /// How long other nodes wait for a heartbeat before taking over, 1s to 60s [default: 3s]
+    #[arg(long, env = "NATS_RING_LEASE", value_name = "DURATION", help_heading = RING)]
+    lease: Option<String>,
+    /// Maximum concurrent full syncs sent by this node, 1 to 64 [default: 4]
+    #[arg(long, env = "NATS_RING_COPY_PARALLEL", value_name = "COUNT", help_heading = RING)]
+    #[arg(allow_negative_numbers = true)]
+    copy_parallel: Option<String>,
+    /// Total bandwidth limit for those full syncs, in bytes per second [default: 100MB]
+    #[arg(long, env = "NATS_RING_COPY_RATE", value_name = "SIZE", help_heading = RING)]
+    copy_rate: Option<String>,
+    /// A node that returns within this time receives only the writes it missed instead of a full sync; 0s disables this
+    /// [default: 30s]
+    #[arg(long, env = "NATS_RING_RETURN_DELAY", value_name = "DURATION", help_heading = RING)]
+    return_delay: Option<String>,
+    /// If this node is evicted from the ring (frozen or partitioned), wait this long before reassigning its replicas
+    /// [default: 0s]
+    #[arg(long, env = "NATS_RING_EVICTED_DELAY", value_name = "DURATION", help_heading = RING)]
+    evicted_delay: Option<String>,
+    #[command(flatten)]
+    renamed: RenamedArgs,
+    /// File that records the node's current incarnation, for `nats-ring ended` [default: none]
+    #[arg(long, env = "NATS_RING_LIFE_FILE", value_name = "FILE", help_heading = RING)]
+    life_file: Option<String>,
+    /// Memory limit for entries and replicas; the process may use 20% or 64 MiB more [default: 1GiB, or less to fit
+    /// a container]
+    #[arg(long, env = "NATS_RING_MEMORY", value_name = "SIZE", help_heading = MEMORY)]
+    memory: Option<String>,
+    /// Size of the local cache for keys owned by other nodes, in addition to --memory. Its reads may be stale [default:
+    /// off]
+    #[arg(long, env = "NATS_RING_NEAR_CACHE", value_name = "SIZE", help_heading = MEMORY)]
+    near_cache: Option<String>,
+    /// Maximum staleness of reads from the near cache, 100ms to 1m [default: 1s]
+    #[arg(long, env = "NATS_RING_MAX_STALENESS", value_name = "DURATION", help_heading = MEMORY)]
+    max_staleness: Option<String>,
+    /// Assign no new partitions to this node while its CPU or memory use is above this percentage; `never` disables the
+    /// check [default: 90%]
+    #[arg(long, env = "NATS_RING_DEGRADED_ABOVE", value_name = "PERCENT", help_heading = MEMORY)]
+    degraded_above: Option<String>,
+    /// text or json; RUST_LOG sets the log level [default: text]
+    #[arg(long, env = "NATS_RING_LOG_FORMAT", value_name = "FORMAT", help_heading = OBSERVABILITY)]
+    log_format: Option<String>,
+    /// Record events in a JetStream stream with this retention, for `nats-ring journal`. The node that creates the
+    /// stream sets the retention [default: off]
+    #[arg(long, env = "NATS_RING_JOURNAL", value_name = "DURATION", help_heading = OBSERVABILITY)]
+    journal: Option<String>,
+    /// Send traces to this OpenTelemetry collector, such as `http://localhost:4318` [default: off]
+    #[arg(long, env = "NATS_RING_OTLP", value_name = "URL", help_heading = OBSERVABILITY)]
+    otlp: Option<String>,
+}
+
+impl ServeArgs {
+    /// Merges the flags with the settings file into the node's configuration.
+    ///
+    /// # Errors
+    /// [`Failure`] if a setting is invalid.
+    pub(super) fn into_config(self) -> Result<(Config, AddedConfig), Failure> {
+        let none = || Ok((Settings::default(), AddedSettings::default()));
+        let (file, added_in_file) = self.config.as_deref().map_or_else(none, Settings::read_file)?;
+        let added = AddedSettings {
+            keep_every: self.renamed.snapshot_interval?,
+            watched: self.renamed.supervise?,
+            life_file: self.life_file,
+            drain_delay: self.drain_delay,
+            http_token: self.http_token,
+            http_user: self.http_user,
+            http_password: self.http_password,
+            http_cert: self.http_cert,
+            http_key: self.http_key,
+            near_cache: self.near_cache,
+            max_staleness: self.max_staleness,
+            journal: self.journal,
+            degraded_above: self.degraded_above,
+            otlp: self.otlp,
+            stores: Vec::new(),
+        }
+        .or(added_in_file);
+        let given = Settings {
+            node: self.node,
+            http: self.http,
+            partitions: self.partitions,
+            key_hash: self.key_hash,
+            platform: self.platform,
+            zone: self.zone,
+            weight: self.weight,
+            lease: self.lease,
+            memory: self.memory,
+            replicas: self.replicas,
+            consistency: self.consistency,
+            on_loss: self.on_loss,
+            copy_parallel: self.copy_parallel,
+            copy_rate: self.copy_rate,
+            return_delay: self.return_delay,
+            evicted_delay: self.evicted_delay,
+            keep: self.renamed.data_dir?,
+            kv_replicas: self.kv_replicas,
+            wait: self.wait,
+            log_format: self.log_format,
+            ..self.nats.settings()
+        };
+        let mut settings = given.or(file);
+        settings.memory = settings.memory.or_else(|| memory_limit::container_default(added.near_cache_bytes()));
+        let config = Config::new(settings)?;
+        let added = added.check(&config)?;
+        Ok((config, added))
+    }
+}

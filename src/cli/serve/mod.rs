@@ -1,0 +1,55 @@
+//! `nats-ring serve`, the default command: runs one node. Start at `run`, then `lifecycle`.
+//!
+//! HTTP listens before the node joins the ring and until after it has left. By default the node is the child of a
+//! supervisor, which ends the node's lease if its process dies.
+//!
+//! - Settings: `args`, `renamed_args` for old flag names, and `memory_limit` for the container's limit.
+//! - `startup` assembles the node, with its backing databases from `stores`. `lifecycle` serves and drains.
+//! - `supervisor` is the parent process, `allocator` tunes jemalloc, and `otlp` exports spans.
+
+mod allocator;
+mod args;
+mod lifecycle;
+mod memory_limit;
+#[cfg(feature = "otlp")]
+mod otlp;
+mod renamed_args;
+mod startup;
+pub(super) mod stores;
+mod supervisor;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+pub use allocator::give_freed_memory_back_at_once;
+pub(super) use args::ServeArgs;
+
+use crate::cli::common::exit::Failure;
+use crate::cli::common::logging;
+
+/// Runs a node, or the supervisor that runs it as a child with the same `arguments`. Only the node itself logs the
+/// `typo_warnings`.
+pub(super) fn run(
+    arguments: &[OsString],
+    args: ServeArgs,
+    typo_warnings: impl FnOnce() -> Vec<String>,
+) -> Result<ExitCode, Failure> {
+    let (config, added) = args.into_config()?;
+    logging::start(config.log_format)?;
+    let no_runtime = |error| Failure::internal("cannot start the async runtime", error);
+    if added.supervise && !supervisor::is_supervised() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
+        return runtime.block_on(supervisor::run(arguments, &config));
+    }
+    typo_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+    let runtime = tokio::runtime::Runtime::new().map_err(no_runtime)?;
+    let ended = {
+        #[cfg(feature = "otlp")]
+        let _export =
+            added.otlp.as_deref().map(|url| otlp::Export::start(url, &config, runtime.handle())).transpose()?;
+        runtime.block_on(lifecycle::serve(config, added))
+    };
+    // Do not let remaining tasks delay the exit.
+    runtime.shutdown_background();
+    ended.map(|()| ExitCode::SUCCESS)
+}

@@ -1,0 +1,55 @@
+//! [`ConfigError`] and its messages.
+
+use std::path::PathBuf;
+
+use super::keys::RENAMED;
+
+/// An invalid configuration. The message is one line that says what to change.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// A value is outside its limits.
+    #[error("{}", invalid_message(field, given, limit))]
+    Invalid {
+        /// Name of the setting: that of its flag and of its key in the file. Renamed settings keep their original
+        /// names here: `keep`, `keep-every` and `watched`.
+        field: &'static str,
+        /// The rejected value.
+        given: String,
+        /// Description of the accepted values.
+        limit: String,
+    },
+    /// Several authentication methods are set, or one is incomplete.
+    #[error("invalid NATS credentials: {0}")]
+    Credentials(&'static str),
+    /// Only one of the client certificate and its key is set.
+    #[error("incomplete NATS TLS settings: set both nats-cert and nats-key")]
+    HalfCertificate,
+    /// The context of `--context` cannot be used.
+    #[error("cannot use context '{}': {reason}", name.escape_debug())]
+    Context {
+        /// The context's name.
+        name: String,
+        /// Why the context is unusable.
+        reason: String,
+    },
+    /// The file of `--config` cannot be used.
+    #[error("cannot use config file '{}': {reason}", file.display())]
+    File {
+        /// The file's path.
+        file: PathBuf,
+        /// Why the file is unusable.
+        reason: String,
+    },
+}
+
+/// The message of [`ConfigError::Invalid`]. It has both names of a renamed setting.
+fn invalid_message(field: &str, given: &str, limit: &str) -> String {
+    let renamed = RENAMED.iter().find(|(_, old)| *old == field);
+    let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
+    // The value itself is valid if only another setting is missing.
+    if limit.starts_with("requires ") {
+        format!("{name} {limit}")
+    } else {
+        format!("invalid {name} '{given}': {limit}")
+    }
+}

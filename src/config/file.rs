@@ -1,0 +1,146 @@
+//! Reads the settings file of `--config`: TOML, YAML or JSON. Errors never quote its lines, which may hold a password.
+
+use std::path::Path;
+
+use config::{File, FileFormat, Map, Source, Value, ValueKind};
+use serde::Deserialize;
+
+use super::error::ConfigError;
+use super::extended::AddedSettings;
+use super::keys::{RENAMED, STRING_SETTINGS};
+use super::parse::is_same_value;
+use super::settings::Settings;
+use super::store::{self, StoreConfig};
+use crate::host::text_file;
+
+impl Settings {
+    /// Reads a TOML, YAML or JSON file. The extension selects the format.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError::File`] if the file cannot be read or parsed, or has an unknown key.
+    pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
+        Self::read_file(path).map(|(settings, _)| settings)
+    }
+
+    /// Like `from_file`, but also returns the `AddedSettings`.
+    pub(crate) fn read_file(path: &Path) -> Result<(Self, AddedSettings), ConfigError> {
+        let fail = |reason: String| ConfigError::File { file: path.to_owned(), reason };
+        let format = match path.extension().and_then(|extension| extension.to_str()).map(str::to_lowercase).as_deref() {
+            Some("toml") => FileFormat::Toml,
+            Some("yaml" | "yml") => FileFormat::Yaml,
+            Some("json") => FileFormat::Json,
+            _ => return Err(fail("the file name must end in .toml, .yaml, .yml or .json".to_owned())),
+        };
+        let text = text_file::read(path).map_err(&fail)?;
+        let read = config::Config::builder().add_source(File::from_str(&text, format)).build();
+        read.and_then(|read| split_settings(read, &text))
+            .map_err(|error| fail(with_all_names(&one_line(&error.to_string()))))
+    }
+}
+
+/// Reads a settings file and validates only its stores.
+///
+/// # Errors
+/// Returns a [`ConfigError`] if the file is unreadable or a store is invalid.
+pub(crate) fn read_stores(path: &Path) -> Result<Vec<StoreConfig>, ConfigError> {
+    let (_, added) = Settings::read_file(path)?;
+    store::checked(added.stores)
+}
+
+/// Splits a parsed file into `Settings` and `AddedSettings`. The latter's keys are removed first, because `Settings`
+/// rejects unknown keys.
+fn split_settings(read: config::Config, text: &str) -> Result<(Settings, AddedSettings), config::ConfigError> {
+    let (mut all, mut added) = (read.collect()?, AddedSettings::default());
+    for (new, old) in RENAMED {
+        merge_old_name(&mut all, new, old)?;
+    }
+    for name in STRING_SETTINGS {
+        if let Some(value) = all.remove(name) {
+            all.insert(name.to_owned(), as_written(text, name, value));
+        }
+    }
+    if let Some(stores) = all.remove("store") {
+        added.stores = store::read(stores).map_err(|error| config::ConfigError::Message(format!("store: {error}")))?;
+    }
+    for name in AddedSettings::NAMES.iter().copied() {
+        if let Some(value) = all.remove(name) {
+            let text = Option::<String>::deserialize(value);
+            added.set(name, text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))?);
+        }
+    }
+    let settings = Settings::deserialize(Value::new(None, all))?;
+    Ok((settings, added))
+}
+
+/// Moves the value of the key `old` to `new`. Both may be present only with the same value.
+fn merge_old_name(all: &mut Map<String, Value>, new: &str, old: &str) -> Result<(), config::ConfigError> {
+    let mut take = |name: &str| {
+        let text = all.remove(name).map_or(Ok(None), Option::<String>::deserialize);
+        text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))
+    };
+    let text = match (take(new)?, take(old)?) {
+        (Some(a), Some(b)) if !is_same_value(new, &a, &b) => {
+            let (a, b) = (a.escape_debug(), b.escape_debug());
+            return Err(config::ConfigError::Message(format!(
+                "{new} is '{a}' but {old}, the old name of the same setting, is '{b}': remove one of them"
+            )));
+        }
+        (a, b) => a.or(b),
+    };
+    all.extend(text.map(|text| (new.to_owned(), Value::new(None, text))));
+    Ok(())
+}
+
+/// Serde's list of known keys has only the fields of [`Settings`]. Adds the other keys and drops the old name `keep`.
+fn with_all_names(text: &str) -> String {
+    let rest = format!(", `log-format`, `{}`, `store`", AddedSettings::NAMES.join("`, `"));
+    text.replace(", `keep`,", ",").replace(", `log-format`", &rest)
+}
+
+/// Joins a multi-line parser error into one line, dropping source excerpts (lines with a `|` gutter), which could
+/// contain a password.
+fn one_line(text: &str) -> String {
+    let is_excerpt = |line: &&str| line.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit()).starts_with('|');
+    text.lines().filter(|line| !is_excerpt(line)).flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ")
+}
+
+/// If `value` was parsed as a number or boolean, replaces it with the original token from the file's `text`, so
+/// that `0042` does not become `42`.
+fn as_written(text: &str, setting: &str, value: Value) -> Value {
+    if !matches!(value.kind, ValueKind::I64(_) | ValueKind::U64(_) | ValueKind::Float(_) | ValueKind::Boolean(_)) {
+        return value;
+    }
+    let written = text.lines().find_map(|line| value_token(line, setting));
+    written.map_or(value, |token| Value::new(None, token))
+}
+
+/// Returns the token that follows the key `setting` on a TOML, YAML or JSON line.
+fn value_token<'a>(line: &'a str, setting: &str) -> Option<&'a str> {
+    let (before, after) = line.split_once(setting)?;
+    let begins = before.trim_end_matches(['"', '\'']).trim_end();
+    let after = after.trim_start_matches(['"', '\'']).trim_start().strip_prefix([':', '='])?;
+    let token = after.trim_start().split([' ', '\t', ',', '}', '#', '\r']).next()?;
+    let is_name = begins.is_empty() || begins.ends_with(['{', ',']);
+    (is_name && !token.is_empty()).then_some(token)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numeric_names_keep_their_spelling() {
+        for (line, written) in [
+            ("zone: 1.10", "1.10"),
+            ("zone: 007 # James", "007"),
+            ("  \"zone\": 1.10,", "1.10"),
+            ("{\"weight\": 2, \"zone\":true}", "true"),
+            ("zone = 0x1F\r", "0x1F"),
+        ] {
+            assert_eq!(value_token(line, "zone"), Some(written), "{line}");
+        }
+        for other in ["# zone: 2", "my-zone: 3", "zones: 3", "zone:"] {
+            assert_eq!(value_token(other, "zone"), None, "{other}");
+        }
+    }
+}

@@ -8,6 +8,6 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    nats_ring::cli::give_freed_memory_back_at_once();
+    nats_ring::cli::configure_allocator();
     nats_ring::cli::run(std::env::args_os())
 }

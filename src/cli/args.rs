@@ -67,13 +67,13 @@ Exit codes:
 )]
 pub(super) struct Cli {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<CliCommand>,
     #[command(flatten)]
     serve: ServeArgs,
 }
 
 #[derive(Subcommand)]
-pub(super) enum Command {
+pub(super) enum CliCommand {
     /// Run a node (the default command)
     #[command(after_help = AFTER_HELP, after_long_help = AFTER_LONG_HELP)]
     Serve(Box<ServeArgs>),
@@ -87,8 +87,8 @@ pub(super) enum Command {
 
 impl Cli {
     /// Returns the command to run, which defaults to `serve`.
-    pub(super) fn into_command(self) -> Command {
-        self.command.unwrap_or_else(|| Command::Serve(Box::new(self.serve)))
+    pub(super) fn into_command(self) -> CliCommand {
+        self.command.unwrap_or_else(|| CliCommand::Serve(Box::new(self.serve)))
     }
 }
 

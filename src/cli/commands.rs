@@ -8,7 +8,7 @@ use clap::Subcommand;
 use super::admin::{
     alerts, change, ended, journal, maintenance, overview, owner, placement, plan, ring_settings, store, watch,
 };
-use super::common::exit::Failure;
+use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
 use super::common::{logging, runtime};
 use super::data::{batch, entry, keyspace};
@@ -119,8 +119,8 @@ pub(super) enum ClientCommand {
 /// Runs one command to completion.
 ///
 /// # Errors
-/// [`Failure`], with a message and an exit code.
-pub(super) fn run(command: ClientCommand) -> Result<(), Failure> {
+/// [`CliError`], with a message and an exit code.
+pub(super) fn run(command: ClientCommand) -> Result<(), CliError> {
     logging::start_if_enabled()?;
     match runtime::block_on(dispatch(command)) {
         Ok(()) | Err(Stop::PipeClosed) => Ok(()),

@@ -34,30 +34,30 @@ use std::process::ExitCode;
 use clap::error::{Error, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 
-pub use common::exit::{Code, Failure};
-pub use serve::give_freed_memory_back_at_once;
+pub use common::exit::{CliError, Code};
+pub use serve::configure_allocator;
 
-use args::{Cli, Command};
+use args::{Cli, CliCommand};
 
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    let ended = match parse(&arguments) {
+    let result = match parse(&arguments) {
         Ok(cli) => match cli.into_command() {
-            Command::Serve(args) => serve::run(&arguments, *args, typo_warnings),
-            Command::Client(command) => {
+            CliCommand::Serve(args) => serve::run(&arguments, *args, typo_warnings),
+            CliCommand::Client(command) => {
                 // A misspelt variable could make the command act on the wrong ring.
-                for slip in typo_warnings() {
-                    let _ = writeln!(io::stderr(), "nats-ring: {slip}");
+                for warning in typo_warnings() {
+                    let _ = writeln!(io::stderr(), "nats-ring: {warning}");
                 }
                 commands::run(*command).map(|()| ExitCode::SUCCESS)
             }
-            Command::Dev(args) => dev::dev(*args).map(|()| ExitCode::SUCCESS),
-            Command::Demo(args) => dev::demo(args).map(|()| ExitCode::SUCCESS),
+            CliCommand::Dev(args) => dev::dev(*args).map(|()| ExitCode::SUCCESS),
+            CliCommand::Demo(args) => dev::demo(args).map(|()| ExitCode::SUCCESS),
         },
         Err(error) => usage(&error, &arguments).map(|()| ExitCode::SUCCESS),
     };
-    ended.unwrap_or_else(|failure| {
+    result.unwrap_or_else(|failure| {
         // stderr may be closed.
         let _ = writeln!(io::stderr(), "{failure}");
         ExitCode::from(failure.code as u8)
@@ -80,22 +80,34 @@ fn parse(arguments: &[OsString]) -> Result<Cli, Error> {
 }
 
 /// Prints the help or version if requested. Converts any other parse error into a one-line usage failure.
-fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), Failure> {
+fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), CliError> {
     if matches!(parse_error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         return match parse_error.print() {
             // A closed pipe (`| head`) is not an error.
-            Err(error) if error.kind() != BrokenPipe => Err(Failure::internal("cannot print the help", error)),
+            Err(error) if error.kind() != BrokenPipe => Err(CliError::internal("cannot print the help", error)),
             _ => Ok(()),
         };
     }
     let text = parse_error.to_string();
     // Drop clap's trailing hints, which read badly on one line.
-    let ends = |line: &str| line.starts_with("Usage:") || line.starts_with("tip:");
-    let lines = text.lines().map(str::trim).take_while(|line| !ends(line));
+    let is_trailer = |line: &str| line.starts_with("Usage:") || line.starts_with("tip:");
+    let lines = text.lines().map(str::trim).take_while(|line| !is_trailer(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let what = words.join(" ");
     let what = normalise::as_typed(what.strip_prefix("error: ").unwrap_or(&what), arguments);
     let what = normalise::negative_value(&what, arguments).unwrap_or(what);
     let command = normalise::command_path(arguments, &Cli::command());
-    Err(Failure::new(Code::Usage, format!("{what}: see {command} --help")))
+    Err(CliError::new(Code::Usage, format!("{what}: see {command} --help")))
 }
+
+/// The old name of [`configure_allocator`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `configure_allocator`")]
+pub fn give_freed_memory_back_at_once() {
+    configure_allocator();
+}
+
+/// The old name of [`CliError`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `CliError`")]
+pub type Failure = CliError;

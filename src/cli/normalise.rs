@@ -143,7 +143,7 @@ mod tests {
             let words = command_first(line.split(' ').map(OsString::from), &Cli::command());
             words.into_iter().map(|word| word.into_string().unwrap_or_default()).collect::<Vec<_>>().join(" ")
         };
-        for (given, meant) in [
+        for (given, expected) in [
             ("n --nats a:1 status --check", "n status --nats a:1 --check"),
             ("n --json --platform=x get key", "n get --json --platform=x key"),
             ("n --nats-tls-first ring", "n ring --nats-tls-first"),
@@ -152,7 +152,7 @@ mod tests {
             ("n --supervise false serve", "n serve --supervise false"),
             ("n --supervise --node a serve", "n serve --supervise --node a"),
         ] {
-            assert_eq!(ordered(given), meant);
+            assert_eq!(ordered(given), expected);
         }
         for same in [
             "n",

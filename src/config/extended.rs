@@ -10,17 +10,17 @@ use super::node::Config;
 use super::parse;
 use super::store::{self, StoreConfig, StoreSettings};
 
-macro_rules! added {
+macro_rules! extended_settings {
     ($($field:ident $name:literal $what:literal),* $(,)?) => {
-        /// The additional settings as unvalidated strings.
+        /// The extended settings as unvalidated strings.
         #[derive(Clone, Default, PartialEq, Eq)]
-        pub(crate) struct AddedSettings {
+        pub(crate) struct ExtendedSettings {
             $(#[doc = $what] pub(crate) $field: Option<String>,)*
             /// Backing databases. Only a settings file can define them.
             pub(crate) stores: Vec<StoreSettings>,
         }
 
-        impl AddedSettings {
+        impl ExtendedSettings {
             /// Keys in a settings file, which match the flag names.
             pub(crate) const NAMES: &[&str] = &[$($name),*];
 
@@ -41,9 +41,9 @@ macro_rules! added {
     };
 }
 
-added! {
-    keep_every "snapshot-interval" "Interval between snapshots of the replicas.",
-    watched "supervise" "Whether a parent process supervises the node.",
+extended_settings! {
+    snapshot_interval "snapshot-interval" "Interval between snapshots of the replicas.",
+    supervise "supervise" "Whether a parent process supervises the node.",
     life_file "life-file" "File that records the node's current incarnation.",
     drain_delay "drain-delay" "Time between a shutdown signal and the drain.",
     http_token "http-token" "Bearer token that HTTP clients must send.",
@@ -58,9 +58,9 @@ added! {
     otlp "otlp" "URL of the OTLP collector.",
 }
 
-/// The additional settings, validated.
+/// The extended settings, validated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct AddedConfig {
+pub(crate) struct ExtendedConfig {
     /// Snapshot interval, which also enables the write-ahead log. If `None`, replicas are saved only on drain.
     pub(crate) snapshot_interval: Option<Duration>,
     /// Whether a parent process supervises the node and reports its crash.
@@ -105,7 +105,7 @@ impl fmt::Debug for HttpLogin {
     }
 }
 
-impl AddedSettings {
+impl ExtendedSettings {
     /// Returns 0 if the value is unset or invalid. `check` reports invalid values.
     pub(crate) fn near_cache_bytes(&self) -> u64 {
         parse::optional("near-cache", self.near_cache.clone(), parse::near_cache).ok().flatten().unwrap_or(0)
@@ -125,10 +125,10 @@ impl AddedSettings {
     ///
     /// # Errors
     /// Returns [`ConfigError::Invalid`] for the first invalid setting.
-    pub(crate) fn check(self, config: &Config) -> Result<AddedConfig, ConfigError> {
-        let given = self.keep_every.clone().unwrap_or_default();
-        let keep_every = parse::optional("keep-every", self.keep_every, parse::snapshot_interval)?;
-        if keep_every.is_some() && config.keep.is_none() {
+    pub(crate) fn check(self, config: &Config) -> Result<ExtendedConfig, ConfigError> {
+        let given = self.snapshot_interval.clone().unwrap_or_default();
+        let snapshot_interval = parse::optional("keep-every", self.snapshot_interval, parse::snapshot_interval)?;
+        if snapshot_interval.is_some() && config.keep.is_none() {
             let limit = "requires --data-dir".to_owned();
             return Err(ConfigError::Invalid { field: "keep-every", given, limit });
         }
@@ -164,7 +164,7 @@ impl AddedSettings {
         }
         let max_staleness = parse::or_default("max-staleness", self.max_staleness, "1s", parse::max_staleness)?;
         let near_cache = parse::optional("near-cache", self.near_cache, parse::near_cache)?;
-        Ok(AddedConfig {
+        Ok(ExtendedConfig {
             stores: store::checked(self.stores)?,
             journal: parse::optional("journal", self.journal, parse::journal)?,
             near_cache: near_cache.filter(|bytes| *bytes > 0).map(|bytes| (bytes, max_staleness)),
@@ -175,8 +175,8 @@ impl AddedSettings {
                 parse::degraded_above,
             )?,
             otlp: parse::optional("otlp", self.otlp, parse::otlp)?,
-            snapshot_interval: keep_every,
-            supervise: parse::or_default("watched", self.watched, "true", parse::boolean)?,
+            snapshot_interval,
+            supervise: parse::or_default("watched", self.supervise, "true", parse::boolean)?,
             life_file: parse::optional("life-file", self.life_file, parse::file)?,
             drain_delay: parse::or_default("drain-delay", self.drain_delay, "0s", parse::drain_delay)?,
             http_login,

@@ -6,7 +6,7 @@ use config::{File, FileFormat, Map, Source, Value, ValueKind};
 use serde::Deserialize;
 
 use super::error::ConfigError;
-use super::extended::AddedSettings;
+use super::extended::ExtendedSettings;
 use super::keys::{RENAMED, STRING_SETTINGS};
 use super::parse::is_same_value;
 use super::settings::Settings;
@@ -22,8 +22,8 @@ impl Settings {
         Self::read_file(path).map(|(settings, _)| settings)
     }
 
-    /// Like `from_file`, but also returns the `AddedSettings`.
-    pub(crate) fn read_file(path: &Path) -> Result<(Self, AddedSettings), ConfigError> {
+    /// Like `from_file`, but also returns the `ExtendedSettings`.
+    pub(crate) fn read_file(path: &Path) -> Result<(Self, ExtendedSettings), ConfigError> {
         let fail = |reason: String| ConfigError::File { file: path.to_owned(), reason };
         let format = match path.extension().and_then(|extension| extension.to_str()).map(str::to_lowercase).as_deref() {
             Some("toml") => FileFormat::Toml,
@@ -43,14 +43,14 @@ impl Settings {
 /// # Errors
 /// Returns a [`ConfigError`] if the file is unreadable or a store is invalid.
 pub(crate) fn read_stores(path: &Path) -> Result<Vec<StoreConfig>, ConfigError> {
-    let (_, added) = Settings::read_file(path)?;
-    store::checked(added.stores)
+    let (_, extended) = Settings::read_file(path)?;
+    store::checked(extended.stores)
 }
 
-/// Splits a parsed file into `Settings` and `AddedSettings`. The latter's keys are removed first, because `Settings`
+/// Splits a parsed file into `Settings` and `ExtendedSettings`. The latter's keys are removed first, because `Settings`
 /// rejects unknown keys.
-fn split_settings(read: config::Config, text: &str) -> Result<(Settings, AddedSettings), config::ConfigError> {
-    let (mut all, mut added) = (read.collect()?, AddedSettings::default());
+fn split_settings(read: config::Config, text: &str) -> Result<(Settings, ExtendedSettings), config::ConfigError> {
+    let (mut all, mut extended) = (read.collect()?, ExtendedSettings::default());
     for (new, old) in RENAMED {
         merge_old_name(&mut all, new, old)?;
     }
@@ -60,16 +60,17 @@ fn split_settings(read: config::Config, text: &str) -> Result<(Settings, AddedSe
         }
     }
     if let Some(stores) = all.remove("store") {
-        added.stores = store::read(stores).map_err(|error| config::ConfigError::Message(format!("store: {error}")))?;
+        extended.stores =
+            store::read(stores).map_err(|error| config::ConfigError::Message(format!("store: {error}")))?;
     }
-    for name in AddedSettings::NAMES.iter().copied() {
+    for name in ExtendedSettings::NAMES.iter().copied() {
         if let Some(value) = all.remove(name) {
             let text = Option::<String>::deserialize(value);
-            added.set(name, text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))?);
+            extended.set(name, text.map_err(|error| config::ConfigError::Message(format!("{name}: {error}")))?);
         }
     }
     let settings = Settings::deserialize(Value::new(None, all))?;
-    Ok((settings, added))
+    Ok((settings, extended))
 }
 
 /// Moves the value of the key `old` to `new`. Both may be present only with the same value.
@@ -93,7 +94,7 @@ fn merge_old_name(all: &mut Map<String, Value>, new: &str, old: &str) -> Result<
 
 /// Serde's list of known keys has only the fields of [`Settings`]. Adds the other keys and drops the old name `keep`.
 fn with_all_names(text: &str) -> String {
-    let rest = format!(", `log-format`, `{}`, `store`", AddedSettings::NAMES.join("`, `"));
+    let rest = format!(", `log-format`, `{}`, `store`", ExtendedSettings::NAMES.join("`, `"));
     text.replace(", `keep`,", ",").replace(", `log-format`", &rest)
 }
 

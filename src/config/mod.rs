@@ -18,7 +18,7 @@ mod settings;
 mod store;
 
 pub use error::ConfigError;
-pub(crate) use extended::{AddedConfig, AddedSettings, HttpLogin};
+pub(crate) use extended::{ExtendedConfig, ExtendedSettings, HttpLogin};
 pub(crate) use file::read_stores;
 pub use nats::{DEFAULT_NATS, NatsConfig, NatsLogin, NatsTls};
 pub use node::{Config, LogFormat};

@@ -74,15 +74,15 @@ fn file(name: &str) -> Result<PathBuf, String> {
 impl Context {
     /// Returns the first unsupported field that is set, and the suggested alternative.
     fn unsupported_field(&self) -> Option<(&'static str, &'static str)> {
-        let elsewhere = "put the secret in a file and use --nats-creds or --nats-nkey";
+        let use_a_file = "put the secret in a file and use --nats-creds or --nats-nkey";
         let server = "use --nats to connect directly to a server in that JetStream domain or account";
         let unsupported = [
             (!self.socks_proxy.is_empty(), "socks_proxy", "use --nats with directly reachable servers"),
             (!self.nsc.is_empty(), "nsc", "write the credentials to a file with 'nsc generate creds'"),
-            (!self.user_jwt.is_empty(), "user_jwt", elsewhere),
-            (!self.user_seed.is_empty(), "user_seed", elsewhere),
-            (is_secret_ref(&self.creds), "creds", elsewhere),
-            (is_secret_ref(&self.nkey), "nkey", elsewhere),
+            (!self.user_jwt.is_empty(), "user_jwt", use_a_file),
+            (!self.user_seed.is_empty(), "user_seed", use_a_file),
+            (is_secret_ref(&self.creds), "creds", use_a_file),
+            (is_secret_ref(&self.nkey), "nkey", use_a_file),
             (!self.jetstream_domain.is_empty(), "jetstream_domain", server),
             (!self.jetstream_api_prefix.is_empty(), "jetstream_api_prefix", server),
             (
@@ -96,25 +96,25 @@ impl Context {
 
     /// If several authentication methods are set, picks the same one as the `nats` CLI.
     fn settings(self) -> Settings {
-        let given = |text: String| Some(text).filter(|text| !text.is_empty());
+        let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         let mut settings = Settings {
-            nats: given(self.url),
-            nats_ca: given(self.ca),
-            nats_cert: given(self.cert),
-            nats_key: given(self.key),
+            nats: non_empty(self.url),
+            nats_ca: non_empty(self.ca),
+            nats_cert: non_empty(self.cert),
+            nats_key: non_empty(self.key),
             nats_tls_first: self.tls_first.then(|| true.to_string()),
-            nats_inbox_prefix: given(self.inbox_prefix),
+            nats_inbox_prefix: non_empty(self.inbox_prefix),
             ..Settings::default()
         };
-        if let Some(user) = given(self.user) {
+        if let Some(user) = non_empty(self.user) {
             // A user without a password has an empty one.
             (settings.nats_user, settings.nats_password) = (Some(user), Some(self.password));
-        } else if let Some(creds) = given(self.creds) {
+        } else if let Some(creds) = non_empty(self.creds) {
             settings.nats_creds = Some(creds);
-        } else if let Some(nkey) = given(self.nkey) {
+        } else if let Some(nkey) = non_empty(self.nkey) {
             settings.nats_nkey = Some(nkey);
         } else {
-            settings.nats_token = given(self.token);
+            settings.nats_token = non_empty(self.token);
         }
         settings
     }

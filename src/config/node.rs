@@ -110,7 +110,7 @@ impl Config {
             copy_bytes_per_second: parse::or_default("copy-rate", settings.copy_rate, "100MB", parse::copy_rate)?,
             return_delay: parse::or_default("return-delay", settings.return_delay, "30s", parse::return_delay)?,
             evicted_delay: parse::or_default("evicted-delay", settings.evicted_delay, "0s", parse::return_delay)?,
-            keep: parse::optional("keep", settings.keep, parse::folder)?,
+            keep: parse::optional("keep", settings.keep, parse::directory)?,
             kv_replicas: parse::optional("kv-replicas", settings.kv_replicas, parse::kv_replicas)?,
             wait: parse::or_default("wait", settings.wait, "30s", parse::wait)?,
             log_format: parse::or_default("log-format", settings.log_format, "text", parse_log_format)?,

@@ -61,13 +61,13 @@ pub(super) fn checked<T>(
 ) -> Result<T, ConfigError> {
     parse(text.trim()).map_err(|limit| {
         // Server URLs may contain a password.
-        let given = if field == "nats" { "…".to_owned() } else { shown(text) };
+        let given = if field == "nats" { "…".to_owned() } else { quoted(text) };
         ConfigError::Invalid { field, given, limit }
     })
 }
 
 /// Truncates and escapes a value for a one-line error message.
-fn shown(text: &str) -> String {
+fn quoted(text: &str) -> String {
     text.chars().take(SHOWN_MAX_CHARS).flat_map(char::escape_debug).collect()
 }
 
@@ -185,7 +185,7 @@ pub(super) fn on_loss(text: &str) -> Parsed<OnLoss> {
 
 pub(super) fn copy_parallel(text: &str) -> Parsed<usize> {
     let limit = || format!("expected a number from {} to {}", COPY_PARALLEL.start(), COPY_PARALLEL.end());
-    text.parse().ok().filter(|copies| COPY_PARALLEL.contains(copies)).ok_or_else(limit)
+    text.parse().ok().filter(|count| COPY_PARALLEL.contains(count)).ok_or_else(limit)
 }
 
 pub(super) fn copy_rate(text: &str) -> Parsed<u64> {
@@ -243,7 +243,7 @@ pub(super) fn near_cache(text: &str) -> Parsed<u64> {
 }
 
 pub(super) fn max_staleness(text: &str) -> Parsed<Duration> {
-    duration(text, "expected 100ms to 1m, such as 1s".to_owned(), |longest| MAX_STALENESS.contains(longest))
+    duration(text, "expected 100ms to 1m, such as 1s".to_owned(), |staleness| MAX_STALENESS.contains(staleness))
 }
 
 /// Parses the TTL of entries loaded from a backing store.
@@ -266,7 +266,7 @@ pub(super) fn store_timeout(text: &str) -> Parsed<Duration> {
     duration(text, "expected 10ms to 1m, such as 3s".to_owned(), |timeout| fits.contains(timeout))
 }
 
-pub(super) fn folder(text: &str) -> Parsed<PathBuf> {
+pub(super) fn directory(text: &str) -> Parsed<PathBuf> {
     if text.is_empty() { Err("expected the path of a directory".to_owned()) } else { Ok(path(text)) }
 }
 
@@ -275,6 +275,6 @@ pub(super) fn file(text: &str) -> Parsed<PathBuf> {
 }
 
 pub(super) fn kv_replicas(text: &str) -> Parsed<usize> {
-    let copies = text.parse().ok().filter(|copies| KV_REPLICAS.contains(copies));
-    copies.ok_or_else(|| "expected 1, 3 or 5, and at most the number of JetStream servers".to_owned())
+    let count = text.parse().ok().filter(|count| KV_REPLICAS.contains(count));
+    count.ok_or_else(|| "expected 1, 3 or 5, and at most the number of JetStream servers".to_owned())
 }

@@ -94,9 +94,9 @@ impl fmt::Debug for StoreConfig {
 /// Validates the stores, expanding variables from this process's environment. Prefixes must be unique.
 pub(super) fn checked(stores: Vec<StoreSettings>) -> Result<Vec<StoreConfig>, ConfigError> {
     let mut prefixes = BTreeSet::new();
-    if let Some(twice) = stores.iter().find(|store| !prefixes.insert(store.prefix.clone())) {
+    if let Some(duplicate) = stores.iter().find(|store| !prefixes.insert(store.prefix.clone())) {
         let limit = "two stores have this prefix; each needs its own".to_owned();
-        return Err(ConfigError::Invalid { field: "store.prefix", given: twice.prefix.clone(), limit });
+        return Err(ConfigError::Invalid { field: "store.prefix", given: duplicate.prefix.clone(), limit });
     }
     stores.into_iter().map(|store| store.check(|name| std::env::var(name).ok())).collect()
 }
@@ -115,14 +115,15 @@ impl StoreSettings {
     /// # Errors
     /// Returns [`ConfigError::Invalid`] for the first invalid setting.
     fn check(self, variable: impl Fn(&str) -> Option<String>) -> Result<StoreConfig, ConfigError> {
-        let wrong = |field, given: String, limit: &str| ConfigError::Invalid { field, given, limit: limit.to_owned() };
+        let invalid =
+            |field, given: String, limit: &str| ConfigError::Invalid { field, given, limit: limit.to_owned() };
         let lookup = match (self.table, self.key, self.query) {
             (Some(table), Some(key), None) => Lookup::Table { table, key, value: self.value },
             (None, None, Some(query)) if self.value.is_none() => Lookup::Query(query),
             _ => {
                 let limit =
                     "set either table and key (optionally value, to select one column), or query with $1 for the key";
-                return Err(wrong("store", self.prefix, limit));
+                return Err(invalid("store", self.prefix, limit));
             }
         };
         let mode = match self.mode.as_deref().unwrap_or("read") {
@@ -134,17 +135,19 @@ impl StoreSettings {
                 "200ms",
                 parse::write_delay,
             )?),
-            other => return Err(wrong("store.mode", other.to_owned(), "expected read, write-through or write-behind")),
+            other => {
+                return Err(invalid("store.mode", other.to_owned(), "expected read, write-through or write-behind"));
+            }
         };
         if mode != StoreMode::Read && !matches!(lookup, Lookup::Table { value: Some(_), .. }) {
-            return Err(wrong(
+            return Err(invalid(
                 "store",
                 self.prefix,
                 "write-through and write-behind require table, key and value (the value column)",
             ));
         }
         if self.notify.is_some() && self.url.trim_start().starts_with("sqlite:") {
-            return Err(wrong(
+            return Err(invalid(
                 "store.notify",
                 self.notify.unwrap_or_default(),
                 "change notifications require PostgreSQL",
@@ -153,7 +156,7 @@ impl StoreSettings {
         let span = |field, text: Option<String>, default| parse::or_default(field, text, default, parse::store_span);
         let connections = self.connections.unwrap_or(4);
         if !(1..=100).contains(&connections) {
-            return Err(wrong("store.connections", connections.to_string(), "expected a number from 1 to 100"));
+            return Err(invalid("store.connections", connections.to_string(), "expected a number from 1 to 100"));
         }
         Ok(StoreConfig {
             url: expand_variables(&self.url, variable)?,
@@ -174,16 +177,16 @@ impl StoreSettings {
 
 /// Expands each `${NAME}` from the environment. The value is percent-encoded unless it is the whole URL.
 fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, ConfigError> {
-    let wrong = |given: &str, limit: &str| ConfigError::Invalid {
+    let invalid = |given: &str, limit: &str| ConfigError::Invalid {
         field: "store.url",
         given: given.to_owned(),
         limit: limit.to_owned(),
     };
     let (mut out, mut rest) = (String::new(), url.trim());
     while let Some((before, after)) = rest.split_once("${") {
-        let (name, after) = after.split_once('}').ok_or_else(|| wrong("…", "'${' without '}'"))?;
+        let (name, after) = after.split_once('}').ok_or_else(|| invalid("…", "'${' without '}'"))?;
         let value =
-            variable(name).ok_or_else(|| wrong(&format!("${{{name}}}"), "the environment variable is not set"))?;
+            variable(name).ok_or_else(|| invalid(&format!("${{{name}}}"), "the environment variable is not set"))?;
         let value = value.trim();
         out.push_str(before);
         // A whole URL or an SQLite file path is inserted verbatim.

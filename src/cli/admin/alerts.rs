@@ -6,7 +6,7 @@ use anstyle::{AnsiColor, Style};
 use clap::Args;
 
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, one_line};
 use crate::health::{Alert, Health};
 use crate::types::NodeName;
@@ -29,9 +29,9 @@ pub(in crate::cli) struct AlertsArgs {
     client: ClientArgs,
 }
 
-async fn health(client: &ClientArgs) -> Result<Health, Failure> {
-    let answer = client.request("alerts", String::new()).await?;
-    serde_json::from_str(answer.get()).map_err(|error| Failure::internal("cannot parse the response", error))
+async fn health(client: &ClientArgs) -> Result<Health, CliError> {
+    let response = client.request("alerts", String::new()).await?;
+    serde_json::from_str(response.get()).map_err(|error| CliError::internal("cannot parse the response", error))
 }
 
 /// Returns no alerts unless a node responds quickly. The nodes may be down, or run an earlier release or another
@@ -48,7 +48,7 @@ pub(in crate::cli) async fn alerts(args: AlertsArgs) -> CommandResult {
         alerts => alerts.iter().try_for_each(|alert| write(alert, &mut output)),
     }?;
     match health.alerts.iter().find(|alert| args.check && alert.is_active()) {
-        Some(alert) => Err(Failure::new(Code::NotSafe, format!("{} is active: {}", alert.name, alert.hint)).into()),
+        Some(alert) => Err(CliError::new(Code::NotSafe, format!("{} is active: {}", alert.name, alert.hint)).into()),
         None => Ok(()),
     }
 }

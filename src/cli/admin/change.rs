@@ -7,7 +7,7 @@ use clap::Args;
 
 use crate::admin::{Admin, Change};
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 use crate::cli::common::output::CommandResult;
 
 #[derive(Args)]
@@ -20,7 +20,7 @@ pub(in crate::cli) struct ChangeArgs {
 }
 
 impl ChangeArgs {
-    pub(super) async fn admin(&self) -> Result<Admin, Failure> {
+    pub(super) async fn admin(&self) -> Result<Admin, CliError> {
         self.client.admin().await
     }
 

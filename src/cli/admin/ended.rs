@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Serialize;
 
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::incarnation_file::IncarnationFile;
 use crate::cli::common::output::CommandResult;
 use crate::coord::nats::NatsStore;
@@ -40,28 +40,28 @@ struct EndedReport {
 
 pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
     let path = args.life_file.display();
-    let unread = |error| Failure::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
+    let unreadable = |error| CliError::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
     let mut report = EndedReport { node: None, ended: false };
     // A node that failed to start leaves no file.
     let incarnation = if args.life_file.exists() {
         let Some(mut file) = IncarnationFile::open_if_exited(&args.life_file)? else {
-            return Err(Failure::new(
+            return Err(CliError::new(
                 Code::NotSafe,
                 format!("the node that wrote '{path}' is still running; nothing was changed"),
             )
             .into());
         };
-        file.read().map_err(unread)?
+        file.read().map_err(unreadable)?
     } else {
         None
     };
     if let Some(incarnation) = incarnation {
-        let store = NatsStore::find(&args.client.connect().await?, &incarnation.ring).await.map_err(Failure::from)?;
+        let store = NatsStore::find(&args.client.connect().await?, &incarnation.ring).await.map_err(CliError::from)?;
         if let Some(store) = store {
             let mut tried = false;
             let revoked = revoke_lease(&store, &incarnation.node, args.client.timeout(), &mut tried).await;
             report.ended = revoked.map_err(|error| match tried {
-                true => Failure::new(
+                true => CliError::new(
                     Code::Unknown,
                     format!("outcome unknown: the lease may have been revoked ({error}); safe to retry"),
                 ),

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Stop, one_line};
 use crate::cli::common::signals::Signals;
 use crate::journal::{Journal, JournalEntry, JournalQuery};
@@ -53,7 +53,7 @@ pub(in crate::cli) struct JournalArgs {
 }
 
 impl JournalArgs {
-    async fn query(&self) -> Result<JournalQuery, Failure> {
+    async fn query(&self) -> Result<JournalQuery, CliError> {
         let (mut key_hash, mut partitions) = (KeyHash::default(), PartitionCount::DEFAULT);
         if self.key.is_some() {
             // Read the settings from the bucket, which works even if no node is running.
@@ -92,7 +92,7 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
             tokio::time::sleep(FOLLOW_EVERY).await;
             match write_all(&journal, &mut query, &mut output).await {
                 // NATS may restart, or the stream may be recreated, while following.
-                Err(Stop::Failed(Failure { code: Code::Nats | Code::NotFound, .. })) => {}
+                Err(Stop::Failed(CliError { code: Code::Nats | Code::NotFound, .. })) => {}
                 written => _ = written?,
             }
         }
@@ -121,11 +121,13 @@ async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Out
     }
 }
 
-fn failure(ServiceError { code, message }: ServiceError) -> Failure {
+fn failure(ServiceError { code, message }: ServiceError) -> CliError {
     match ErrorCode::named(&code) {
-        Some(ErrorCode::BadRequest) => Failure::new(Code::Usage, format!("--{message}")),
-        Some(ErrorCode::NotFound) => Failure::new(Code::NotFound, format!("{message}, or check --platform and --nats")),
-        _ => Failure::new(Code::Nats, message),
+        Some(ErrorCode::BadRequest) => CliError::new(Code::Usage, format!("--{message}")),
+        Some(ErrorCode::NotFound) => {
+            CliError::new(Code::NotFound, format!("{message}, or check --platform and --nats"))
+        }
+        _ => CliError::new(Code::Nats, message),
     }
 }
 

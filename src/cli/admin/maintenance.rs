@@ -10,7 +10,7 @@ use tokio::time::MissedTickBehavior;
 use super::change::ChangeArgs;
 use crate::admin::{DrainOptions, DrainStep, DrainSteps};
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output};
 use crate::cli::common::signals::Signals;
 use crate::cli::common::status_text::format_elapsed;
@@ -115,7 +115,7 @@ pub(in crate::cli) async fn safe_to_stop(args: NodeArgs) -> CommandResult {
     if !safety.safe {
         let reasons: Vec<&str> = safety.reasons.iter().map(|reason| reason.message.as_str()).collect();
         let message = format!("{} is not safe to stop now: {}", args.node, reasons.join("; "));
-        return Err(Failure::new(Code::NotSafe, message).into());
+        return Err(CliError::new(Code::NotSafe, message).into());
     }
     if output.json { Ok(()) } else { output.line(&format!("{} can be stopped", args.node)) }
 }
@@ -130,14 +130,14 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
         done = follow(steps, &args.node, &mut output) => done,
         _ = signals.next() => {
             let message = format!("stopped waiting; {} continues to drain", args.node);
-            Err(Failure::new(Code::Interrupted, message).into())
+            Err(CliError::new(Code::Interrupted, message).into())
         }
     }
 }
 
 /// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.
 async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> CommandResult {
-    let began = BootClock.now();
+    let started = BootClock.now();
     let mut progress = DrainProgressLine { node, left: 0, total: 0 };
     let mut redraw = tokio::time::interval(REDRAW_EVERY);
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -145,13 +145,13 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
         let step = tokio::select! {
             step = steps.next() => step,
             _ = redraw.tick(), if output.redraws() && progress.total > 0 => {
-                output.progress(&progress.text(BootClock.now().since(began)))?;
+                output.progress(&progress.text(BootClock.now().since(started)))?;
                 continue;
             }
         };
-        let elapsed = BootClock.now().since(began);
+        let elapsed = BootClock.now().since(started);
         let Some(step) = step.transpose()? else {
-            return Err(Failure::internal("cannot follow the drain", "progress updates stopped").into());
+            return Err(CliError::internal("cannot follow the drain", "progress updates stopped").into());
         };
         if output.json {
             output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?;
@@ -178,13 +178,13 @@ struct DrainProgressLine<'a> {
 }
 
 impl DrainProgressLine<'_> {
-    fn update(&mut self, left: usize, of: usize) {
-        (self.left, self.total) = (left, of);
+    fn update(&mut self, left: usize, total: usize) {
+        (self.left, self.total) = (left, total);
     }
 
     fn text(&self, elapsed: Duration) -> String {
-        let Self { node, left, total: of } = self;
-        format!("draining {node}: {left} of {of} partitions left, {}", format_elapsed(elapsed))
+        let Self { node, left, total } = self;
+        format!("draining {node}: {left} of {total} partitions left, {}", format_elapsed(elapsed))
     }
 }
 
@@ -241,6 +241,6 @@ mod tests {
     async fn an_aborted_drain_exits_with_drain_incomplete() {
         let node = NodeName::new("a").unwrap();
         let (done, _) = followed(steps(Err(AdminError::DrainBroken { node, how: "evicted" })), false, false).await;
-        assert!(matches!(done, Err(Stop::Failed(Failure { code: Code::DrainIncomplete, .. }))), "{done:?}");
+        assert!(matches!(done, Err(Stop::Failed(CliError { code: Code::DrainIncomplete, .. }))), "{done:?}");
     }
 }

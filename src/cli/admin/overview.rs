@@ -13,7 +13,7 @@ use crate::admin::{
 };
 use crate::cache::CacheService;
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::status_text;
 use crate::health::NodeLoad;
@@ -86,7 +86,7 @@ pub(in crate::cli) struct RingArgs {
 
 /// Output of `status --json`.
 #[derive(Serialize)]
-struct Summary<'a> {
+struct StatusReport<'a> {
     ring: &'a str,
     healthy: bool,
     at_rest: bool,
@@ -112,18 +112,18 @@ struct Summary<'a> {
     warnings: &'a [String],
     /// Status reported by the nodes themselves.
     #[serde(flatten)]
-    told: &'a Told,
+    reports: &'a Told,
 }
 
 /// Output of `nodes --json`. Fields are in the same order as in `status --json`.
 #[derive(Serialize)]
-struct Nodes<'a> {
+struct NodesReport<'a> {
     ring: &'a str,
     nodes: &'a [NodeOverview],
     load: &'a [NodeLoad],
 }
 
-impl<'a> Summary<'a> {
+impl<'a> StatusReport<'a> {
     /// `nodes_respond` is false if a JetStream stream captures the ring's subjects and replies in place of the nodes.
     fn of(overview: &'a Overview, reports: &'a Told, nodes_respond: bool) -> Self {
         let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
@@ -152,13 +152,13 @@ impl<'a> Summary<'a> {
             config: &overview.config,
             nodes: &overview.nodes,
             warnings: &overview.warnings,
-            told: reports,
+            reports,
         }
     }
 }
 
 impl OverviewArgs {
-    async fn fetch(&self) -> Result<Overview, Failure> {
+    async fn fetch(&self) -> Result<Overview, CliError> {
         Ok(self.client.admin().await?.overview(self.observe).await?)
     }
 }
@@ -192,17 +192,17 @@ pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
         Ok(fetched) => fetched,
         Err(failure) => return Err(client.with_node_status(failure).await.into()),
     };
-    let summary = Summary::of(&overview, &reports, stream.is_none());
+    let summary = StatusReport::of(&overview, &reports, stream.is_none());
     if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
     if args.check && !summary.healthy {
         let what = stream.map_or_else(|| partitions(&summary), |stream| stream.to_string());
         let why = format!("ring '{}' is not healthy: {what}", summary.ring);
-        return Err(Failure::new(Code::NotSafe, why).into());
+        return Err(CliError::new(Code::NotSafe, why).into());
     }
     Ok(())
 }
 
-fn write_status(summary: &Summary<'_>, output: &mut Output) -> CommandResult {
+fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResult {
     let (style, word) = match (summary.healthy, summary.at_rest) {
         (true, true) => (AnsiColor::Green.on_default().bold(), "healthy"),
         (true, false) => (AnsiColor::Yellow.on_default().bold(), "healthy, rebalancing"),
@@ -212,14 +212,14 @@ fn write_status(summary: &Summary<'_>, output: &mut Output) -> CommandResult {
     let mut table = Table::default();
     table.row(vec!["partitions".into(), partitions(summary).into()]);
     table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
-    for kept in summary.places_kept {
-        table.row(vec!["reserved".into(), describe_reservation(kept).into()]);
+    for reservation in summary.places_kept {
+        table.row(vec!["reserved".into(), describe_reservation(reservation).into()]);
     }
-    if let Some(text) = status_text::sync_summary(&summary.told.copies_under_way) {
+    if let Some(text) = status_text::sync_summary(&summary.reports.copies_under_way) {
         table.row(vec!["syncing".into(), text.into()]);
     }
     table.row(vec!["nodes".into(), describe_node_counts(summary.nodes).into()]);
-    if let Some(text) = status_text::suspended_nodes(&summary.told.suspended) {
+    if let Some(text) = status_text::suspended_nodes(&summary.reports.suspended) {
         table.row(vec!["suspended".into(), text.into()]);
     }
     let coordinator = summary.coordinator.map_or("none", NodeName::as_str);
@@ -228,14 +228,14 @@ fn write_status(summary: &Summary<'_>, output: &mut Output) -> CommandResult {
         table.row(vec![name.into(), text.into()]);
     }
     output.table(&table)?;
-    for line in status_text::sync_lines(&summary.told.copies_under_way, MOVES_LISTED) {
+    for line in status_text::sync_lines(&summary.reports.copies_under_way, MOVES_LISTED) {
         output.line(&format!("            {line}"))?;
     }
-    for line in status_text::waiting_lines(summary.told) {
+    for line in status_text::waiting_lines(summary.reports) {
         output.line(&output.paint(partition_map::alarm(), &line))?;
     }
-    if !summary.told.silent.is_empty() {
-        let silent = status_text::names(&summary.told.silent);
+    if !summary.reports.silent.is_empty() {
+        let silent = status_text::names(&summary.reports.silent);
         let text =
             format!("no response from {silent} within 1 s; a crashed node is listed as active until its lease expires");
         output.line(&output.paint(AnsiColor::Yellow.on_default(), &text))?;
@@ -247,9 +247,9 @@ fn write_status(summary: &Summary<'_>, output: &mut Output) -> CommandResult {
 }
 
 /// `60 of 64 have a live owner, 4 without an owner, 3 moving`.
-fn partitions(summary: &Summary<'_>) -> String {
-    let held = usize::from(summary.partitions).saturating_sub(summary.unowned + summary.orphaned + summary.suspect);
-    let mut text = format!("{held} of {} have a live owner", summary.partitions);
+fn partitions(summary: &StatusReport<'_>) -> String {
+    let live = usize::from(summary.partitions).saturating_sub(summary.unowned + summary.orphaned + summary.suspect);
+    let mut text = format!("{live} of {} have a live owner", summary.partitions);
     for (count, what) in [
         (summary.unowned, "without an owner"),
         (summary.orphaned, "whose owner is down"),
@@ -265,7 +265,7 @@ fn partitions(summary: &Summary<'_>) -> String {
 }
 
 /// `2 per partition (3 configured, too few nodes), 5 under-replicated, 7 syncing; consistency quorum, on-loss wait`.
-fn describe_replicas(summary: &Summary<'_>) -> String {
+fn describe_replicas(summary: &StatusReport<'_>) -> String {
     let ConfigView { replicas, consistency, on_loss, .. } = summary.config;
     let mut text = format!("{} per partition", summary.copies_wanted);
     if summary.copies_wanted < replicas.get() {
@@ -282,8 +282,8 @@ fn describe_replicas(summary: &Summary<'_>) -> String {
 }
 
 /// `48 replicas stay assigned to node-3 for 30s after it went offline, in case it returns`.
-fn describe_reservation(kept: &PlacesKeptFor) -> String {
-    let PlacesKeptFor { node, places, for_ms } = kept;
+fn describe_reservation(reservation: &PlacesKeptFor) -> String {
+    let PlacesKeptFor { node, places, for_ms } = reservation;
     let limit = humantime::format_duration(Duration::from_millis(*for_ms));
     format!("{places} replicas stay assigned to {node} for {limit} after it went offline, in case it returns")
 }
@@ -336,7 +336,7 @@ pub(in crate::cli) async fn nodes(args: NodesArgs) -> CommandResult {
     let load = alerts::health_or_default(&args.overview.client).await.load;
     let mut output = args.overview.client.output();
     if output.json {
-        return output.document(&Nodes { ring: overview.ring.as_str(), nodes: &overview.nodes, load: &load });
+        return output.document(&NodesReport { ring: overview.ring.as_str(), nodes: &overview.nodes, load: &load });
     }
     let shown = overview.nodes.iter().filter(|node| args.all || node.state.is_live() || node.owned > 0);
     output.table(&nodes_table(shown, &load))
@@ -553,13 +553,14 @@ mod tests {
     #[test]
     fn status_shows_problems_and_operator_overrides() {
         let written = CapturedOutput::default();
-        write_status(&Summary::of(&overview(), &Told::default(), true), &mut written.output(false, false, false))
+        write_status(&StatusReport::of(&overview(), &Told::default(), true), &mut written.output(false, false, false))
             .unwrap();
         let expected = "r: not healthy\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
                         replicas    2 per partition (3 configured, too few nodes), 2 under-replicated, 1 syncing; \
-            consistency quorum, on-loss accept\n\
-                        reserved    2 replicas stay assigned to d for 1m 30s after it went offline, in case it returns\n\
+                        consistency quorum, on-loss accept\n\
+                        reserved    2 replicas stay assigned to d for 1m 30s after it went offline, \
+                        in case it returns\n\
                         nodes       2 active in zones zone-a, zone-b\n\
                         plan        version 7, coordinator a\n\
                         paused      no rebalancing until 'nats-ring resume'\n\
@@ -571,20 +572,20 @@ mod tests {
 
     #[test]
     fn a_suspect_or_a_move_shows_in_the_summary() {
-        let (mut overview, told) = (overview(), Told::default());
+        let (mut overview, reports) = (overview(), Told::default());
         overview.unowned.clear();
-        let summary = Summary::of(&overview, &told, true);
+        let summary = StatusReport::of(&overview, &reports, true);
         assert_eq!((summary.healthy, summary.at_rest), (true, false));
         overview.nodes[1].state = NodeState::Suspect;
-        let summary = Summary::of(&overview, &told, true);
+        let summary = StatusReport::of(&overview, &reports, true);
         assert_eq!((summary.healthy, summary.suspect), (false, 1));
         assert!(partitions(&summary).starts_with("3 of 4 have a live owner, 1 whose owner is not renewing"));
         overview.moves.clear();
-        assert!(!Summary::of(&overview, &told, true).at_rest, "a copy is still being made");
+        assert!(!StatusReport::of(&overview, &reports, true).at_rest, "a copy is still being made");
         overview.copying.clear();
-        assert!(Summary::of(&overview, &told, true).at_rest);
+        assert!(StatusReport::of(&overview, &reports, true).at_rest);
         overview.plan_current = false;
-        assert!(!Summary::of(&overview, &told, true).at_rest);
+        assert!(!StatusReport::of(&overview, &reports, true).at_rest);
     }
 
     #[test]

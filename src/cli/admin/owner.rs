@@ -6,9 +6,9 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 use crate::cli::common::output::CommandResult;
-use crate::cli::common::response::{field, optional_field, shown};
+use crate::cli::common::response::{display_text, field, optional_field};
 use crate::cli::common::status_text;
 use crate::rpc::status::{Suspended, Waits};
 
@@ -31,7 +31,7 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
     if output.json {
         return output.line(response.get());
     }
-    let text = |name: &str| Ok::<_, Failure>(field(&response, name)?.map_or_else(|| "?".to_owned(), shown));
+    let text = |name: &str| Ok::<_, CliError>(field(&response, name)?.map_or_else(|| "?".to_owned(), display_text));
     let (partition, epoch) = (text("partition")?, text("epoch")?);
     let waits = optional_field::<Waits>(&response, "waits")?;
     match text("owner")?.as_str() {
@@ -61,10 +61,10 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
 
 /// Formats the owner's followers. Falls back to the `replicas` field if the response has no `in_sync`; empty if an
 /// older node sends neither.
-fn followers(response: &RawValue) -> Result<String, Failure> {
+fn followers(response: &RawValue) -> Result<String, CliError> {
     let in_sync = optional_field::<Vec<String>>(response, "in_sync")?;
     let replicas = in_sync.or(optional_field(response, "replicas")?).unwrap_or_default();
-    let owner = field(response, "owner")?.map(shown);
+    let owner = field(response, "owner")?.map(display_text);
     let others: Vec<&str> =
         replicas.iter().map(String::as_str).filter(|name| owner.as_deref() != Some(*name)).collect();
     Ok(if others.is_empty() { String::new() } else { format!(", in sync with {}", others.join(", ")) })

@@ -24,7 +24,7 @@ pub(in crate::cli) struct PlanArgs {
     #[arg(long, value_name = "NODE", required_unless_present = "with")]
     without: Option<NodeName>,
     /// Preview adding a node with this name and, optionally, failure zone
-    #[arg(long, value_name = "NAME[:ZONE]", conflicts_with = "without", value_parser = newcomer)]
+    #[arg(long, value_name = "NAME[:ZONE]", conflicts_with = "without", value_parser = parse_added_node)]
     with: Option<(NodeName, Option<String>)>,
     /// Weight of the added node
     #[arg(long, value_name = "NUMBER", default_value_t = 1, conflicts_with = "without",
@@ -35,7 +35,7 @@ pub(in crate::cli) struct PlanArgs {
 }
 
 /// Parses `NAME[:ZONE]`, such as `node-4:zone-b` or `node-4`.
-fn newcomer(text: &str) -> Result<(NodeName, Option<String>), String> {
+fn parse_added_node(text: &str) -> Result<(NodeName, Option<String>), String> {
     let (name, zone) = text.split_once(':').map_or((text, None), |(name, zone)| (name, Some(zone)));
     if zone == Some("") {
         return Err("the zone after ':' is empty: expected NAME or NAME:ZONE".to_owned());
@@ -102,10 +102,10 @@ mod tests {
     #[test]
     fn added_node_is_parsed_with_optional_zone() {
         let name = NodeName::new("n-4").unwrap();
-        assert_eq!(newcomer("n-4:zone b:1"), Ok((name.clone(), Some("zone b:1".to_owned()))));
-        assert_eq!(newcomer("n-4"), Ok((name, None)));
-        assert!(newcomer("n-4:").unwrap_err().contains("zone"));
-        assert!(newcomer("n.4:b").unwrap_err().contains("n.4"));
+        assert_eq!(parse_added_node("n-4:zone b:1"), Ok((name.clone(), Some("zone b:1".to_owned()))));
+        assert_eq!(parse_added_node("n-4"), Ok((name, None)));
+        assert!(parse_added_node("n-4:").unwrap_err().contains("zone"));
+        assert!(parse_added_node("n.4:b").unwrap_err().contains("n.4"));
     }
 
     #[test]

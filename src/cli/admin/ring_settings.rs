@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::change::ChangeArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
 use crate::cli::data::input::parse_ttl;
 use crate::types::{Consistency, Factor, OnLoss, ReadFrom};
@@ -124,7 +124,7 @@ pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
         }
         Some("none") => None,
         Some(text) => {
-            Some(parse_ttl(text).map_err(|why| Failure::new(Code::Usage, format!("invalid TTL '{text}': {why}")))?)
+            Some(parse_ttl(text).map_err(|why| CliError::new(Code::Usage, format!("invalid TTL '{text}': {why}")))?)
         }
     };
     let admin = args.change.admin().await?;
@@ -151,7 +151,7 @@ pub(in crate::cli) async fn replicas(args: ReplicasArgs) -> CommandResult {
     let change = admin.set_replicas(args.replicas).await?;
     let what = match args.replicas.get() {
         1 => "1 replica per partition: the owner only".to_owned(),
-        copies => format!("{copies} replicas per partition, including the owner"),
+        count => format!("{count} replicas per partition, including the owner"),
     };
     args.change.report(&admin, &change, &what).await
 }

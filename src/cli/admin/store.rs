@@ -12,9 +12,9 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell, printable, truncated_line};
-use crate::cli::common::response::{field, is, shown};
+use crate::cli::common::response::{display_text, field, field_is};
 use crate::cli::data::batch;
 use crate::cli::serve::stores::{self, NamedStore};
 use crate::config::{StoreConfig, StoreMode, read_stores};
@@ -35,7 +35,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Args)]
 pub(in crate::cli) struct StoreArgs {
     #[command(subcommand)]
-    what: StoreCommand,
+    command: StoreCommand,
 }
 
 #[derive(Subcommand)]
@@ -67,21 +67,21 @@ struct StoreSelectionArgs {
 #[derive(Args)]
 struct WarmArgs {
     #[command(flatten)]
-    of: StoreSelectionArgs,
+    selection: StoreSelectionArgs,
     /// Query whose first column returns the keys to load, without the prefix
     #[arg(long, value_name = "SQL")]
     query: String,
 }
 
 impl StoreSelectionArgs {
-    fn stores(&self, which: impl Fn(&StoreConfig) -> bool) -> Result<Vec<NamedStore>, Failure> {
+    fn stores(&self, which: impl Fn(&StoreConfig) -> bool) -> Result<Vec<NamedStore>, CliError> {
         let all = read_stores(&self.config)?;
         let chosen =
             |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && which(store);
         let chosen: Vec<_> = all.iter().filter(chosen).map(stores::resolve).collect::<Result<_, _>>()?;
         if chosen.is_empty() {
             let file = self.config.display();
-            return Err(Failure::new(
+            return Err(CliError::new(
                 Code::Usage,
                 format!("'{file}' defines no matching store: check its [store] section, the store's mode and --prefix"),
             ));
@@ -89,29 +89,29 @@ impl StoreSelectionArgs {
         Ok(chosen)
     }
 
-    fn writable_stores(&self) -> Result<Vec<NamedStore>, Failure> {
+    fn writable_stores(&self) -> Result<Vec<NamedStore>, CliError> {
         self.stores(|store| store.mode != StoreMode::Read)
     }
 }
 
-fn database_error(error: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::TryAgain, format!("database error: {error}"))
+fn database_error(error: impl std::fmt::Display) -> CliError {
+    CliError::new(Code::TryAgain, format!("database error: {error}"))
 }
 
 pub(in crate::cli) async fn store(args: StoreArgs) -> CommandResult {
-    match args.what {
-        StoreCommand::Refused(of) => refused(of).await,
-        StoreCommand::Retry(of) => retry(of).await,
+    match args.command {
+        StoreCommand::Refused(selection) => refused(selection).await,
+        StoreCommand::Retry(selection) => retry(selection).await,
         StoreCommand::Warm(args) => warm(args).await,
-        StoreCommand::Adopt(of) => adopt(of).await,
+        StoreCommand::Adopt(selection) => adopt(selection).await,
     }
 }
 
-async fn refused(of: StoreSelectionArgs) -> CommandResult {
-    let mut output = of.client.output();
+async fn refused(selection: StoreSelectionArgs) -> CommandResult {
+    let mut output = selection.client.output();
     let mut table = Table::titled(&["key", "value", "rejected at", "reason"]);
     let mut count = 0;
-    for store in of.writable_stores()? {
+    for store in selection.writable_stores()? {
         for row in store.writer()?.refused().await.map_err(database_error)? {
             count += 1;
             let RefusedRow { key, value, reason, at } = row;
@@ -135,22 +135,22 @@ async fn refused(of: StoreSelectionArgs) -> CommandResult {
     }
 }
 
-async fn retry(of: StoreSelectionArgs) -> CommandResult {
-    let mut output = of.client.output();
+async fn retry(selection: StoreSelectionArgs) -> CommandResult {
+    let mut output = selection.client.output();
     let (mut done, mut left) = (0, 0);
-    for store in of.writable_stores()? {
+    for store in selection.writable_stores()? {
         let writer = store.writer()?;
         for RefusedRow { key, value, .. } in writer.refused().await.map_err(database_error)? {
             let request = match &value {
                 Some(value) => {
                     let value = serde_json::from_str::<Box<RawValue>>(value)
                         .or_else(|_| serde_json::value::to_raw_value(value));
-                    let value = value.map_err(|error| Failure::internal("cannot encode a value", error))?;
+                    let value = value.map_err(|error| CliError::internal("cannot encode a value", error))?;
                     ("set", json!({ "key": key, "value": value }))
                 }
                 None => ("delete", json!({ "key": key })),
             };
-            match of.client.request(request.0, request.1.to_string()).await {
+            match selection.client.request(request.0, request.1.to_string()).await {
                 Ok(_) => {
                     writer.forget_refused(&key).await.map_err(database_error)?;
                     done += 1;
@@ -169,21 +169,22 @@ async fn retry(of: StoreSelectionArgs) -> CommandResult {
     if left == 0 {
         Ok(())
     } else {
-        Err(Failure::new(Code::TryAgain, "some writes failed again: fix the errors listed, then retry").into())
+        Err(CliError::new(Code::TryAgain, "some writes failed again: fix the errors listed, then retry").into())
     }
 }
 
-async fn warm(WarmArgs { of, query }: WarmArgs) -> CommandResult {
-    let mut output = of.client.output();
-    let stores = of.stores(|_| true)?;
+async fn warm(WarmArgs { selection, query }: WarmArgs) -> CommandResult {
+    let mut output = selection.client.output();
+    let stores = selection.stores(|_| true)?;
     let [store] = &stores[..] else {
-        return Err(Failure::new(Code::Usage, "several stores are configured: select one with --prefix").into());
+        return Err(CliError::new(Code::Usage, "several stores are configured: select one with --prefix").into());
     };
     let keys = store.database.first_column(&query).await.map_err(database_error)?;
-    let (began, mut last_progress, mut done, all) = (Instant::now(), Instant::now(), WarmStats::default(), keys.len());
+    let (started, mut last_progress, mut done, all) =
+        (Instant::now(), Instant::now(), WarmStats::default(), keys.len());
     let batch = |some: &[String]| {
         let get = |key: &String| json!({ "command": "get", "key": format!("{}{key}", store.prefix) });
-        warm_batch(&of.client, some.iter().map(get).collect())
+        warm_batch(&selection.client, some.iter().map(get).collect())
     };
     let mut batches =
         futures::stream::iter(keys.chunks(WARM_BATCH_SIZE).map(batch)).buffer_unordered(MAX_CONCURRENT_BATCHES);
@@ -194,7 +195,7 @@ async fn warm(WarmArgs { of, query }: WarmArgs) -> CommandResult {
             output.progress(&format!("{} of {all} keys", done.requested))?;
         }
     }
-    report_warm_stats(&mut output, &done, began.elapsed())
+    report_warm_stats(&mut output, &done, started.elapsed())
 }
 
 /// Totals of a warm-up.
@@ -215,37 +216,38 @@ impl WarmStats {
     }
 }
 
-async fn warm_batch(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<WarmStats, Failure> {
+async fn warm_batch(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Result<WarmStats, CliError> {
     let responses = batch::send_batch(client, commands).await?;
     let mut done = WarmStats { requested: responses.len(), ..WarmStats::default() };
     for response in &responses {
-        done.found += usize::from(is(response, "found", "true")?);
+        done.found += usize::from(field_is(response, "found", "true")?);
         if let Some(error) = field(response, "error")? {
             done.failed += 1;
-            done.first_error = done.first_error.or(field(error, "message")?.map(shown));
+            done.first_error = done.first_error.or(field(error, "message")?.map(display_text));
         }
     }
     Ok(done)
 }
 
 fn report_warm_stats(output: &mut Output, done: &WarmStats, took: Duration) -> CommandResult {
-    let WarmStats { requested: asked, found, failed, first_error: why } = done;
+    let WarmStats { requested, found, failed, first_error } = done;
     if output.json {
-        output.document(&json!({ "found": found, "keys": asked, "failed": failed, "seconds": took.as_secs_f64() }))?;
+        output
+            .document(&json!({ "found": found, "keys": requested, "failed": failed, "seconds": took.as_secs_f64() }))?;
     } else {
-        output.line(&format!("{found} of {asked} keys are in the cache, after {:.1} s", took.as_secs_f64()))?;
+        output.line(&format!("{found} of {requested} keys are in the cache, after {:.1} s", took.as_secs_f64()))?;
     }
-    match why {
+    match first_error {
         Some(why) => {
-            Err(Failure::new(Code::TryAgain, format!("{failed} keys could not be loaded; first error: {why}")).into())
+            Err(CliError::new(Code::TryAgain, format!("{failed} keys could not be loaded; first error: {why}")).into())
         }
         None => Ok(()),
     }
 }
 
-async fn adopt(of: StoreSelectionArgs) -> CommandResult {
-    let (mut output, stores) = (of.client.output(), of.writable_stores()?);
-    let ring = of.client.admin().await?.ring_number().await?;
+async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
+    let (mut output, stores) = (selection.client.output(), selection.writable_stores()?);
+    let ring = selection.client.admin().await?.ring_number().await?;
     for store in stores {
         let taken = store.writer()?.adopt(ring).await.map_err(database_error)?;
         let what = if taken == 0 {

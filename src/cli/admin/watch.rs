@@ -12,7 +12,7 @@ use super::partition_map;
 use crate::admin::{ConfigView, RingEvent, RingEvents};
 use crate::cache::{EntryChange, EntryEvent, EntryWatch, Watched};
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
 use crate::cli::common::signals::Signals;
 use crate::types::NodeName;
@@ -60,7 +60,7 @@ struct TimestampedEvent<'a> {
 pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let mut output = args.client.output();
-    let ended = async {
+    let deadline = async {
         match args.at_most {
             Some(at_most) => tokio::time::sleep(at_most).await,
             None => std::future::pending().await,
@@ -71,17 +71,17 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
         let mut watched = Watched::default();
         (watched.key, watched.prefix, watched.tag) = (key, prefix, tag);
         let watch = EntryWatch::open(args.client.bus().await?, &args.client.platform).await;
-        let watch = watch.map_err(|error| Failure::new(Code::Nats, format!("{error}: try again")))?;
+        let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
         return tokio::select! {
             done = follow_entries(watch, &watched, args.count, &mut output) => done,
-            () = ended => Ok(()),
+            () = deadline => Ok(()),
             _ = signals.next() => Ok(()),
         };
     }
     let events = args.client.admin().await?.watch().await?;
     tokio::select! {
         done = follow(events, args.count, &mut output) => done,
-        () = ended => Ok(()),
+        () = deadline => Ok(()),
         _ = signals.next() => Ok(()),
     }
 }
@@ -101,17 +101,17 @@ async fn follow_entries(
             EntryEvent::Watching if !watch.is_answered() => {
                 let message =
                     "no node of this ring accepted the watch: check --platform and --nats, or upgrade the nodes";
-                return Err(Failure::new(Code::NoRing, message).into());
+                return Err(CliError::new(Code::NoRing, message).into());
             }
             EntryEvent::Watching => ("watching".to_owned(), None),
             EntryEvent::Missed => ("missed".to_owned(), None),
         };
         if output.json {
             let change = change.as_ref().map(serde_json::to_value).transpose();
-            let mut seen = change.map_err(|error| Failure::internal("cannot encode an event", error))?;
-            let seen = seen.get_or_insert_with(|| serde_json::json!({ "event": name }));
-            seen["at"] = serde_json::json!(at);
-            output.document(seen)?;
+            let mut document = change.map_err(|error| CliError::internal("cannot encode an event", error))?;
+            let document = document.get_or_insert_with(|| serde_json::json!({ "event": name }));
+            document["at"] = serde_json::json!(at);
+            output.document(document)?;
         } else {
             let text = change.as_ref().map_or_else(String::new, describe_change);
             let text = if name == "missed" { " some changes: re-read the keys you depend on".to_owned() } else { text };
@@ -122,7 +122,7 @@ async fn follow_entries(
             return Ok(());
         }
     }
-    Err(Failure::new(Code::Nats, "the NATS connection was closed: run watch again").into())
+    Err(CliError::new(Code::Nats, "the NATS connection was closed: run watch again").into())
 }
 
 /// Formats a change, for example ` user:1 version 4.17`.
@@ -153,7 +153,7 @@ async fn follow(mut events: RingEvents, count: Option<u64>, output: &mut Output)
         }
     }
     let message = "the ring's bucket was reset or the NATS connection was closed: run watch again";
-    Err(Failure::new(Code::Nats, message).into())
+    Err(CliError::new(Code::Nats, message).into())
 }
 
 /// RFC 3339 in UTC, always to the millisecond, so that columns line up.
@@ -249,6 +249,6 @@ mod tests {
     #[tokio::test]
     async fn fails_when_the_event_stream_ends() {
         let done = follow(events(), None, &mut CapturedOutput::default().output(true, false, false)).await;
-        assert!(matches!(done, Err(Stop::Failed(Failure { code: Code::Nats, .. }))), "{done:?}");
+        assert!(matches!(done, Err(Stop::Failed(CliError { code: Code::Nats, .. }))), "{done:?}");
     }
 }

@@ -13,7 +13,7 @@ use super::measurements::BenchOutcome;
 use super::workload::BenchRequest;
 use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::client::{ClientError, RingClient};
 use crate::rpc::{Bus, subject};
@@ -22,7 +22,7 @@ use crate::types::{Consistency, RingName};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(in crate::cli) enum FrontKind {
+pub(in crate::cli) enum BenchClientKind {
     /// The Rust client library, which sends each request directly to the key's owner
     Library,
     /// JSON requests over NATS, received by any node
@@ -40,18 +40,18 @@ pub(super) enum BenchClient {
 
 impl BenchClient {
     pub(super) async fn open(
-        kind: FrontKind,
+        kind: BenchClientKind,
         client: &ClientArgs,
         consistency: Option<Consistency>,
-        at: &[String],
+        addresses: &[String],
         token: Option<&str>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CliError> {
         Ok(match kind {
-            FrontKind::Library => {
+            BenchClientKind::Library => {
                 let ring = RingClient::connect(client.connect_options()?, client.platform.clone()).await;
                 let ring = ring.map_err(|error| match error {
                     ClientError::Connect(error) => error.into(),
-                    error => Failure::new(Code::NoRing, error.to_string()),
+                    error => CliError::new(Code::NoRing, error.to_string()),
                 })?;
                 let cache =
                     CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(REQUEST_TIMEOUT, REQUEST_TIMEOUT);
@@ -60,11 +60,13 @@ impl BenchClient {
                     None => cache,
                 })
             }
-            FrontKind::Nats => Self::Nats { bus: client.bus().await?, ring: client.platform.clone(), consistency },
-            FrontKind::Http => {
-                let nodes = match at {
+            BenchClientKind::Nats => {
+                Self::Nats { bus: client.bus().await?, ring: client.platform.clone(), consistency }
+            }
+            BenchClientKind::Http => {
+                let nodes = match addresses {
                     [] => nodes_of_ring(client).await?,
-                    at => at.to_vec(),
+                    addresses => addresses.to_vec(),
                 };
                 let token = token.map(|token| ("authorization", format!("Bearer {token}")));
                 let level = consistency.map(|level| ("consistency", level.to_string()));
@@ -72,7 +74,7 @@ impl BenchClient {
                 let http = headers
                     .fold(NodeHttpClient::new(REQUEST_TIMEOUT), |http, (name, value)| http.with_header(name, value));
                 for node in &nodes {
-                    check(&http, node, client).await?;
+                    check_address(&http, node, client).await?;
                 }
                 Self::Http { http, nodes, next: AtomicUsize::new(0) }
             }
@@ -87,7 +89,7 @@ impl BenchClient {
         ttl: Duration,
     ) -> Result<BenchOutcome, String> {
         match self {
-            Self::Library(cache) => by_library(cache, request, value, ttl).await,
+            Self::Library(cache) => send_with_library(cache, request, value, ttl).await,
             Self::Nats { bus, ring, consistency } => {
                 let raw = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
                 let (operation, body) = match request {
@@ -99,22 +101,22 @@ impl BenchClient {
                     }
                 };
                 let (subject, body) = (subject::entry(ring, operation), body.to_string().into());
-                let answer = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
-                read_json(&answer.map_err(|error| error.to_string())?.payload)
+                let response = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
+                read_json(&response.map_err(|error| error.to_string())?.payload)
             }
             Self::Http { http, nodes, next } => {
                 let node = &nodes[next.fetch_add(1, Ordering::Relaxed) % nodes.len()];
-                let answer = match request {
+                let response = match request {
                     BenchRequest::Read(key) => http.get(node, &format!("/v1/keys/{key}")).await,
                     BenchRequest::Write(key) => {
                         let path = format!("/v1/keys/{key}?ttl={}", ttl.as_secs());
                         http.put(node, &path, value.clone()).await
                     }
                 }?;
-                match answer.status {
+                match response.status {
                     200..=299 => Ok(BenchOutcome::Done),
                     404 => Ok(BenchOutcome::NotFound),
-                    _ => Err(reason(&answer.body)),
+                    _ => Err(error_text(&response.body)),
                 }
             }
         }
@@ -122,19 +124,19 @@ impl BenchClient {
 }
 
 /// The HTTP addresses that the nodes advertise.
-async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, Failure> {
+async fn nodes_of_ring(client: &ClientArgs) -> Result<Vec<String>, CliError> {
     let overview = client.admin().await?.overview(Duration::ZERO).await?;
     let nodes: Vec<String> = overview.nodes.into_iter().filter_map(|node| node.http).collect();
     if nodes.is_empty() {
-        return Err(Failure::new(Code::NoRing, "no node of the ring serves HTTP: start one with --http"));
+        return Err(CliError::new(Code::NoRing, "no node of the ring serves HTTP: start one with --http"));
     }
     Ok(nodes)
 }
 
 /// Checks that the address reaches this ring. From this host it may be unreachable, or belong to another ring.
-async fn check(http: &NodeHttpClient, node: &str, client: &ClientArgs) -> Result<(), Failure> {
-    let answer = http.get(node, "/stats").await;
-    let ring = answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
+async fn check_address(http: &NodeHttpClient, node: &str, client: &ClientArgs) -> Result<(), CliError> {
+    let response = http.get(node, "/stats").await;
+    let ring = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
     if ring.is_some_and(|stats| stats["ring"]["name"].as_str() == Some(client.platform.as_str())) {
         return Ok(());
     }
@@ -143,10 +145,10 @@ async fn check(http: &NodeHttpClient, node: &str, client: &ClientArgs) -> Result
         "no node of the ring '{ring}' responds at http://{node}: pass addresses that are reachable from here with \
          --http-at, and the token with --http-token if the nodes require one"
     );
-    Err(Failure::new(Code::NoRing, message))
+    Err(CliError::new(Code::NoRing, message))
 }
 
-async fn by_library(
+async fn send_with_library(
     cache: &CacheClient,
     request: &BenchRequest,
     value: &Bytes,
@@ -165,16 +167,16 @@ async fn by_library(
 }
 
 fn read_json(payload: &[u8]) -> Result<BenchOutcome, String> {
-    let answer: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
-    match answer.get("error") {
-        Some(_) => Err(reason(payload)),
-        None if answer["found"] == json!(false) => Ok(BenchOutcome::NotFound),
+    let response: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
+    match response.get("error") {
+        Some(_) => Err(error_text(payload)),
+        None if response["found"] == json!(false) => Ok(BenchOutcome::NotFound),
         None => Ok(BenchOutcome::Done),
     }
 }
 
 /// Formats the message and code of a JSON error response.
-fn reason(body: &[u8]) -> String {
+fn error_text(body: &[u8]) -> String {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     let of = |field: &str| body["error"][field].as_str().unwrap_or("not reported");
     format!("{} ({})", of("message"), of("code"))

@@ -34,7 +34,7 @@ pub(super) struct Measurements {
 
 /// The report, which is also the JSON output.
 #[derive(Debug, Serialize)]
-pub(super) struct Results {
+pub(super) struct BenchReport {
     pub(super) seconds: f64,
     pub(super) reads: Option<Latencies>,
     pub(super) writes: Option<Latencies>,
@@ -61,21 +61,21 @@ impl Measurements {
         Ok(Self { reads: histogram()?, writes: histogram()?, not_found, errors, elapsed })
     }
 
-    pub(super) fn count(&mut self, request: &BenchRequest, took: Duration, answer: Result<BenchOutcome, String>) {
-        let of = match request {
+    pub(super) fn record(&mut self, request: &BenchRequest, took: Duration, outcome: Result<BenchOutcome, String>) {
+        let histogram = match request {
             BenchRequest::Read(_) => &mut self.reads,
             BenchRequest::Write(_) => &mut self.writes,
         };
-        match answer {
-            Ok(answer) => {
-                of.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
-                self.not_found += u64::from(answer == BenchOutcome::NotFound);
+        match outcome {
+            Ok(outcome) => {
+                histogram.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+                self.not_found += u64::from(outcome == BenchOutcome::NotFound);
             }
-            Err(error) => self.failed(error),
+            Err(error) => self.record_error(error),
         }
     }
 
-    fn failed(&mut self, error: String) {
+    fn record_error(&mut self, error: String) {
         let is_new = !self.errors.contains_key(&error);
         let error = if is_new && self.errors.len() >= ERRORS_MAX { "other errors".to_owned() } else { error };
         *self.errors.entry(error).or_default() += 1;
@@ -86,9 +86,9 @@ impl Measurements {
         self.reads.len() + self.writes.len()
     }
 
-    pub(super) fn results(&self) -> Results {
+    pub(super) fn results(&self) -> BenchReport {
         let seconds = self.elapsed.as_secs_f64();
-        let of = |histogram: &Histogram<u64>| {
+        let latencies = |histogram: &Histogram<u64>| {
             let ms = |quantile| histogram.value_at_quantile(quantile) as f64 / 1000.0;
             (!histogram.is_empty()).then(|| Latencies {
                 count: histogram.len(),
@@ -100,8 +100,8 @@ impl Measurements {
                 max_ms: histogram.max() as f64 / 1000.0,
             })
         };
-        let (reads, writes) = (of(&self.reads), of(&self.writes));
-        Results { seconds, reads, writes, not_found: self.not_found, errors: self.errors.clone() }
+        let (reads, writes) = (latencies(&self.reads), latencies(&self.writes));
+        BenchReport { seconds, reads, writes, not_found: self.not_found, errors: self.errors.clone() }
     }
 }
 
@@ -116,11 +116,11 @@ mod tests {
         let mut measurements = Measurements::new().unwrap();
         for client in 0..10 {
             for ms in 1..=100 {
-                measurements.count(&read, Duration::from_millis(ms), Ok(BenchOutcome::Done));
+                measurements.record(&read, Duration::from_millis(ms), Ok(BenchOutcome::Done));
             }
-            measurements.count(&write, Duration::from_secs(7), Ok(BenchOutcome::Done));
-            measurements.count(&read, Duration::from_secs(9), Err(format!("error {client}")));
-            measurements.count(&read, Duration::from_millis(1), Ok(BenchOutcome::NotFound));
+            measurements.record(&write, Duration::from_secs(7), Ok(BenchOutcome::Done));
+            measurements.record(&read, Duration::from_secs(9), Err(format!("error {client}")));
+            measurements.record(&read, Duration::from_millis(1), Ok(BenchOutcome::NotFound));
         }
         measurements.elapsed = Duration::from_secs(2);
         let results = measurements.results();
@@ -135,7 +135,7 @@ mod tests {
     fn excess_distinct_errors_are_counted_together() {
         let mut measurements = Measurements::new().unwrap();
         for number in 0..100 {
-            measurements.count(&BenchRequest::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
+            measurements.record(&BenchRequest::Read("k".to_owned()), Duration::ZERO, Err(format!("error {number}")));
         }
         assert_eq!((measurements.errors.len(), measurements.errors["other errors"]), (ERRORS_MAX + 1, 80));
     }

@@ -16,12 +16,12 @@ use clap::Args;
 use crate::cache::MAX_VALUE_BYTES;
 use crate::cli::common::build_notice::BUILD_NOTICE;
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::signals::Signals;
 use crate::types::Consistency;
-use client::{BenchClient, FrontKind};
-use measurements::{Latencies, Results};
+use client::{BenchClient, BenchClientKind};
+use measurements::{BenchReport, Latencies};
 use workload::Workload;
 
 pub(super) const EXAMPLES: &str = "\
@@ -42,7 +42,7 @@ const KEYS_MAX: u64 = 10_000_000;
 pub(in crate::cli) struct BenchArgs {
     /// Client path to measure
     #[arg(long, value_name = "CLIENT", value_enum, default_value = "library")]
-    by: FrontKind,
+    by: BenchClientKind,
     /// How long to measure, such as 10s or 1m
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     duration: Duration,
@@ -94,13 +94,13 @@ fn address(text: &str) -> Result<String, &'static str> {
 }
 
 pub(super) async fn bench(args: BenchArgs) -> CommandResult {
-    if !args.http_at.is_empty() && args.by != FrontKind::Http {
-        return Err(Failure::new(Code::Usage, "--http-at requires --by http").into());
+    if !args.http_at.is_empty() && args.by != BenchClientKind::Http {
+        return Err(CliError::new(Code::Usage, "--http-at requires --by http").into());
     }
     let mut output = args.client.output();
     let mut signals = Signals::listen()?;
-    let load = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
-    let front =
+    let workload = Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf);
+    let client =
         BenchClient::open(args.by, &args.client, args.consistency, &args.http_at, args.http_token.as_deref()).await?;
     if let Some(notice) = BUILD_NOTICE {
         eprintln!("{notice}");
@@ -108,17 +108,17 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     let pace = runner::BenchPace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
     let mut progress = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
     let measured = async {
-        runner::fill(&front, &load, args.duration, &mut progress).await?;
-        runner::measure(&front, &load, &pace, &mut progress).await
+        runner::fill(&client, &workload, args.duration, &mut progress).await?;
+        runner::measure(&client, &workload, &pace, &mut progress).await
     };
     let measurements = tokio::select! {
         measurements = measured => measurements?,
         _ = signals.next() => {
-            return Err(Failure::new(Code::Interrupted, "interrupted; the benchmark's keys will expire").into());
+            return Err(CliError::new(Code::Interrupted, "interrupted; the benchmark's keys will expire").into());
         }
     };
     if let (0, Some(error)) = (measurements.succeeded(), measurements.errors.keys().next()) {
-        return Err(Failure::new(Code::TryAgain, format!("all requests failed: {error}")).into());
+        return Err(CliError::new(Code::TryAgain, format!("all requests failed: {error}")).into());
     }
     let results = measurements.results();
     if output.json {
@@ -135,7 +135,7 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     report_misses_and_errors(&mut output, &results)
 }
 
-fn table(results: &Results) -> Table {
+fn table(results: &BenchReport) -> Table {
     let mut table = Table::titled(&["", "requests/s", "p50", "p90", "p99", "p99.9", "max"]);
     for (name, of) in [("reads", &results.reads), ("writes", &results.writes)] {
         let Some(Latencies { per_second, p50_ms, p90_ms, p99_ms, p999_ms, max_ms, .. }) = of else { continue };
@@ -146,7 +146,7 @@ fn table(results: &Results) -> Table {
     table
 }
 
-fn report_misses_and_errors(output: &mut Output, results: &Results) -> CommandResult {
+fn report_misses_and_errors(output: &mut Output, results: &BenchReport) -> CommandResult {
     if results.not_found > 0 {
         output.line(&format!(
             "{} reads missed, probably because keys were evicted: lower --keys or --value-size, or \

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::client::BenchClient;
 use super::measurements::Measurements;
 use super::workload::{BenchRequest, Workload};
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
 
 /// How long the entries outlive the measurement.
@@ -37,65 +37,65 @@ type ProgressFn<'a> = &'a mut dyn FnMut(&str) -> CommandResult;
 
 /// Stores every key once.
 pub(super) async fn fill(
-    front: &BenchClient,
-    load: &Workload,
+    client: &BenchClient,
+    workload: &Workload,
     duration: Duration,
     progress: ProgressFn<'_>,
 ) -> CommandResult {
     let (ttl, stored) = (duration + TTL_MARGIN, AtomicU64::new(0));
-    let filling = stream::iter((0..load.keys).map(Ok)).try_for_each_concurrent(FILL_CONCURRENCY, |number| {
+    let filling = stream::iter((0..workload.keys).map(Ok)).try_for_each_concurrent(FILL_CONCURRENCY, |number| {
         let stored = &stored;
         async move {
-            front.send(&BenchRequest::Write(load.key(number)), &load.value, ttl).await?;
+            client.send(&BenchRequest::Write(workload.key(number)), &workload.value, ttl).await?;
             stored.fetch_add(1, Ordering::Relaxed);
             Ok::<(), String>(())
         }
     });
-    let text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), load.keys);
+    let text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), workload.keys);
     let filled = with_progress(filling, progress, text).await?;
-    filled.map_err(|error| Failure::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
+    filled.map_err(|error| CliError::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
 }
 
 /// Sends requests for the duration of the run and returns their measurements.
 pub(super) async fn measure(
-    front: &BenchClient,
-    load: &Workload,
+    client: &BenchClient,
+    workload: &Workload,
     pace: &BenchPace,
     progress: ProgressFn<'_>,
 ) -> CommandResult<Measurements> {
     // Shared by all clients and created before the clock starts: histograms are large, and allocating them would count
     // as the ring's latency.
     let measurements = RefCell::new(
-        Measurements::new().map_err(|error| Failure::internal("cannot create the latency histograms", error))?,
+        Measurements::new().map_err(|error| CliError::internal("cannot create the latency histograms", error))?,
     );
-    let (began, sent) = (Instant::now(), AtomicU64::new(0));
+    let (started, sent) = (Instant::now(), AtomicU64::new(0));
     let clients = stream::iter(0..pace.in_flight)
-        .for_each_concurrent(None, |_| send_until_end(front, load, pace, began, &sent, &measurements));
+        .for_each_concurrent(None, |_| send_until_end(client, workload, pace, started, &sent, &measurements));
     let text = || {
-        let (seconds, answered) = (began.elapsed().as_secs_f64(), measurements.borrow().succeeded());
-        format!("{seconds:.0} s  {:.0} requests/s", answered as f64 / seconds)
+        let (seconds, succeeded) = (started.elapsed().as_secs_f64(), measurements.borrow().succeeded());
+        format!("{seconds:.0} s  {:.0} requests/s", succeeded as f64 / seconds)
     };
     with_progress(clients, progress, text).await?;
-    measurements.borrow_mut().elapsed = began.elapsed();
+    measurements.borrow_mut().elapsed = started.elapsed();
     Ok(measurements.into_inner())
 }
 
 /// Sends requests one at a time until the run ends.
 async fn send_until_end(
-    front: &BenchClient,
-    load: &Workload,
+    client: &BenchClient,
+    workload: &Workload,
     pace: &BenchPace,
-    began: Instant,
+    started: Instant,
     sent: &AtomicU64,
     measurements: &RefCell<Measurements>,
 ) {
     let mut rng = SmallRng::from_rng(&mut rand::rng());
-    let (end, ttl) = (began + pace.duration, pace.duration + TTL_MARGIN);
+    let (end, ttl) = (started + pace.duration, pace.duration + TTL_MARGIN);
     loop {
         let due = match pace.rate {
             Some(rate) => {
                 let number = sent.fetch_add(1, Ordering::Relaxed);
-                let due = began + Duration::from_secs_f64(number as f64 / f64::from(rate));
+                let due = started + Duration::from_secs_f64(number as f64 / f64::from(rate));
                 tokio::time::sleep_until(due.min(end)).await;
                 due
             }
@@ -104,9 +104,9 @@ async fn send_until_end(
         if due >= end || Instant::now() >= end {
             return;
         }
-        let request = load.next_request(&mut rng);
-        let answer = front.send(&request, &load.value, ttl).await;
-        measurements.borrow_mut().count(&request, due.elapsed(), answer);
+        let request = workload.next_request(&mut rng);
+        let outcome = client.send(&request, &workload.value, ttl).await;
+        measurements.borrow_mut().record(&request, due.elapsed(), outcome);
     }
 }
 
@@ -116,13 +116,13 @@ async fn with_progress<T>(
     progress: ProgressFn<'_>,
     text: impl Fn() -> String,
 ) -> CommandResult<T> {
-    let mut every = tokio::time::interval(PROGRESS_INTERVAL);
+    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     tokio::pin!(work);
     loop {
         tokio::select! {
             biased;
             done = &mut work => return Ok(done),
-            _ = every.tick() => progress(&text())?,
+            _ = ticks.tick() => progress(&text())?,
         }
     }
 }

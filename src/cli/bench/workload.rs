@@ -26,9 +26,9 @@ impl Workload {
     /// Values are JSON strings of `value_bytes`. An exponent of zero selects keys uniformly.
     pub(super) fn new(keys: u64, value_bytes: usize, write_percent: u32, exponent: f64) -> Self {
         let value = format!("\"{}\"", "x".repeat(value_bytes.saturating_sub(2))).into();
-        let uneven = if exponent > 0.0 { Zipf::new(keys as f64, exponent).ok() } else { None };
+        let zipf = if exponent > 0.0 { Zipf::new(keys as f64, exponent).ok() } else { None };
         let prefix = format!("bench:{:08x}:", rand::random::<u32>());
-        Self { prefix, keys, value, write_percent, zipf: uneven }
+        Self { prefix, keys, value, write_percent, zipf }
     }
 
     /// The key with this index, from 0.
@@ -63,31 +63,31 @@ mod tests {
 
     use super::*;
 
-    fn sample(load: &Workload, count: usize) -> (BTreeMap<String, usize>, usize) {
+    fn sample(workload: &Workload, count: usize) -> (BTreeMap<String, usize>, usize) {
         let (mut rng, mut keys, mut writes) = (StdRng::seed_from_u64(1), BTreeMap::new(), 0);
         for _ in 0..count {
-            let (BenchRequest::Read(key) | BenchRequest::Write(key)) = &load.next_request(&mut rng).clone();
+            let (BenchRequest::Read(key) | BenchRequest::Write(key)) = &workload.next_request(&mut rng).clone();
             *keys.entry(key.clone()).or_default() += 1;
         }
         for _ in 0..count {
-            writes += usize::from(matches!(load.next_request(&mut rng), BenchRequest::Write(_)));
+            writes += usize::from(matches!(workload.next_request(&mut rng), BenchRequest::Write(_)));
         }
         (keys, writes)
     }
 
     #[test]
     fn keys_are_uniform_or_skewed_and_writes_have_their_share() {
-        let even = Workload::new(100, 10, 20, 0.0);
-        let (keys, writes) = sample(&even, 10_000);
+        let uniform = Workload::new(100, 10, 20, 0.0);
+        let (keys, writes) = sample(&uniform, 10_000);
         assert!(keys.len() == 100 && keys.values().all(|count| (50..200).contains(count)), "{keys:?}");
         assert!((1_800..2_200).contains(&writes), "{writes}");
-        assert_eq!(&even.value[..], b"\"xxxxxxxx\"");
+        assert_eq!(&uniform.value[..], b"\"xxxxxxxx\"");
 
-        let uneven = Workload::new(100, 10, 0, 1.0);
-        let (keys, writes) = sample(&uneven, 10_000);
-        let first = keys[&uneven.key(0)];
+        let skewed = Workload::new(100, 10, 0, 1.0);
+        let (keys, writes) = sample(&skewed, 10_000);
+        let first = keys[&skewed.key(0)];
         // The first 100 terms of the harmonic series sum to 5.19.
-        assert!((1_700..2_150).contains(&first) && first > 20 * keys[&uneven.key(90)], "{first}");
+        assert!((1_700..2_150).contains(&first) && first > 20 * keys[&skewed.key(90)], "{first}");
         assert_eq!(writes, 0);
     }
 

@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::exit::{Code, Failure};
+use super::exit::{CliError, Code};
 use super::nats_args::NatsArgs;
 use super::output::Output;
 use super::status_text::while_suspended;
@@ -49,7 +49,7 @@ pub(in crate::cli) struct ClientArgs {
     pub(in crate::cli) timeout: Option<Duration>,
     /// When to use colour; auto means on a terminal unless NO_COLOR is set
     #[arg(long, value_name = "WHEN", default_value = "auto")]
-    pub(super) color: ColorChoice,
+    color: ColorChoice,
     #[command(flatten)]
     nats: NatsArgs,
 }
@@ -64,33 +64,33 @@ impl ClientArgs {
         self.timeout.unwrap_or(TIMEOUT)
     }
 
-    pub(in crate::cli) fn connect_options(&self) -> Result<ConnectOptions, Failure> {
+    pub(in crate::cli) fn connect_options(&self) -> Result<ConnectOptions, CliError> {
         self.nats.clone().connect_options(self.timeout())
     }
 
     /// Connects to NATS.
-    pub(in crate::cli) async fn connect(&self) -> Result<Connection, Failure> {
+    pub(in crate::cli) async fn connect(&self) -> Result<Connection, CliError> {
         Ok(Connection::open(&self.connect_options()?).await?)
     }
 
     /// Connects without requiring JetStream, because nodes can respond while it is unavailable.
-    async fn connect_core(&self) -> Result<Connection, Failure> {
+    async fn connect_core(&self) -> Result<Connection, CliError> {
         Ok(Connection::open_core(&self.connect_options()?).await?)
     }
 
     /// Opens the ring's admin interface.
-    pub(in crate::cli) async fn admin(&self) -> Result<Admin, Failure> {
+    pub(in crate::cli) async fn admin(&self) -> Result<Admin, CliError> {
         let admin = Admin::open(&self.connect().await?, &self.platform).await?;
         Ok(admin.with_timeout(self.timeout()))
     }
 
     /// Opens a core NATS bus.
-    pub(in crate::cli) async fn bus(&self) -> Result<Arc<dyn Bus>, Failure> {
+    pub(in crate::cli) async fn bus(&self) -> Result<Arc<dyn Bus>, CliError> {
         Ok(Arc::new(NatsBus::new(self.connect_core().await?)))
     }
 
     /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.
-    pub(in crate::cli) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, Failure> {
+    pub(in crate::cli) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, CliError> {
         let bus = NatsBus::new(self.connect_core().await?);
         let timeout = self.timeout();
         let node_timeout = timeout.saturating_sub(TIMEOUT_MARGIN).max(timeout / 2);
@@ -101,25 +101,25 @@ impl ClientArgs {
         ];
         let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
         let request = Message { payload: Bytes::from(body), ..request };
-        let mut answer = send_with_retries(&bus, request.clone(), timeout).await;
-        if is_loading(&answer) {
+        let mut response = send_with_retries(&bus, request.clone(), timeout).await;
+        if is_loading(&response) {
             // The owner waits only briefly for a load, so poll.
             let loaded = async {
-                while is_loading(&answer) {
+                while is_loading(&response) {
                     tokio::time::sleep(LOAD_POLL_INTERVAL).await;
-                    answer = send_with_retries(&bus, request.clone(), timeout).await;
+                    response = send_with_retries(&bus, request.clone(), timeout).await;
                 }
             };
             let _ = tokio::time::timeout(timeout, loaded).await;
         }
         let reads =
             matches!(operation, "keys" | "count" | "hot" | "stats") || find(operation).is_ok_and(|spec| spec.reads);
-        parse_response(operation, answer.map_err(|error| self.no_response_failure(&error, reads))?)
+        parse_response(operation, response.map_err(|error| self.no_response_failure(&error, reads))?)
     }
 
     /// Adds a node's own status to a failure to read the ring's bucket, because nodes may still serve while JetStream
     /// is unavailable.
-    pub(in crate::cli) async fn with_node_status(&self, failure: Failure) -> Failure {
+    pub(in crate::cli) async fn with_node_status(&self, failure: CliError) -> CliError {
         #[derive(Deserialize)]
         struct NodeStatsResponse {
             node: NodeStatusFields,
@@ -133,23 +133,26 @@ impl ClientArgs {
         if failure.code != Code::Nats {
             return failure;
         }
-        let Ok(answer) = self.request("stats", String::new()).await else { return failure };
-        let Ok(NodeStatsResponse { node }) = serde_json::from_str(answer.get()) else { return failure };
-        let does = node.suspended.map_or(String::new(), |suspended| format!(", {}", while_suspended(suspended)));
-        Failure::new(failure.code, format!("{}; node '{}' reports: {}{does}", failure.message, node.name, node.phase))
+        let Ok(response) = self.request("stats", String::new()).await else { return failure };
+        let Ok(NodeStatsResponse { node }) = serde_json::from_str(response.get()) else { return failure };
+        let serving = node.suspended.map_or(String::new(), |suspended| format!(", {}", while_suspended(suspended)));
+        CliError::new(
+            failure.code,
+            format!("{}; node '{}' reports: {}{serving}", failure.message, node.name, node.phase),
+        )
     }
 
-    fn no_response_failure(&self, error: &RequestError, reads: bool) -> Failure {
+    fn no_response_failure(&self, error: &RequestError, reads: bool) -> CliError {
         match error {
-            RequestError::NoResponders(_) => Failure::new(
+            RequestError::NoResponders(_) => CliError::new(
                 Code::NoRing,
                 format!("no node of ring '{}' responds: check --platform and --nats, or start a node", self.platform),
             ),
             RequestError::Timeout(_, waited) if reads => {
-                Failure::new(Code::Unknown, format!("no response within {waited:?}: retry with a longer --timeout"))
+                CliError::new(Code::Unknown, format!("no response within {waited:?}: retry with a longer --timeout"))
             }
             // A frozen node forwards the request when it resumes, so reading the key now proves nothing.
-            RequestError::Timeout(_, waited) => Failure::new(
+            RequestError::Timeout(_, waited) => CliError::new(
                 Code::Unknown,
                 format!(
                     "no response within {waited:?}; the request may have been executed or may still be executed \
@@ -157,10 +160,10 @@ impl ClientArgs {
                 ),
             ),
             RequestError::NotSent(error @ BusError::TooLarge { .. }) => {
-                Failure::new(Code::Usage, format!("request not sent: {error}: use a smaller value"))
+                CliError::new(Code::Usage, format!("request not sent: {error}: use a smaller value"))
             }
             RequestError::NotSent(error) => {
-                Failure::new(Code::TryAgain, format!("request not sent: {error}: try again"))
+                CliError::new(Code::TryAgain, format!("request not sent: {error}: try again"))
             }
         }
     }
@@ -169,35 +172,35 @@ impl ClientArgs {
 /// Sends the request, and sends it again after one second, two more seconds and so on, because NATS may deliver it to a
 /// frozen or partitioned node.
 async fn send_with_retries(bus: &dyn Bus, request: Message, timeout: Duration) -> Result<Message, RequestError> {
-    let (mut attempts, mut wait, mut left) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
+    let (mut attempts, mut wait, mut remaining) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
     let mut best: Option<Result<Message, RequestError>> = None;
     loop {
         let Message { subject, headers, payload, .. } = request.clone();
-        attempts.push(async move { bus.request(&subject, headers, payload, left).await });
-        let again = tokio::time::sleep(wait.min(left));
-        tokio::pin!(again);
+        attempts.push(async move { bus.request(&subject, headers, payload, remaining).await });
+        let resend = tokio::time::sleep(wait.min(remaining));
+        tokio::pin!(resend);
         loop {
             tokio::select! {
-                Some(answer) = attempts.next() => {
-                    if best.as_ref().is_none_or(|best| rank(&answer) > rank(best)) {
-                        best = Some(answer);
+                Some(response) = attempts.next() => {
+                    if best.as_ref().is_none_or(|best| rank(&response) > rank(best)) {
+                        best = Some(response);
                     }
                     // While another attempt is in flight, only a definitive response ends the wait.
                     if let Some(best) = best.take_if(|best| attempts.is_empty() || rank(best) == RANK_DEFINITIVE) {
                         return best;
                     }
                 }
-                () = &mut again, if left > wait => break,
+                () = &mut resend, if remaining > wait => break,
             }
         }
-        left = left.saturating_sub(wait);
+        remaining = remaining.saturating_sub(wait);
         wait *= 2;
     }
 }
 
 /// Whether another caller is loading the entry.
-fn is_loading(answer: &Result<Message, RequestError>) -> bool {
-    let body = answer.as_ref().ok().and_then(|answer| serde_json::from_slice(&answer.payload).ok());
+fn is_loading(response: &Result<Message, RequestError>) -> bool {
+    let body = response.as_ref().ok().and_then(|response| serde_json::from_slice(&response.payload).ok());
     body.is_some_and(|ErrorBody { error }| error.code == ErrorCode::Loading.as_str())
 }
 
@@ -205,11 +208,11 @@ const RANK_DEFINITIVE: u8 = 3;
 
 /// Ranks an attempt's result by how much it reveals. That a later attempt was not executed says nothing about earlier
 /// ones.
-fn rank(answer: &Result<Message, RequestError>) -> u8 {
+fn rank(response: &Result<Message, RequestError>) -> u8 {
     let is_gone = |body: ErrorBody| body.error.code == ErrorCode::AnswerGone.as_str();
-    match answer {
+    match response {
         // The original response may still be in flight.
-        Ok(answer) if serde_json::from_slice(&answer.payload).is_ok_and(is_gone) => 2,
+        Ok(response) if serde_json::from_slice(&response.payload).is_ok_and(is_gone) => 2,
         Ok(_) => RANK_DEFINITIVE,
         Err(RequestError::Timeout(..)) => 1,
         Err(_) => 0,
@@ -228,17 +231,17 @@ struct ErrorText {
 }
 
 /// Returns the JSON of a response, or the error that it reports.
-fn parse_response(operation: &str, answer: Message) -> Result<Box<RawValue>, Failure> {
-    if let Ok(ErrorBody { error }) = serde_json::from_slice(&answer.payload) {
+fn parse_response(operation: &str, response: Message) -> Result<Box<RawValue>, CliError> {
+    if let Ok(ErrorBody { error }) = serde_json::from_slice(&response.payload) {
         return Err(failure_from_error(operation, &error));
     }
-    serde_json::from_slice(&answer.payload).map_err(|error| {
-        Failure::internal("the response is not JSON (another service may be using the ring's subjects)", error)
+    serde_json::from_slice(&response.payload).map_err(|error| {
+        CliError::internal("the response is not JSON (another service may be using the ring's subjects)", error)
     })
 }
 
 /// The error's code decides the exit code. A verdict and advice are added only if the message has none.
-fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) -> Failure {
+fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) -> CliError {
     let known = ErrorCode::named(code).unwrap_or(ErrorCode::Internal);
     let (exit, verdict, advice) = match (known, known.executed()) {
         (ErrorCode::NotFound, _) => (Code::NotFound, None, "check the name"),
@@ -259,12 +262,12 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
     if operation == "invalidate" && exit == Code::TryAgain && !is_current {
         // Earlier releases report the verdict of one partition as that of the whole invalidation.
         let hint = "the invalidation may have been applied to some partitions and should be repeated";
-        return Failure::new(exit, format!("{} ({code}): {hint}", cause(message)));
+        return CliError::new(exit, format!("{} ({code}): {hint}", cause(message)));
     }
     let hints = [verdict.filter(|_| !is_verdict(message)), Some(advice).filter(|_| !has_advice)];
     let hint = hints.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let separator = if hint.is_empty() { "" } else { ": " };
-    Failure::new(exit, format!("{message} ({code}){separator}{hint}"))
+    CliError::new(exit, format!("{message} ({code}){separator}{hint}"))
 }
 
 #[cfg(test)]
@@ -272,7 +275,7 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
 mod tests {
     use super::*;
 
-    fn read(payload: &'static str) -> Result<Box<RawValue>, Failure> {
+    fn read(payload: &'static str) -> Result<Box<RawValue>, CliError> {
         parse_response("set", Message { payload: Bytes::from_static(payload.as_bytes()), ..Message::default() })
     }
 

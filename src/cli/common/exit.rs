@@ -48,39 +48,39 @@ pub enum Code {
 
 /// An error that ends the program.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct CliError {
     /// The exit code.
     pub code: Code,
     /// Human-readable description of the problem and its remedy.
     pub message: String,
 }
 
-impl Failure {
-    /// Creates a failure with this code and message.
+impl CliError {
+    /// Creates an error with this code and message.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 
-    /// Creates a `Code::Internal` failure for an unexpected error.
+    /// Creates a `Code::Internal` error for an unexpected cause.
     pub fn internal(what: &str, error: impl fmt::Display) -> Self {
         Self::new(Code::Internal, format!("{what}: {error}; see the log for details"))
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     /// Always writes one line, even if the message has several.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "nats-ring: {}", self.message.lines().map(str::trim).collect::<Vec<_>>().join(" "))
     }
 }
 
-impl From<ConfigError> for Failure {
+impl From<ConfigError> for CliError {
     fn from(error: ConfigError) -> Self {
         Self::new(Code::Usage, error.to_string())
     }
 }
 
-impl From<ConnectError> for Failure {
+impl From<ConnectError> for CliError {
     fn from(error: ConnectError) -> Self {
         let code = match &error {
             ConnectError::BadUrl { .. } | ConnectError::CredsFile { .. } | ConnectError::TlsFile { .. } => Code::Usage,
@@ -96,7 +96,7 @@ impl From<ConnectError> for Failure {
     }
 }
 
-impl From<StoreError> for Failure {
+impl From<StoreError> for CliError {
     fn from(error: StoreError) -> Self {
         Self::new(
             Code::Nats,
@@ -105,7 +105,7 @@ impl From<StoreError> for Failure {
     }
 }
 
-impl From<AdminError> for Failure {
+impl From<AdminError> for CliError {
     fn from(error: AdminError) -> Self {
         let code = match error {
             AdminError::Connect(error) => return error.into(),
@@ -126,7 +126,7 @@ impl From<AdminError> for Failure {
     }
 }
 
-impl From<StartError> for Failure {
+impl From<StartError> for CliError {
     fn from(error: StartError) -> Self {
         match error {
             StartError::Setting { .. } => Self::new(Code::Usage, error.to_string()),
@@ -137,7 +137,7 @@ impl From<StartError> for Failure {
     }
 }
 
-impl From<NodeError> for Failure {
+impl From<NodeError> for CliError {
     fn from(error: NodeError) -> Self {
         let code = match &error {
             NodeError::Meta(MetaError::Disagrees { .. } | MetaError::Unreadable(_)) => Code::RingDisagrees,

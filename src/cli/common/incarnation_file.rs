@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::exit::{Code, Failure};
+use super::exit::{CliError, Code};
 use crate::types::{NodeId, RingName};
 
 /// The total wait (12 s) exceeds the 10 s for which a node drains after its parent exits.
@@ -27,8 +27,8 @@ pub(in crate::cli) struct IncarnationRecord {
 /// The open file, exclusively locked.
 pub(in crate::cli) struct IncarnationFile(File);
 
-fn fail(path: &Path, what: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Usage, format!("cannot use life file '{}': {what}; check --life-file", path.display()))
+fn fail(path: &Path, what: impl std::fmt::Display) -> CliError {
+    CliError::new(Code::Usage, format!("cannot use life file '{}': {what}; check --life-file", path.display()))
 }
 
 impl IncarnationFile {
@@ -37,7 +37,7 @@ impl IncarnationFile {
     ///
     /// # Errors
     /// Fails if the file cannot be opened for writing, or another running node keeps it locked.
-    pub(in crate::cli) async fn acquire(path: &Path) -> Result<Self, Failure> {
+    pub(in crate::cli) async fn acquire(path: &Path) -> Result<Self, CliError> {
         for _ in 0..LOCK_ATTEMPTS {
             if let Some(own) = Self::try_open_locked(path, true)? {
                 return Ok(own);
@@ -46,18 +46,18 @@ impl IncarnationFile {
         }
         let message =
             format!("life file '{}' is locked by another running node: use one file per node", path.display());
-        Err(Failure::new(Code::NameLive, message))
+        Err(CliError::new(Code::NameLive, message))
     }
 
     /// Locks the file of an exited node. Returns `None` if the node is still running.
     ///
     /// # Errors
     /// Fails if the file does not exist or cannot be opened.
-    pub(in crate::cli) fn open_if_exited(path: &Path) -> Result<Option<Self>, Failure> {
+    pub(in crate::cli) fn open_if_exited(path: &Path) -> Result<Option<Self>, CliError> {
         Self::try_open_locked(path, false)
     }
 
-    fn try_open_locked(path: &Path, create: bool) -> Result<Option<Self>, Failure> {
+    fn try_open_locked(path: &Path, create: bool) -> Result<Option<Self>, CliError> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(create).open(path).map_err(|error| fail(path, error))?;
         match file.try_lock() {

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 
 use tracing_subscriber::EnvFilter;
 
-use super::exit::{Code, Failure};
+use super::exit::{CliError, Code};
 use crate::config::LogFormat;
 
 const VARIABLE: &str = "RUST_LOG";
@@ -20,7 +20,7 @@ const QUIETER: [&str; 2] = ["off", "error"];
 
 /// Translates level names common in other programs, such as `warning`. `EnvFilter` would treat them as targets and log
 /// nothing.
-fn normalise_levels(wanted: &str) -> String {
+fn normalise_levels(directives: &str) -> String {
     let known = |word: &str| {
         match word.trim().to_lowercase().as_str() {
             "warning" => "warn",
@@ -36,27 +36,27 @@ fn normalise_levels(wanted: &str) -> String {
         Some((part, level)) => format!("{part}={}", known(level)),
         None => known(directive),
     };
-    wanted.split(',').map(one).collect::<Vec<_>>().join(",")
+    directives.split(',').map(one).collect::<Vec<_>>().join(",")
 }
 
 /// Starts logging only if `RUST_LOG` is set. By default a client command prints only its output, or one error line.
 ///
 /// # Errors
-/// Returns a [`Failure`] if `RUST_LOG` is invalid.
-pub(in crate::cli) fn start_if_enabled() -> Result<(), Failure> {
+/// Returns a [`CliError`] if `RUST_LOG` is invalid.
+pub(in crate::cli) fn start_if_enabled() -> Result<(), CliError> {
     if std::env::var_os(VARIABLE).is_some() { start(LogFormat::Text) } else { Ok(()) }
 }
 
 /// Starts logging. Call at most once per process.
 ///
 /// # Errors
-/// Returns a [`Failure`] if `RUST_LOG` is invalid.
-pub(in crate::cli) fn start(format: LogFormat) -> Result<(), Failure> {
-    let wanted = std::env::var(VARIABLE).ok().filter(|text| !text.trim().is_empty());
-    let wanted = wanted.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), normalise_levels);
-    let client = if QUIETER.contains(&wanted.trim()) { &wanted } else { CLIENT_FILTER };
-    let filter = EnvFilter::try_new(format!("{ATTEMPTS_FILTER},{client},{wanted}")).map_err(|error| {
-        Failure::new(
+/// Returns a [`CliError`] if `RUST_LOG` is invalid.
+pub(in crate::cli) fn start(format: LogFormat) -> Result<(), CliError> {
+    let directives = std::env::var(VARIABLE).ok().filter(|text| !text.trim().is_empty());
+    let directives = directives.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), normalise_levels);
+    let client = if QUIETER.contains(&directives.trim()) { &directives } else { CLIENT_FILTER };
+    let filter = EnvFilter::try_new(format!("{ATTEMPTS_FILTER},{client},{directives}")).map_err(|error| {
+        CliError::new(
             Code::Usage,
             format!("invalid {VARIABLE} ({error}): expected a filter such as info or nats_ring=debug"),
         )
@@ -69,7 +69,7 @@ pub(in crate::cli) fn start(format: LogFormat) -> Result<(), Failure> {
         LogFormat::Text => lines.try_init(),
         LogFormat::Json => lines.json().flatten_event(true).try_init(),
     };
-    started.map_err(|error| Failure::internal("cannot start logging", error))
+    started.map_err(|error| CliError::internal("cannot start logging", error))
 }
 
 #[cfg(test)]
@@ -78,13 +78,13 @@ mod tests {
 
     #[test]
     fn common_level_aliases_are_accepted() {
-        for (given, meant) in [
+        for (given, expected) in [
             ("warning", "warn"),
             ("Warning,nats_ring=VERBOSE", "warn,nats_ring=debug"),
             ("info,async_nats=off", "info,async_nats=off"),
             ("nats_ring::cli", "nats_ring::cli"),
         ] {
-            assert_eq!(normalise_levels(given), meant);
+            assert_eq!(normalise_levels(given), expected);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nkeys::KeyPair;
 
-use super::exit::{Code, Failure};
+use super::exit::{CliError, Code};
 use crate::config::{NatsConfig, NatsLogin};
 use crate::connect::{ConnectOptions, Credentials, Tls};
 use crate::host::text_file;
@@ -13,7 +13,7 @@ use crate::host::text_file;
 /// Minimum length of an NKey seed.
 const SEED_CHARS_MIN: usize = 50;
 
-pub(in crate::cli) fn connect_options(nats: &NatsConfig, wait: Duration) -> Result<ConnectOptions, Failure> {
+pub(in crate::cli) fn connect_options(nats: &NatsConfig, wait: Duration) -> Result<ConnectOptions, CliError> {
     let tls = Tls {
         required: false,
         first: nats.tls.first,
@@ -29,7 +29,7 @@ pub(in crate::cli) fn connect_options(nats: &NatsConfig, wait: Duration) -> Resu
     })
 }
 
-fn credentials(login: &NatsLogin) -> Result<Credentials, Failure> {
+fn credentials(login: &NatsLogin) -> Result<Credentials, CliError> {
     Ok(match login {
         NatsLogin::None => Credentials::None,
         NatsLogin::UserPassword { user, password } => {
@@ -41,15 +41,15 @@ fn credentials(login: &NatsLogin) -> Result<Credentials, Failure> {
     })
 }
 
-fn seed(file: &Path) -> Result<String, Failure> {
+fn seed(file: &Path) -> Result<String, CliError> {
     let text = text_file::read(file).map_err(|error| {
         let message = format!("cannot read NKey seed file '{}' ({error}): check --nats-nkey", file.display());
-        Failure::new(Code::Usage, message)
+        CliError::new(Code::Usage, message)
     })?;
     // The file may also contain comments and BEGIN/END marker lines.
     let line = text.lines().map(str::trim).find(|line| line.starts_with('S') && line.len() >= SEED_CHARS_MIN);
     // Validate here, because the NATS client reports a malformed seed as a rejection by the server.
     line.filter(|seed| KeyPair::from_seed(seed).is_ok()).map(str::to_owned).ok_or_else(|| {
-        Failure::new(Code::Usage, format!("file '{}' contains no valid NKey seed: check --nats-nkey", file.display()))
+        CliError::new(Code::Usage, format!("file '{}' contains no valid NKey seed: check --nats-nkey", file.display()))
     })
 }

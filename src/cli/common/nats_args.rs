@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::exit::Failure;
+use super::exit::CliError;
 use super::help_headings::NATS;
 use super::login;
 use crate::config::{NatsConfig, Settings};
@@ -77,8 +77,8 @@ impl NatsArgs {
     /// Builds connection options from these flags alone. `wait` is how long to wait for an unreachable server.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if a flag, the context or a referenced file is invalid.
-    pub(in crate::cli) fn connect_options(self, wait: Duration) -> Result<ConnectOptions, Failure> {
+    /// Returns a [`CliError`] if a flag, the context or a referenced file is invalid.
+    pub(in crate::cli) fn connect_options(self, wait: Duration) -> Result<ConnectOptions, CliError> {
         login::connect_options(&NatsConfig::new(self.settings())?, wait)
     }
 }
@@ -97,16 +97,16 @@ mod tests {
         nats: NatsArgs,
     }
 
-    fn options(arguments: &[&str]) -> Result<ConnectOptions, Failure> {
+    fn options(arguments: &[&str]) -> Result<ConnectOptions, CliError> {
         let arguments = ["any"].iter().chain(arguments);
         Any::try_parse_from(arguments).unwrap().nats.connect_options(Duration::from_secs(7))
     }
 
     #[test]
     fn flags_produce_connect_options() {
-        let made = options(&["--nats", "tls://a,b", "--nats-tls-first", "--nats-inbox-prefix", "_INBOX.me"]).unwrap();
-        assert_eq!((made.servers, made.wait), (vec!["tls://a".to_owned(), "b".to_owned()], Duration::from_secs(7)));
-        assert_eq!((made.tls.first, made.inbox_prefix.as_deref()), (true, Some("_INBOX.me")));
+        let parsed = options(&["--nats", "tls://a,b", "--nats-tls-first", "--nats-inbox-prefix", "_INBOX.me"]).unwrap();
+        assert_eq!((parsed.servers, parsed.wait), (vec!["tls://a".to_owned(), "b".to_owned()], Duration::from_secs(7)));
+        assert_eq!((parsed.tls.first, parsed.inbox_prefix.as_deref()), (true, Some("_INBOX.me")));
     }
 
     #[test]

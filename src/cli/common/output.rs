@@ -8,7 +8,7 @@ use anstyle::Style;
 use clap::ColorChoice;
 use serde::Serialize;
 
-use super::exit::Failure;
+use super::exit::CliError;
 use crate::admin::AdminError;
 
 /// Erases the terminal's current line.
@@ -17,13 +17,13 @@ const ERASE_LINE: &str = "\r\x1b[2K";
 /// Why a command stopped early.
 #[derive(Debug)]
 pub(in crate::cli) enum Stop {
-    Failed(Failure),
+    Failed(CliError),
     /// The reader of the output has closed the pipe.
     PipeClosed,
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
+impl From<CliError> for Stop {
+    fn from(failure: CliError) -> Self {
         Self::Failed(failure)
     }
 }
@@ -38,7 +38,7 @@ impl From<io::Error> for Stop {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::PipeClosed,
-            _ => Self::Failed(Failure::internal("cannot write the output", error)),
+            _ => Self::Failed(CliError::internal("cannot write the output", error)),
         }
     }
 }
@@ -90,18 +90,20 @@ impl Output {
     /// The process's standard output.
     pub(in crate::cli) fn stdout(json: bool, colour: ColorChoice) -> Self {
         let terminal = io::stdout().is_terminal();
-        let given = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let colour = match colour {
             ColorChoice::Always => true,
             ColorChoice::Never => false,
-            ColorChoice::Auto => terminal && !given("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb"),
+            ColorChoice::Auto => {
+                terminal && !is_set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb")
+            }
         };
-        Self::to(Box::new(io::stdout()), json, colour, terminal)
+        Self::new(Box::new(io::stdout()), json, colour, terminal)
     }
 
     /// Writes to any writer.
-    pub(in crate::cli) fn to(to: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
-        Self { writer: to, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
+    pub(in crate::cli) fn new(writer: Box<dyn Write>, json: bool, colour: bool, redraw: bool) -> Self {
+        Self { writer, json, colour: colour && !json, redraw: redraw && !json, drawn: String::new() }
     }
 
     /// Prints one line.
@@ -128,7 +130,7 @@ impl Output {
     /// One JSON document, on one line.
     pub(in crate::cli) fn document(&mut self, document: &impl Serialize) -> CommandResult {
         let text = serde_json::to_string(document)
-            .map_err(|error| Failure::internal("cannot encode the response as JSON", error))?;
+            .map_err(|error| CliError::internal("cannot encode the response as JSON", error))?;
         self.line(&text)
     }
 
@@ -256,7 +258,7 @@ pub(in crate::cli) mod tests {
 
         /// An output that writes here.
         pub(in crate::cli) fn output(&self, json: bool, colour: bool, redraw: bool) -> Output {
-            Output::to(Box::new(self.clone()), json, colour, redraw)
+            Output::new(Box::new(self.clone()), json, colour, redraw)
         }
     }
 
@@ -340,7 +342,7 @@ pub(in crate::cli) mod tests {
 
     #[test]
     fn a_closed_pipe_is_not_a_failure() {
-        let mut output = Output::to(Box::new(ClosedPipe), false, false, false);
+        let mut output = Output::new(Box::new(ClosedPipe), false, false, false);
         assert!(matches!(output.line("x"), Err(Stop::PipeClosed)));
         let full: Stop = io::Error::from(io::ErrorKind::StorageFull).into();
         assert!(matches!(full, Stop::Failed(_)));

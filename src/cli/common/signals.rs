@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
-use super::exit::Failure;
+use super::exit::CliError;
 
 /// Signals this soon after the last are ignored as duplicates, because a terminal and a wrapper process may both
 /// deliver the same one.
@@ -23,8 +23,8 @@ pub(in crate::cli) struct Signals {
 
 impl Signals {
     /// Installs the handlers. From then on, these signals no longer terminate the process.
-    pub(in crate::cli) fn listen() -> Result<Self, Failure> {
-        let open = |kind| signal(kind).map_err(|error| Failure::internal("cannot install signal handlers", error));
+    pub(in crate::cli) fn listen() -> Result<Self, CliError> {
+        let open = |kind| signal(kind).map_err(|error| CliError::internal("cannot install signal handlers", error));
         let hang_up = if ignores_hang_up() { None } else { Some(open(SignalKind::hangup())?) };
         let (interrupt, terminate) = (open(SignalKind::interrupt())?, open(SignalKind::terminate())?);
         Ok(Self { last: None, interrupt, terminate, hang_up })

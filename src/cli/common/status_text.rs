@@ -36,25 +36,25 @@ fn format_progress(copied: u64, total: Option<u64>, per_second: Option<u64>, rem
 }
 
 /// Summarises all syncs: `14 in progress: 34.1 MB of 80.0 MB, 12.0 MB/s, 4 s left`. Returns `None` if there are none.
-pub(in crate::cli) fn sync_summary(copies: &CopiesUnderWay) -> Option<String> {
-    let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *copies;
+pub(in crate::cli) fn sync_summary(syncs: &CopiesUnderWay) -> Option<String> {
+    let CopiesUnderWay { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *syncs;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
     // The size of a sync is unknown until it starts.
     let of =
-        if copies.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
+        if syncs.listed.iter().any(|copy| copy.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
     let details = || format!(": {}{of}", format_progress(copied_bytes, Some(total_bytes), rate, remaining_seconds));
     (learners > 0).then(|| format!("{learners} in progress{}", if total_bytes > 0 { details() } else { String::new() }))
 }
 
 /// `17: node-1 -> node-3  1.2 MB of 4.5 MB, …`.
-pub(super) fn sync_line(CopyStatus { partition, from, learner }: &CopyStatus) -> String {
+fn sync_line(CopyStatus { partition, from, learner }: &CopyStatus) -> String {
     format!("{partition}: {from} -> {}  {}", learner.node, progress(learner))
 }
 
 /// One line each for the first `listed_max` syncs, then a count of the rest.
-pub(in crate::cli) fn sync_lines(copies: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
-    let listed = copies.listed.iter().take(listed_max).map(sync_line);
-    let more = copies.learners.saturating_sub(copies.listed.len().min(listed_max));
+pub(in crate::cli) fn sync_lines(syncs: &CopiesUnderWay, listed_max: usize) -> Vec<String> {
+    let listed = syncs.listed.iter().take(listed_max).map(sync_line);
+    let more = syncs.learners.saturating_sub(syncs.listed.len().min(listed_max));
     listed.chain((more > 0 && listed_max > 0).then(|| format!("and {more} more"))).collect()
 }
 
@@ -122,7 +122,7 @@ fn bytes(count: u64) -> String {
 }
 
 /// Formats seconds, with one decimal below 10 s.
-pub(super) fn format_seconds(seconds: f64) -> String {
+fn format_seconds(seconds: f64) -> String {
     if seconds < 10.0 { format!("{seconds:.1} s") } else { format!("{seconds:.0} s") }
 }
 
@@ -155,15 +155,15 @@ mod tests {
 
     #[test]
     fn syncs_have_a_summary_and_a_bounded_list() {
-        let copies =
+        let syncs =
             CopiesUnderWay::of([copy(17, 1_200_000, Some(4_500_000)), copy(18, 0, None), copy(19, 0, None)], 64);
         assert_eq!(
-            sync_summary(&copies).unwrap(),
+            sync_summary(&syncs).unwrap(),
             "3 in progress: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left (started syncs only)"
         );
         let first = "17: node-1 -> node-3  1.2 MB of 4.5 MB, 900.0 kB/s, 3.6 s left";
-        assert_eq!(sync_lines(&copies, 2), [first, "18: node-1 -> node-3  not started", "and 1 more"]);
-        assert_eq!((sync_summary(&CopiesUnderWay::default()), sync_lines(&copies, 0)), (None, Vec::new()));
+        assert_eq!(sync_lines(&syncs, 2), [first, "18: node-1 -> node-3  not started", "and 1 more"]);
+        assert_eq!((sync_summary(&CopiesUnderWay::default()), sync_lines(&syncs, 0)), (None, Vec::new()));
     }
 
     #[test]

@@ -7,9 +7,9 @@ use serde_json::value::RawValue;
 
 use super::input::{parse_ttl, parse_value};
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
-use crate::cli::common::response::{field, is, shown};
+use crate::cli::common::response::{display_text, field, field_is};
 use crate::types::{ErrorCode, Executed};
 
 pub(in crate::cli) const GET_EXAMPLES: &str = "\
@@ -59,58 +59,59 @@ struct BatchResponseBody {
 pub(in crate::cli) async fn send_batch(
     client: &ClientArgs,
     commands: Vec<serde_json::Value>,
-) -> Result<Vec<Box<RawValue>>, Failure> {
-    let answer = client.request("batch", json!({ "commands": commands }).to_string()).await?;
-    let answers: BatchResponseBody =
-        serde_json::from_str(answer.get()).map_err(|error| Failure::internal("unexpected response format", error))?;
-    Ok(answers.answers)
+) -> Result<Vec<Box<RawValue>>, CliError> {
+    let response = client.request("batch", json!({ "commands": commands }).to_string()).await?;
+    let body: BatchResponseBody = serde_json::from_str(response.get())
+        .map_err(|error| CliError::internal("unexpected response format", error))?;
+    Ok(body.answers)
 }
 
 /// Prints each response, and fails if any of them is an error.
 fn show(
     output: &mut Output,
     keys: &[&str],
-    answers: &[Box<RawValue>],
-    line: impl Fn(&str, &RawValue) -> Result<Option<String>, Failure>,
+    responses: &[Box<RawValue>],
+    line: impl Fn(&str, &RawValue) -> Result<Option<String>, CliError>,
 ) -> CommandResult {
-    for (key, answer) in keys.iter().zip(answers) {
+    for (key, response) in keys.iter().zip(responses) {
         if output.json {
-            output.line(answer.get())?;
-        } else if field(answer, "error")?.is_none()
-            && let Some(line) = line(key, answer)?
+            output.line(response.get())?;
+        } else if field(response, "error")?.is_none()
+            && let Some(line) = line(key, response)?
         {
             output.value(&line)?;
         }
     }
-    batch_failure(keys, answers)?.map_or(Ok(()), |failure| Err(failure.into()))
+    batch_failure(keys, responses)?.map_or(Ok(()), |failure| Err(failure.into()))
 }
 
 /// The error to exit with. An unknown outcome takes precedence, because scripts retry after [`Code::TryAgain`].
-fn batch_failure(keys: &[&str], answers: &[Box<RawValue>]) -> Result<Option<Failure>, Failure> {
+fn batch_failure(keys: &[&str], responses: &[Box<RawValue>]) -> Result<Option<CliError>, CliError> {
     let mut first = None;
-    for (key, answer) in keys.iter().zip(answers) {
-        let Some(error) = field(answer, "error")? else { continue };
-        let text = |name| field(error, name).map(|value| value.map(shown).unwrap_or_default());
+    for (key, response) in keys.iter().zip(responses) {
+        let Some(error) = field(response, "error")? else { continue };
+        let text = |name| field(error, name).map(|value| value.map(display_text).unwrap_or_default());
         let message = format!("some keys failed, including '{}': {}", printable(key), text("message")?);
         let executed = ErrorCode::named(&text("code")?).map_or(Executed::Perhaps, ErrorCode::executed);
         if matches!(executed, Executed::Perhaps | Executed::Before) {
-            return Ok(Some(Failure::new(Code::Unknown, message)));
+            return Ok(Some(CliError::new(Code::Unknown, message)));
         }
-        first.get_or_insert(Failure::new(Code::TryAgain, message));
+        first.get_or_insert(CliError::new(Code::TryAgain, message));
     }
     Ok(first)
 }
 
 pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
     let commands = keys.iter().map(|key| json!({ "command": "get", "key": key })).collect();
-    let answers = send_batch(&client, commands).await?;
+    let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    show(&mut client.output(), &keys, &answers, |key, answer| {
-        Ok(field(answer, "value")?.map(|value| format!("{key}\t{}", shown(value))))
+    show(&mut client.output(), &keys, &responses, |key, response| {
+        Ok(field(response, "value")?.map(|value| format!("{key}\t{}", display_text(value))))
     })?;
-    let missing = keys.iter().zip(&answers).find(|(_, answer)| is(answer, "found", "false").unwrap_or(false));
+    let missing =
+        keys.iter().zip(&responses).find(|(_, response)| field_is(response, "found", "false").unwrap_or(false));
     match missing {
-        Some((key, _)) => Err(Failure::new(Code::NotFound, format!("key '{}' not found", printable(key))).into()),
+        Some((key, _)) => Err(CliError::new(Code::NotFound, format!("key '{}' not found", printable(key))).into()),
         None => Ok(()),
     }
 }
@@ -118,7 +119,7 @@ pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> 
 pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> CommandResult {
     let (pairs, rest) = pairs.as_chunks::<2>();
     if let [key] = rest {
-        return Err(Failure::new(
+        return Err(CliError::new(
             Code::Usage,
             format!("key '{}' has no value: expected KEY VALUE pairs", printable(key)),
         )
@@ -129,17 +130,17 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
         let value = parse_value(value, std::io::empty(), false)?;
         commands.push(json!({ "command": "set", "key": key, "value": value, "ttl": ttl.map(|ttl| ttl.as_secs_f64()) }));
     }
-    let answers = send_batch(&client, commands).await?;
+    let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();
-    show(&mut client.output(), &keys, &answers, |key, _| Ok(Some(format!("stored '{key}'"))))
+    show(&mut client.output(), &keys, &responses, |key, _| Ok(Some(format!("stored '{key}'"))))
 }
 
 pub(in crate::cli) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) -> CommandResult {
     let commands = keys.iter().map(|key| json!({ "command": "delete", "key": key })).collect();
-    let answers = send_batch(&client, commands).await?;
+    let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    show(&mut client.output(), &keys, &answers, |key, answer| {
-        let deleted = is(answer, "deleted", "true")?;
+    show(&mut client.output(), &keys, &responses, |key, response| {
+        let deleted = field_is(response, "deleted", "true")?;
         Ok(Some(if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") }))
     })
 }
@@ -152,9 +153,9 @@ mod tests {
     #[test]
     fn an_unknown_outcome_of_any_key_decides_the_exit_code() {
         let exit_code = |codes: [Option<&str>; 2]| {
-            let answer = |code: Option<&str>| code.map_or(json!({}), |code| json!({"error": {"code": code}}));
-            let answers = codes.map(|code| serde_json::value::to_raw_value(&answer(code)).unwrap());
-            batch_failure(&["a", "b"], &answers).unwrap().map(|failure| failure.code)
+            let response = |code: Option<&str>| code.map_or(json!({}), |code| json!({"error": {"code": code}}));
+            let responses = codes.map(|code| serde_json::value::to_raw_value(&response(code)).unwrap());
+            batch_failure(&["a", "b"], &responses).unwrap().map(|failure| failure.code)
         };
         assert_eq!(exit_code([None, None]), None);
         assert_eq!(exit_code([None, Some("unavailable")]), Some(Code::TryAgain));

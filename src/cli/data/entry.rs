@@ -13,9 +13,9 @@ use super::entry_args::{self, Shorthand};
 use super::input::parse_value;
 use crate::cache::table::{Spec, Takes};
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, printable};
-use crate::cli::common::response::{decoded, field, is, optional_field, shown};
+use crate::cli::common::response::{decode_base64, display_text, field, field_is, optional_field};
 use crate::types::{Consistency, Decimal};
 
 /// Fields that are shown first, in this order. All others follow.
@@ -97,7 +97,7 @@ impl FromArgMatches for EntryCommand {
         let (spec, shorthand) = entry_args::find(name).ok_or_else(missing)?;
         // Arguments that the command does not define are read as absent.
         let text = |name: &str| given.try_get_one::<String>(name).ok().flatten().cloned();
-        let span = |name: &str| given.try_get_one::<Duration>(name).ok().flatten().copied();
+        let duration = |name: &str| given.try_get_one::<Duration>(name).ok().flatten().copied();
         let is_set = |name: &str| given.try_get_one::<bool>(name).ok().flatten().copied().unwrap_or(false);
         let default_by = (shorthand == Some(Shorthand::Decr)).then(|| Decimal::from(-1));
         Ok(Self {
@@ -107,9 +107,9 @@ impl FromArgMatches for EntryCommand {
             value: text("value"),
             must_be_json: is_set("value-json"),
             by: given.try_get_one::<Decimal>("by").ok().flatten().copied().or(default_by),
-            ttl: span("ttl").or(span("expiry")),
-            new_ttl: span("new-ttl"),
-            refresh: span("refresh"),
+            ttl: duration("ttl").or(duration("expiry")),
+            new_ttl: duration("new-ttl"),
+            refresh: duration("refresh"),
             if_version: text("if-version"),
             if_absent: is_set("if-absent"),
             tags: given.try_get_many::<String>("tag").ok().flatten().into_iter().flatten().cloned().collect(),
@@ -141,77 +141,78 @@ pub(in crate::cli) async fn run(args: EntryCommand) -> CommandResult {
         tags: &args.tags,
         value,
     };
-    let answer = args.client.request(args.spec.name, serde_json::to_string(&body).map_err(encode_failure)?).await?;
-    show(&args, &answer, &mut output)
+    let response = args.client.request(args.spec.name, serde_json::to_string(&body).map_err(encode_failure)?).await?;
+    show(&args, &response, &mut output)
 }
 
-fn encode_failure(error: serde_json::Error) -> Failure {
-    Failure::internal("cannot encode the request", error)
+fn encode_failure(error: serde_json::Error) -> CliError {
+    CliError::internal("cannot encode the request", error)
 }
 
 /// Prints a response according to the fields that it contains.
-fn show(args: &EntryCommand, answer: &RawValue, output: &mut Output) -> CommandResult {
+fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> CommandResult {
     let key = printable(&args.key);
     let absent = ["found", "exists", "touched", "persisted"];
-    let is_absent =
-        absent.iter().try_fold(false, |so_far, name| Ok::<_, Failure>(so_far || is(answer, name, "false")?))?;
+    let is_absent = absent
+        .iter()
+        .try_fold(false, |so_far, name| Ok::<_, CliError>(so_far || field_is(response, name, "false")?))?;
     // A command that stores a value succeeds without a previous entry.
     let is_absent = is_absent && args.spec.takes != Takes::Value;
     if output.json {
-        output.line(answer.get())?;
+        output.line(response.get())?;
     }
-    if let Some(seconds) = field(answer, "stale")?.filter(|_| !output.json) {
-        eprintln!("nats-ring: read from a replica: the value may be up to {} s stale", shown(seconds));
+    if let Some(seconds) = field(response, "stale")?.filter(|_| !output.json) {
+        eprintln!("nats-ring: read from a replica: the value may be up to {} s stale", display_text(seconds));
     }
-    if let Some(permit) = field(answer, "permit")? {
-        let seconds = field(answer, "permit_seconds")?.and_then(|seconds| shown(seconds).parse::<f64>().ok());
-        let (permit, seconds) = (shown(permit), seconds.unwrap_or_default());
-        let yours =
+    if let Some(permit) = field(response, "permit")? {
+        let seconds = field(response, "permit_seconds")?.and_then(|seconds| display_text(seconds).parse::<f64>().ok());
+        let (permit, seconds) = (display_text(permit), seconds.unwrap_or_default());
+        let permit_hint =
             format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
-        if field(answer, "version")?.is_none() {
-            return Err(Failure::new(Code::NotFound, format!("key '{key}' not found; {yours}")).into());
+        if field(response, "version")?.is_none() {
+            return Err(CliError::new(Code::NotFound, format!("key '{key}' not found; {permit_hint}")).into());
         }
-        eprintln!("nats-ring: key '{key}' expires soon; {yours} --ttl DURATION (repeat any --tag)");
+        eprintln!("nats-ring: key '{key}' expires soon; {permit_hint} --ttl DURATION (repeat any --tag)");
     }
     if is_absent {
-        return Err(Failure::new(Code::NotFound, format!("key '{key}' not found")).into());
+        return Err(CliError::new(Code::NotFound, format!("key '{key}' not found")).into());
     }
     if output.json {
         return Ok(());
     }
     if args.shorthand == Some(Shorthand::Ttl) {
-        return output.line(&remaining(optional_field(answer, "ttl")?));
+        return output.line(&remaining(optional_field(response, "ttl")?));
     }
-    match field(answer, "value")? {
-        Some(value) if is(answer, "encoding", "\"base64\"")? => return output.bytes(&decoded(value)?),
-        Some(value) => return output.value(&shown(value)),
+    match field(response, "value")? {
+        Some(value) if field_is(response, "encoding", "\"base64\"")? => return output.bytes(&decode_base64(value)?),
+        Some(value) => return output.value(&display_text(value)),
         None => {}
     }
-    if is(answer, "success", "true")? {
-        return output.line(&format!("stored '{key}'{}", node_and_version(answer)?));
+    if field_is(response, "success", "true")? {
+        return output.line(&format!("stored '{key}'{}", node_and_version(response)?));
     }
     for (name, done) in
         [("deleted", "deleted"), ("evicted", "evicted"), ("touched", "touched"), ("persisted", "persisted")]
     {
-        if is(answer, name, "true")? {
+        if field_is(response, name, "true")? {
             return output.line(&format!("{done} '{key}'"));
         }
     }
-    if is(answer, "exists", "true")? {
+    if field_is(response, "exists", "true")? {
         return output.line(&format!("'{key}' exists"));
     }
-    if is(answer, "evicted", "false")? {
+    if field_is(response, "evicted", "false")? {
         return output.line(&format!("'{key}' was not in the cache"));
     }
-    if is(answer, "deleted", "false")? {
+    if field_is(response, "deleted", "false")? {
         return output.line(&format!("'{key}' did not exist"));
     }
     if args.spec.takes == Takes::Value {
         // There was no previous entry to print.
         return Ok(());
     }
-    let fields: Map<String, Value> = serde_json::from_str(answer.get())
-        .map_err(|error| Failure::internal("the response is not a JSON object", error))?;
+    let fields: Map<String, Value> = serde_json::from_str(response.get())
+        .map_err(|error| CliError::internal("the response is not a JSON object", error))?;
     output.table(&details(&fields))
 }
 
@@ -221,11 +222,11 @@ fn remaining(ttl_seconds: Option<f64>) -> String {
 }
 
 /// ` at node-1 version 4.17`.
-fn node_and_version(answer: &RawValue) -> Result<String, Failure> {
+fn node_and_version(response: &RawValue) -> Result<String, CliError> {
     let mut text = String::new();
     for (word, name) in [("at", "node"), ("version", "version")] {
-        if let Some(value) = field(answer, name)? {
-            text.push_str(&format!(" {word} {}", shown(value)));
+        if let Some(value) = field(response, name)? {
+            text.push_str(&format!(" {word} {}", display_text(value)));
         }
     }
     Ok(text)
@@ -256,8 +257,8 @@ mod tests {
 
     #[test]
     fn the_remaining_ttl_is_rounded_up_to_whole_seconds() {
-        let shown = [Some(59.001), Some(60.0), Some(0.0), Some(315_360_000.0), None].map(remaining);
-        assert_eq!(shown, ["60", "60", "1", "315360000", "none"]);
+        let texts = [Some(59.001), Some(60.0), Some(0.0), Some(315_360_000.0), None].map(remaining);
+        assert_eq!(texts, ["60", "60", "1", "315360000", "none"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::value::{RawValue, to_raw_value};
 
 use crate::cache::MAX_TTL_SECONDS;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 
 /// Exceeds any server's `max_payload`, and only bounds memory use.
 const STDIN_MAX_BYTES: u64 = 64 * 1024 * 1024;
@@ -30,7 +30,7 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
-pub(super) fn parse_value(given: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, Failure> {
+pub(super) fn parse_value(given: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, CliError> {
     let text = if given == "-" { read_stdin(stdin)? } else { given.to_owned() };
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let error = match serde_json::from_str(text) {
@@ -38,7 +38,7 @@ pub(super) fn parse_value(given: &str, stdin: impl Read, must_be_json: bool) -> 
         Err(error) => error,
     };
     if must_be_json {
-        return Err(Failure::new(
+        return Err(CliError::new(
             Code::Usage,
             format!("the value is not valid JSON ({error}): correct it or omit --value-json"),
         ));
@@ -46,12 +46,12 @@ pub(super) fn parse_value(given: &str, stdin: impl Read, must_be_json: bool) -> 
     if text.trim_start().starts_with(['{', '[']) {
         eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
     }
-    to_raw_value(text).map_err(|error| Failure::internal("cannot encode the value", error))
+    to_raw_value(text).map_err(|error| CliError::internal("cannot encode the value", error))
 }
 
 /// Reads all of stdin and removes one trailing newline.
-fn read_stdin(stdin: impl Read) -> Result<String, Failure> {
-    let unreadable = |why: String| Failure::new(Code::Usage, format!("cannot read the value from stdin: {why}"));
+fn read_stdin(stdin: impl Read) -> Result<String, CliError> {
+    let unreadable = |why: String| CliError::new(Code::Usage, format!("cannot read the value from stdin: {why}"));
     let mut bytes = Vec::new();
     let read = stdin.take(STDIN_MAX_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
     if u64::try_from(read).is_ok_and(|read| read == STDIN_MAX_BYTES) {
@@ -102,8 +102,8 @@ mod tests {
         assert_eq!(value_of("-", "two\n\n"), "\"two\\n\"");
         assert_eq!(value_of("-", "[1,\n2]\n"), "[1,\n2]");
         for (bytes, names) in [(&b"\xff"[..], "UTF-8"), (b"\xff\xfe1\0", "UTF-16")] {
-            let refused = parse_value("-", bytes, false).unwrap_err();
-            assert!(refused.code == Code::Usage && refused.message.contains(names), "{refused}");
+            let error = parse_value("-", bytes, false).unwrap_err();
+            assert!(error.code == Code::Usage && error.message.contains(names), "{error}");
         }
     }
 

@@ -7,9 +7,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Table, TableCell, truncated_line};
-use crate::cli::common::response::{field, optional_field, shown};
+use crate::cli::common::response::{display_text, field, optional_field};
 
 pub(in crate::cli) const KEYS_EXAMPLES: &str = "\
 Prints one key per line, in no particular order. A key that exists throughout the listing appears
@@ -55,7 +55,7 @@ struct SelectionArgs {
 #[derive(Args)]
 pub(in crate::cli) struct ListKeysArgs {
     #[command(flatten)]
-    of: SelectionArgs,
+    selection: SelectionArgs,
     /// Maximum number of keys [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
@@ -66,7 +66,7 @@ pub(in crate::cli) struct ListKeysArgs {
 #[derive(Args)]
 pub(in crate::cli) struct CountArgs {
     #[command(flatten)]
-    of: SelectionArgs,
+    selection: SelectionArgs,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -74,7 +74,7 @@ pub(in crate::cli) struct CountArgs {
 #[derive(Args)]
 pub(in crate::cli) struct InvalidateArgs {
     #[command(flatten)]
-    of: SelectionArgs,
+    selection: SelectionArgs,
     /// Select all keys
     #[arg(long, conflicts_with_all = ["prefix", "tag"])]
     all: bool,
@@ -119,22 +119,23 @@ pub(in crate::cli) async fn top(TopArgs { limit, client }: TopArgs) -> CommandRe
     output.table(&table)
 }
 
-pub(in crate::cli) async fn keys(ListKeysArgs { of, limit, client }: ListKeysArgs) -> CommandResult {
+pub(in crate::cli) async fn keys(ListKeysArgs { selection, limit, client }: ListKeysArgs) -> CommandResult {
     let mut output = client.output();
-    let (mut left, mut cursor) = (limit.unwrap_or(usize::MAX), None);
-    while left > 0 {
-        let body = json!({ "prefix": of.prefix, "tag": of.tag, "limit": left.min(10_000), "cursor": cursor });
+    let (mut remaining, mut cursor) = (limit.unwrap_or(usize::MAX), None);
+    while remaining > 0 {
+        let page_size = remaining.min(10_000);
+        let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "limit": page_size, "cursor": cursor });
         let page = client.request("keys", body.to_string()).await?;
         let keys = optional_field::<Vec<String>>(&page, "keys")?.unwrap_or_default();
-        left = left.saturating_sub(keys.len());
+        remaining = remaining.saturating_sub(keys.len());
         for key in keys {
             if output.json { output.document(&key)? } else { output.value(&key)? }
         }
         cursor = optional_field::<String>(&page, "cursor")?;
         // Show progress only if stdout is redirected; on a terminal the keys themselves show progress.
         if io::stderr().is_terminal() && !io::stdout().is_terminal() {
-            let end = if cursor.is_none() || left == 0 { "\n" } else { "" };
-            let _ = write!(io::stderr(), "\r{} keys{end}", limit.unwrap_or(usize::MAX) - left);
+            let end = if cursor.is_none() || remaining == 0 { "\n" } else { "" };
+            let _ = write!(io::stderr(), "\r{} keys{end}", limit.unwrap_or(usize::MAX) - remaining);
         }
         if cursor.is_none() {
             break;
@@ -143,27 +144,31 @@ pub(in crate::cli) async fn keys(ListKeysArgs { of, limit, client }: ListKeysArg
     Ok(())
 }
 
-pub(in crate::cli) async fn count(CountArgs { of, client }: CountArgs) -> CommandResult {
+pub(in crate::cli) async fn count(CountArgs { selection, client }: CountArgs) -> CommandResult {
     let mut output = client.output();
-    let response = client.request("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
+    let response =
+        client.request("count", json!({ "prefix": selection.prefix, "tag": selection.tag }).to_string()).await?;
     match field(&response, "count")? {
         Some(count) if !output.json => output.line(count.get()),
         _ => output.line(response.get()),
     }
 }
 
-pub(in crate::cli) async fn invalidate(InvalidateArgs { of, all, dry_run, client }: InvalidateArgs) -> CommandResult {
-    if !all && of.prefix.is_none() && of.tag.is_none() {
-        return Err(Failure::new(Code::Usage, "no keys selected: use --prefix, --tag or --all".to_owned()).into());
+pub(in crate::cli) async fn invalidate(
+    InvalidateArgs { selection, all, dry_run, client }: InvalidateArgs,
+) -> CommandResult {
+    if !all && selection.prefix.is_none() && selection.tag.is_none() {
+        return Err(CliError::new(Code::Usage, "no keys selected: use --prefix, --tag or --all".to_owned()).into());
     }
     let mut output = client.output();
     if dry_run {
-        let response = client.request("count", json!({ "prefix": of.prefix, "tag": of.tag }).to_string()).await?;
-        let count = field(&response, "count")?.map_or_else(|| "?".to_owned(), shown);
+        let response =
+            client.request("count", json!({ "prefix": selection.prefix, "tag": selection.tag }).to_string()).await?;
+        let count = field(&response, "count")?.map_or_else(|| "?".to_owned(), display_text);
         let text = format!("would invalidate {count} {}", if count == "1" { "key" } else { "keys" });
         return output.line(if output.json { response.get() } else { &text });
     }
-    let body = json!({ "prefix": of.prefix, "tag": of.tag, "all": all });
+    let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "all": all });
     let response = client.request("invalidate", body.to_string()).await?;
     if output.json { output.line(response.get()) } else { output.line("invalidated") }
 }

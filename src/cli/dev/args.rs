@@ -80,7 +80,7 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "DIR")]
     pub(super) logs: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) at: DevRingArgs,
+    pub(super) target: DevRingArgs,
     /// Replicas per partition, 1 to 7, limited by the number of nodes (new rings only)
     #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
     replicas: Option<Factor>,
@@ -129,7 +129,7 @@ pub(super) enum DevCommand {
         /// Node name [default: the next free node-N]
         name: Option<String>,
         #[command(flatten)]
-        how: ControlArgs,
+        control: ControlArgs,
     },
     /// Drain a node (SIGTERM) and wait until it exits
     Stop(NodeTargetArgs),
@@ -153,7 +153,7 @@ pub(super) struct NodeTargetArgs {
     /// Node name
     pub(super) node: String,
     #[command(flatten)]
-    pub(super) how: ControlArgs,
+    pub(super) control: ControlArgs,
 }
 
 #[derive(Args)]
@@ -162,7 +162,7 @@ pub(super) struct ControlArgs {
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) at: DevRingArgs,
+    pub(super) target: DevRingArgs,
 }
 
 /// `nats-ring demo`.

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 use crate::types::{BootClock, Clock};
 
 /// Time allowed for processes to exit after SIGTERM; `KILL_TIMEOUT` is the same for SIGKILL. Both waits must be
@@ -32,11 +32,11 @@ pub(super) struct CleanupProcess {
 
 impl CleanupProcess {
     /// Starts the helper in its own process group, so that Ctrl-C does not reach it.
-    pub(super) fn start(program: &Path) -> Result<Self, Failure> {
+    pub(super) fn start(program: &Path) -> Result<Self, CliError> {
         let mut command = Command::new(program);
         command.args(["dev", "keeper"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.process_group(0).spawn();
-        let process = process.map_err(|error| Failure::internal("cannot start the cleanup process", error))?;
+        let process = process.map_err(|error| CliError::internal("cannot start the cleanup process", error))?;
         Ok(Self { process })
     }
 

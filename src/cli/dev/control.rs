@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::args::{ControlArgs, DevRingArgs};
 use super::protocol::{self, ControlCommand};
 use super::status;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::login;
 use crate::cli::common::nats_args::NatsArgs;
 use crate::config::{Config, Settings};
@@ -45,10 +45,10 @@ pub(super) struct Control {
 
 impl Control {
     /// Subscribes to this ring's commands. Fails if another `dev` already serves them.
-    pub(super) async fn open(connection: Connection, ring: &str) -> Result<Self, Failure> {
+    pub(super) async fn open(connection: Connection, ring: &str) -> Result<Self, CliError> {
         let bus = NatsBus::new(connection);
         let fail = |error: &dyn std::fmt::Display| {
-            Failure::new(Code::Nats, format!("cannot subscribe to dev commands: {error}"))
+            CliError::new(Code::Nats, format!("cannot subscribe to dev commands: {error}"))
         };
         let probe = bus.request(&topic(ring, "status"), Vec::new(), Bytes::new(), CONNECT_TIMEOUT).await;
         if probe.is_ok() {
@@ -56,7 +56,7 @@ impl Control {
                 "'nats-ring dev' is already running for ring '{ring}' on this NATS: use that one, or choose another \
                  ring name with --platform"
             );
-            return Err(Failure::new(Code::NameLive, message));
+            return Err(CliError::new(Code::NameLive, message));
         }
         let requests = bus.subscribe(&topic(ring, "*"), None, REQUESTS_MAX).await.map_err(|error| fail(&error))?;
         bus.flush().await.map_err(|error| fail(&error))?;
@@ -70,9 +70,9 @@ impl Control {
         ControlRequest { command: ControlCommand::parse(word, &message.payload), reply: message.reply }
     }
 
-    pub(super) async fn respond(&self, reply: Option<String>, answer: &Value) {
+    pub(super) async fn respond(&self, reply: Option<String>, response: &Value) {
         let Some(subject) = reply else { return };
-        let payload = Bytes::from(answer.to_string());
+        let payload = Bytes::from(response.to_string());
         // If publishing fails, the client times out and can retry.
         let _ = self.bus.publish(Message { subject, payload, ..Message::default() }).await;
     }
@@ -89,35 +89,36 @@ struct FromEnvironment {
     nats: NatsArgs,
 }
 
-fn credentials() -> Result<Settings, Failure> {
+fn credentials() -> Result<Settings, CliError> {
     let read = FromEnvironment::try_parse_from(["nats-ring"]);
-    let nats = read.map_err(|error| Failure::internal("invalid NATS settings in the environment", error))?.nats;
+    let nats = read.map_err(|error| CliError::internal("invalid NATS settings in the environment", error))?.nats;
     // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
     // else.
     Ok(Settings { nats: None, context: None, ..nats.settings() })
 }
 
 /// Validates and returns the ring name and the options for connecting to an existing NATS deployment.
-pub(super) fn target(at: &DevRingArgs) -> Result<(String, ConnectOptions), Failure> {
+pub(super) fn target(args: &DevRingArgs) -> Result<(String, ConnectOptions), CliError> {
     let from_environment = credentials()?;
-    let config = Config::new(Settings { nats: at.nats.clone(), platform: at.platform.clone(), ..from_environment })?;
+    let config =
+        Config::new(Settings { nats: args.nats.clone(), platform: args.platform.clone(), ..from_environment })?;
     Ok((config.platform.as_str().to_owned(), login::connect_options(&config.nats, config.wait)?))
 }
 
 /// Client side: sends one command and prints the response.
 pub(super) async fn send_command(
     command: &ControlCommand,
-    how: &ControlArgs,
+    args: &ControlArgs,
     out: &mut impl Write,
-) -> Result<(), Failure> {
-    let (ring, options) = target(&how.at)?;
+) -> Result<(), CliError> {
+    let (ring, options) = target(&args.target)?;
     let servers = options.servers_without_users();
     let absent = |why: &str| {
         let message = format!(
             "cannot reach 'nats-ring dev' for ring '{ring}' at {servers} ({why}): start it, or pass the --nats and \
              --platform values that it printed"
         );
-        Failure::new(Code::Nats, message)
+        CliError::new(Code::Nats, message)
     };
     let connection = Connection::open(&ConnectOptions { wait: CONNECT_TIMEOUT, ..options }).await;
     let connection = connection.map_err(|error| match error {
@@ -129,7 +130,7 @@ pub(super) async fn send_command(
         bus.request(&topic(&ring, command.name()), Vec::new(), command.body().into(), RESPONSE_TIMEOUT).await;
     let response = response.map_err(|error| match error {
         RequestError::NoResponders(_) => absent("no responders"),
-        RequestError::Timeout(..) => Failure::new(
+        RequestError::Timeout(..) => CliError::new(
             Code::Unknown,
             format!(
                 "'dev' did not respond within {RESPONSE_TIMEOUT:?}; the command may have run: check with 'dev status'"
@@ -138,12 +139,12 @@ pub(super) async fn send_command(
         RequestError::NotSent(error) => absent(&error.to_string()),
     })?;
     let response: Value = serde_json::from_slice(&response.payload)
-        .map_err(|error| Failure::internal("cannot parse the response from 'dev'", error))?;
-    print(&response, how.json, out)
+        .map_err(|error| CliError::internal("cannot parse the response from 'dev'", error))?;
+    print(&response, args.json, out)
 }
 
 /// Prints a response. An error response is printed only with `--json`, and always determines the exit code.
-fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), Failure> {
+fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), CliError> {
     let error = protocol::error_of(response);
     let text = if json {
         format!("{response}\n")
@@ -155,7 +156,7 @@ fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), Failu
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         // A closed pipe (`| head`) is not an error.
         Err(error) if error.kind() != BrokenPipe => {
-            return Err(Failure::internal("cannot print the response", error));
+            return Err(CliError::internal("cannot print the response", error));
         }
         _ => {}
     }
@@ -167,5 +168,5 @@ fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), Failu
         "timeout" => Code::Unknown,
         _ => Code::Internal,
     };
-    Err(Failure::new(code, message))
+    Err(CliError::new(code, message))
 }

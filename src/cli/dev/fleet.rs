@@ -60,36 +60,36 @@ pub(super) struct Fleet {
     pub(super) members: Vec<DevNode>,
     zones: usize,
     http_from: u16,
-    recipe: LaunchConfig,
+    launch: LaunchConfig,
     logs: PathBuf,
     http: NodeHttpClient,
     event_sender: mpsc::Sender<NodeEvent>,
     events: mpsc::Receiver<NodeEvent>,
-    keeper: CleanupProcess,
+    cleanup: CleanupProcess,
 }
 
 /// Settings shared by all nodes.
 pub(super) struct FleetConfig {
-    pub(super) recipe: LaunchConfig,
+    pub(super) launch: LaunchConfig,
     pub(super) zones: usize,
     pub(super) http_from: u16,
     pub(super) logs: PathBuf,
 }
 
 impl Fleet {
-    pub(super) fn new(config: FleetConfig, keeper: CleanupProcess) -> Self {
-        let FleetConfig { recipe, zones, http_from, logs } = config;
+    pub(super) fn new(config: FleetConfig, cleanup: CleanupProcess) -> Self {
+        let FleetConfig { launch, zones, http_from, logs } = config;
         let (event_sender, events) = mpsc::channel(EVENTS_MAX);
         Self {
             members: Vec::new(),
             zones,
             http_from,
-            recipe,
+            launch,
             logs,
             http: NodeHttpClient::new(POLL_TIMEOUT),
             event_sender,
             events,
-            keeper,
+            cleanup,
         }
     }
 
@@ -105,52 +105,52 @@ impl Fleet {
         }
         let log = self.logs.join(format!("{name}.log"));
         self.members.push(DevNode::new(name, self.next_zone(), self.next_port(), log));
-        let at = self.members.len() - 1;
-        let begun = self.spawn_node(at);
-        if begun.is_err() {
+        let index = self.members.len() - 1;
+        let spawned = self.spawn_node(index);
+        if spawned.is_err() {
             self.members.pop();
         }
-        begun.map(|line| (at, line))
+        spawned.map(|line| (index, line))
     }
 
     /// Sends SIGTERM, which drains the node, and SIGCONT in case it is frozen.
-    pub(super) fn stop(&mut self, at: usize) -> Result<String, FleetError> {
-        self.signal(at, &[Signal::TERM, Signal::CONT])?;
-        let member = &mut self.members[at];
+    pub(super) fn stop(&mut self, index: usize) -> Result<String, FleetError> {
+        self.signal(index, &[Signal::TERM, Signal::CONT])?;
+        let member = &mut self.members[index];
         member.on_stop_requested(true);
         Ok(format!("{} stopping (SIGTERM): handing off its partitions", member.name))
     }
 
     /// Sends SIGKILL.
-    pub(super) fn kill(&mut self, at: usize) -> Result<String, FleetError> {
-        self.signal(at, &[Signal::KILL])?;
-        let member = &mut self.members[at];
+    pub(super) fn kill(&mut self, index: usize) -> Result<String, FleetError> {
+        self.signal(index, &[Signal::KILL])?;
+        let member = &mut self.members[index];
         member.on_stop_requested(false);
         Ok(format!("{} killed (kill -9): other nodes take over when its lease expires", member.name))
     }
 
     /// Starts the node again, stopping it first if it is running.
-    pub(super) fn restart(&mut self, at: usize) -> Result<String, FleetError> {
-        if self.members[at].process.is_none() {
-            return self.spawn_node(at);
+    pub(super) fn restart(&mut self, index: usize) -> Result<String, FleetError> {
+        if self.members[index].process.is_none() {
+            return self.spawn_node(index);
         }
-        let line = self.stop(at)?;
-        self.members[at].restart_pending = true;
+        let line = self.stop(index)?;
+        self.members[index].restart_pending = true;
         Ok(line)
     }
 
     /// Sends SIGSTOP.
-    pub(super) fn freeze(&mut self, at: usize) -> Result<String, FleetError> {
-        self.signal(at, &[Signal::STOP])?;
-        let member = &mut self.members[at];
+    pub(super) fn freeze(&mut self, index: usize) -> Result<String, FleetError> {
+        self.signal(index, &[Signal::STOP])?;
+        let member = &mut self.members[index];
         member.state = DevNodeState::Frozen;
         Ok(format!("{} frozen (SIGSTOP)", member.name))
     }
 
     /// Sends SIGCONT.
-    pub(super) fn thaw(&mut self, at: usize) -> Result<String, FleetError> {
-        self.signal(at, &[Signal::CONT])?;
-        let member = &mut self.members[at];
+    pub(super) fn thaw(&mut self, index: usize) -> Result<String, FleetError> {
+        self.signal(index, &[Signal::CONT])?;
+        let member = &mut self.members[index];
         if member.state == DevNodeState::Frozen {
             // The next successful poll sets the actual state.
             member.state = DevNodeState::Unresponsive;
@@ -165,15 +165,15 @@ impl Fleet {
         })
     }
 
-    fn signal(&self, at: usize, signals: &[Signal]) -> Result<(), FleetError> {
-        let member = &self.members[at];
+    fn signal(&self, index: usize, signals: &[Signal]) -> Result<(), FleetError> {
+        let member = &self.members[index];
         let process = member.process.as_ref().ok_or_else(|| FleetError::NotRunning(member.name.clone()))?;
         signals.iter().for_each(|signal| process.signal(*signal));
         Ok(())
     }
 
-    fn spawn_node(&mut self, at: usize) -> Result<String, FleetError> {
-        let member = &mut self.members[at];
+    fn spawn_node(&mut self, index: usize) -> Result<String, FleetError> {
+        let member = &mut self.members[index];
         member.incarnation += 1;
         let sender = NodeEventSender {
             node: member.name.clone(),
@@ -181,10 +181,10 @@ impl Fleet {
             events: self.event_sender.clone(),
         };
         let process =
-            DevNodeProcess::spawn(&self.recipe, &member.zone, member.port, &member.log, self.http.clone(), sender);
+            DevNodeProcess::spawn(&self.launch, &member.zone, member.port, &member.log, self.http.clone(), sender);
         let process =
             process.map_err(|error| FleetError::NotStarted { node: member.name.clone(), reason: error.to_string() })?;
-        self.keeper.node(process.pid);
+        self.cleanup.node(process.pid);
         Ok(member.on_started(process, BootClock.now()))
     }
 
@@ -195,20 +195,20 @@ impl Fleet {
 
     /// Applies an event and returns lines describing it. Events from a node's earlier processes are ignored.
     pub(super) fn handle_event(&mut self, event: NodeEvent) -> Vec<String> {
-        let Some(at) = self.members.iter().position(|m| m.name == event.node && m.incarnation == event.incarnation)
+        let Some(index) = self.members.iter().position(|m| m.name == event.node && m.incarnation == event.incarnation)
         else {
             return Vec::new();
         };
-        let member = &mut self.members[at];
+        let member = &mut self.members[index];
         if let (NodeEventKind::Exited(_), Some(process)) = (&event.kind, &member.process) {
-            self.keeper.ended(process.pid);
+            self.cleanup.ended(process.pid);
         }
         let log = member.log.clone();
         let mut lines: Vec<String> =
             member.handle_event(event.kind, || logs::last_line(&log), BootClock.now()).into_iter().collect();
         if member.process.is_none() && member.restart_pending {
             member.restart_pending = false;
-            lines.push(self.spawn_node(at).unwrap_or_else(|refusal| refusal.to_string()));
+            lines.push(self.spawn_node(index).unwrap_or_else(|error| error.to_string()));
         }
         lines
     }
@@ -220,18 +220,18 @@ impl Fleet {
 
     /// Drains all nodes, then kills any that remain after the timeout or once `hurry` completes. Passes event lines to
     /// `report`.
-    pub(super) async fn shut_down(&mut self, hurry: impl Future<Output = ()>, mut report: impl FnMut(String)) {
-        for at in 0..self.members.len() {
-            self.members[at].restart_pending = false;
-            let _ = self.stop(at);
+    pub(super) async fn shut_down(&mut self, force_kill: impl Future<Output = ()>, mut report: impl FnMut(String)) {
+        for index in 0..self.members.len() {
+            self.members[index].restart_pending = false;
+            let _ = self.stop(index);
         }
         tokio::select! {
             _ = tokio::time::timeout(DRAIN_TIMEOUT, self.until_all_ended(&mut report)) => {}
-            () = hurry => {}
+            () = force_kill => {}
         }
-        for at in 0..self.members.len() {
-            if self.kill(at).is_ok() {
-                report(format!("{} did not drain in time and was killed", self.members[at].name));
+        for index in 0..self.members.len() {
+            if self.kill(index).is_ok() {
+                report(format!("{} did not drain in time and was killed", self.members[index].name));
             }
         }
         let _ = tokio::time::timeout(KILL_TIMEOUT, self.until_all_ended(&mut report)).await;
@@ -262,8 +262,8 @@ impl Fleet {
         if self.http_from == 0 {
             return 0;
         }
-        let given = |port: u16| self.members.iter().any(|member| member.port == port);
-        (self.http_from..u16::MAX).find(|port| !given(*port) && is_free(*port)).unwrap_or(0)
+        let is_assigned = |port: u16| self.members.iter().any(|member| member.port == port);
+        (self.http_from..u16::MAX).find(|port| !is_assigned(*port) && is_free(*port)).unwrap_or(0)
     }
 }
 

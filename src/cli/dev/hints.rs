@@ -21,12 +21,12 @@ const ENTRY: &str = r#"{"key":"user:1","value":"Alice"}"#;
 const COMMAND_COLUMNS: usize = 38;
 
 /// Returns the suggested commands, or none if no node's address is known yet.
-pub(super) fn lines(at: &HintContext<'_>) -> Vec<String> {
-    let Some((first, _)) = at.nodes.first() else { return Vec::new() };
-    let port = |n: usize| at.nodes[n.min(at.nodes.len() - 1)].1.port();
-    let (ring, ring_flags) = (at.ring, flags(at));
-    let server = if is_default(at.nats) { String::new() } else { format!(" -s {}", at.nats) };
-    let program = quoted(at.program);
+pub(super) fn lines(context: &HintContext<'_>) -> Vec<String> {
+    let Some((first, _)) = context.nodes.first() else { return Vec::new() };
+    let port = |n: usize| context.nodes[n.min(context.nodes.len() - 1)].1.port();
+    let (ring, ring_flags) = (context.ring, flags(context));
+    let server = if is_default(context.nats) { String::new() } else { format!(" -s {}", context.nats) };
+    let program = quoted(context.program);
     let explained = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");
     let mut lines = vec![
         format!("curl localhost:{}/set -H 'content-type: application/json' -d '{ENTRY}'", port(0)),
@@ -34,7 +34,7 @@ pub(super) fn lines(at: &HintContext<'_>) -> Vec<String> {
         explained(format!("curl 'localhost:{}/owner?key=user:1'", port(2)), "find the key's owner"),
         explained(format!("{program} status{ring_flags}"), "check the ring's health"),
     ];
-    if let Some(nats) = at.nats_cli {
+    if let Some(nats) = context.nats_cli {
         lines.push(format!("{nats}{server} req {ring}.get '{{\"key\":\"user:1\"}}'"));
         lines.push(format!("{nats}{server} micro ls"));
     }
@@ -50,9 +50,9 @@ fn quoted(path: &str) -> String {
 }
 
 /// Flags that a second terminal needs to reach this ring.
-fn flags(at: &HintContext<'_>) -> String {
-    let nats = if is_default(at.nats) { String::new() } else { format!(" --nats {}", at.nats) };
-    let ring = if at.ring == DEFAULT_RING { String::new() } else { format!(" --platform {}", at.ring) };
+fn flags(context: &HintContext<'_>) -> String {
+    let nats = if is_default(context.nats) { String::new() } else { format!(" --nats {}", context.nats) };
+    let ring = if context.ring == DEFAULT_RING { String::new() } else { format!(" --platform {}", context.ring) };
     nats + &ring
 }
 

@@ -35,32 +35,42 @@ use args::{ControlArgs, DevCommand};
 pub(super) use args::{DemoArgs, DevArgs};
 use protocol::{ControlCommand, NodeOperation};
 
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 use crate::cli::common::runtime::block_on;
 
 /// Runs `nats-ring dev`, or sends one command to a running instance.
-pub(super) fn dev(args: DevArgs) -> Result<(), Failure> {
+pub(super) fn dev(args: DevArgs) -> Result<(), CliError> {
     match args.command {
         None => block_on(run::run(args.run)),
         Some(DevCommand::Keeper) => {
             cleanup::run();
             Ok(())
         }
-        Some(DevCommand::Add { name, how }) => send_command(&ControlCommand::Add(name), &how),
-        Some(DevCommand::Stop(one)) => send_command(&ControlCommand::Do(NodeOperation::Stop, one.node), &one.how),
-        Some(DevCommand::Kill(one)) => send_command(&ControlCommand::Do(NodeOperation::Kill, one.node), &one.how),
-        Some(DevCommand::Restart(one)) => send_command(&ControlCommand::Do(NodeOperation::Restart, one.node), &one.how),
-        Some(DevCommand::Freeze(one)) => send_command(&ControlCommand::Do(NodeOperation::Freeze, one.node), &one.how),
-        Some(DevCommand::Thaw(one)) => send_command(&ControlCommand::Do(NodeOperation::Thaw, one.node), &one.how),
-        Some(DevCommand::Status(how)) => send_command(&ControlCommand::Status, &how),
+        Some(DevCommand::Add { name, control }) => send_command(&ControlCommand::Add(name), &control),
+        Some(DevCommand::Stop(target)) => {
+            send_command(&ControlCommand::Do(NodeOperation::Stop, target.node), &target.control)
+        }
+        Some(DevCommand::Kill(target)) => {
+            send_command(&ControlCommand::Do(NodeOperation::Kill, target.node), &target.control)
+        }
+        Some(DevCommand::Restart(target)) => {
+            send_command(&ControlCommand::Do(NodeOperation::Restart, target.node), &target.control)
+        }
+        Some(DevCommand::Freeze(target)) => {
+            send_command(&ControlCommand::Do(NodeOperation::Freeze, target.node), &target.control)
+        }
+        Some(DevCommand::Thaw(target)) => {
+            send_command(&ControlCommand::Do(NodeOperation::Thaw, target.node), &target.control)
+        }
+        Some(DevCommand::Status(control)) => send_command(&ControlCommand::Status, &control),
     }
 }
 
-fn send_command(command: &ControlCommand, how: &ControlArgs) -> Result<(), Failure> {
-    block_on(control::send_command(command, how, &mut std::io::stdout()))
+fn send_command(command: &ControlCommand, control: &ControlArgs) -> Result<(), CliError> {
+    block_on(control::send_command(command, control, &mut std::io::stdout()))
 }
 
 /// `nats-ring demo`.
-pub(super) fn demo(args: DemoArgs) -> Result<(), Failure> {
+pub(super) fn demo(args: DemoArgs) -> Result<(), CliError> {
     block_on(demo::run(args))
 }

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::logs;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::connect::check_version;
 
 /// Environment variable with the path of the server binary.
@@ -47,7 +47,7 @@ pub(super) struct PrivateServer {
 }
 
 /// Returns the binary named by `NATS_SERVER`, or else the first supported one in PATH, `nats/.bin` or `~/go/bin`.
-pub(super) async fn find() -> Result<ServerBinary, Failure> {
+pub(super) async fn find() -> Result<ServerBinary, CliError> {
     let mut rejected = String::new();
     for program in candidates() {
         match version(&program).await {
@@ -67,7 +67,7 @@ pub(super) async fn find() -> Result<ServerBinary, Failure> {
         "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALLED}{rejected}: {how}; or set {VARIABLE} to its \
          path, or use an existing server with --nats"
     );
-    Err(Failure::new(Code::Nats, message))
+    Err(CliError::new(Code::Nats, message))
 }
 
 fn candidates() -> Vec<PathBuf> {
@@ -99,13 +99,14 @@ fn parse_version(output: &str) -> Option<&str> {
 
 /// Returns the first free port among `requested`, `requested + 100`, `requested + 200` and so on. Port 0 is returned
 /// unchanged, for the server to pick one.
-pub(super) fn choose_port(requested: u16) -> Result<u16, Failure> {
+pub(super) fn choose_port(requested: u16) -> Result<u16, CliError> {
     let mut candidates = (0..).map_while(|step: u16| requested.checked_add(step.checked_mul(PORT_STEP)?));
     candidates.find(|port| *port == 0 || is_free(*port)).ok_or_else(|| {
         let message = format!(
-            "no free port for NATS: tried {requested} and higher ports in steps of {PORT_STEP}; choose one with --nats-port"
+            "no free port for NATS: tried {requested} and higher ports in steps of {PORT_STEP}; choose one with \
+             --nats-port"
         );
-        Failure::new(Code::Nats, message)
+        CliError::new(Code::Nats, message)
     })
 }
 
@@ -126,8 +127,8 @@ fn configuration(port: u16, store: &Path) -> String {
 
 impl PrivateServer {
     /// Spawns the server without waiting for it, so that its PID can be registered with the `CleanupProcess` first.
-    pub(super) fn spawn(found: &ServerBinary, port: u16, folder: &Path, log: PathBuf) -> Result<Self, Failure> {
-        let fail = |error: std::io::Error| Failure::internal("cannot start nats-server", error);
+    pub(super) fn spawn(found: &ServerBinary, port: u16, folder: &Path, log: PathBuf) -> Result<Self, CliError> {
+        let fail = |error: std::io::Error| CliError::internal("cannot start nats-server", error);
         let file = folder.join("nats.conf");
         fs::write(&file, configuration(port, &folder.join("jetstream"))).map_err(fail)?;
         let output = File::create(&log).map_err(fail)?;
@@ -140,7 +141,7 @@ impl PrivateServer {
     }
 
     /// Waits until clients can connect.
-    pub(super) async fn wait_ready(&mut self) -> Result<(), Failure> {
+    pub(super) async fn wait_ready(&mut self) -> Result<(), CliError> {
         let log = self.log.clone();
         let ready = async {
             loop {
@@ -152,7 +153,7 @@ impl PrivateServer {
             }
         };
         tokio::select! {
-            ended = self.child.wait() => Err(Failure::new(Code::Nats, self.describe_exit(&ended))),
+            ended = self.child.wait() => Err(CliError::new(Code::Nats, self.describe_exit(&ended))),
             port = timeout(READY_TIMEOUT, ready) => match port {
                 Ok(port) => {
                     self.url = format!("nats://127.0.0.1:{port}");
@@ -160,7 +161,8 @@ impl PrivateServer {
                 }
                 Err(_) => {
                     let last = logs::last_line(&log);
-                    Err(Failure::new(Code::Nats, format!("nats-server was not ready within {READY_TIMEOUT:?}: {last}")))
+                    let message = format!("nats-server was not ready within {READY_TIMEOUT:?}: {last}");
+                    Err(CliError::new(Code::Nats, message))
                 }
             },
         }

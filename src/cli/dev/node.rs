@@ -1,4 +1,4 @@
-//! State of one `dev` node: its identity, current process and latest reading.
+//! State of one `dev` node: its identity, current process and latest polled status.
 //!
 //! Does no I/O. `DevNode::handle_event` applies an event and returns a line describing the change.
 
@@ -7,7 +7,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
-use super::poll::Reading;
+use super::poll::PolledStatus;
 use super::process::{DevNodeProcess, NodeEventKind};
 use crate::cli::common::status_text::{format_elapsed, while_suspended};
 use crate::types::Time;
@@ -67,7 +67,7 @@ pub(super) struct DevNode {
     pub(super) process: Option<DevNodeProcess>,
     pub(super) state: DevNodeState,
     pub(super) address: Option<SocketAddr>,
-    pub(super) reading: Option<Reading>,
+    pub(super) polled: Option<PolledStatus>,
     /// Requests per second between the last two polls.
     pub(super) rate: f64,
     /// Whether the last process exited unexpectedly.
@@ -91,7 +91,7 @@ impl DevNode {
             process: None,
             state: DevNodeState::Starting,
             address: None,
-            reading: None,
+            polled: None,
             rate: 0.0,
             failed: false,
             restart_pending: false,
@@ -106,7 +106,7 @@ impl DevNode {
     pub(super) fn on_started(&mut self, process: DevNodeProcess, now: Time) -> String {
         let line = format!("{} started in zone {} (pid {})", self.name, self.zone, process.pid);
         self.process = Some(process);
-        (self.state, self.address, self.reading) = (DevNodeState::Starting, None, None);
+        (self.state, self.address, self.polled) = (DevNodeState::Starting, None, None);
         (self.rate, self.failures) = (0.0, 0);
         (self.restart_pending, self.stop_requested, self.failed) = (false, false, false);
         (self.started, self.last_poll) = (now, now);
@@ -124,33 +124,33 @@ impl DevNode {
     /// Applies an event from the current process. Returns a line if there is a change to report.
     pub(super) fn handle_event(
         &mut self,
-        what: NodeEventKind,
+        kind: NodeEventKind,
         last_line: impl FnOnce() -> String,
         now: Time,
     ) -> Option<String> {
-        match what {
+        match kind {
             NodeEventKind::Listening(address) => {
                 self.address = Some(address);
                 None
             }
-            NodeEventKind::Polled(reading) => self.on_poll(*reading, now),
+            NodeEventKind::Polled(polled) => self.on_poll(*polled, now),
             NodeEventKind::Exited(status) => Some(self.on_exit(status, last_line)),
         }
     }
 
     /// Label and detail to display.
     pub(super) fn display_state(&self) -> (&'static str, Option<String>) {
-        let suspended = self.reading.as_ref().and_then(|reading| reading.suspended);
+        let suspended = self.polled.as_ref().and_then(|polled| polled.suspended);
         match suspended.filter(|_| self.state == DevNodeState::Ready) {
             Some(suspended) => ("suspended", Some(while_suspended(suspended))),
             None => (self.state.label(), self.state.detail().map(str::to_owned)),
         }
     }
 
-    fn on_poll(&mut self, reading: Result<Reading, String>, now: Time) -> Option<String> {
-        let Ok(reading) = reading else {
+    fn on_poll(&mut self, polled: Result<PolledStatus, String>, now: Time) -> Option<String> {
+        let Ok(polled) = polled else {
             self.failures += 1;
-            let has_responded = self.reading.is_some();
+            let has_responded = self.polled.is_some();
             if has_responded && self.failures >= UNRESPONSIVE_AFTER {
                 self.rate = 0.0;
             }
@@ -163,21 +163,21 @@ impl DevNode {
             });
         };
         self.failures = 0;
-        if let Some(before) = &self.reading {
+        if let Some(before) = &self.polled {
             let seconds = now.since(self.last_poll).as_secs_f64().max(0.001);
-            self.rate = reading.requests.saturating_sub(before.requests) as f64 / seconds;
+            self.rate = polled.requests.saturating_sub(before.requests) as f64 / seconds;
         }
         self.last_poll = now;
-        let next = self.next_state(&reading);
-        self.reading = Some(reading);
+        let next = self.next_state(&polled);
+        self.polled = Some(polled);
         self.transition(next, now)
     }
 
-    fn next_state(&self, reading: &Reading) -> DevNodeState {
-        if self.stop_requested || reading.phase == "draining" || reading.phase == "left" {
+    fn next_state(&self, polled: &PolledStatus) -> DevNodeState {
+        if self.stop_requested || polled.phase == "draining" || polled.phase == "left" {
             return DevNodeState::Draining;
         }
-        match &reading.not_ready {
+        match &polled.not_ready {
             // The response was already in flight when the node was frozen.
             _ if self.state == DevNodeState::Frozen => DevNodeState::Frozen,
             None => DevNodeState::Ready,
@@ -206,7 +206,7 @@ impl DevNode {
     }
 
     fn on_exit(&mut self, status: Option<ExitStatus>, last_line: impl FnOnce() -> String) -> String {
-        let how = match status.map(|status| (status.code(), status.signal())) {
+        let cause = match status.map(|status| (status.code(), status.signal())) {
             Some((Some(code), _)) => format!("exit code {code}"),
             Some((None, Some(9))) => "killed".to_owned(),
             Some((None, Some(signal))) => format!("signal {signal}"),
@@ -214,12 +214,12 @@ impl DevNode {
         };
         // Exit code 0 is always expected: it means that the node was drained, possibly by `nats-ring drain` rather than
         // by `dev`.
-        let expected = how == "exit code 0" || (self.stop_requested && how == "killed");
+        let expected = cause == "exit code 0" || (self.stop_requested && cause == "killed");
         self.failed = !expected;
-        let how = if expected { how } else { format!("{how}: {}", last_line()) };
-        let line = format!("{} ended ({how})", self.name);
-        (self.process, self.address, self.reading, self.rate) = (None, None, None, 0.0);
-        self.state = DevNodeState::Ended(how);
+        let cause = if expected { cause } else { format!("{cause}: {}", last_line()) };
+        let line = format!("{} ended ({cause})", self.name);
+        (self.process, self.address, self.polled, self.rate) = (None, None, None, 0.0);
+        self.state = DevNodeState::Ended(cause);
         line
     }
 }
@@ -235,11 +235,11 @@ mod tests {
 
     fn seen(phase: &str, not_ready: Option<&str>, requests: u64) -> NodeEventKind {
         let not_ready = not_ready.map(str::to_owned);
-        NodeEventKind::Polled(Box::new(Ok(Reading {
+        NodeEventKind::Polled(Box::new(Ok(PolledStatus {
             not_ready,
             phase: phase.to_owned(),
             requests,
-            ..Reading::default()
+            ..PolledStatus::default()
         })))
     }
 
@@ -251,8 +251,8 @@ mod tests {
         DevNode::new("node-1".to_owned(), "a".to_owned(), 0, PathBuf::new())
     }
 
-    fn handle_event(member: &mut DevNode, what: NodeEventKind, milliseconds: u64) -> Option<String> {
-        member.handle_event(what, || "HTTP address 127.0.0.1:8081 is taken".to_owned(), at(milliseconds))
+    fn handle_event(member: &mut DevNode, kind: NodeEventKind, milliseconds: u64) -> Option<String> {
+        member.handle_event(kind, || "HTTP address 127.0.0.1:8081 is taken".to_owned(), at(milliseconds))
     }
 
     #[test]

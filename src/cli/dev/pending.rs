@@ -31,7 +31,7 @@ impl PendingCommand {
         let member = members.iter().find(|member| member.name == *name)?;
         let waited = now.since(self.since);
         let done = |text: String| Some(protocol::success(name, &text, waited.as_secs_f64()));
-        let how = member.state.detail().unwrap_or_default();
+        let detail = member.state.detail().unwrap_or_default();
         match (self.until, &member.state) {
             // Just thawed: the actual state is unknown until the next poll.
             (Until::Now, DevNodeState::Unresponsive) => done(format!("{name} thawed")),
@@ -43,9 +43,9 @@ impl PendingCommand {
             (Until::Ready, DevNodeState::Ended(_))
                 if member.incarnation >= self.incarnation && !member.restart_pending =>
             {
-                Some(protocol::error_response("internal", &format!("{name} ended: {how}")))
+                Some(protocol::error_response("internal", &format!("{name} ended: {detail}")))
             }
-            (Until::Ended, DevNodeState::Ended(_)) => done(format!("{name} ended ({how})")),
+            (Until::Ended, DevNodeState::Ended(_)) => done(format!("{name} ended ({detail})")),
             (Until::Ended, _) if member.incarnation > self.incarnation => {
                 done(format!("{name} ended and was restarted"))
             }
@@ -77,8 +77,8 @@ mod tests {
         [member]
     }
 
-    fn message(answer: &Value) -> &str {
-        answer["message"].as_str().unwrap()
+    fn message(response: &Value) -> &str {
+        response["message"].as_str().unwrap()
     }
 
     #[test]
@@ -86,10 +86,11 @@ mod tests {
         let restart = pending(Until::Ready, 2);
         assert_eq!(restart.outcome(&member(1, DevNodeState::Ready), Time::ZERO), None);
         assert_eq!(restart.outcome(&member(1, DevNodeState::Ended("exit code 0".into())), Time::ZERO), None);
-        let answer = restart.outcome(&member(2, DevNodeState::Ready), Time::ZERO).unwrap();
-        assert_eq!(message(&answer), "node-1 is ready");
-        let answer = restart.outcome(&member(2, DevNodeState::Ended("exit code 5: taken".into())), Time::ZERO).unwrap();
-        assert_eq!(protocol::error_of(&answer), Some(("internal", "node-1 ended: exit code 5: taken")));
+        let response = restart.outcome(&member(2, DevNodeState::Ready), Time::ZERO).unwrap();
+        assert_eq!(message(&response), "node-1 is ready");
+        let response =
+            restart.outcome(&member(2, DevNodeState::Ended("exit code 5: taken".into())), Time::ZERO).unwrap();
+        assert_eq!(protocol::error_of(&response), Some(("internal", "node-1 ended: exit code 5: taken")));
     }
 
     #[test]
@@ -98,8 +99,8 @@ mod tests {
         let limit = Time::ZERO + COMMAND_TIMEOUT;
         assert_eq!(stop.outcome(&member(1, DevNodeState::Draining), limit), None);
         let late = Time::from_nanos(limit.as_nanos() + 1);
-        let answer = stop.outcome(&member(1, DevNodeState::Draining), late).unwrap();
-        let (code, text) = protocol::error_of(&answer).unwrap();
+        let response = stop.outcome(&member(1, DevNodeState::Draining), late).unwrap();
+        let (code, text) = protocol::error_of(&response).unwrap();
         assert!(code == "timeout" && text.contains("draining") && text.contains("node-1.log"), "{text}");
         let ended = stop.outcome(&member(1, DevNodeState::Ended("exit code 0".into())), late).unwrap();
         assert_eq!(message(&ended), "node-1 ended (exit code 0)");

@@ -10,7 +10,7 @@ use crate::rpc::status::{LearnerStatus, Suspended, Waits};
 
 /// Result of polling one node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Reading {
+pub(super) struct PolledStatus {
     /// Reason why the node is not ready; `None` if it is ready.
     pub(super) not_ready: Option<String>,
     /// `joining`, `active`, `suspended`, `draining`, `left`.
@@ -67,13 +67,13 @@ struct PolledRing {
 }
 
 /// Polls a node once.
-pub(super) async fn poll(http: &NodeHttpClient, node: SocketAddr) -> Result<Reading, String> {
+pub(super) async fn poll(http: &NodeHttpClient, node: SocketAddr) -> Result<PolledStatus, String> {
     let PolledStats { node: about, ring } = parse(&http.get(node, "/stats").await?)?;
     let PolledRing { partitions } = parse(&http.get(node, "/ring").await?)?;
     let metrics = http.get(node, "/metrics").await?;
     let requests = str::from_utf8(&metrics.body).map_or(0, count_requests);
     let PolledNodeStats { phase, not_ready, suspended } = about;
-    Ok(Reading { not_ready, phase, partitions, moves: ring.moves, suspended, requests })
+    Ok(PolledStatus { not_ready, phase, partitions, moves: ring.moves, suspended, requests })
 }
 
 fn parse<'a, T: Deserialize<'a>>(response: &'a HttpResponse) -> Result<T, String> {

@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::logs;
-use super::poll::{self, Reading};
+use super::poll::{self, PolledStatus};
 use crate::cli::common::http_client::NodeHttpClient;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -37,7 +37,7 @@ pub(super) struct NodeEvent {
 #[derive(Debug)]
 pub(super) enum NodeEventKind {
     Listening(SocketAddr),
-    Polled(Box<Result<Reading, String>>),
+    Polled(Box<Result<PolledStatus, String>>),
     Exited(Option<ExitStatus>),
 }
 
@@ -69,17 +69,16 @@ pub(super) struct NodeEventSender {
 }
 
 impl NodeEventSender {
-    async fn send(&self, what: NodeEventKind) {
+    async fn send(&self, kind: NodeEventKind) {
         // The receiver is dropped at shutdown.
-        let _ =
-            self.events.send(NodeEvent { node: self.node.clone(), incarnation: self.incarnation, kind: what }).await;
+        let _ = self.events.send(NodeEvent { node: self.node.clone(), incarnation: self.incarnation, kind }).await;
     }
 }
 
 impl DevNodeProcess {
     /// Starts a node. If `port` is 0, the node picks a free port, which is then read from its log.
     pub(super) fn spawn(
-        recipe: &LaunchConfig,
+        launch: &LaunchConfig,
         zone: &str,
         port: u16,
         log: &Path,
@@ -87,12 +86,12 @@ impl DevNodeProcess {
         sender: NodeEventSender,
     ) -> std::io::Result<Self> {
         let from = logs::length(log);
-        let mut child = command(recipe, &sender.node, zone, port, log)?.spawn()?;
+        let mut child = command(launch, &sender.node, zone, port, log)?.spawn()?;
         let pid = child.id().unwrap_or_default();
-        let (signals, mut wanted) = mpsc::channel(SIGNALS_MAX);
+        let (signals, mut signal_receiver) = mpsc::channel(SIGNALS_MAX);
         let exit_sender = sender.clone();
         let owner = tokio::spawn(async move {
-            let status = wait_for_exit(&mut child, pid, &mut wanted).await;
+            let status = wait_for_exit(&mut child, pid, &mut signal_receiver).await;
             exit_sender.send(NodeEventKind::Exited(status)).await;
         });
         let known = (port != 0).then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
@@ -107,12 +106,12 @@ impl DevNodeProcess {
     }
 }
 
-fn command(recipe: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path) -> std::io::Result<Command> {
+fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path) -> std::io::Result<Command> {
     let output = OpenOptions::new().create(true).append(true).open(log)?;
-    let mut command = Command::new(&recipe.program);
+    let mut command = Command::new(&launch.program);
     command.args(["serve", "--node", node, "--zone", zone, "--http", &format!(":{port}")]);
-    command.args(["--nats", &recipe.nats, "--platform", &recipe.ring]).args(&recipe.flags);
-    for variable in &recipe.env_to_remove {
+    command.args(["--nats", &launch.nats, "--platform", &launch.ring]).args(&launch.flags);
+    for variable in &launch.env_to_remove {
         command.env_remove(variable);
     }
     // Disable the supervisor, so that signals reach the node process itself.
@@ -127,12 +126,16 @@ fn command(recipe: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path)
     Ok(command)
 }
 
-async fn wait_for_exit(child: &mut Child, pid: u32, wanted: &mut mpsc::Receiver<Signal>) -> Option<ExitStatus> {
+async fn wait_for_exit(
+    child: &mut Child,
+    pid: u32,
+    signal_receiver: &mut mpsc::Receiver<Signal>,
+) -> Option<ExitStatus> {
     let process = Pid::from_raw(pid.cast_signed());
     loop {
         tokio::select! {
             status = child.wait() => return status.ok(),
-            Some(signal) = wanted.recv() => {
+            Some(signal) = signal_receiver.recv() => {
                 if let Some(process) = process {
                     let _ = kill_process(process, signal);
                 }

@@ -1,12 +1,12 @@
 //! Merges the running nodes' views of the ring into one [`PartitionCell`] per partition, and describes what changed
 //! since the last update.
 //!
-//! Does no I/O. Start at `RingBoard::update`.
+//! Does no I/O. Start at `MergedRingState::update`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::poll::{PolledPartition, Reading};
+use super::poll::{PolledPartition, PolledStatus};
 use crate::admin::Told;
 use crate::cli::common::status_text::format_elapsed;
 use crate::rpc::status::{CopiesUnderWay, CopyStatus, LISTED_MAX, LearnerStatus, Suspended, Waiting};
@@ -15,8 +15,8 @@ use crate::types::{NodeName, PartitionId, Time};
 /// Maximum number of events retained for display.
 const EVENTS_MAX: usize = 200;
 
-/// Latest reading of each running node, or `None` if it has not responded yet. Exited and frozen nodes are excluded.
-pub(super) type Readings<'a> = BTreeMap<&'a str, Option<&'a Reading>>;
+/// Latest status of each running node, or `None` if it has not responded yet. Exited and frozen nodes are excluded.
+pub(super) type PolledStatuses<'a> = BTreeMap<&'a str, Option<&'a PolledStatus>>;
 
 /// Merged state of one partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,32 +30,32 @@ pub(super) struct PartitionCell {
 
 /// An event, with its time since the start of the run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct BoardEvent {
+pub(super) struct TimedEvent {
     pub(super) after: Duration,
     pub(super) text: String,
 }
 
 /// Latest merged view of the ring.
 #[derive(Debug, Default)]
-pub(super) struct RingBoard {
+pub(super) struct MergedRingState {
     pub(super) cells: Vec<PartitionCell>,
     pub(super) moves: Vec<String>,
     pub(super) syncs: CopiesUnderWay,
     /// Partitions that have lost all replicas and are waiting for one to return.
     pub(super) waiting: Told,
-    pub(super) events: VecDeque<BoardEvent>,
+    pub(super) events: VecDeque<TimedEvent>,
     /// Start of the current period in which some partition is not served. Startup does not count.
     outage_since: Option<Time>,
     was_complete: bool,
 }
 
-impl RingBoard {
+impl MergedRingState {
     /// Records an event for display.
     pub(super) fn record_event(&mut self, after: Duration, text: String) {
         if self.events.len() == EVENTS_MAX {
             self.events.pop_front();
         }
-        self.events.push_back(BoardEvent { after, text });
+        self.events.push_back(TimedEvent { after, text });
     }
 
     /// Number of partitions that `node` owns.
@@ -72,12 +72,12 @@ impl RingBoard {
         !self.cells.is_empty() && self.served() == self.cells.len()
     }
 
-    /// Updates the view from the latest readings. Returns lines describing the changes.
-    pub(super) fn update(&mut self, readings: &Readings<'_>, now: Time) -> Vec<String> {
-        let next = merge(readings);
-        self.moves = moves_in_progress(readings);
-        self.syncs = syncs_in_progress(readings);
-        self.waiting = waiting(readings);
+    /// Updates the view from the latest statuses. Returns lines describing the changes.
+    pub(super) fn update(&mut self, statuses: &PolledStatuses<'_>, now: Time) -> Vec<String> {
+        let next = merge(statuses);
+        self.moves = moves_in_progress(statuses);
+        self.syncs = syncs_in_progress(statuses);
+        self.waiting = waiting(statuses);
         if next.is_empty() {
             return self.mark_all_unserved(now);
         }
@@ -87,7 +87,7 @@ impl RingBoard {
         lines
     }
 
-    /// No running node has a reading, so no partition is served.
+    /// No running node has been polled, so no partition is served.
     fn mark_all_unserved(&mut self, now: Time) -> Vec<String> {
         self.cells.iter_mut().for_each(|cell| (cell.served, cell.moving) = (false, false));
         self.track_outage(now).into_iter().collect()
@@ -115,32 +115,38 @@ impl RingBoard {
 
 /// For each partition, takes the view with the highest epoch. Ties go to the owner's own view, which has the actual
 /// state.
-fn merge(readings: &Readings<'_>) -> Vec<PartitionCell> {
-    let count = available_readings(readings).map(|(_, reading)| reading.partitions.len()).max().unwrap_or(0);
-    let best = |at: usize| {
+fn merge(statuses: &PolledStatuses<'_>) -> Vec<PartitionCell> {
+    let count = available_statuses(statuses).map(|(_, polled)| polled.partitions.len()).max().unwrap_or(0);
+    let best = |index: usize| {
         let views =
-            available_readings(readings).filter_map(|(node, reading)| Some((node, reading.partitions.get(at)?)));
-        views.max_by_key(|(node, seen)| (seen.epoch, seen.owner.as_deref() == Some(*node)))
+            available_statuses(statuses).filter_map(|(node, polled)| Some((node, polled.partitions.get(index)?)));
+        views.max_by_key(|(node, polled_partition)| {
+            (polled_partition.epoch, polled_partition.owner.as_deref() == Some(*node))
+        })
     };
-    (0..count).map(|at| best(at).map_or_else(PartitionCell::default, |(_, seen)| cell(seen, readings))).collect()
+    (0..count)
+        .map(|index| {
+            best(index).map_or_else(PartitionCell::default, |(_, polled_partition)| cell(polled_partition, statuses))
+        })
+        .collect()
 }
 
-fn available_readings<'a>(readings: &Readings<'a>) -> impl Iterator<Item = (&'a str, &'a Reading)> {
-    readings.iter().filter_map(|(node, reading)| Some((*node, (*reading)?)))
+fn available_statuses<'a>(statuses: &PolledStatuses<'a>) -> impl Iterator<Item = (&'a str, &'a PolledStatus)> {
+    statuses.iter().filter_map(|(node, polled)| Some((*node, (*polled)?)))
 }
 
-fn cell(seen: &PolledPartition, readings: &Readings<'_>) -> PartitionCell {
+fn cell(polled_partition: &PolledPartition, statuses: &PolledStatuses<'_>) -> PartitionCell {
     // An exited owner serves nothing, even if other nodes still list it. A suspended owner reports whether it is
     // serving.
-    let owner = seen.owner.as_deref().and_then(|owner| readings.get(owner));
-    let serves = |reading: &Reading| reading.phase != "suspended" || does_serve(reading.suspended);
-    let runs = owner.is_some_and(|latest| latest.is_none_or(serves));
-    let moving = seen.state == "moving";
+    let owner = polled_partition.owner.as_deref().and_then(|owner| statuses.get(owner));
+    let serves = |polled: &PolledStatus| polled.phase != "suspended" || does_serve(polled.suspended);
+    let is_running = owner.is_some_and(|latest| latest.is_none_or(serves));
+    let moving = polled_partition.state == "moving";
     PartitionCell {
-        owner: seen.owner.clone(),
-        epoch: seen.epoch,
+        owner: polled_partition.owner.clone(),
+        epoch: polled_partition.epoch,
         moving,
-        served: runs && (moving || seen.state == "serving"),
+        served: is_running && (moving || polled_partition.state == "serving"),
     }
 }
 
@@ -149,40 +155,39 @@ fn does_serve(suspended: Option<Suspended>) -> bool {
 }
 
 /// Replica syncs in progress, as reported by the owners.
-fn syncs_in_progress(readings: &Readings<'_>) -> CopiesUnderWay {
-    let of = |node: &str, reading: &Reading| {
+fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CopiesUnderWay {
+    let of = |node: &str, polled: &PolledStatus| {
         let from = NodeName::new(node).ok();
-        let numbered = reading.partitions.iter().zip(0_u16..);
-        let copies = numbered.flat_map(|(seen, number)| {
+        let numbered = polled.partitions.iter().zip(0_u16..);
+        let syncs = numbered.flat_map(|(polled_partition, number)| {
             let (from, partition) = (from.clone(), PartitionId::new(number));
             let copy = move |learner: &LearnerStatus| {
                 Some(CopyStatus { partition, from: from.clone()?, learner: learner.clone() })
             };
-            seen.learners.iter().filter_map(copy)
+            polled_partition.learners.iter().filter_map(copy)
         });
-        CopiesUnderWay::of(copies, LISTED_MAX)
+        CopiesUnderWay::of(syncs, LISTED_MAX)
     };
-    CopiesUnderWay::together(available_readings(readings).map(|(node, reading)| of(node, reading)), LISTED_MAX)
+    CopiesUnderWay::together(available_statuses(statuses).map(|(node, polled)| of(node, polled)), LISTED_MAX)
 }
 
 /// Waiting partitions, from the node that reports the most.
-fn waiting(readings: &Readings<'_>) -> Told {
-    let of = |reading: &Reading| {
-        let numbered = reading.partitions.iter().zip(0_u16..);
+fn waiting(statuses: &PolledStatuses<'_>) -> Told {
+    let of = |polled: &PolledStatus| {
+        let numbered = polled.partitions.iter().zip(0_u16..);
         numbered
-            .filter_map(|(seen, number)| {
-                Some(Waiting { partition: PartitionId::new(number), waits: seen.waits.clone()? })
+            .filter_map(|(polled_partition, number)| {
+                Some(Waiting { partition: PartitionId::new(number), waits: polled_partition.waits.clone()? })
             })
             .collect::<Vec<_>>()
     };
-    let waiting = available_readings(readings).map(|(_, reading)| of(reading)).max_by_key(Vec::len).unwrap_or_default();
+    let waiting = available_statuses(statuses).map(|(_, polled)| of(polled)).max_by_key(Vec::len).unwrap_or_default();
     Told { waiting_partitions: waiting.len(), waiting, ..Told::default() }
 }
 
 /// Moves in progress, formatted as `17: node-1 → node-3`.
-fn moves_in_progress(readings: &Readings<'_>) -> Vec<String> {
-    let moves =
-        available_readings(readings).flat_map(|(node, reading)| reading.moves.iter().map(move |one| (node, one)));
+fn moves_in_progress(statuses: &PolledStatuses<'_>) -> Vec<String> {
+    let moves = available_statuses(statuses).flat_map(|(node, polled)| polled.moves.iter().map(move |one| (node, one)));
     moves.map(|(node, one)| format!("{}: {node} → {}", one.partition, one.to)).collect()
 }
 
@@ -190,8 +195,8 @@ fn moves_in_progress(readings: &Readings<'_>) -> Vec<String> {
 fn changes(before: &[PartitionCell], now: &[PartitionCell]) -> Vec<String> {
     let unowned = PartitionCell::default();
     let mut moved: BTreeMap<(Option<&str>, &str), usize> = BTreeMap::new();
-    for (at, cell) in now.iter().enumerate() {
-        let old = before.get(at).unwrap_or(&unowned);
+    for (index, cell) in now.iter().enumerate() {
+        let old = before.get(index).unwrap_or(&unowned);
         if let Some(owner) = cell.owner.as_deref().filter(|owner| old.owner.as_deref() != Some(*owner)) {
             *moved.entry((old.owner.as_deref(), owner)).or_default() += 1;
         }
@@ -214,7 +219,7 @@ mod tests {
     }
 
     /// Partitions as `owner:epoch:state`.
-    fn reading(partitions: &[&str]) -> Reading {
+    fn polled(partitions: &[&str]) -> PolledStatus {
         let parse = |text: &&str| {
             let parts: Vec<&str> = text.split(':').collect();
             let owner = (!parts[0].is_empty()).then(|| parts[0].to_owned());
@@ -222,34 +227,34 @@ mod tests {
             PolledPartition { owner, epoch, state, ..PolledPartition::default() }
         };
         let partitions = partitions.iter().map(parse).collect();
-        Reading { phase: "active".to_owned(), partitions, ..Reading::default() }
+        PolledStatus { phase: "active".to_owned(), partitions, ..PolledStatus::default() }
     }
 
-    fn update(board: &mut RingBoard, nodes: &[(&'static str, Reading)], now: Time) -> Vec<String> {
-        board.update(&nodes.iter().map(|(node, reading)| (*node, Some(reading))).collect(), now)
+    fn update(ring_state: &mut MergedRingState, nodes: &[(&'static str, PolledStatus)], now: Time) -> Vec<String> {
+        ring_state.update(&nodes.iter().map(|(node, polled)| (*node, Some(polled))).collect(), now)
     }
 
     #[test]
     fn highest_epoch_wins_and_the_owner_breaks_ties() {
-        let mut board = RingBoard::default();
-        let a = reading(&["a:1:moving", "b:2:serving"]);
-        let b = reading(&["a:1:serving", "a:1:orphaned"]);
-        update(&mut board, &[("a", a), ("b", b)], at(0));
-        let owners: Vec<_> = board.cells.iter().map(|cell| cell.owner.clone().unwrap()).collect();
+        let mut ring_state = MergedRingState::default();
+        let a = polled(&["a:1:moving", "b:2:serving"]);
+        let b = polled(&["a:1:serving", "a:1:orphaned"]);
+        update(&mut ring_state, &[("a", a), ("b", b)], at(0));
+        let owners: Vec<_> = ring_state.cells.iter().map(|cell| cell.owner.clone().unwrap()).collect();
         assert_eq!(owners, ["a", "b"]);
-        assert!(board.cells[0].moving && board.cells[0].served && board.is_complete());
+        assert!(ring_state.cells[0].moving && ring_state.cells[0].served && ring_state.is_complete());
     }
 
     #[test]
     fn crash_is_an_outage_until_failover_completes() {
-        let mut board = RingBoard::default();
-        let whole = || reading(&["a:1:serving", "b:1:serving", "b:1:serving"]);
-        let lines = update(&mut board, &[("a", whole()), ("b", whole())], at(1));
+        let mut ring_state = MergedRingState::default();
+        let whole = || polled(&["a:1:serving", "b:1:serving", "b:1:serving"]);
+        let lines = update(&mut ring_state, &[("a", whole()), ("b", whole())], at(1));
         assert_eq!(lines, ["a owns 1 partition", "b owns 2 partitions", "all 3 partitions are served"]);
-        let lines = update(&mut board, &[("a", whole())], at(2));
+        let lines = update(&mut ring_state, &[("a", whole())], at(2));
         assert_eq!(lines, ["2 of 3 partitions have no serving owner"]);
-        assert_eq!((board.served(), board.owned_count("b")), (1, 2));
-        let lines = update(&mut board, &[("a", reading(&["a:1:serving", "a:2:serving", "a:2:serving"]))], at(5));
+        assert_eq!((ring_state.served(), ring_state.owned_count("b")), (1, 2));
+        let lines = update(&mut ring_state, &[("a", polled(&["a:1:serving", "a:2:serving", "a:2:serving"]))], at(5));
         assert_eq!(lines, ["2 partitions: b → a", "all 3 partitions are served again after 3.0 s"]);
     }
 
@@ -263,33 +268,33 @@ mod tests {
             bytes_per_second: None,
             remaining_seconds: None,
         };
-        let mut a = reading(&["b:1:serving", "a:1:serving"]);
+        let mut a = polled(&["b:1:serving", "a:1:serving"]);
         a.partitions[1].learners = vec![learner];
         a.partitions[0].waits = Some(Waits::until_accepted(Vec::new()));
         a.phase = "suspended".to_owned();
-        let mut board = RingBoard::default();
-        update(&mut board, &[("a", a.clone()), ("b", reading(&["b:1:serving", "a:1:serving"]))], at(0));
-        let copies = &board.syncs;
+        let mut ring_state = MergedRingState::default();
+        update(&mut ring_state, &[("a", a.clone()), ("b", polled(&["b:1:serving", "a:1:serving"]))], at(0));
+        let copies = &ring_state.syncs;
         let listed: Vec<_> = copies.listed.iter().map(|copy| (copy.partition.get(), copy.from.as_str())).collect();
         assert_eq!((copies.learners, copies.copied_bytes, listed), (1, 5, vec![(1, "a")]));
-        assert_eq!((board.waiting.waiting.len(), board.served()), (1, 1));
+        assert_eq!((ring_state.waiting.waiting.len(), ring_state.served()), (1, 1));
         a.suspended = Some(Suspended { serves_with_copies: true, remaining_seconds: 3.0 });
-        update(&mut board, &[("a", a), ("b", reading(&["b:1:serving", "a:1:serving"]))], at(1));
-        assert_eq!(board.served(), 2);
+        update(&mut ring_state, &[("a", a), ("b", polled(&["b:1:serving", "a:1:serving"]))], at(1));
+        assert_eq!(ring_state.served(), 2);
     }
 
     #[test]
     fn when_all_are_gone_nothing_is_served() {
-        let mut board = RingBoard::default();
-        update(&mut board, &[("a", reading(&["a:1:serving"]))], at(1));
-        assert_eq!(update(&mut board, &[], at(2)), ["1 of 1 partitions have no serving owner"]);
-        assert_eq!(update(&mut board, &[], at(3)), Vec::<String>::new());
+        let mut ring_state = MergedRingState::default();
+        update(&mut ring_state, &[("a", polled(&["a:1:serving"]))], at(1));
+        assert_eq!(update(&mut ring_state, &[], at(2)), ["1 of 1 partitions have no serving owner"]);
+        assert_eq!(update(&mut ring_state, &[], at(3)), Vec::<String>::new());
     }
 
     #[test]
     fn event_history_is_bounded() {
-        let mut board = RingBoard::default();
-        (0..EVENTS_MAX + 5).for_each(|n| board.record_event(Duration::ZERO, n.to_string()));
-        assert_eq!((board.events.len(), board.events[0].text.as_str()), (EVENTS_MAX, "5"));
+        let mut ring_state = MergedRingState::default();
+        (0..EVENTS_MAX + 5).for_each(|n| ring_state.record_event(Duration::ZERO, n.to_string()));
+        assert_eq!((ring_state.events.len(), ring_state.events[0].text.as_str()), (EVENTS_MAX, "5"));
     }
 }

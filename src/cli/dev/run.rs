@@ -19,13 +19,13 @@ use super::node::{DevNode, DevNodeState};
 use super::pending::{PendingCommand, Until};
 use super::process::{LaunchConfig, NodeEvent};
 use super::protocol::{self, ControlCommand, NodeOperation};
-use super::ring_state::{Readings, RingBoard};
+use super::ring_state::{MergedRingState, PolledStatuses};
 use super::screen::{KeyAction, Screen};
 use super::status::{self, DevStatus};
 use super::view::ViewState;
 use super::workspace::{DevWorkspace, find_server, print};
 use crate::cli::common::build_notice::BUILD_NOTICE;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::signals::Signals;
 use crate::connect::{ConnectOptions, Connection};
 use crate::types::{BootClock, Clock, Time};
@@ -44,7 +44,7 @@ struct Dev {
     nats: String,
     logs: String,
     fleet: Fleet,
-    board: RingBoard,
+    ring_state: MergedRingState,
     control: Control,
     server: Option<PrivateServer>,
     screen: Option<Screen>,
@@ -56,54 +56,54 @@ struct Dev {
 }
 
 /// Runs `dev` until the user stops it or a fatal error occurs.
-pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
+pub(super) async fn run(args: RunArgs) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     let plain = args.plain || !Screen::is_available();
     let nodes = args.nodes;
     check_ports(&args)?;
-    let (base, keeper) = DevWorkspace::open(args.logs.clone())?;
+    let (workspace, cleanup) = DevWorkspace::open(args.logs.clone())?;
     let mut dev = tokio::select! {
-        dev = prepare(&args, &base, keeper) => dev?,
+        dev = prepare(&args, &workspace, cleanup) => dev?,
         _ = signals.next() => return Ok(()),
     };
     if !plain {
         let screen =
-            Screen::open().map_err(|error| Failure::internal("cannot open the live view (try --plain)", error))?;
+            Screen::open().map_err(|error| CliError::internal("cannot open the live view (try --plain)", error))?;
         dev.screen = Some(screen);
     }
-    let ended = dev.start_nodes(nodes);
-    let ended = match ended {
+    let result = dev.start_nodes(nodes);
+    let result = match result {
         Ok(()) => dev.event_loop(&mut signals).await,
         Err(failure) => Err(failure),
     };
     dev.shut_down(&mut signals).await;
-    if base.keeps_logs {
-        print(&format!("ring stopped; logs are in {}", base.logs.display()));
+    if workspace.keeps_logs {
+        print(&format!("ring stopped; logs are in {}", workspace.logs.display()));
     } else {
         print("ring stopped");
     }
-    ended
+    result
 }
 
-fn check_ports(args: &RunArgs) -> Result<(), Failure> {
+fn check_ports(args: &RunArgs) -> Result<(), CliError> {
     let first = args.http_from;
-    let mut ports = (0..args.nodes).filter_map(|at| first.checked_add(at));
+    let mut ports = (0..args.nodes).filter_map(|index| first.checked_add(index));
     let Some(taken) = ports.find(|port| first != 0 && !is_free(*port)) else { return Ok(()) };
     let message = format!(
         "port {taken} is in use: stop the process that uses it, or choose other ports, such as --http-from 18081"
     );
-    Err(Failure::new(Code::Http, message))
+    Err(CliError::new(Code::Http, message))
 }
 
-async fn prepare(args: &RunArgs, base: &DevWorkspace, mut keeper: CleanupProcess) -> Result<Dev, Failure> {
+async fn prepare(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: CleanupProcess) -> Result<Dev, CliError> {
     let flags = args.flags();
     if let Some(flag) = flags.iter().find(|flag| flag.starts_with("--http-")) {
         let message =
             format!("dev does not support {flag}, because it monitors its nodes over plain HTTP: remove the flag");
-        return Err(Failure::new(Code::Usage, message));
+        return Err(CliError::new(Code::Usage, message));
     }
-    let (ring, existing) = control::target(&args.at)?;
-    let (server, options) = if args.at.nats.is_some() {
+    let (ring, existing) = control::target(&args.target)?;
+    let (server, options) = if args.target.nats.is_some() {
         (None, existing)
     } else {
         let (found, port) = find_server(args.nats_port).await?;
@@ -111,7 +111,7 @@ async fn prepare(args: &RunArgs, base: &DevWorkspace, mut keeper: CleanupProcess
             let requested = args.nats_port;
             print(&format!("port {requested} is in use; starting NATS on port {port} instead"));
         }
-        let server = base.start_server(&found, port, &mut keeper).await?;
+        let server = workspace.start_server(&found, port, &mut cleanup).await?;
         print(&format!("NATS {} on {} (pid {}, {})", found.version, server.url, server.pid, found.program.display()));
         let options = ConnectOptions::new([server.url.clone()]);
         (Some(server), options)
@@ -119,21 +119,21 @@ async fn prepare(args: &RunArgs, base: &DevWorkspace, mut keeper: CleanupProcess
     let nats = options.servers_without_users();
     let control = Control::open(Connection::open(&options).await?, &ring).await?;
     let env_to_remove = DevWorkspace::env_to_remove(server.is_some());
-    let recipe = LaunchConfig {
-        program: base.program.clone(),
+    let launch = LaunchConfig {
+        program: workspace.program.clone(),
         nats: options.servers.join(","),
         ring: ring.clone(),
         env_to_remove,
         flags,
     };
     let zones = args.zones.unwrap_or_else(|| args.nodes.min(ZONES_DEFAULT));
-    let config = FleetConfig { recipe, zones: zones.into(), http_from: args.http_from, logs: base.logs.clone() };
+    let config = FleetConfig { launch, zones: zones.into(), http_from: args.http_from, logs: workspace.logs.clone() };
     Ok(Dev {
         ring,
         nats,
-        logs: base.logs.display().to_string(),
-        fleet: Fleet::new(config, keeper),
-        board: RingBoard::default(),
+        logs: workspace.logs.display().to_string(),
+        fleet: Fleet::new(config, cleanup),
+        ring_state: MergedRingState::default(),
         control,
         server,
         screen: None,
@@ -154,19 +154,18 @@ impl Dev {
         if self.screen.is_none() {
             print(&format!("{:>7.1} s  {text}", self.uptime().as_secs_f64()));
         }
-        self.board.record_event(self.uptime(), text);
+        self.ring_state.record_event(self.uptime(), text);
     }
 
-    fn start_nodes(&mut self, count: u16) -> Result<(), Failure> {
+    fn start_nodes(&mut self, count: u16) -> Result<(), CliError> {
         for _ in 0..count {
-            let (_, line) =
-                self.fleet.add(None).map_err(|refusal| Failure::new(Code::Internal, refusal.to_string()))?;
+            let (_, line) = self.fleet.add(None).map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
             self.log(line);
         }
         Ok(())
     }
 
-    async fn event_loop(&mut self, signals: &mut Signals) -> Result<(), Failure> {
+    async fn event_loop(&mut self, signals: &mut Signals) -> Result<(), CliError> {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -181,7 +180,7 @@ impl Dev {
                     self.act(action);
                     self.draw()?;
                 }
-                reason = server_ended(&mut self.server) => return Err(Failure::new(Code::Nats, reason)),
+                reason = server_ended(&mut self.server) => return Err(CliError::new(Code::Nats, reason)),
                 _ = ticks.tick() => self.draw()?,
             }
             self.check_start()?;
@@ -192,31 +191,32 @@ impl Dev {
     fn handle_event(&mut self, event: NodeEvent) {
         let mut lines = self.fleet.handle_event(event);
         let members = self.fleet.members.iter();
-        let runs = members
+        let running = members
             .filter(|m| m.process.is_some() && !matches!(m.state, DevNodeState::Frozen | DevNodeState::Unresponsive));
-        let readings: Readings<'_> = runs.map(|member| (member.name.as_str(), member.reading.as_ref())).collect();
-        lines.extend(self.board.update(&readings, BootClock.now()));
+        let statuses: PolledStatuses<'_> =
+            running.map(|member| (member.name.as_str(), member.polled.as_ref())).collect();
+        lines.extend(self.ring_state.update(&statuses, BootClock.now()));
         lines.into_iter().for_each(|line| self.log(line));
     }
 
     /// Tracks startup: fails if a node exits unexpectedly, or time runs out, before all nodes are first ready.
-    fn check_start(&mut self) -> Result<(), Failure> {
+    fn check_start(&mut self) -> Result<(), CliError> {
         if self.running {
             return Ok(());
         }
         let members = &self.fleet.members;
         if let Some(failed) = members.iter().find(|member| member.failed) {
             let why = failed.state.detail().unwrap_or_default();
-            return Err(Failure::new(Code::Internal, format!("{} did not start ({why})", failed.name)));
+            return Err(CliError::new(Code::Internal, format!("{} did not start ({why})", failed.name)));
         }
-        if members.iter().all(|member| member.state == DevNodeState::Ready) && self.board.is_complete() {
+        if members.iter().all(|member| member.state == DevNodeState::Ready) && self.ring_state.is_complete() {
             self.running = true;
             self.print_hints();
         } else if self.uptime() > START_TIMEOUT {
             let states: Vec<String> = members.iter().map(|m| format!("{} {}", m.name, m.state.label())).collect();
             let message =
                 format!("the ring was not ready within {START_TIMEOUT:?}: {}; see {}", states.join(", "), self.logs);
-            return Err(Failure::new(Code::Internal, message));
+            return Err(CliError::new(Code::Internal, message));
         }
         Ok(())
     }
@@ -249,20 +249,20 @@ impl Dev {
         })
     }
 
-    fn draw(&mut self) -> Result<(), Failure> {
-        let (up, to_try) = (self.uptime(), self.hints());
+    fn draw(&mut self) -> Result<(), CliError> {
+        let (up, hints) = (self.uptime(), self.hints());
         let Some(screen) = &mut self.screen else { return Ok(()) };
         let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, up.as_secs_f64());
-        let picture = ViewState {
+        let view = ViewState {
             title,
             notice: BUILD_NOTICE,
             members: &self.fleet.members,
-            board: &self.board,
+            ring_state: &self.ring_state,
             selected: self.selected,
             show_hints: self.show_hints,
-            hints: &to_try,
+            hints: &hints,
         };
-        screen.draw(&picture).map_err(|error| Failure::internal("cannot draw the live view", error))
+        screen.draw(&view).map_err(|error| CliError::internal("cannot draw the live view", error))
     }
 
     fn act(&mut self, action: KeyAction) {
@@ -270,7 +270,7 @@ impl Dev {
         let command = match action {
             KeyAction::Up => return self.selected = self.selected.saturating_sub(1),
             KeyAction::Down => return self.selected = (self.selected + 1).min(count.saturating_sub(1)),
-            KeyAction::Select(at) => return self.selected = if at < count { at } else { self.selected },
+            KeyAction::Select(index) => return self.selected = if index < count { index } else { self.selected },
             KeyAction::ToggleHints => return self.show_hints = !self.show_hints,
             KeyAction::Quit | KeyAction::Redraw => return,
             KeyAction::Add => ControlCommand::Add(None),
@@ -283,8 +283,8 @@ impl Dev {
                 )
             }
         };
-        if let Err(refusal) = self.execute(command, None) {
-            self.log(refusal.to_string());
+        if let Err(error) = self.execute(command, None) {
+            self.log(error.to_string());
         }
     }
 
@@ -292,8 +292,8 @@ impl Dev {
         self.fleet.members.get(self.selected).map_or_else(String::new, |member| member.name.clone())
     }
 
-    async fn handle_request(&mut self, asked: ControlRequest) {
-        let ControlRequest { command, reply } = asked;
+    async fn handle_request(&mut self, request: ControlRequest) {
+        let ControlRequest { command, reply } = request;
         let response = match command {
             Err(reason) => protocol::error_response("bad_request", &reason),
             Ok(ControlCommand::Status) => self.status(),
@@ -302,7 +302,7 @@ impl Dev {
             }
             Ok(command) => match self.execute(command, reply.clone()) {
                 Ok(()) => return,
-                Err(refusal) => protocol::error_response(refusal.code(), &refusal.to_string()),
+                Err(error) => protocol::error_response(error.code(), &error.to_string()),
             },
         };
         self.control.respond(reply, &response).await;
@@ -310,25 +310,25 @@ impl Dev {
 
     /// Executes a command and, if it has a reply subject, queues it for a response once it takes effect.
     fn execute(&mut self, command: ControlCommand, reply: Option<String>) -> Result<(), FleetError> {
-        let (at, line, until) = match command {
+        let (index, line, until) = match command {
             ControlCommand::Status => return Ok(()),
             ControlCommand::Add(name) => {
-                let (at, line) = self.fleet.add(name)?;
-                (at, line, Until::Ready)
+                let (index, line) = self.fleet.add(name)?;
+                (index, line, Until::Ready)
             }
             ControlCommand::Do(verb, node) => {
-                let at = self.fleet.find(&node)?;
+                let index = self.fleet.find(&node)?;
                 let (line, until) = match verb {
-                    NodeOperation::Stop => (self.fleet.stop(at)?, Until::Ended),
-                    NodeOperation::Kill => (self.fleet.kill(at)?, Until::Ended),
-                    NodeOperation::Restart => (self.fleet.restart(at)?, Until::Ready),
-                    NodeOperation::Freeze => (self.fleet.freeze(at)?, Until::Now),
-                    NodeOperation::Thaw => (self.fleet.thaw(at)?, Until::Now),
+                    NodeOperation::Stop => (self.fleet.stop(index)?, Until::Ended),
+                    NodeOperation::Kill => (self.fleet.kill(index)?, Until::Ended),
+                    NodeOperation::Restart => (self.fleet.restart(index)?, Until::Ready),
+                    NodeOperation::Freeze => (self.fleet.freeze(index)?, Until::Now),
+                    NodeOperation::Thaw => (self.fleet.thaw(index)?, Until::Now),
                 };
-                (at, line, until)
+                (index, line, until)
             }
         };
-        let member = &self.fleet.members[at];
+        let member = &self.fleet.members[index];
         // A restart completes with the next incarnation, not the one that is still stopping.
         let incarnation = member.incarnation + u64::from(member.restart_pending);
         let pending = PendingCommand { reply, node: member.name.clone(), incarnation, until, since: BootClock.now() };
@@ -354,7 +354,13 @@ impl Dev {
 
     fn status(&self) -> Value {
         let members = &self.fleet.members;
-        status::json(&DevStatus { ring: &self.ring, nats: &self.nats, up: self.uptime(), members, board: &self.board })
+        status::json(&DevStatus {
+            ring: &self.ring,
+            nats: &self.nats,
+            up: self.uptime(),
+            members,
+            ring_state: &self.ring_state,
+        })
     }
 
     /// Drains the nodes, then stops NATS. A further signal kills the nodes without waiting for the drain.
@@ -365,11 +371,11 @@ impl Dev {
             print("draining and stopping the nodes …");
         }
         let started = self.started;
-        let say = |line: String| print(&format!("{:>7.1} s  {line}", BootClock.now().since(started).as_secs_f64()));
-        let hurry = async {
+        let report = |line: String| print(&format!("{:>7.1} s  {line}", BootClock.now().since(started).as_secs_f64()));
+        let force_kill = async {
             signals.next().await;
         };
-        self.fleet.shut_down(hurry, say).await;
+        self.fleet.shut_down(force_kill, report).await;
         if let Some(server) = self.server.take() {
             server.stop().await;
         }

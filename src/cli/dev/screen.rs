@@ -44,8 +44,8 @@ impl Screen {
         Ok(Self { terminal: ratatui::try_init()?, events: EventStream::new() })
     }
 
-    pub(super) fn draw(&mut self, picture: &ViewState<'_>) -> io::Result<()> {
-        self.terminal.draw(|frame| view::draw(frame, picture)).map(drop)
+    pub(super) fn draw(&mut self, view: &ViewState<'_>) -> io::Result<()> {
+        self.terminal.draw(|frame| view::draw(frame, view)).map(drop)
     }
 
     /// Waits for the next input event. Cancel-safe.

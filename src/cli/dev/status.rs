@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::node::DevNode;
-use super::ring_state::{BoardEvent, RingBoard};
+use super::ring_state::{MergedRingState, TimedEvent};
 use crate::cli::common::status_text;
 
 /// Number of recent events included.
@@ -20,38 +20,38 @@ pub(super) struct DevStatus<'a> {
     pub(super) nats: &'a str,
     pub(super) up: Duration,
     pub(super) members: &'a [DevNode],
-    pub(super) board: &'a RingBoard,
+    pub(super) ring_state: &'a MergedRingState,
 }
 
 /// Builds the `status` response.
 pub(super) fn json(status: &DevStatus<'_>) -> Value {
-    let board = status.board;
-    let nodes: Vec<Value> = status.members.iter().map(|member| node(member, board)).collect();
-    let skipped = board.events.len().saturating_sub(EVENTS_SHOWN);
-    let event = |e: &BoardEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
+    let ring_state = status.ring_state;
+    let nodes: Vec<Value> = status.members.iter().map(|member| node(member, ring_state)).collect();
+    let skipped = ring_state.events.len().saturating_sub(EVENTS_SHOWN);
+    let event = |e: &TimedEvent| json!({ "seconds": rounded(e.after.as_secs_f64()), "text": e.text });
     json!({
         "ring": status.ring,
         "nats": status.nats,
         "pid": std::process::id(),
         "uptime_seconds": rounded(status.up.as_secs_f64()),
         "nodes": nodes,
-        "partitions": { "total": board.cells.len(), "served": board.served() },
-        "moves": board.moves,
-        "copies_under_way": board.syncs,
-        "waiting": board.waiting.waiting,
-        "lines": lines(board),
-        "events": board.events.iter().skip(skipped).map(event).collect::<Vec<_>>(),
+        "partitions": { "total": ring_state.cells.len(), "served": ring_state.served() },
+        "moves": ring_state.moves,
+        "copies_under_way": ring_state.syncs,
+        "waiting": ring_state.waiting.waiting,
+        "lines": lines(ring_state),
+        "events": ring_state.events.iter().skip(skipped).map(event).collect::<Vec<_>>(),
     })
 }
 
 /// Human-readable lines about replica syncs and waiting partitions.
-fn lines(board: &RingBoard) -> Vec<String> {
-    let summary = status_text::sync_summary(&board.syncs).map(|text| format!("replica syncs: {text}"));
-    let copies = status_text::sync_lines(&board.syncs, SYNCS_SHOWN).into_iter().map(|line| format!("  {line}"));
-    summary.into_iter().chain(copies).chain(status_text::waiting_lines(&board.waiting)).collect()
+fn lines(ring_state: &MergedRingState) -> Vec<String> {
+    let summary = status_text::sync_summary(&ring_state.syncs).map(|text| format!("replica syncs: {text}"));
+    let syncs = status_text::sync_lines(&ring_state.syncs, SYNCS_SHOWN).into_iter().map(|line| format!("  {line}"));
+    summary.into_iter().chain(syncs).chain(status_text::waiting_lines(&ring_state.waiting)).collect()
 }
 
-fn node(member: &DevNode, board: &RingBoard) -> Value {
+fn node(member: &DevNode, ring_state: &MergedRingState) -> Value {
     let (state, detail) = member.display_state();
     json!({
         "node": member.name,
@@ -60,7 +60,7 @@ fn node(member: &DevNode, board: &RingBoard) -> Value {
         "detail": detail,
         "http": member.address.map(|address| format!("http://{address}")),
         "pid": member.process.as_ref().map(|process| process.pid),
-        "partitions": board.owned_count(&member.name),
+        "partitions": ring_state.owned_count(&member.name),
         "requests_per_second": rounded(member.rate),
         "log": member.log.display().to_string(),
     })
@@ -124,10 +124,16 @@ mod tests {
 
     #[test]
     fn a_status_is_a_table_and_anything_else_one_line() {
-        let board = RingBoard::default();
+        let ring_state = MergedRingState::default();
         let mut member = DevNode::new("node-1".to_owned(), "a".to_owned(), 8081, "node-1.log".into());
         member.state = crate::cli::dev::node::DevNodeState::Ended("exit code 5: taken".to_owned());
-        let whole = DevStatus { ring: "r", nats: "nats://x:1", up: Duration::ZERO, members: &[member], board: &board };
+        let whole = DevStatus {
+            ring: "r",
+            nats: "nats://x:1",
+            up: Duration::ZERO,
+            members: &[member],
+            ring_state: &ring_state,
+        };
         let text = text(&json(&whole));
         assert!(text.starts_with("ring r on nats://x:1\nnode "), "{text}");
         assert!(text.contains("ended") && text.contains("exit code 5: taken"), "{text}");

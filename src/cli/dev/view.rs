@@ -7,7 +7,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Borders, Cell as TableCell, Paragraph, Row, Table, Wrap};
 
 use super::node::{DevNode, DevNodeState};
-use super::ring_state::{PartitionCell, RingBoard};
+use super::ring_state::{MergedRingState, PartitionCell};
 use crate::cli::common::status_text;
 
 /// Node colours, reused cyclically.
@@ -40,17 +40,17 @@ pub(super) struct ViewState<'a> {
     /// A warning below the title.
     pub(super) notice: Option<&'a str>,
     pub(super) members: &'a [DevNode],
-    pub(super) board: &'a RingBoard,
+    pub(super) ring_state: &'a MergedRingState,
     pub(super) selected: usize,
     /// Whether to show only the hints.
     pub(super) show_hints: bool,
     pub(super) hints: &'a [String],
 }
 
-pub(super) fn draw(frame: &mut Frame<'_>, picture: &ViewState<'_>) {
-    let node_lines = to_u16(picture.members.len()).saturating_add(3);
-    let cell_lines = to_u16(rows_of(&picture.board.cells)).saturating_add(2);
-    let notice_lines = wrapped(picture.notice.unwrap_or_default(), frame.area().width.into());
+pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
+    let node_lines = to_u16(view.members.len()).saturating_add(3);
+    let cell_lines = to_u16(rows_of(&view.ring_state.cells)).saturating_add(2);
+    let notice_lines = wrapped(view.notice.unwrap_or_default(), frame.area().width.into());
     let parts = [
         Constraint::Length(1),
         Constraint::Length(to_u16(notice_lines.len())),
@@ -60,14 +60,14 @@ pub(super) fn draw(frame: &mut Frame<'_>, picture: &ViewState<'_>) {
         Constraint::Length(1),
     ];
     let [title, notice, nodes, partitions, rest, keys] = Layout::vertical(parts).areas(frame.area());
-    frame.render_widget(Line::from(picture.title.as_str()).bold(), title);
+    frame.render_widget(Line::from(view.title.as_str()).bold(), title);
     frame.render_widget(Paragraph::new(notice_lines.join("\n")).fg(Color::Yellow), notice);
-    if picture.show_hints {
-        draw_hints(frame, nodes.union(rest), picture);
+    if view.show_hints {
+        draw_hints(frame, nodes.union(rest), view);
     } else {
-        draw_nodes(frame, nodes, picture);
-        draw_partitions(frame, partitions, picture);
-        draw_rest(frame, rest, picture);
+        draw_nodes(frame, nodes, view);
+        draw_partitions(frame, partitions, view);
+        draw_rest(frame, rest, view);
     }
     frame.render_widget(Line::from(KEYS).fg(Color::DarkGray), keys);
 }
@@ -92,16 +92,16 @@ fn to_u16(count: usize) -> u16 {
     u16::try_from(count).unwrap_or(u16::MAX)
 }
 
-fn colour(at: usize) -> Color {
-    COLOURS[at % COLOURS.len()]
+fn colour(index: usize) -> Color {
+    COLOURS[index % COLOURS.len()]
 }
 
-fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
-    let owned: Vec<usize> = picture.members.iter().map(|member| picture.board.owned_count(&member.name)).collect();
+fn draw_nodes(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
+    let owned: Vec<usize> = view.members.iter().map(|member| view.ring_state.owned_count(&member.name)).collect();
     let most = owned.iter().copied().max().unwrap_or(0).max(1);
     let header = Row::new(["", "#", "node", "zone", "state", "http", "pid", "partitions", "req/s"]).fg(Color::DarkGray);
-    let rows = picture.members.iter().zip(&owned).enumerate();
-    let rows = rows.map(|(at, (member, owned))| node_row(at, member, *owned, most, at == picture.selected));
+    let rows = view.members.iter().zip(&owned).enumerate();
+    let rows = rows.map(|(index, (member, owned))| node_row(index, member, *owned, most, index == view.selected));
     let widths = [
         Constraint::Length(1),
         Constraint::Length(2),
@@ -117,8 +117,8 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
 }
 
 /// `owned` is this node's partition count and `most` the highest count, which scales the bar.
-fn node_row(at: usize, member: &DevNode, owned: usize, most: usize, selected: bool) -> Row<'_> {
-    let tone = match member.state {
+fn node_row(index: usize, member: &DevNode, owned: usize, most: usize, selected: bool) -> Row<'_> {
+    let state_colour = match member.state {
         DevNodeState::Ready => Color::Green,
         DevNodeState::Starting | DevNodeState::Draining | DevNodeState::NotReady(_) => Color::Yellow,
         DevNodeState::Frozen => Color::LightBlue,
@@ -127,14 +127,14 @@ fn node_row(at: usize, member: &DevNode, owned: usize, most: usize, selected: bo
     let http = member.address.map_or_else(String::new, |address| format!(":{}", address.port()));
     let pid = member.process.as_ref().map_or_else(String::new, |process| process.pid.to_string());
     let bar = "█".repeat((owned * BAR_COLUMNS).div_ceil(most));
-    let share = Line::from(vec![Span::raw(format!("{owned:>4} ")), Span::raw(bar).fg(colour(at))]);
+    let share = Line::from(vec![Span::raw(format!("{owned:>4} ")), Span::raw(bar).fg(colour(index))]);
     let rate = if member.process.is_some() { format!("{:.0}", member.rate) } else { String::new() };
     let cells = [
         TableCell::from(if selected { "▸" } else { " " }),
-        TableCell::from((at + 1).to_string()).style(colour(at)),
+        TableCell::from((index + 1).to_string()).style(colour(index)),
         TableCell::from(member.name.as_str()),
         TableCell::from(member.zone.as_str()),
-        TableCell::from(member.display_state().0).style(tone),
+        TableCell::from(member.display_state().0).style(state_colour),
         TableCell::from(http),
         TableCell::from(pid),
         TableCell::from(share),
@@ -151,9 +151,9 @@ fn rows_of(cells: &[PartitionCell]) -> usize {
     cells.len().div_ceil(per_row(cells)).max(1)
 }
 
-fn draw_partitions(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
-    let cells = &picture.board.cells;
-    let (total, served) = (cells.len(), picture.board.served());
+fn draw_partitions(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
+    let cells = &view.ring_state.cells;
+    let (total, served) = (cells.len(), view.ring_state.served());
     let title = match (total, total - served) {
         (0, _) => Line::from(" partitions ").fg(Color::DarkGray),
         (_, 0) => Line::from(format!(" {total} partitions, all served ")),
@@ -165,21 +165,21 @@ fn draw_partitions(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
     let wide = LABEL_COLUMNS + CELL_COLUMNS * to_u16(CELLS_PER_ROW) + 2;
     let [left, right] = Layout::horizontal([Constraint::Length(wide), Constraint::Min(0)]).areas(inner);
     let fits = per_row(cells) == CELLS_PER_ROW;
-    frame.render_widget(Paragraph::new(picture_lines(picture, fits)), if fits { left } else { inner });
+    frame.render_widget(Paragraph::new(map_lines(view, fits)), if fits { left } else { inner });
     if fits {
-        frame.render_widget(Paragraph::new(move_lines(picture, inner.height)), right);
+        frame.render_widget(Paragraph::new(move_lines(view, inner.height)), right);
     }
 }
 
-fn picture_lines<'a>(picture: &ViewState<'a>, numbered: bool) -> Vec<Line<'a>> {
-    let cells = &picture.board.cells;
+fn map_lines<'a>(view: &ViewState<'a>, numbered: bool) -> Vec<Line<'a>> {
+    let cells = &view.ring_state.cells;
     if cells.is_empty() {
         return vec![Line::from(" waiting for the first node").fg(Color::DarkGray)];
     }
     let row = per_row(cells);
-    let line = |(at, part): (usize, &[PartitionCell])| {
-        let label = Span::raw(format!("{:>4} ", at * row)).fg(Color::DarkGray);
-        let cells = part.iter().map(|cell| cell_span(picture.members, cell, numbered));
+    let line = |(index, part): (usize, &[PartitionCell])| {
+        let label = Span::raw(format!("{:>4} ", index * row)).fg(Color::DarkGray);
+        let cells = part.iter().map(|cell| cell_span(view.members, cell, numbered));
         Line::from_iter(std::iter::once(label).chain(cells))
     };
     cells.chunks(row).enumerate().map(line).collect()
@@ -188,7 +188,7 @@ fn picture_lines<'a>(picture: &ViewState<'a>, numbered: bool) -> Vec<Line<'a>> {
 /// The owner's number on its colour, or `·` if the partition is not served, or `>` if it is moving.
 fn cell_span(members: &[DevNode], cell: &PartitionCell, numbered: bool) -> Span<'static> {
     let owner = members.iter().position(|member| Some(&member.name) == cell.owner.as_ref());
-    let number = owner.map_or_else(|| "?".to_owned(), |at| (at + 1).to_string());
+    let number = owner.map_or_else(|| "?".to_owned(), |index| (index + 1).to_string());
     let sign = if !cell.served {
         "·".to_owned()
     } else if cell.moving {
@@ -197,47 +197,47 @@ fn cell_span(members: &[DevNode], cell: &PartitionCell, numbered: bool) -> Span<
         number
     };
     let text = if numbered { format!("{sign:^3}") } else { sign.chars().last().unwrap_or('?').to_string() };
-    let back = owner.map_or(Color::Gray, colour);
-    let style = if cell.served { Style::new().fg(Color::Black).bg(back) } else { Style::new().fg(Color::Red) };
+    let background = owner.map_or(Color::Gray, colour);
+    let style = if cell.served { Style::new().fg(Color::Black).bg(background) } else { Style::new().fg(Color::Red) };
     Span::styled(text, style)
 }
 
-fn move_lines(picture: &ViewState<'_>, height: u16) -> Vec<Line<'static>> {
-    let moves = &picture.board.moves;
+fn move_lines(view: &ViewState<'_>, height: u16) -> Vec<Line<'static>> {
+    let moves = &view.ring_state.moves;
     let room = usize::from(height).saturating_sub(1).max(1);
     let mut lines = vec![Line::from(format!("moves in progress: {}", moves.len())).fg(Color::DarkGray)];
-    let copies = &picture.board.syncs;
+    let syncs = &view.ring_state.syncs;
     // Leave half the space for replica syncs, if there are any.
-    let moves_shown = if copies.learners > 0 { room / 2 } else { room };
+    let moves_shown = if syncs.learners > 0 { room / 2 } else { room };
     lines.extend(moves.iter().take(moves_shown).map(|text| Line::from(text.clone())));
-    if let Some(text) = status_text::sync_summary(copies) {
+    if let Some(text) = status_text::sync_summary(syncs) {
         lines.push(Line::from(format!("replica syncs: {text}")).fg(Color::DarkGray));
         let room = usize::from(height).saturating_sub(lines.len() + 1);
-        lines.extend(status_text::sync_lines(copies, room).into_iter().map(Line::from));
+        lines.extend(status_text::sync_lines(syncs, room).into_iter().map(Line::from));
     }
     lines
 }
 
 /// Draws the events, with the hints below them if both fit.
-fn draw_rest(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
+fn draw_rest(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     // Wrapping at word boundaries can take one extra row.
     let rows = |line: &String| match line.chars().count().div_ceil(usize::from(area.width).max(1)) {
         broken @ 2.. => broken + 1,
         _ => 1,
     };
-    let hint_lines = to_u16(picture.hints.iter().map(rows).sum::<usize>()).saturating_add(1);
-    if picture.hints.is_empty() || area.height < hint_lines.saturating_add(EVENT_LINES_MIN) {
-        return draw_events(frame, area, picture);
+    let hint_lines = to_u16(view.hints.iter().map(rows).sum::<usize>()).saturating_add(1);
+    if view.hints.is_empty() || area.height < hint_lines.saturating_add(EVENT_LINES_MIN) {
+        return draw_events(frame, area, view);
     }
     let [events, hints] = Layout::vertical([Constraint::Min(0), Constraint::Length(hint_lines)]).areas(area);
-    draw_events(frame, events, picture);
-    draw_hints(frame, hints, picture);
+    draw_events(frame, events, view);
+    draw_hints(frame, hints, view);
 }
 
 /// Draws the most recent events, newest last.
-fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
-    let events = &picture.board.events;
-    let waiting = status_text::waiting_lines(&picture.board.waiting);
+fn draw_events(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
+    let events = &view.ring_state.events;
+    let waiting = status_text::waiting_lines(&view.ring_state.waiting);
     let room = usize::from(area.height.saturating_sub(2)).saturating_sub(waiting.len());
     let shown = events.iter().skip(events.len().saturating_sub(room)).map(|event| {
         let when = Span::raw(format!("{:>8.1} s  ", event.after.as_secs_f64())).fg(Color::DarkGray);
@@ -248,8 +248,8 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
 }
 
 /// Draws the hints without side borders, so that they can be copied.
-fn draw_hints(frame: &mut Frame<'_>, area: Rect, picture: &ViewState<'_>) {
-    let lines: Vec<Line<'_>> = picture.hints.iter().map(|line| Line::from(line.as_str())).collect();
+fn draw_hints(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
+    let lines: Vec<Line<'_>> = view.hints.iter().map(|line| Line::from(line.as_str())).collect();
     let block = framed(" try in another terminal, in this directory ").borders(Borders::TOP);
     frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(block), area);
 }
@@ -266,7 +266,7 @@ mod tests {
 
     use super::*;
     use crate::cli::common::build_notice::UNOPTIMISED;
-    use crate::cli::dev::poll::{PolledMove, PolledPartition, Reading};
+    use crate::cli::dev::poll::{PolledMove, PolledPartition, PolledStatus};
     use crate::types::Time;
 
     const WIDTH: u16 = 80;
@@ -282,29 +282,35 @@ mod tests {
         names.iter().map(member).collect()
     }
 
-    /// A board with `count` partitions assigned round-robin to `nodes`, of which only `running` are up.
-    fn board(count: usize, nodes: &[&str], running: &[&str]) -> RingBoard {
-        let seen = |at: usize| PolledPartition {
-            owner: Some(nodes[at % nodes.len()].to_owned()),
+    /// A ring state with `count` partitions assigned round-robin to `nodes`, of which only `running` are up.
+    fn ring_state(count: usize, nodes: &[&str], running: &[&str]) -> MergedRingState {
+        let seen = |index: usize| PolledPartition {
+            owner: Some(nodes[index % nodes.len()].to_owned()),
             epoch: 1,
-            state: if at == 0 { "moving" } else { "serving" }.to_owned(),
+            state: if index == 0 { "moving" } else { "serving" }.to_owned(),
             ..PolledPartition::default()
         };
         let moves = vec![PolledMove { partition: 0, to: "node-2".to_owned() }];
         let partitions = (0..count).map(seen).collect();
-        let reading = Reading { phase: "active".to_owned(), partitions, moves, ..Reading::default() };
-        let mut board = RingBoard::default();
-        let readings: BTreeMap<_, _> =
-            running.iter().map(|node| (*node, (*node == running[0]).then_some(&reading))).collect();
-        board.update(&readings, Time::ZERO);
-        board
+        let polled = PolledStatus { phase: "active".to_owned(), partitions, moves, ..PolledStatus::default() };
+        let mut ring_state = MergedRingState::default();
+        let statuses: BTreeMap<_, _> =
+            running.iter().map(|node| (*node, (*node == running[0]).then_some(&polled))).collect();
+        ring_state.update(&statuses, Time::ZERO);
+        ring_state
     }
 
-    fn drawn(members: &[DevNode], board: &RingBoard, hints: &[String], show_hints: bool, height: u16) -> Buffer {
+    fn drawn(
+        members: &[DevNode],
+        ring_state: &MergedRingState,
+        hints: &[String],
+        show_hints: bool,
+        height: u16,
+    ) -> Buffer {
         let mut terminal = Terminal::new(TestBackend::new(WIDTH, height)).unwrap();
         let title = "nats-ring dev".to_owned();
-        let picture = ViewState { title, notice: None, members, board, selected: 1, show_hints, hints };
-        terminal.draw(|frame| draw(frame, &picture)).unwrap();
+        let view = ViewState { title, notice: None, members, ring_state, selected: 1, show_hints, hints };
+        terminal.draw(|frame| draw(frame, &view)).unwrap();
         terminal.backend().buffer().clone()
     }
 
@@ -321,7 +327,7 @@ mod tests {
     #[test]
     fn node_rows_show_partition_counts_and_the_selection() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &board(64, &names, &names), &[], false, HEIGHT);
+        let buffer = drawn(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
         assert!(line_with(&buffer, "node-1").contains("ready      :8081            32 ████████████████ "));
         assert!(line_with(&buffer, "node-2").starts_with("│▸ 2  node-2     a    ready"), "{:#?}", lines(&buffer));
         assert!(line_with(&buffer, "q quit").contains("a add"));
@@ -330,12 +336,12 @@ mod tests {
     #[test]
     fn map_has_sixteen_partitions_per_row_coloured_by_owner_and_shows_moves() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &board(64, &names, &names), &[], false, HEIGHT);
+        let buffer = drawn(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, all served ");
         assert!(line_with(&buffer, "moves in progress: 1").starts_with("│   0  >  2  1  2  1  2  1  2"));
         line_with(&buffer, "0: node-1 → node-2 ");
-        let at = lines(&buffer).iter().position(|line| line.starts_with("│  16 ")).unwrap();
-        let (x, y) = (LABEL_COLUMNS + 2, u16::try_from(at).unwrap());
+        let index = lines(&buffer).iter().position(|line| line.starts_with("│  16 ")).unwrap();
+        let (x, y) = (LABEL_COLUMNS + 2, u16::try_from(index).unwrap());
         assert_eq!((buffer[(x, y)].symbol(), buffer[(x, y)].bg), ("1", COLOURS[0]));
         assert_eq!((buffer[(x + 3, y)].symbol(), buffer[(x + 3, y)].bg), ("2", COLOURS[1]));
     }
@@ -343,7 +349,7 @@ mod tests {
     #[test]
     fn unserved_partitions_are_dots_and_are_counted() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &board(64, &names, &["node-1"]), &[], false, HEIGHT);
+        let buffer = drawn(&members(&names), &ring_state(64, &names, &["node-1"]), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, 32 not served ");
         assert!(line_with(&buffer, "│  16 ").starts_with("│  16  1  ·  1  ·"));
     }
@@ -351,7 +357,7 @@ mod tests {
     #[test]
     fn many_partitions_still_fit_one_column_each() {
         let names = ["node-1", "node-2"];
-        let buffer = drawn(&members(&names), &board(512, &names, &names), &[], false, 30);
+        let buffer = drawn(&members(&names), &ring_state(512, &names, &names), &[], false, 30);
         assert!(line_with(&buffer, "│   0 ").starts_with("│   0 >2121212"), "{:#?}", lines(&buffer));
         assert!(line_with(&buffer, "│ 448 ").contains(&"12".repeat(32)));
     }
@@ -359,18 +365,18 @@ mod tests {
     #[test]
     fn hints_are_shown_below_or_instead_of_the_latest_events() {
         let names = ["node-1", "node-2"];
-        let (members, mut board) = (members(&names), board(64, &names, &names));
-        (0..50).for_each(|n| board.record_event(Duration::from_secs(n), format!("event {n}.")));
+        let (members, mut ring_state) = (members(&names), ring_state(64, &names, &names));
+        (0..50).for_each(|n| ring_state.record_event(Duration::from_secs(n), format!("event {n}.")));
         let long = format!("curl {} end", "x".repeat(100));
         let hints = ["curl localhost:8081/ring".to_owned(), long];
-        let small = drawn(&members, &board, &hints, false, HEIGHT);
+        let small = drawn(&members, &ring_state, &hints, false, HEIGHT);
         assert!(line_with(&small, "event 49.").starts_with("│    49.0 s  event 49."));
         assert!(!lines(&small).join("").contains("event 1."));
-        let instead = drawn(&members, &board, &hints, true, 20);
+        let instead = drawn(&members, &ring_state, &hints, true, 20);
         line_with(&instead, "curl localhost:8081/ring");
         assert!(line_with(&instead, "x end").starts_with('x'), "a long line goes on in the next");
         assert!(!lines(&instead).join("").contains("event 49."));
-        let tall = drawn(&members, &board, &hints, false, 40);
+        let tall = drawn(&members, &ring_state, &hints, false, 40);
         line_with(&tall, "event 49.");
         line_with(&tall, "curl localhost:8081/ring");
         line_with(&tall, "x end");
@@ -378,13 +384,20 @@ mod tests {
 
     #[test]
     fn the_build_notice_is_shown_in_full_below_the_title() {
-        let (title, board) = ("nats-ring dev".to_owned(), RingBoard::default());
+        let (title, ring_state) = ("nats-ring dev".to_owned(), MergedRingState::default());
         let notice = Some(UNOPTIMISED);
-        let picture =
-            ViewState { title, notice, members: &[], board: &board, selected: 0, show_hints: false, hints: &[] };
+        let view = ViewState {
+            title,
+            notice,
+            members: &[],
+            ring_state: &ring_state,
+            selected: 0,
+            show_hints: false,
+            hints: &[],
+        };
         for width in [40, WIDTH, 200] {
             let mut terminal = Terminal::new(TestBackend::new(width, HEIGHT)).unwrap();
-            terminal.draw(|frame| draw(frame, &picture)).unwrap();
+            terminal.draw(|frame| draw(frame, &view)).unwrap();
             let lines = lines(terminal.backend().buffer());
             let shown: Vec<&str> =
                 lines[1..].iter().take_while(|line| !line.contains(" nodes ")).map(|line| line.trim()).collect();
@@ -395,7 +408,7 @@ mod tests {
     #[test]
     fn renders_on_a_tiny_terminal_without_nodes() {
         for height in [1, 5, 10] {
-            drawn(&[], &RingBoard::default(), &[], false, height);
+            drawn(&[], &MergedRingState::default(), &[], false, height);
         }
     }
 }

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::cleanup::CleanupProcess;
 use super::nats_server::{self, PrivateServer, ServerBinary};
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 
 /// Prefix of the environment variables that configure a node's HTTP server, including authentication and TLS.
 const HTTP_ENV_PREFIX: &str = "NATS_RING_HTTP";
@@ -30,17 +30,17 @@ pub(super) struct DevWorkspace {
 
 impl DevWorkspace {
     /// Creates the directory and starts a `CleanupProcess`, which removes it if this process cannot.
-    pub(super) fn open(logs: Option<PathBuf>) -> Result<(Self, CleanupProcess), Failure> {
-        let fail = |error: std::io::Error| Failure::internal("cannot create the directory for logs and data", error);
+    pub(super) fn open(logs: Option<PathBuf>) -> Result<(Self, CleanupProcess), CliError> {
+        let fail = |error: std::io::Error| CliError::internal("cannot create the directory for logs and data", error);
         let program = std::env::current_exe()
-            .map_err(|error| Failure::internal("cannot find the path of this executable", error))?;
+            .map_err(|error| CliError::internal("cannot find the path of this executable", error))?;
         let folder = tempfile::Builder::new().prefix("nats-ring-dev-").tempdir().map_err(fail)?;
         let keeps_logs = logs.is_some();
         let logs = logs.unwrap_or_else(|| folder.path().join("logs"));
         std::fs::create_dir_all(&logs).map_err(fail)?;
-        let mut keeper = CleanupProcess::start(&program)?;
-        keeper.folder(folder.path());
-        Ok((Self { folder, logs, keeps_logs, program }, keeper))
+        let mut cleanup = CleanupProcess::start(&program)?;
+        cleanup.folder(folder.path());
+        Ok((Self { folder, logs, keeps_logs, program }, cleanup))
     }
 
     /// Starts a server and waits until it is ready.
@@ -48,10 +48,10 @@ impl DevWorkspace {
         &self,
         found: &ServerBinary,
         port: u16,
-        keeper: &mut CleanupProcess,
-    ) -> Result<PrivateServer, Failure> {
+        cleanup: &mut CleanupProcess,
+    ) -> Result<PrivateServer, CliError> {
         let mut server = PrivateServer::spawn(found, port, self.folder.path(), self.logs.join("nats-server.log"))?;
-        keeper.server(server.pid);
+        cleanup.server(server.pid);
         match server.wait_ready().await {
             Ok(()) => Ok(server),
             Err(failure) => {
@@ -76,7 +76,7 @@ impl DevWorkspace {
 }
 
 /// Finds a suitable `nats-server` binary and chooses its port.
-pub(super) async fn find_server(requested_port: u16) -> Result<(ServerBinary, u16), Failure> {
+pub(super) async fn find_server(requested_port: u16) -> Result<(ServerBinary, u16), CliError> {
     Ok((nats_server::find().await?, nats_server::choose_port(requested_port)?))
 }
 

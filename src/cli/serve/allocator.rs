@@ -27,7 +27,7 @@ const PURGE_EVERY_CHECKS: u64 = 50;
 /// Makes jemalloc release freed pages to the system at once instead of after ten seconds, which the memory limit relies
 /// on. Call it first in `main`. On Linux it also disables transparent huge pages for the process, whatever the
 /// allocator.
-pub fn give_freed_memory_back_at_once() {
+pub fn configure_allocator() {
     // Fails only if jemalloc lacks the option. It then retains freed pages longer, which is not fatal.
     let _ = set_decays(0);
     // If huge pages are always on, each page in use pins 2 MiB. With many threads, that exceeded the limit by a third.
@@ -38,13 +38,13 @@ pub fn give_freed_memory_back_at_once() {
 /// Lets jemalloc reuse freed pages while the process is well below `memory_bytes` and the entries are not growing.
 /// Never returns.
 pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
-    let (mut is_kept, mut held_bytes) = (false, 0);
-    for look in (0..PURGE_EVERY_CHECKS).cycle() {
-        let is_filling = std::mem::replace(&mut held_bytes, entries_bytes()) + FILLING_BYTES < held_bytes;
+    let (mut is_retaining, mut last_bytes) = (false, 0);
+    for check in (0..PURGE_EVERY_CHECKS).cycle() {
+        let is_filling = std::mem::replace(&mut last_bytes, entries_bytes()) + FILLING_BYTES < last_bytes;
         let has_room = resident_bytes().is_some_and(|resident| resident + HEADROOM_BYTES < memory_bytes);
-        let keeps = has_room && !is_filling && look > 0;
-        if std::mem::replace(&mut is_kept, keeps) != keeps {
-            let _ = set_decays(if keeps { RETAIN_MS } else { 0 });
+        let retains = has_room && !is_filling && check > 0;
+        if std::mem::replace(&mut is_retaining, retains) != retains {
+            let _ = set_decays(if retains { RETAIN_MS } else { 0 });
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn the_process_gets_no_huge_pages() {
-        give_freed_memory_back_at_once();
+        configure_allocator();
         assert!(rustix::thread::transparent_huge_pages_are_disabled().unwrap());
     }
 

@@ -6,10 +6,10 @@ use clap::Args;
 
 use super::memory_limit;
 use super::renamed_args::RenamedArgs;
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 use crate::cli::common::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, RING};
 use crate::cli::common::nats_args::NatsArgs;
-use crate::config::{AddedConfig, AddedSettings, Config, Settings};
+use crate::config::{Config, ExtendedConfig, ExtendedSettings, Settings};
 
 /// Values are strings, so that flags and the settings file share their validation and error messages.
 #[derive(Args)]
@@ -131,13 +131,13 @@ impl ServeArgs {
     /// Merges the flags with the settings file into the node's configuration.
     ///
     /// # Errors
-    /// [`Failure`] if a setting is invalid.
-    pub(super) fn into_config(self) -> Result<(Config, AddedConfig), Failure> {
-        let none = || Ok((Settings::default(), AddedSettings::default()));
-        let (file, added_in_file) = self.config.as_deref().map_or_else(none, Settings::read_file)?;
-        let added = AddedSettings {
-            keep_every: self.renamed.snapshot_interval?,
-            watched: self.renamed.supervise?,
+    /// [`CliError`] if a setting is invalid.
+    pub(super) fn into_config(self) -> Result<(Config, ExtendedConfig), CliError> {
+        let none = || Ok((Settings::default(), ExtendedSettings::default()));
+        let (file, extended_in_file) = self.config.as_deref().map_or_else(none, Settings::read_file)?;
+        let extended = ExtendedSettings {
+            snapshot_interval: self.renamed.snapshot_interval?,
+            supervise: self.renamed.supervise?,
             life_file: self.life_file,
             drain_delay: self.drain_delay,
             http_token: self.http_token,
@@ -152,8 +152,8 @@ impl ServeArgs {
             otlp: self.otlp,
             stores: Vec::new(),
         }
-        .or(added_in_file);
-        let given = Settings {
+        .or(extended_in_file);
+        let from_flags = Settings {
             node: self.node,
             http: self.http,
             partitions: self.partitions,
@@ -176,10 +176,10 @@ impl ServeArgs {
             log_format: self.log_format,
             ..self.nats.settings()
         };
-        let mut settings = given.or(file);
-        settings.memory = settings.memory.or_else(|| memory_limit::container_default(added.near_cache_bytes()));
+        let mut settings = from_flags.or(file);
+        settings.memory = settings.memory.or_else(|| memory_limit::container_default(extended.near_cache_bytes()));
         let config = Config::new(settings)?;
-        let added = added.check(&config)?;
-        Ok((config, added))
+        let extended = extended.check(&config)?;
+        Ok((config, extended))
     }
 }

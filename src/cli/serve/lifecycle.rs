@@ -22,9 +22,9 @@ use super::startup::{self, StartedNode};
 use super::stores;
 use super::supervisor::{IncarnationReporter, Parent};
 use crate::cache::CacheClient;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::signals::Signals;
-use crate::config::{AddedConfig, Config, HttpLogin};
+use crate::config::{Config, ExtendedConfig, HttpLogin};
 use crate::host::container::is_container;
 use crate::http::front::{Answers, Front, count_events};
 use crate::http::{
@@ -56,54 +56,54 @@ struct HttpFrontEnd {
 }
 
 impl HttpFrontEnd {
-    fn open(listener: TcpListener, added: &AddedConfig) -> Result<Self, Failure> {
+    fn open(listener: TcpListener, extended: &ExtendedConfig) -> Result<Self, CliError> {
         let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
         let (app, apps) = AppSlot::pending();
         let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
-        let ends = (leaving.clone(), stop.clone().cancelled_owned());
-        let serving = tokio::spawn(http::serve_over(listener, (apps, http_tls(added)?), limits, ends));
-        let (login, delay, near_cache) = (added.http_login.clone(), added.drain_delay, added.near_cache);
+        let shutdown = (leaving.clone(), stop.clone().cancelled_owned());
+        let serving = tokio::spawn(http::serve_over(listener, (apps, http_tls(extended)?), limits, shutdown));
+        let (login, delay, near_cache) = (extended.http_login.clone(), extended.drain_delay, extended.near_cache);
         Ok(Self { serving, app, login, leaving, stop, drain_delay: delay, near_cache })
     }
 }
 
 /// Runs a node until it is stopped or leaves the ring by itself.
-pub(super) async fn serve(config: Config, added: AddedConfig) -> Result<(), Failure> {
+pub(super) async fn serve(config: Config, extended: ExtendedConfig) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
-    memory_limit::log_limit(config.memory_bytes + added.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
+    memory_limit::log_limit(config.memory_bytes + extended.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
     let (mut parent, parent_exited) = Parent::split(Parent::find());
     let mut parent_exited = pin!(parent_exited);
-    if let Some(file) = &added.life_file {
+    if let Some(file) = &extended.life_file {
         parent.write_to(file, &config.platform).await?;
     }
     let listener = startup::bind(config.http).await?;
     let address =
-        listener.local_addr().map_err(|error| Failure::internal("cannot determine the HTTP address", error))?;
-    warn_about_exposure(address, &added);
-    let front_end = HttpFrontEnd::open(listener, &added)?;
+        listener.local_addr().map_err(|error| CliError::internal("cannot determine the HTTP address", error))?;
+    warn_about_exposure(address, &extended);
+    let front_end = HttpFrontEnd::open(listener, &extended)?;
     let started = tokio::select! {
-        started = startup::start(&config, added, address) => started?,
+        started = startup::start(&config, extended, address) => started?,
         signal = signals.next() => {
             tracing::info!(signal, "stopped before joining the ring");
             return Ok(());
         }
         () = &mut parent_exited => return Ok(()),
     };
-    let (cache, weighed) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
-    let keeping = allocator::tune_page_retention(config.memory_bytes, move || weighed.stats().bytes);
-    let _keeping = AbortOnDropHandle::new(tokio::spawn(keeping));
-    let ended = run_until_left(started, front_end, address, signals, &mut parent, parent_exited).await;
-    let ended = ended.and_then(|()| match cache.abandoned_writes() {
+    let (cache, measured_cache) = (Arc::clone(&started.cache), Arc::clone(&started.cache));
+    let tuning = allocator::tune_page_retention(config.memory_bytes, move || measured_cache.stats().bytes);
+    let _tuner = AbortOnDropHandle::new(tokio::spawn(tuning));
+    let result = run_until_left(started, front_end, address, signals, &mut parent, parent_exited).await;
+    let result = result.and_then(|()| match cache.abandoned_writes() {
         0 => Ok(()),
         // The pending writes are persisted with the replicas, for the next process.
         _ if config.keep.is_some() => Ok(()),
-        writes => Err(Failure::new(Code::DrainIncomplete, lost_writes_message(writes))),
+        writes => Err(CliError::new(Code::DrainIncomplete, lost_writes_message(writes))),
     });
     // An interrupted node still holds its lease, which the parent must end.
-    if !ended.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
+    if !result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
         parent.report(None).await;
     }
-    ended
+    result
 }
 
 fn lost_writes_message(writes: u64) -> String {
@@ -114,7 +114,7 @@ fn lost_writes_message(writes: u64) -> String {
 }
 
 /// Warns if HTTP on this address is unreachable, unauthenticated or unencrypted.
-fn warn_about_exposure(address: SocketAddr, added: &AddedConfig) {
+fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
     if address.ip().is_loopback() {
         if is_container() {
             // A container's loopback interface is not reachable from outside.
@@ -123,7 +123,7 @@ fn warn_about_exposure(address: SocketAddr, added: &AddedConfig) {
         }
         return;
     }
-    match (&added.http_login, &added.http_tls) {
+    match (&extended.http_login, &extended.http_tls) {
         (HttpLogin::None, _) => tracing::warn!(
             %address,
             "HTTP has no authentication, so anyone who can reach it can read, change and delete all entries: set \
@@ -139,20 +139,20 @@ fn warn_about_exposure(address: SocketAddr, added: &AddedConfig) {
 /// Request bodies do not count towards `--memory` and are copied while being handled, so a small node buffers fewer
 /// bytes at once.
 fn request_limits(node: &StartedNode) -> RequestLimits {
-    let (usual, bound_bytes) =
+    let (defaults, bound_bytes) =
         (RequestLimits::default(), node.cache.memory().map_or(u64::MAX, |memory| memory.bound_bytes));
     RequestLimits {
-        all_bodies_bytes: (bound_bytes / 32).clamp(8 << 20, usual.all_bodies_bytes as u64) as usize,
-        ..usual
+        all_bodies_bytes: (bound_bytes / 32).clamp(8 << 20, defaults.all_bodies_bytes as u64) as usize,
+        ..defaults
     }
 }
 
-fn http_tls(added: &AddedConfig) -> Result<Option<Arc<TlsFiles>>, Failure> {
-    let Some((certificate, key)) = added.http_tls.clone() else { return Ok(None) };
-    let wrong = |reason| {
-        Failure::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))
+fn http_tls(extended: &ExtendedConfig) -> Result<Option<Arc<TlsFiles>>, CliError> {
+    let Some((certificate, key)) = extended.http_tls.clone() else { return Ok(None) };
+    let unusable = |reason| {
+        CliError::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))
     };
-    TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(wrong)
+    TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(unusable)
 }
 
 /// Starts the background tasks and serves until the node has left. HTTP keeps forwarding requests during the drain.
@@ -163,7 +163,7 @@ async fn run_until_left(
     mut signals: Signals,
     parent: &mut IncarnationReporter,
     parent_exited: impl Future<Output = ()>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     front_end.app.send_replace(Some(app(&front_end, &node)));
     tracing::info!(%address, node = %node.ring.status().node, "http listening");
     tokio::spawn(count_events(&node.ring, Arc::clone(&node.metrics)));
@@ -176,13 +176,15 @@ async fn run_until_left(
     let ring = node.ring.downgrade();
     node.cache.set_others_remain(move || ring.upgrade().is_none_or(|ring| ring.others_stay()));
     let status = node.ring.status();
-    let agreeing = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
-    let _agreeing = AbortOnDropHandle::new(tokio::spawn(agreeing));
+    let agreement = stores::check_agreement(node.ring.bus(), status.ring, status.node, node.stores.clone());
+    let _agreement = AbortOnDropHandle::new(tokio::spawn(agreement));
     let ring = node.ring.clone();
     let comparing = Arc::clone(&node.cache).keep_comparing(client, move || ring.copies_held());
     let _comparer = AbortOnDropHandle::new(tokio::spawn(comparing));
-    let ended = tokio::select! {
-        ended = wait_until_left(&node.ring, &mut signals, parent_exited, &front_end.leaving, front_end.drain_delay) => ended,
+    let result = tokio::select! {
+        left = wait_until_left(&node.ring, &mut signals, parent_exited, &front_end.leaving, front_end.drain_delay) => {
+            left
+        }
         () = report_incarnations(&node.ring, parent) => Ok(()),
         stopped = &mut front_end.serving => {
             sweeper.abort();
@@ -201,7 +203,7 @@ async fn run_until_left(
     }
     sweeper.abort();
     node.ring.journal_written().await;
-    ended
+    result
 }
 
 /// Reports each new incarnation to the parent. Never returns.
@@ -226,9 +228,9 @@ async fn wait_until_left(
     parent_exited: impl Future<Output = ()>,
     leaving: &CancellationToken,
     delay: Duration,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let limit = tokio::select! {
-        ended = ring.wait() => return Ok(ended?),
+        result = ring.wait() => return Ok(result?),
         signal = signals.next() => {
             tracing::info!(signal, "draining; to stop immediately, send another signal after one second");
             Duration::MAX
@@ -242,24 +244,24 @@ async fn wait_until_left(
     if limit == Duration::MAX {
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
-            ended = ring.wait() => return Ok(ended?),
+            result = ring.wait() => return Ok(result?),
             _ = signals.next() => {}
         }
     }
     ring.drain();
     tokio::select! {
-        ended = ring.wait() => {
-            ended?;
+        result = ring.wait() => {
+            result?;
             tracing::info!("drained and left");
             Ok(())
         }
         signal = signals.next() => {
             let message = format!("drain interrupted by a second {signal}; other nodes will take over");
-            Err(Failure::new(Code::Interrupted, message))
+            Err(CliError::new(Code::Interrupted, message))
         }
         () = tokio::time::sleep(limit) => {
             let message = format!("drain timed out {limit:?} after the parent exited; other nodes will take over");
-            Err(Failure::new(Code::Interrupted, message))
+            Err(CliError::new(Code::Interrupted, message))
         }
     }
 }
@@ -275,10 +277,10 @@ async fn until_draining(mut events: Receiver<Arc<Event>>, leaving: CancellationT
     }
 }
 
-fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> Failure {
+fn http_stopped(stopped: Result<ServeEnd, JoinError>, left: bool) -> CliError {
     let reason = stopped.map_or_else(|error| error.to_string(), |_| "the server task exited".to_owned());
     let node = if left { "the node left the ring" } else { "the node did not leave cleanly" };
-    Failure::internal("the HTTP server stopped unexpectedly", format!("{reason}; {node}"))
+    CliError::internal("the HTTP server stopped unexpectedly", format!("{reason}; {node}"))
 }
 
 /// Builds the HTTP application for a started node.

@@ -21,10 +21,10 @@ mod supervisor;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-pub use allocator::give_freed_memory_back_at_once;
+pub use allocator::configure_allocator;
 pub(super) use args::ServeArgs;
 
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 use crate::cli::common::logging;
 
 /// Runs a node, or the supervisor that runs it as a child with the same `arguments`. Only the node itself logs the
@@ -33,23 +33,23 @@ pub(super) fn run(
     arguments: &[OsString],
     args: ServeArgs,
     typo_warnings: impl FnOnce() -> Vec<String>,
-) -> Result<ExitCode, Failure> {
-    let (config, added) = args.into_config()?;
+) -> Result<ExitCode, CliError> {
+    let (config, extended) = args.into_config()?;
     logging::start(config.log_format)?;
-    let no_runtime = |error| Failure::internal("cannot start the async runtime", error);
-    if added.supervise && !supervisor::is_supervised() {
+    let no_runtime = |error| CliError::internal("cannot start the async runtime", error);
+    if extended.supervise && !supervisor::is_supervised() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
         return runtime.block_on(supervisor::run(arguments, &config));
     }
     typo_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     let runtime = tokio::runtime::Runtime::new().map_err(no_runtime)?;
-    let ended = {
+    let result = {
         #[cfg(feature = "otlp")]
         let _export =
-            added.otlp.as_deref().map(|url| otlp::Export::start(url, &config, runtime.handle())).transpose()?;
-        runtime.block_on(lifecycle::serve(config, added))
+            extended.otlp.as_deref().map(|url| otlp::SpanExport::start(url, &config, runtime.handle())).transpose()?;
+        runtime.block_on(lifecycle::serve(config, extended))
     };
     // Do not let remaining tasks delay the exit.
     runtime.shutdown_background();
-    ended.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }

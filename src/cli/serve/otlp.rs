@@ -19,7 +19,7 @@ use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use tokio::runtime::Handle;
 
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::config::Config;
 use crate::connect::Tls;
 use crate::rpc::record_spans;
@@ -32,12 +32,12 @@ const RESPONSE_MAX_BYTES: usize = 64 * 1024;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Exports spans until dropped. Must be dropped outside the runtime, and before the runtime shuts down.
-pub(super) struct Export(SdkTracerProvider);
+pub(super) struct SpanExport(SdkTracerProvider);
 
-impl Export {
-    pub(super) fn start(url: &str, config: &Config, runtime: &Handle) -> Result<Self, Failure> {
+impl SpanExport {
+    pub(super) fn start(url: &str, config: &Config, runtime: &Handle) -> Result<Self, CliError> {
         let unusable = |reason: String| {
-            Failure::new(Code::Usage, format!("cannot export traces: {reason}: check --otlp and the OTEL_* variables"))
+            CliError::new(Code::Usage, format!("cannot export traces: {reason}: check --otlp and the OTEL_* variables"))
         };
         let client = CollectorClient::new(runtime.clone()).map_err(unusable)?;
         let exporter = SpanExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_endpoint(url);
@@ -51,7 +51,7 @@ impl Export {
     }
 }
 
-impl Drop for Export {
+impl Drop for SpanExport {
     fn drop(&mut self) {
         // `CollectorClient` has already logged any failure.
         let _ = self.0.shutdown_with_timeout(FLUSH_TIMEOUT);

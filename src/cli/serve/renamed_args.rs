@@ -6,7 +6,7 @@
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::help_headings;
 use crate::config::is_same_value;
 
@@ -15,7 +15,7 @@ struct Spelling {
     variable: &'static str,
 }
 
-struct Renamed {
+struct RenamedSetting {
     new: Spelling,
     old: Spelling,
     value_name: &'static str,
@@ -25,7 +25,7 @@ struct Renamed {
     help: &'static str,
 }
 
-const DATA_DIR: Renamed = Renamed {
+const DATA_DIR: RenamedSetting = RenamedSetting {
     new: Spelling { flag: "data-dir", variable: "NATS_RING_DATA_DIR" },
     old: Spelling { flag: "keep", variable: "NATS_RING_KEEP" },
     value_name: "DIR",
@@ -35,7 +35,7 @@ const DATA_DIR: Renamed = Renamed {
            [default: none]",
 };
 
-const SNAPSHOT_INTERVAL: Renamed = Renamed {
+const SNAPSHOT_INTERVAL: RenamedSetting = RenamedSetting {
     new: Spelling { flag: "snapshot-interval", variable: "NATS_RING_SNAPSHOT_INTERVAL" },
     old: Spelling { flag: "keep-every", variable: "NATS_RING_KEEP_EVERY" },
     value_name: "DURATION",
@@ -45,7 +45,7 @@ const SNAPSHOT_INTERVAL: Renamed = Renamed {
            [default: off]",
 };
 
-const SUPERVISE: Renamed = Renamed {
+const SUPERVISE: RenamedSetting = RenamedSetting {
     new: Spelling { flag: "supervise", variable: "NATS_RING_SUPERVISE" },
     old: Spelling { flag: "watched", variable: "NATS_RING_WATCHED" },
     value_name: "BOOL",
@@ -55,7 +55,7 @@ const SUPERVISE: Renamed = Renamed {
            expire. Does not restart the node [default: true]",
 };
 
-impl Renamed {
+impl RenamedSetting {
     fn args(&self) -> [Arg; 2] {
         let arg = |name: &Spelling| {
             let arg = Arg::new(name.flag).long(name.flag).env(name.variable).value_name(self.value_name);
@@ -67,7 +67,7 @@ impl Renamed {
         [arg(&self.new).help(self.help).help_heading(self.heading), arg(&self.old).hide(true)]
     }
 
-    fn value(&self, matches: &ArgMatches) -> Result<Option<String>, Failure> {
+    fn value(&self, matches: &ArgMatches) -> Result<Option<String>, CliError> {
         let flag = |name: &Spelling| {
             let is_flag = matches.value_source(name.flag) == Some(ValueSource::CommandLine);
             matches.get_one::<String>(name.flag).filter(|_| is_flag).cloned()
@@ -87,7 +87,7 @@ impl Renamed {
         new: Option<String>,
         old_name: &str,
         old: Option<String>,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, CliError> {
         match (new, old) {
             (Some(new), Some(old)) if !is_same_value(self.new.flag, &new, &old) => {
                 let (new, old) = (new.escape_debug(), old.escape_debug());
@@ -95,7 +95,7 @@ impl Renamed {
                     "{new_name} is '{new}' but {old_name}, the old name of the same setting, is '{old}': remove one of \
                      them"
                 );
-                Err(Failure::new(Code::Usage, message))
+                Err(CliError::new(Code::Usage, message))
             }
             (new, old) => Ok(new.or(old)),
         }
@@ -104,14 +104,14 @@ impl Renamed {
 
 /// The values of the renamed settings. A conflict is an error only for commands that use the setting.
 pub(super) struct RenamedArgs {
-    pub(super) data_dir: Result<Option<String>, Failure>,
-    pub(super) snapshot_interval: Result<Option<String>, Failure>,
-    pub(super) supervise: Result<Option<String>, Failure>,
+    pub(super) data_dir: Result<Option<String>, CliError>,
+    pub(super) snapshot_interval: Result<Option<String>, CliError>,
+    pub(super) supervise: Result<Option<String>, CliError>,
 }
 
 impl Args for RenamedArgs {
     fn augment_args(command: Command) -> Command {
-        command.args([DATA_DIR, SNAPSHOT_INTERVAL, SUPERVISE].iter().flat_map(Renamed::args))
+        command.args([DATA_DIR, SNAPSHOT_INTERVAL, SUPERVISE].iter().flat_map(RenamedSetting::args))
     }
 
     fn augment_args_for_update(command: Command) -> Command {

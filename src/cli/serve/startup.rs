@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::stores;
 use crate::cache::{CacheConfig, CacheService, Limits};
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::login;
-use crate::config::{AddedConfig, Config, StoreConfig};
+use crate::config::{Config, ExtendedConfig, StoreConfig};
 use crate::connect::{ConnectOptions, Connections};
 use crate::http::front::{Counting, queries};
 use crate::http::{self, BindError};
@@ -39,7 +39,7 @@ pub(super) struct StartedNode {
 }
 
 /// Binds the HTTP address. Call this first, so that an unreachable node never joins the ring.
-pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
+pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, CliError> {
     let deadline = Instant::now() + PORT_WAIT;
     let bound = loop {
         match http::bind(address).await {
@@ -50,12 +50,16 @@ pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     };
     bound.map_err(|error| {
         let message = format!("{error}: choose another address with --http, or stop the process that uses this one");
-        Failure::new(Code::Http, message)
+        CliError::new(Code::Http, message)
     })
 }
 
 /// Connects to NATS, opens the ring's bucket and starts the node. `address` is the bound HTTP address.
-pub(super) async fn start(config: &Config, added: AddedConfig, address: SocketAddr) -> Result<StartedNode, Failure> {
+pub(super) async fn start(
+    config: &Config,
+    extended: ExtendedConfig,
+    address: SocketAddr,
+) -> Result<StartedNode, CliError> {
     let metrics = Arc::new(Metrics::new(&CacheService::commands()));
     let timing = Timing::for_lease(config.lease);
     let options = ConnectOptions {
@@ -69,7 +73,7 @@ pub(super) async fn start(config: &Config, added: AddedConfig, address: SocketAd
         max_value_bytes: Limits::within_payload(nats.max_payload()).max_value_bytes,
         node: config.node.clone(),
     };
-    let backing = stores::open(&added.stores).await?;
+    let backing = stores::open(&extended.stores).await?;
     let cache = Arc::new(CacheService::new(cache, Arc::new(BootClock)).backed_by(backing));
     let ring = NodeBuilder::new(nats, config.platform.clone(), config.node.clone())
         .zone(config.zone.clone())
@@ -91,15 +95,15 @@ pub(super) async fn start(config: &Config, added: AddedConfig, address: SocketAd
             evicted_delay: config.evicted_delay,
             ..Returning::default()
         })
-        .keep_every(added.snapshot_interval)
-        .journal(added.journal)
-        .degraded_above(added.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
+        .keep_every(extended.snapshot_interval)
+        .journal(extended.journal)
+        .degraded_above(extended.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
         .staging_bytes(staging_bytes(config.memory_bytes))
         .queries(queries())
         .observer(Arc::new(Counting(Arc::clone(&metrics))))
         .start(cache.clone())
         .await?;
-    Ok(StartedNode { ring, cache, metrics, stores: added.stores })
+    Ok(StartedNode { ring, cache, metrics, stores: extended.stores })
 }
 
 /// State is staged before a handoff only when there are no replicas, so the memory that replicas would use is available

@@ -20,7 +20,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::cli::common::exit::Failure;
+use crate::cli::common::exit::CliError;
 use crate::cli::common::incarnation_file::{IncarnationFile, IncarnationRecord};
 use crate::cli::common::login;
 use crate::cli::common::signals::Signals;
@@ -48,8 +48,8 @@ pub(super) fn is_supervised() -> bool {
 ///
 /// # Errors
 /// Fails if the child cannot be started.
-pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitCode, Failure> {
-    let fail = |error: io::Error| Failure::internal("cannot run the node as a child process", error);
+pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitCode, CliError> {
+    let fail = |error: io::Error| CliError::internal("cannot run the node as a child process", error);
     let mut signals = Signals::listen()?;
     let (parent_end, child_end) = StdStream::pair().map_err(fail)?;
     parent_end.set_nonblocking(true).map_err(fail)?;
@@ -59,7 +59,7 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
     // `command` holds the child's end of the socket, which must close when the child exits.
     drop(command);
     let (status, incarnation) =
-        watch(child, UnixStream::from_std(parent_end).map_err(fail)?, &mut signals).await.map_err(fail)?;
+        wait_for_child(child, UnixStream::from_std(parent_end).map_err(fail)?, &mut signals).await.map_err(fail)?;
     if let Some(incarnation) = incarnation {
         match timeout(NOTIFY_TIMEOUT, end_node_lease(config, &incarnation)).await {
             Ok(Ok(true)) => {
@@ -81,7 +81,7 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
 const NOTIFY_FAILED: &str = "node process died; cannot notify other nodes, which will take over when its lease expires";
 
 /// Waits for the node to exit. Returns its exit status and last incarnation, or no incarnation if it had left the ring.
-async fn watch(
+async fn wait_for_child(
     mut child: Child,
     from_node: UnixStream,
     signals: &mut Signals,
@@ -110,7 +110,7 @@ async fn watch(
     Ok((status, incarnation))
 }
 
-async fn end_node_lease(config: &Config, incarnation: &NodeId) -> Result<bool, Failure> {
+async fn end_node_lease(config: &Config, incarnation: &NodeId) -> Result<bool, CliError> {
     let name = format!("{} {} parent", config.platform, config.node);
     let options = ConnectOptions { name, ..login::connect_options(&config.nats, NOTIFY_TIMEOUT)? };
     let connection = Connection::open_core(&options).await?;
@@ -140,14 +140,14 @@ impl Parent {
     /// completes.
     pub(super) fn split(parent: Option<Self>) -> (IncarnationReporter, impl Future<Output = ()>) {
         let (writer, reader) = parent.map(|parent| (parent.writer, parent.reader)).unzip();
-        let gone = async move {
+        let exited = async move {
             match reader {
                 // The parent never writes, so the read returns only when the socket closes.
                 Some(mut reader) => _ = reader.read(&mut [0]).await,
                 None => std::future::pending().await,
             }
         };
-        (IncarnationReporter { parent: writer, file: None }, gone)
+        (IncarnationReporter { parent: writer, file: None }, exited)
     }
 }
 
@@ -164,7 +164,7 @@ impl IncarnationReporter {
     ///
     /// # Errors
     /// Fails if the file cannot be opened or locked.
-    pub(super) async fn write_to(&mut self, file: &Path, ring: &RingName) -> Result<(), Failure> {
+    pub(super) async fn write_to(&mut self, file: &Path, ring: &RingName) -> Result<(), CliError> {
         self.file = Some((Box::leak(Box::new(IncarnationFile::acquire(file).await?)), ring.clone()));
         Ok(())
     }

@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::cli::common::signals::Signals;
 use crate::cli::dev::fleet::{Fleet, FleetConfig};
 use crate::cli::dev::nats_server::PrivateServer;
 use crate::cli::dev::node::{DevNode, DevNodeState};
 use crate::cli::dev::process::LaunchConfig;
-use crate::cli::dev::ring_state::{Readings, RingBoard};
+use crate::cli::dev::ring_state::{MergedRingState, PolledStatuses};
 use crate::cli::dev::workspace::{DevWorkspace, find_server, print};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
@@ -29,41 +29,41 @@ const EXIT_DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// All processes and connections of the demo.
 pub(super) struct DemoCluster {
     pub(super) fleet: Fleet,
-    pub(super) board: RingBoard,
+    pub(super) ring_state: MergedRingState,
     pub(super) http: NodeHttpClient,
     pub(super) bus: NatsBus,
     server: PrivateServer,
-    base: DevWorkspace,
+    workspace: DevWorkspace,
     started: Time,
 }
 
 impl DemoCluster {
     /// Starts the NATS server, but no nodes.
-    pub(super) async fn start(logs: Option<PathBuf>) -> Result<Self, Failure> {
-        let begin = BootClock.now();
-        let (base, mut keeper) = DevWorkspace::open(logs)?;
+    pub(super) async fn start(logs: Option<PathBuf>) -> Result<Self, CliError> {
+        let started = BootClock.now();
+        let (workspace, mut cleanup) = DevWorkspace::open(logs)?;
         let (found, port) = find_server(0).await?;
-        let server = base.start_server(&found, port, &mut keeper).await?;
+        let server = workspace.start_server(&found, port, &mut cleanup).await?;
         let connection = Connection::open(&ConnectOptions::new([server.url.clone()])).await?;
-        let recipe = LaunchConfig {
-            program: base.program.clone(),
+        let launch = LaunchConfig {
+            program: workspace.program.clone(),
             nats: server.url.clone(),
             ring: RING.to_owned(),
             env_to_remove: std::env::vars_os().map(|(name, _)| name).filter(is_setting).collect(),
             flags: Vec::new(),
         };
-        let ground = FleetConfig { recipe, zones: ZONES, http_from: 0, logs: base.logs.clone() };
-        let cast = Self {
-            fleet: Fleet::new(ground, keeper),
-            board: RingBoard::default(),
+        let config = FleetConfig { launch, zones: ZONES, http_from: 0, logs: workspace.logs.clone() };
+        let cluster = Self {
+            fleet: Fleet::new(config, cleanup),
+            ring_state: MergedRingState::default(),
             http: NodeHttpClient::new(REQUEST_TIMEOUT),
             bus: NatsBus::new(connection),
             server,
-            base,
-            started: begin,
+            workspace,
+            started,
         };
-        cast.log(&format!("NATS {} started ({})", found.version, found.program.display()));
-        Ok(cast)
+        cluster.log(&format!("NATS {} started ({})", found.version, found.program.display()));
+        Ok(cluster)
     }
 
     /// Prints a line, prefixed with the elapsed time.
@@ -77,10 +77,10 @@ impl DemoCluster {
     pub(super) async fn wait_until(
         &mut self,
         what: &str,
-        condition: impl Fn(&Fleet, &RingBoard) -> bool,
-    ) -> Result<Duration, Failure> {
+        condition: impl Fn(&Fleet, &MergedRingState) -> bool,
+    ) -> Result<Duration, CliError> {
         let since = BootClock.now();
-        while !condition(&self.fleet, &self.board) {
+        while !condition(&self.fleet, &self.ring_state) {
             if let Some(ended) = self.unexpected_exit() {
                 return Err(self.failed(&format!("{what}: {ended}")));
             }
@@ -92,8 +92,8 @@ impl DemoCluster {
             };
             self.fleet.handle_event(event);
             let members = self.fleet.members.iter().filter(|member| member.process.is_some());
-            let readings: Readings<'_> = members.map(|m| (m.name.as_str(), m.reading.as_ref())).collect();
-            self.board.update(&readings, BootClock.now());
+            let statuses: PolledStatuses<'_> = members.map(|m| (m.name.as_str(), m.polled.as_ref())).collect();
+            self.ring_state.update(&statuses, BootClock.now());
         }
         Ok(BootClock.now().since(since))
     }
@@ -106,7 +106,7 @@ impl DemoCluster {
 
     /// Adds an unexpected node exit to `failure` as its likely cause. Waits briefly, because requests can fail before
     /// the exit is noticed.
-    pub(super) async fn with_cause(&mut self, failure: Failure) -> Failure {
+    pub(super) async fn with_cause(&mut self, failure: CliError) -> CliError {
         let exit_detected = async {
             while self.unexpected_exit().is_none()
                 && let Some(event) = self.fleet.next().await
@@ -118,7 +118,7 @@ impl DemoCluster {
         let _ = tokio::time::timeout(EXIT_DETECTION_TIMEOUT, exit_detected).await;
         match self.unexpected_exit() {
             Some(ended) if !failure.message.contains(&ended) => {
-                Failure::new(failure.code, format!("{}; before this failure, {ended}", failure.message))
+                CliError::new(failure.code, format!("{}; before this failure, {ended}", failure.message))
             }
             _ => failure,
         }
@@ -127,46 +127,51 @@ impl DemoCluster {
     /// Describes each node's state and partition count.
     fn describe_state(&self) -> String {
         let one = |m: &DevNode| {
-            format!("{} is {} with {} partitions", m.name, m.state.label(), self.board.owned_count(&m.name))
+            format!("{} is {} with {} partitions", m.name, m.state.label(), self.ring_state.owned_count(&m.name))
         };
         let nodes: Vec<String> = self.fleet.members.iter().map(one).collect();
-        format!("{}; {} of {} partitions served", nodes.join(", "), self.board.served(), self.board.cells.len())
+        format!(
+            "{}; {} of {} partitions served",
+            nodes.join(", "),
+            self.ring_state.served(),
+            self.ring_state.cells.len()
+        )
     }
 
     /// Builds the failure that ends the demo.
-    pub(super) fn failed(&self, what: &str) -> Failure {
-        let logs = if self.base.keeps_logs {
-            format!("see {}", self.base.logs.display())
+    pub(super) fn failed(&self, what: &str) -> CliError {
+        let logs = if self.workspace.keeps_logs {
+            format!("see {}", self.workspace.logs.display())
         } else {
             "run it again with --logs DIR to keep the logs".to_owned()
         };
-        Failure::new(Code::Internal, format!("the demo failed: {what}; {logs}"))
+        CliError::new(Code::Internal, format!("the demo failed: {what}; {logs}"))
     }
 
     /// Addresses of the ready nodes, excluding the one at index `without`.
     pub(super) fn addresses(&self, without: Option<usize>) -> Vec<SocketAddr> {
         let members = self.fleet.members.iter().enumerate();
-        let runs = members.filter(|(at, member)| member.state == DevNodeState::Ready && Some(*at) != without);
-        runs.filter_map(|(_, member)| member.address).collect()
+        let running = members.filter(|(index, member)| member.state == DevNodeState::Ready && Some(*index) != without);
+        running.filter_map(|(_, member)| member.address).collect()
     }
 
     /// Number of partitions owned by each running node.
     pub(super) fn shares(&self) -> Vec<usize> {
-        let runs = self.fleet.members.iter().filter(|member| member.process.is_some());
-        runs.map(|member| self.board.owned_count(&member.name)).collect()
+        let running = self.fleet.members.iter().filter(|member| member.process.is_some());
+        running.map(|member| self.ring_state.owned_count(&member.name)).collect()
     }
 
     /// Stops all processes. Returns the demo's total duration in seconds.
-    pub(super) async fn shut_down(mut self, signals: &mut Signals) -> Result<f64, Failure> {
-        let hurry = async {
+    pub(super) async fn shut_down(mut self, signals: &mut Signals) -> Result<f64, CliError> {
+        let force_kill = async {
             signals.next().await;
         };
-        self.fleet.shut_down(hurry, |_| ()).await;
+        self.fleet.shut_down(force_kill, |_| ()).await;
         let ended = self.unexpected_exit().map(|ended| self.failed(&format!("unclean shutdown: {ended}")));
-        let Self { server, base, started: begin, .. } = self;
+        let Self { server, workspace, started, .. } = self;
         server.stop().await;
-        drop(base);
-        let seconds = BootClock.now().since(begin).as_secs_f64();
+        drop(workspace);
+        let seconds = BootClock.now().since(started).as_secs_f64();
         if ended.is_none() {
             let text = "all nodes drained and exited with code 0; NATS stopped and temporary files removed";
             print(&format!("{seconds:>6.1} s  {text}"));

@@ -33,14 +33,14 @@ impl DemoEntries {
     pub(super) fn new() -> Self {
         let count = PartitionCount::DEFAULT;
         let mut keys = vec![Vec::new(); count.ids().len()];
-        let mut open = keys.len();
+        let mut unfilled = keys.len();
         for key in (1..).map(|number: u32| format!("user:{number}")) {
             let of_partition = &mut keys[KeyHash::Xxh3.partition(key.as_bytes(), count).index()];
             if of_partition.len() < PER_PARTITION {
                 of_partition.push(key);
-                open -= usize::from(of_partition.len() == PER_PARTITION);
+                unfilled -= usize::from(of_partition.len() == PER_PARTITION);
             }
-            if open == 0 {
+            if unfilled == 0 {
                 break;
             }
         }
@@ -88,7 +88,7 @@ pub(super) async fn get(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&st
     let mut found = ReadResults::default();
     while let Some((key, response)) = responses.next().await {
         match response {
-            Ok(Some(there)) if there == value(key) => found.correct += 1,
+            Ok(Some(actual)) if actual == value(key) => found.correct += 1,
             Ok(Some(other)) => found.wrong.push(format!("{key} is {other}")),
             Ok(None) => found.missing.push(key.to_owned()),
             Err(reason) => found.wrong.push(format!("{key}: {reason}")),

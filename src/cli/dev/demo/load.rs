@@ -58,17 +58,17 @@ impl BackgroundLoad {
     pub(super) async fn stop(self) -> DemoLoadStats {
         self.stop.cancel();
         let mut sum = DemoLoadStats::default();
-        for tally in self.clients.join_all().await {
-            sum.requests += tally.requests;
-            sum.failures.extend(tally.failures);
-            sum.slowest = sum.slowest.max(tally.slowest);
+        for stats in self.clients.join_all().await {
+            sum.requests += stats.requests;
+            sum.failures.extend(stats.failures);
+            sum.slowest = sum.slowest.max(stats.slowest);
         }
         sum
     }
 }
 
 async fn client(number: usize, transport: LoadTransport, stop: CancellationToken) -> DemoLoadStats {
-    let mut tally = DemoLoadStats::default();
+    let mut stats = DemoLoadStats::default();
     for round in 0_u64.. {
         if stop.is_cancelled() {
             break;
@@ -76,13 +76,13 @@ async fn client(number: usize, transport: LoadTransport, stop: CancellationToken
         let key = format!("load:{number}:{}", round % KEYS as u64);
         let begin = BootClock.now();
         let outcome = transport.set_and_get(&key, &json!(round)).await;
-        tally.slowest = tally.slowest.max(BootClock.now().since(begin));
-        tally.requests += 2;
-        tally.failures.extend(outcome.err().map(|reason| format!("{key}: {reason}")));
+        stats.slowest = stats.slowest.max(BootClock.now().since(begin));
+        stats.requests += 2;
+        stats.failures.extend(outcome.err().map(|reason| format!("{key}: {reason}")));
         // All clients share one thread with the task that monitors the ring.
         tokio::task::yield_now().await;
     }
-    tally
+    stats
 }
 
 impl LoadTransport {

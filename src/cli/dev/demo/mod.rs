@@ -11,12 +11,12 @@ mod steps;
 
 use super::args::DemoArgs;
 use super::workspace::print;
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::signals::Signals;
 use cluster::DemoCluster;
 
 /// Runs the demo. An error names the step that failed.
-pub(super) async fn run(args: DemoArgs) -> Result<(), Failure> {
+pub(super) async fn run(args: DemoArgs) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     print("nats-ring demo: five nodes in two zones share 64 partitions on a private NATS server\n");
     let mut cluster = tokio::select! {
@@ -38,6 +38,6 @@ pub(super) async fn run(args: DemoArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn interrupted() -> Failure {
-    Failure::new(Code::Interrupted, "the demo was interrupted; all its processes were stopped")
+fn interrupted() -> CliError {
+    CliError::new(Code::Interrupted, "the demo was interrupted; all its processes were stopped")
 }

@@ -46,9 +46,9 @@ fn fingerprints(of: &[StoreConfig]) -> StoreFingerprints {
 }
 
 /// The first prefix whose settings differ between two nodes.
-fn difference<'a>(here: &'a StoreFingerprints, there: &'a StoreFingerprints) -> Option<&'a str> {
-    let prefixes = here.keys().chain(there.keys());
-    prefixes.map(String::as_str).find(|prefix| here.get(*prefix) != there.get(*prefix))
+fn difference<'a>(local: &'a StoreFingerprints, remote: &'a StoreFingerprints) -> Option<&'a str> {
+    let prefixes = local.keys().chain(remote.keys());
+    prefixes.map(String::as_str).find(|prefix| local.get(*prefix) != remote.get(*prefix))
 }
 
 /// Broadcasts this node's fingerprints and compares those of other nodes. Never returns.
@@ -68,10 +68,10 @@ pub(in crate::cli::serve) async fn check_agreement(
     let mut known: BTreeMap<NodeName, StoreFingerprints> = BTreeMap::new();
     loop {
         if let Ok(mut others) = bus.subscribe(&subject, None, UNREAD_MAX).await {
-            let mut every = tokio::time::interval(BROADCAST_INTERVAL);
+            let mut ticks = tokio::time::interval(BROADCAST_INTERVAL);
             loop {
                 let received = tokio::select! {
-                    _ = every.tick() => None,
+                    _ = ticks.tick() => None,
                     received = others.next() => match received {
                         Some(received) => Some(received),
                         None => break,
@@ -99,10 +99,10 @@ pub(in crate::cli::serve) async fn check_agreement(
     }
 }
 
-fn report(here: &StoreFingerprints, there: &StoreAnnouncement) {
-    if let Some(prefix) = difference(here, &there.stores) {
+fn report(local: &StoreFingerprints, remote: &StoreAnnouncement) {
+    if let Some(prefix) = difference(local, &remote.stores) {
         tracing::warn!(
-            other = %there.node,
+            other = %remote.node,
             prefix,
             "another node has different database settings, so keys are loaded and written differently depending on \
              their owner: use the same [store] settings on all nodes"
@@ -119,10 +119,10 @@ mod tests {
         let stores = |pairs: &[(&str, u64)]| {
             pairs.iter().map(|(prefix, of)| ((*prefix).to_owned(), *of)).collect::<StoreFingerprints>()
         };
-        let here = stores(&[("a:", 1), ("b:", 2)]);
-        assert_eq!(difference(&here, &here), None);
-        assert_eq!(difference(&here, &stores(&[("a:", 1)])), Some("b:"));
+        let local = stores(&[("a:", 1), ("b:", 2)]);
+        assert_eq!(difference(&local, &local), None);
+        assert_eq!(difference(&local, &stores(&[("a:", 1)])), Some("b:"));
         assert_eq!(difference(&stores(&[]), &stores(&[("a:", 1)])), Some("a:"));
-        assert_eq!(difference(&here, &stores(&[("a:", 1), ("b:", 3)])), Some("b:"));
+        assert_eq!(difference(&local, &stores(&[("a:", 1), ("b:", 3)])), Some("b:"));
     }
 }

@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cache::{BackingStore, CacheClient, ContentType};
-use crate::cli::common::exit::{Code, Failure};
+use crate::cli::common::exit::{CliError, Code};
 use crate::config::{Lookup, StoreConfig, StoreMode};
 use crate::sql::{CheckError, Database, DatabaseError, RowLoader, RowWriter, Rows};
 pub(super) use agreement::check_agreement;
@@ -25,25 +25,25 @@ pub(in crate::cli) struct NamedStore {
 }
 
 impl NamedStore {
-    fn unusable(&self, error: &DatabaseError) -> Failure {
+    fn unusable(&self, error: &DatabaseError) -> CliError {
         not_usable(&self.prefix, error)
     }
 
-    fn loader(&self) -> Result<RowLoader, Failure> {
+    fn loader(&self) -> Result<RowLoader, CliError> {
         self.database.load(&self.rows).map_err(|error| self.unusable(&error))
     }
 
-    pub(in crate::cli) fn writer(&self) -> Result<RowWriter, Failure> {
+    pub(in crate::cli) fn writer(&self) -> Result<RowWriter, CliError> {
         self.database.write(&self.rows).map_err(|error| self.unusable(&error))
     }
 }
 
-fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> Failure {
-    Failure::new(Code::Usage, format!("cannot use store '{prefix}': {reason}"))
+fn not_usable(prefix: &str, reason: impl std::fmt::Display) -> CliError {
+    CliError::new(Code::Usage, format!("cannot use store '{prefix}': {reason}"))
 }
 
 /// Resolves a store's settings into a database handle and a row mapping.
-pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<NamedStore, Failure> {
+pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<NamedStore, CliError> {
     let prefix = store.prefix.clone();
     let database = Database::at(&store.url, store.connections).map_err(|error| not_usable(&prefix, error))?;
     let rows = match &store.lookup {
@@ -59,11 +59,11 @@ pub(in crate::cli) fn resolve(store: &StoreConfig) -> Result<NamedStore, Failure
 }
 
 /// Opens the backing stores. An unreachable database only logs a warning, but a wrong table or query is an error.
-pub(super) async fn open(stores: &[StoreConfig]) -> Result<Vec<BackingStore>, Failure> {
+pub(super) async fn open(stores: &[StoreConfig]) -> Result<Vec<BackingStore>, CliError> {
     try_join_all(stores.iter().map(open_one)).await
 }
 
-async fn open_one(store: &StoreConfig) -> Result<BackingStore, Failure> {
+async fn open_one(store: &StoreConfig) -> Result<BackingStore, CliError> {
     let resolved = resolve(store)?;
     let loader = resolved.loader()?;
     let writer = if store.mode == StoreMode::Read { None } else { Some(resolved.writer()?) };
@@ -100,7 +100,7 @@ async fn open_one(store: &StoreConfig) -> Result<BackingStore, Failure> {
 }
 
 /// Evicts entries when their database sends a change notification, until the returned handles are dropped.
-pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<AbortOnDropHandle<()>>, Failure> {
+pub(super) fn listen(stores: &[StoreConfig], cache: &CacheClient) -> Result<Vec<AbortOnDropHandle<()>>, CliError> {
     let channels = stores.iter().filter_map(|store| Some((store, store.notify.clone()?)));
     let listening = channels.map(|(store, channel)| {
         let NamedStore { database, prefix, .. } = resolve(store)?;

@@ -1,58 +1,34 @@
 //! A node: the loop that drives the ring state machine, and the handle used by services and front ends.
 //!
-//! - `run` runs successive incarnations, `session` is the loop of one, and `executor` executes its actions. Start here.
-//! - `ring` is the public handle.
-//! - `entrance` and `readers` receive requests.
-//! - `hooks` and `transfer` handle changes of ownership.
-//! - `copies` replicates partitions, and `lost` publishes those that have no replica left.
-//! - `watches` follows the store, and `created` writes a new ring's settings.
-//! - `supervise` keeps background tasks running.
-//! - `report`, `monitor` and `journal` provide status, health and event history.
+//! The sub-layers, lowest first. Each uses only earlier ones. Start at `driver`.
+//!
+//! - `events` logs and broadcasts the node's events. Users filter logs by its path.
+//! - `base` holds the settings, the status types and the task supervisor.
+//! - `handoff` calls the service's hooks and transfers state to a new owner.
+//! - `persistence` preserves replicas between incarnations and on disk.
+//! - `replication` leads owned partitions and follows the others.
+//! - `membership` agrees on the ring's metadata and watches the store.
+//! - `ingress` receives messages from clients and other nodes.
+//! - `driver` runs the state machine and executes its actions.
+//! - `handle` is the public handle and its builder.
 
-mod backlog;
-mod builder;
-mod caller;
-mod calls;
-mod copies;
-mod created;
-mod displaced;
-mod entrance;
+mod base;
+mod driver;
 mod events;
-mod executor;
-mod hooks;
-mod identity;
-mod journal;
-mod keeping;
-mod leave;
-mod lost;
-mod meta;
-mod monitor;
-mod offers;
-mod own_lease;
-mod parts;
-mod plain_reads;
-mod reader;
-mod readers;
-mod report;
-mod ring;
-mod run;
-mod session;
-mod shown;
-mod status;
-mod streams;
-mod supervise;
-mod tidy;
-mod transfer;
-mod watches;
+mod handle;
+mod handoff;
+mod ingress;
+mod membership;
+mod persistence;
+mod replication;
 
 pub use crate::ring::Event;
 pub(crate) use crate::ring::MemberChange;
-pub use builder::{DEFAULT_LEASE, NodeBuilder, StartError};
-pub use meta::MetaError;
-pub use parts::{Copying, CreatedWith, LaterAnswer, NodeParts, Queries, Returning, RingShape};
-pub use ring::{Ring, WeakRing};
-pub use run::NodeError;
-pub use status::{
-    CopiesUnderWay, CopyStatus, LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase,
-    PlacesKept, ShortOfMemory, Status, Suspended, Waits, WaitsFor,
+pub use base::{
+    CopiesUnderWay, CopyStatus, Copying, CreatedWith, LaterAnswer, LearnerStatus, MemberStatus, MoveStatus, NodeParts,
+    PartitionState, PartitionStatus, Phase, PlacesKept, Returning, RingShape, ShortOfMemory, Status, Suspended, Waits,
+    WaitsFor,
 };
+pub use driver::NodeError;
+pub use handle::{DEFAULT_LEASE, NodeBuilder, Queries, Ring, StartError, WeakRing};
+pub use membership::MetaError;

@@ -4,21 +4,21 @@ use tokio_util::sync::CancellationToken;
 
 /// A one-shot signal. Only the first request counts.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LeaveSignal {
-    pub(super) requested: CancellationToken,
+pub(in crate::node) struct LeaveSignal {
+    pub(in crate::node) requested: CancellationToken,
     permanent: CancellationToken,
 }
 
 impl LeaveSignal {
     /// Requests that the node leave, permanently or not.
-    pub(super) fn request(&self, permanent: bool) {
+    pub(in crate::node) fn request(&self, permanent: bool) {
         if permanent && !self.requested.is_cancelled() {
             self.permanent.cancel();
         }
         self.requested.cancel();
     }
 
-    pub(super) fn is_permanent(&self) -> bool {
+    pub(in crate::node) fn is_permanent(&self) -> bool {
         self.permanent.is_cancelled()
     }
 }

@@ -9,12 +9,11 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::Ring;
 use crate::coord::Store;
 use crate::ring::Timing;
+use crate::rpc::Bus;
 use crate::rpc::server::{RequestObserver, ServerLimits};
-use crate::rpc::{Bus, Message};
-use crate::service::{ReadThrough, Request, Service, ServiceError};
+use crate::service::{Service, ServiceError};
 use crate::types::{
     Chance, Clock, Consistency, Factor, Generation, KeyHash, NodeName, OnLoss, PartitionCount, Process, RingName,
 };
@@ -66,7 +65,7 @@ pub struct NodeParts {
     pub copying: Copying,
     /// Settings for nodes that return after a short absence.
     pub returning: Returning,
-    /// Plain subjects that any node answers locally, once [`super::Ring::answer_queries`] has been called.
+    /// Plain subjects that any node answers locally, once [`crate::node::Ring::answer_queries`] has been called.
     pub queries: Vec<&'static str>,
 }
 
@@ -117,39 +116,7 @@ impl Default for Returning {
     }
 }
 
-/// Handles plain queries on `<ring>.<query>`, which any node can answer locally.
-pub trait Queries: Send + Sync + 'static {
-    /// Returns the text response to one of [`NodeParts::queries`].
-    ///
-    /// `ring` is the node that received the query. Do not store it: a node drains only when its last handle is dropped.
-    ///
-    /// # Errors
-    ///
-    /// [`ServiceError`] if the query is malformed or cannot be answered now.
-    fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<Bytes, ServiceError>;
-
-    /// Returns a future for a slow query, or `None` if [`Queries::answer`] handles it. The future may hold a handle to
-    /// the node.
-    ///
-    /// Called only for messages on `<ring>.<query>` itself, so permission to use keyed subjects does not grant access
-    /// to these queries.
-    fn answer_later(&self, _ring: &Ring, _query: &str, _asked: &Message) -> Option<LaterAnswer> {
-        None
-    }
-
-    /// Whether a plain read asks for the nearest replica, even if that is stale. Defaults to `false`.
-    fn is_for_nearest(&self, _request: &Request) -> bool {
-        false
-    }
-
-    /// Serves a plain read of another node's key through the near cache, with a staleness bound if the result may be
-    /// stale. The default, `None`, sends the read to the owner.
-    fn read_through(&self, _request: &Request) -> Option<ReadThrough> {
-        None
-    }
-}
-
-/// See [`Queries::answer_later`].
+/// See [`Queries::answer_later`](crate::node::Queries::answer_later).
 pub type LaterAnswer = BoxFuture<'static, Result<Bytes, ServiceError>>;
 
 /// The content of the ring's `meta` record.

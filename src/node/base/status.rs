@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-pub use crate::rpc::status::{CopiesUnderWay, CopyStatus, LearnerStatus, Suspended, Waits, WaitsFor};
 use crate::rpc::status::{LISTED_MAX, StatusAnswer, Waiting};
 use crate::types::{CopyRules, Epoch, NodeName, PartitionId, RingName};
+
+pub use crate::rpc::status::{CopiesUnderWay, CopyStatus, LearnerStatus, Suspended, Waits, WaitsFor};
 
 /// A node's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

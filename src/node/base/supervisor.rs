@@ -12,40 +12,41 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::node::events::EventSender;
 use crate::ring::{Event, Input};
 use crate::types::{Clock, Process, Time};
 
 /// The node leaves if a task needs more restarts than this within [`WINDOW`].
-pub(super) const MAX_RESTARTS: usize = 3;
+const MAX_RESTARTS: usize = 3;
 /// See [`MAX_RESTARTS`].
-pub(super) const WINDOW: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_secs(60);
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Spawns, restarts and stops an incarnation's tasks.
 #[derive(Clone)]
-pub(super) struct Supervisor {
+pub(in crate::node) struct Supervisor {
     tracker: TaskTracker,
     process: Process,
     stop: CancellationToken,
     clock: Arc<dyn Clock>,
     inputs: mpsc::Sender<Input>,
-    events: super::events::EventSender,
+    events: EventSender,
 }
 
 impl Supervisor {
     /// A supervisor whose tasks end when `stop` is cancelled.
-    pub(super) fn new(
+    pub(in crate::node) fn new(
         process: Process,
         stop: CancellationToken,
         clock: Arc<dyn Clock>,
         inputs: mpsc::Sender<Input>,
-        events: super::events::EventSender,
+        events: EventSender,
     ) -> Self {
         Self { tracker: TaskTracker::new(), process, stop, clock, inputs, events }
     }
 
     /// Spawns the task created by `start`, and restarts it whenever it returns or panics.
-    pub(super) fn supervise<F, Fut>(&self, name: &'static str, start: F)
+    pub(in crate::node) fn supervise<F, Fut>(&self, name: &'static str, start: F)
     where
         F: Fn() -> Fut + Send + 'static,
         Fut: Future<Output = Result<(), String>> + Send + 'static,
@@ -54,7 +55,7 @@ impl Supervisor {
     }
 
     /// Like [`Supervisor::supervise`], but drops the task when `ended` is cancelled.
-    pub(super) fn supervise_until<F, Fut>(&self, ended: CancellationToken, name: &'static str, start: F)
+    pub(in crate::node) fn supervise_until<F, Fut>(&self, ended: CancellationToken, name: &'static str, start: F)
     where
         F: Fn() -> Fut + Send + 'static,
         Fut: Future<Output = Result<(), String>> + Send + 'static,
@@ -66,7 +67,7 @@ impl Supervisor {
     }
 
     /// Spawns a task that is not restarted. It is cancelled if still running when the supervisor closes.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(in crate::node) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed, or each enclosing future would reserve space for the task, and all of it would be moved on spawn.
         let (stop, task) = (self.stop.clone(), Box::pin(task));
         self.process.spawn_on(&self.tracker, async move {
@@ -102,7 +103,7 @@ impl Supervisor {
     }
 
     /// Cancels all tasks, and waits up to `at_most` for them to stop.
-    pub(super) async fn close(self, at_most: Duration) {
+    pub(in crate::node) async fn close(self, at_most: Duration) {
         self.stop.cancel();
         self.tracker.close();
         let _ = tokio::time::timeout(at_most, self.tracker.wait()).await;
@@ -118,7 +119,7 @@ mod tests {
     fn supervisor() -> (Supervisor, mpsc::Receiver<Input>, Arc<ManualClock>) {
         let (inputs, receiver) = mpsc::channel(8);
         let clock = Arc::new(ManualClock::default());
-        let events = super::super::events::EventSender::new(NodeName::new("n").unwrap());
+        let events = EventSender::new(NodeName::new("n").unwrap());
         (Supervisor::new(Process::real(), CancellationToken::new(), clock.clone(), inputs, events), receiver, clock)
     }
 

@@ -8,22 +8,21 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::copies::{DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager};
-use super::entrance::Ingress;
-use super::hooks::{Hooks, catch_panic};
-use super::offers::{PendingOffer, TransferredState};
-use super::own_lease;
-use super::parts::{NodeParts, RingShape};
-use super::readers::Readers;
-use super::supervise::Supervisor;
-use super::transfer::{self, TransferSummary, seal_verdict};
 use crate::coord::{CasError, Key, Position, Record, Revision};
+use crate::node::base::{NodeParts, RingShape, Supervisor, catch_panic};
+use crate::node::handoff::{Hooks, PendingOffer, TransferSummary, TransferredState, seal_verdict, transfer};
+use crate::node::ingress::{Ingress, Readers};
+use crate::node::membership::own_lease;
+use crate::node::replication::{
+    DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager, recover,
+};
 use crate::ring::{Action, Input, Offer, OpId, Origin, SNAPSHOT_FAILED};
 use crate::rpc::envelope::OfferHead;
-use crate::rpc::subject::Intent;
-use crate::rpc::{Message, RouteTable, subject};
+use crate::rpc::subject::{self, Intent};
+use crate::rpc::{Message, RouteTable};
 use crate::service::{Gate, Grant, NotCommitted, Release, Validity};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, FencingToken, NodeId, PartitionId};
@@ -152,7 +151,9 @@ impl Executor {
             if own_lease && result == Err(CasError::Conflict) {
                 own_lease::look_up(
                     &**store,
-                    (&write.key, &write.record, write.expected),
+                    &write.key,
+                    &write.record,
+                    write.expected,
                     write.timeout,
                     &position,
                     &inputs,
@@ -253,7 +254,7 @@ impl Executor {
         let grant = self.new_grant(partition, epoch);
         let copies = Arc::clone(&self.replicas);
         self.spawn_input(async move {
-            let result = catch_panic(copies.recover(&grant, survivors)).await.and_then(|result| result);
+            let result = catch_panic(recover(&copies, &grant, survivors)).await.and_then(|result| result);
             Input::Recovered { partition, epoch, result }
         });
     }
@@ -352,7 +353,7 @@ impl Executor {
         let stream = self.parts.chance.number();
         let clock = Arc::clone(&self.parts.clock);
         let work = async move {
-            let sending = transfer::send(&*bus, &*service, &grant, &*clock, (&subject, stream));
+            let sending = transfer::send(&*bus, &*service, &grant, &*clock, &subject, stream);
             catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|sent| sent)
         };
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
@@ -379,13 +380,7 @@ impl Executor {
         let age = self.parts.clock.now().since(made);
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
         let head = OfferHead { partition, epoch, revision, from, stream, chunks, age_ms };
-        let (bus, inputs) = (Arc::clone(&self.parts.bus), self.ingress.inputs.clone());
-        let subject = subject::node(&self.parts.ring, to);
-        self.supervisor.spawn(async move {
-            if let Err(reason) = transfer::offer(&*bus, &subject, Intent::Offer, &head, OFFER_TIMEOUT).await {
-                let _ = inputs.send(Input::OfferRefused { partition, epoch, reason }).await;
-            }
-        });
+        self.spawn_offer(to, Intent::Offer, partition, epoch, head);
     }
 
     fn send_handoff(&self, to: &NodeId, offer: Offer) {
@@ -395,10 +390,22 @@ impl Executor {
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
         let head = HandoffHeader { partition, epoch, revision, from, tail, replicas };
+        self.spawn_offer(to, Intent::Switch, partition, epoch, head);
+    }
+
+    /// Sends an offer from a separate task, and reports a rejection to the state machine.
+    fn spawn_offer(
+        &self,
+        to: &NodeId,
+        intent: Intent,
+        partition: PartitionId,
+        epoch: Epoch,
+        head: impl Serialize + Send + Sync + 'static,
+    ) {
         let (bus, inputs) = (Arc::clone(&self.parts.bus), self.ingress.inputs.clone());
         let subject = subject::node(&self.parts.ring, to);
         self.supervisor.spawn(async move {
-            if let Err(reason) = transfer::offer(&*bus, &subject, Intent::Switch, &head, OFFER_TIMEOUT).await {
+            if let Err(reason) = transfer::offer(&*bus, &subject, intent, &head, OFFER_TIMEOUT).await {
                 let _ = inputs.send(Input::OfferRefused { partition, epoch, reason }).await;
             }
         });

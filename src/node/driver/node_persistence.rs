@@ -7,19 +7,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::copies::folder::{self, DataDirOptions};
-use super::copies::{PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal};
-use super::meta::AgreedMeta;
-use super::parts::{NodeParts, RingShape};
-use super::shown::IncarnationView;
 use crate::coord::{Meta, WatchScope, read_leases};
+use crate::node::base::{NodeParts, RingShape};
+use crate::node::membership::{AgreedMeta, IncarnationView};
+use crate::node::persistence::{
+    DataDirOptions, PersistenceAlert, PreviousIncarnation, RetainedReplicas, RingFile, Wal, data_dir,
+};
 use crate::ring::{Former, Machine, Remembered};
 
 /// Polling interval, which bounds how stale the saved claims are if the node is killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A node's persistence. Does nothing without a data directory.
-pub(super) struct NodePersistence {
+pub(in crate::node) struct NodePersistence {
     parts: Arc<NodeParts>,
     /// Checkpoint interval; also enables the write-ahead log. With `None`, replicas are saved only on drain.
     checkpoint_interval: Option<Duration>,
@@ -28,7 +28,7 @@ pub(super) struct NodePersistence {
 }
 
 impl NodePersistence {
-    pub(super) fn new(parts: Arc<NodeParts>, every: Option<Duration>, trouble: PersistenceAlert) -> Self {
+    pub(in crate::node) fn new(parts: Arc<NodeParts>, every: Option<Duration>, trouble: PersistenceAlert) -> Self {
         Self { parts, checkpoint_interval: every, wal: None, alert: trouble }
     }
 
@@ -47,7 +47,7 @@ impl NodePersistence {
         let last =
             PreviousIncarnation { lease: own.unwrap_or_default().pop(), start: former.map(|former| former.was.start) };
         let opening = DataDirOptions { logs: self.checkpoint_interval.is_some(), last, trouble: self.alert.clone() };
-        let (kept, disk_log) = folder::load(parts, shape, opening).await;
+        let (kept, disk_log) = data_dir::load(parts, shape, opening).await;
         self.wal = disk_log.map(Arc::new);
         // Any logs that remain belong to a running process.
         if self.checkpoint_interval.is_none() && !self.has_logs() {
@@ -91,7 +91,7 @@ impl NodePersistence {
                 (version != noted).then(|| (version, machine.former(), machine.remembered()))
             };
             let Some((version, former, remembered)) = poller.next(news).await else { return };
-            noted = if self.write_ring(agreed, (former, remembered)).await { version } else { None };
+            noted = if self.write_ring(agreed, former, remembered).await { version } else { None };
         }
     }
 
@@ -108,7 +108,7 @@ impl NodePersistence {
     }
 
     /// Writes the ring file, and returns whether that succeeded.
-    async fn write_ring(&self, agreed: &AgreedMeta, (former, remembered): (Option<Former>, Remembered)) -> bool {
+    async fn write_ring(&self, agreed: &AgreedMeta, former: Option<Former>, remembered: Remembered) -> bool {
         let (Some(path), trouble) = (RingFile::path(&self.parts), self.alert.clone()) else { return false };
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let (meta, reached) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
@@ -121,8 +121,10 @@ impl NodePersistence {
     pub(super) async fn save(
         &self,
         agreed: &AgreedMeta,
-        (incarnation, kept): (Option<uuid::Uuid>, RetainedReplicas),
-        ring_state: (Option<Former>, Remembered),
+        incarnation: Option<uuid::Uuid>,
+        kept: RetainedReplicas,
+        former: Option<Former>,
+        remembered: Remembered,
     ) {
         match &self.wal {
             Some(disk_log) if self.has_logs() => {
@@ -131,10 +133,10 @@ impl NodePersistence {
             }
             // The logs belong to another process or could not be opened. Snapshots would contradict them.
             None if self.checkpoint_interval.is_some() => return,
-            _ => folder::save(&self.parts, &agreed.shape, kept, incarnation.unwrap_or_default()).await,
+            _ => data_dir::save(&self.parts, &agreed.shape, kept, incarnation.unwrap_or_default()).await,
         }
         if incarnation.is_some() || self.wal.is_some() {
-            self.write_ring(agreed, ring_state).await;
+            self.write_ring(agreed, former, remembered).await;
         }
     }
 }

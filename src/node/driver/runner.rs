@@ -7,17 +7,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::copies::{RetainedCell, RetainedReplicas, RingFile};
-use super::entrance::SharedQueryContext;
-use super::events::EventSender;
-use super::hooks::Hooks;
-use super::identity::RingIdentity;
-use super::keeping::NodePersistence;
-use super::leave::LeaveSignal;
-use super::meta::{self, AgreedMeta, KnownRing, MetaError};
-use super::parts::{NodeParts, RingShape};
+use super::node_persistence::NodePersistence;
 use super::session::{NodeCommand, Session};
-use super::shown::IncarnationView;
+use crate::node::base::{LeaveSignal, NodeParts, RingShape};
+use crate::node::events::EventSender;
+use crate::node::handoff::Hooks;
+use crate::node::ingress::LocalQueries;
+use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta};
+use crate::node::persistence::{RetainedCell, RetainedReplicas, RingFile};
 use crate::ring::{Former, Identity, Outcome, Remembered, Timing};
 use crate::rpc::Router;
 use crate::service::Gate;
@@ -58,20 +55,20 @@ pub enum NodeError {
 }
 
 /// The state of a node's main task.
-pub(super) struct NodeRunner {
-    pub(super) parts: Arc<NodeParts>,
-    pub(super) router: Arc<Router>,
-    pub(super) events: EventSender,
-    pub(super) shown: watch::Sender<IncarnationView>,
-    pub(super) gates: watch::Sender<Arc<Gate>>,
-    pub(super) commands: watch::Receiver<NodeCommand>,
-    pub(super) queries: SharedQueryContext,
-    pub(super) leave: LeaveSignal,
+pub(in crate::node) struct NodeRunner {
+    pub(in crate::node) parts: Arc<NodeParts>,
+    pub(in crate::node) router: Arc<Router>,
+    pub(in crate::node) events: EventSender,
+    pub(in crate::node) shown: watch::Sender<IncarnationView>,
+    pub(in crate::node) gates: watch::Sender<Arc<Gate>>,
+    pub(in crate::node) commands: watch::Receiver<NodeCommand>,
+    pub(in crate::node) queries: Arc<dyn LocalQueries>,
+    pub(in crate::node) leave: LeaveSignal,
     /// The ring identity served to other nodes.
-    pub(super) identity: RingIdentity,
+    pub(in crate::node) identity: RingIdentity,
     /// Replicas retained between incarnations.
-    pub(super) retained: RetainedCell,
-    pub(super) persistence: NodePersistence,
+    pub(in crate::node) retained: RetainedCell,
+    pub(in crate::node) persistence: NodePersistence,
 }
 
 /// State passed from one incarnation to the next.
@@ -87,7 +84,11 @@ struct CarriedState {
 
 impl NodeRunner {
     /// Runs incarnations until the node leaves or fails.
-    pub(super) async fn run(mut self, mut agreed: AgreedMeta, file: Option<RingFile>) -> Result<(), NodeError> {
+    pub(in crate::node) async fn run(
+        mut self,
+        mut agreed: AgreedMeta,
+        file: Option<RingFile>,
+    ) -> Result<(), NodeError> {
         let file = file.filter(|file| file.meta.nonce == agreed.shape.nonce);
         let (former, remembered) = file.map(|file| (file.former, file.remembered)).unwrap_or_default();
         let loaded = self.persistence.load(&agreed.shape, former.as_ref()).await;
@@ -135,11 +136,7 @@ impl NodeRunner {
             self.persistence.forget();
         } else {
             self.persistence
-                .save(
-                    &agreed,
-                    (before.id, RetainedReplicas::take_all(&self.retained)),
-                    (before.former, before.remembered),
-                )
+                .save(&agreed, before.id, RetainedReplicas::take_all(&self.retained), before.former, before.remembered)
                 .await;
         }
         ended

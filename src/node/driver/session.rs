@@ -11,26 +11,20 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::caller;
-use super::copies::{self, ReplicaManager, ReplicaReads, RetainedCell, RetainedReplicas, Wal};
-use super::entrance::{Ingress, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, SharedQueryContext, own_subject};
-use super::events::EventSender;
 use super::executor::Executor;
-use super::hooks::Hooks;
-use super::leave::LeaveSignal;
-use super::lost::LossPublisher;
-use super::offers::Offers;
-use super::parts::{NodeParts, RingShape};
-use super::plain_reads::PlainReads;
-use super::readers::Readers;
-use super::shown::{IncarnationView, SharedMachine};
-use super::streams;
-use super::supervise::Supervisor;
-use super::tidy::{self, GcSchedule};
-use super::transfer::Staging;
-use super::watches::{WatchSlot, WatchTask};
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::coord::{Position, StoreIdentity, WatchScope};
+use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor};
+use crate::node::events::EventSender;
+use crate::node::handoff::{Hooks, Offers, Staging};
+use crate::node::ingress::{
+    Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, PlainReads, Readers, own_subject,
+};
+use crate::node::membership::{
+    GcSchedule, IncarnationView, LossPublisher, SharedMachine, WatchSlot, WatchTask, gc, in_sync_lookup, stream_check,
+};
+use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, sync_periodically, write_checkpoints};
+use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::{Action, Identity, Input, Machine, Outcome, Remembered, Timing};
 use crate::rpc::micro::{EndpointInfo, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts};
@@ -63,7 +57,7 @@ pub(super) struct Session {
     pub(super) shown: watch::Sender<IncarnationView>,
     pub(super) gates: watch::Sender<Arc<Gate>>,
     pub(super) commands: watch::Receiver<NodeCommand>,
-    pub(super) queries: SharedQueryContext,
+    pub(super) queries: Arc<dyn LocalQueries>,
     /// Triggered by an operator's drain request over NATS.
     pub(super) leave: LeaveSignal,
     pub(super) hooks: Arc<Hooks>,
@@ -75,7 +69,7 @@ pub(super) struct Session {
 
 /// A command from the node's handle.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) enum NodeCommand {
+pub(in crate::node) enum NodeCommand {
     #[default]
     Run,
     /// Hand off all partitions and leave.
@@ -152,9 +146,7 @@ impl Session {
             }
         });
     }
-}
 
-impl Session {
     /// Retains the replicas for the next incarnation or process, depending on the outcome.
     async fn retain_replicas(&self, copies: &ReplicaManager, outcome: &Outcome) {
         let returning = &self.parts.returning;
@@ -173,7 +165,7 @@ impl Session {
             rest.extend(followers.into_keys());
         }
         match outcome {
-            Outcome::Evicted => copies::discard(&*self.parts.service, rest).await,
+            Outcome::Evicted => discard(&*self.parts.service, rest).await,
             // Freed later, concurrently with agreeing on the next generation.
             Outcome::StoreReset(_) => kept = kept.with_unusable(rest),
             _ => {}
@@ -247,7 +239,7 @@ impl SessionLoop {
             }
             self.run_maintenance();
             let copies = self.executor.as_ref().map(|executor| &*executor.replicas);
-            self.losses.poll(self.session.parts.clock.now(), &self.machine, (self.session.router.table(), copies));
+            self.losses.poll(self.session.parts.clock.now(), &self.machine, self.session.router.table(), copies);
             // Wake the tasks waiting for readiness.
             self.session.shown.send_modify(|_| {});
         }
@@ -259,10 +251,10 @@ impl SessionLoop {
         let Some(kept) = self.gc.due(self.session.parts.clock.now()) else { return };
         let parts = &self.session.parts;
         let operations = parts.service.operations().into_iter().chain(parts.queries.iter().copied()).collect();
-        self.supervisor.spawn(streams::log_if_present(Arc::clone(&parts.store), parts.ring.clone(), operations));
+        self.supervisor.spawn(stream_check::log_if_present(Arc::clone(&parts.store), parts.ring.clone(), operations));
         let stale = self.machine.machine().take_stale(kept);
         if !stale.is_empty() {
-            self.supervisor.spawn(tidy::remove(Arc::clone(&self.session.parts.store), stale));
+            self.supervisor.spawn(gc::remove(Arc::clone(&self.session.parts.store), stale));
         }
     }
 
@@ -344,31 +336,13 @@ impl SessionLoop {
             observer: Arc::clone(&parts.observer),
         });
         let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes));
-        let senders = (self.inputs.clone(), session.events.clone());
-        let kept = RetainedReplicas::take(&session.retained, &session.shape);
-        let disk_log = session.wal.as_ref().map(|(disk_log, _)| Arc::clone(disk_log));
-        if let Some(disk_log) = &disk_log {
-            disk_log.begin(&session.shape, me.incarnation.id, &kept.partitions());
-        }
-        let with = (kept, disk_log);
-        let copies =
-            ReplicaManager::new(parts, me.clone(), session.shape.partitions, self.supervisor.clone(), senders, with);
-        copies.outdate_files(&self.machine.machine());
-        if let Some((disk_log, every)) = session.wal.clone() {
-            let (copies, parts, shape) = (Arc::clone(&copies), Arc::clone(parts), session.shape.clone());
-            let synced = (Arc::clone(&disk_log), Arc::clone(&parts));
-            self.supervisor.supervise("disk", move || copies::sync(Arc::clone(&synced.0), Arc::clone(&synced.1)));
-            self.supervisor.supervise("snapshot writer", move || {
-                let of = (Arc::clone(&parts), shape.clone());
-                copies::write_checkpoints(Arc::clone(&disk_log), Arc::clone(&copies), of, every)
-            });
-        }
+        let copies = self.start_replication(&me);
         session.shown.send_modify(|shown| shown.replicas = Some(Arc::clone(&copies)));
         let reads = ReplicaReads::new(
             Arc::clone(&copies),
             Arc::clone(&gate),
             &parts.timing,
-            caller::holders(session.shown.subscribe()),
+            in_sync_lookup(session.shown.subscribe()),
         );
         session.router.set_local_replicas(Some(Arc::clone(&reads) as _));
         let ingress = Arc::new(Ingress {
@@ -418,6 +392,41 @@ impl SessionLoop {
         };
         executor.readers.open_plain(&parts.ring);
         executor
+    }
+
+    /// Creates the replica manager from the retained replicas, and starts the tasks of the write-ahead log.
+    fn start_replication(&self, me: &NodeId) -> Arc<ReplicaManager> {
+        let session = &self.session;
+        let parts = &session.parts;
+
+        let kept = RetainedReplicas::take(&session.retained, &session.shape);
+        let disk_log = session.wal.as_ref().map(|(disk_log, _)| Arc::clone(disk_log));
+        if let Some(disk_log) = &disk_log {
+            disk_log.begin(&session.shape, me.incarnation.id, &kept.partitions());
+        }
+
+        let copies = ReplicaManager::new(
+            parts,
+            me.clone(),
+            session.shape.partitions,
+            self.supervisor.clone(),
+            self.inputs.clone(),
+            session.events.clone(),
+            kept,
+            disk_log,
+        );
+        copies.outdate_files(&self.machine.machine());
+        if let Some((disk_log, every)) = session.wal.clone() {
+            let (copies, parts, shape) = (Arc::clone(&copies), Arc::clone(parts), session.shape.clone());
+            let synced = (Arc::clone(&disk_log), Arc::clone(&parts));
+            self.supervisor.supervise("disk", move || sync_periodically(Arc::clone(&synced.0), Arc::clone(&synced.1)));
+            self.supervisor.supervise("snapshot writer", move || {
+                let copies = Arc::clone(&copies);
+                let position = move |partition| copies.position(partition);
+                write_checkpoints(Arc::clone(&disk_log), position, Arc::clone(&parts), shape.clone(), every)
+            });
+        }
+        copies
     }
 
     /// Describes this node's plain endpoints as a micro service, listed by `nats micro ls`.

@@ -8,18 +8,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::journal::{JournalObserver, NodeJournal};
-use super::meta::MetaError;
-use super::parts::{Copying, CreatedWith, NodeParts, Returning};
-use super::ring::{Ring, WeakRing};
-use super::run::NodeError;
-use super::streams;
+use super::journal::{JournalObserver, write_journal};
+use super::ring::{NodeJournal, Ring, WeakRing};
 use crate::connect::{ConnectError, ConnectOptions, Connections, Nats};
 use crate::coord::StoreError;
 use crate::coord::nats::NatsStore;
 use crate::coord::nats::journal::JournalStream;
 use crate::health::{DEGRADED_ABOVE, Meter};
 use crate::journal::Journal;
+use crate::node::base::{Copying, CreatedWith, NodeParts, Returning};
+use crate::node::driver::NodeError;
+use crate::node::membership::{MetaError, stream_check};
 use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
@@ -245,7 +244,7 @@ impl NodeBuilder {
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().wait();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
-        streams::ensure_none(nats.data(), &self.ring, &operations).await?;
+        stream_check::ensure_none(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
         let journal = self.journal.map(|keep| (keep, Arc::new(Notes::default())));
@@ -280,7 +279,7 @@ impl NodeBuilder {
         };
         let ring = retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.keep_every)).await?;
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
-        let written = journal.map(|(keep, notes)| ring.write_journal((stream, keep), notes));
+        let written = journal.map(|(keep, notes)| write_journal(&ring, stream, keep, notes));
         let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), written });
         let mut meter = Meter::new(parts.clock.now());
         ring.monitor(move |now| meter.read(now), self.degraded_above);

@@ -13,10 +13,10 @@ use tokio::sync::broadcast::error::TryRecvError;
 
 use super::report::phase;
 use super::ring::{Ring, WeakRing};
-use super::status::Phase;
 use crate::health::{
     AlertChange, AlertRules, AlertTracker, Degradation, Health, HealthReport, NodeLoad, RingSignals, Usage, Vitals,
 };
+use crate::node::base::Phase;
 use crate::ring::Event;
 use crate::rpc::{Bus, Message, subject};
 use crate::types::Time;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::copies::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use super::ring::Ring;
-use super::status::{
+use crate::node::base::{
     LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, PlacesKept, ShortOfMemory, Status,
     Suspended, Waits,
 };
+use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use crate::ring::{CopiesReport, PlacesReport, Report, Standing, Wait, WaitReport};
 use crate::types::{Epoch, NodeName, PartitionId};
 
@@ -161,7 +161,11 @@ fn partitions(
             epoch,
             state,
             replicas: copied.in_sync.clone(),
-            learners: copied.learners.iter().map(|learner| learner_status(partition, learner, copies)).collect(),
+            learners: copied
+                .learners
+                .iter()
+                .map(|(node, caught_up)| learner_status(partition, node, *caught_up, copies))
+                .collect(),
             short_of_memory: short_of_memory(partition, copies),
             under_replicated: copied.live < report.copies_wanted,
             waits: waits.get(&partition).map(|report| waits_status(report)),
@@ -179,13 +183,14 @@ fn waits_status(WaitReport { wait, lost }: &WaitReport) -> Waits {
 
 fn learner_status(
     partition: PartitionId,
-    (node, caught_up): &(NodeName, bool),
+    node: &NodeName,
+    caught_up: bool,
     copies: Option<&ReplicaManager>,
 ) -> LearnerStatus {
     let copied = copies.and_then(|copies| copies.full_sync_progress(partition, node));
     LearnerStatus {
         node: node.clone(),
-        caught_up: *caught_up,
+        caught_up,
         copied_bytes: copied.map_or(0, |copied| copied.bytes),
         total_bytes: copied.and_then(FullSyncProgress::total_bytes),
         bytes_per_second: copied.and_then(FullSyncProgress::bytes_per_second),

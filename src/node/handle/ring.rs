@@ -1,32 +1,28 @@
 //! The handle to a running node, used by services and front ends. Start at `Ring::start`.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
-use futures::FutureExt;
 use tokio::sync::{broadcast, watch};
+use tokio_util::sync::CancellationToken;
 
-use super::caller;
-use super::copies::{PersistenceAlert, RetainedCell, RingFile};
-use super::created;
-use super::entrance::SharedQueryContext;
-use super::events::EventSender;
-use super::identity::RingIdentity;
-use super::journal::NodeJournal;
-use super::keeping::NodePersistence;
-use super::leave::LeaveSignal;
-use super::meta;
-use super::parts::{CreatedWith, NodeParts, Queries, RingShape};
-use super::run::{NodeError, NodeRunner};
-use super::session::NodeCommand;
-use super::shown::{IncarnationView, SharedMachine};
+use super::queries::{Queries, QueryContext};
+use crate::journal::{Journal, JournalPage, JournalQuery};
+use crate::node::base::{CreatedWith, LeaveSignal, NodeParts, RingShape, log_panic};
+use crate::node::driver::{NodeCommand, NodeError, NodePersistence, NodeRunner};
+use crate::node::events::EventSender;
+use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_sync_lookup, initial_config, meta};
+use crate::node::persistence::{PersistenceAlert, RetainedCell, RingFile};
 use crate::ring::Event;
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, Route, RouteTable, RoutedCall, Router, RouterParts};
-use crate::service::Gate;
-use crate::types::{NodeId, NodeName, PartitionId, Time};
+use crate::rpc::{Bus, CallError, Caller, How, OneCall, Reply, Route, RouteTable, RoutedCall, Router, RouterParts};
+use crate::service::{Gate, ServiceError};
+use crate::types::{ErrorCode, NodeId, NodeName, PartitionCount, PartitionId, ReadFrom, Time};
+
+/// Time allowed for writing the journal's last entries after the node has ended.
+pub(super) const JOURNAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 type NodeExit = Option<Result<(), NodeError>>;
 
@@ -61,7 +57,14 @@ pub(super) struct RingInner {
     pub(super) started: Time,
     pub(super) journal: OnceLock<NodeJournal>,
     pub(super) persistence_alert: PersistenceAlert,
-    queries: SharedQueryContext,
+    queries: Arc<QueryContext>,
+}
+
+/// A node's access to the journal.
+pub(super) struct NodeJournal {
+    pub(super) reader: Journal,
+    /// Cancelled when the writer has finished. `None` if this node does not write to the journal.
+    pub(super) written: Option<CancellationToken>,
 }
 
 impl Ring {
@@ -95,11 +98,11 @@ impl Ring {
         }));
         let events = EventSender::new(parts.node.clone());
         let (shown_sender, shown) = watch::channel(IncarnationView::default());
-        router.set_in_sync_lookup(caller::holders(shown.clone()));
+        router.set_in_sync_lookup(in_sync_lookup(shown.clone()));
         let (gate_sender, gates) = watch::channel(Gate::closed(Arc::clone(&clock)));
         let (commands, command_receiver) = watch::channel(NodeCommand::Run);
         let (ended_sender, ended) = watch::channel(None);
-        let queries = SharedQueryContext::default();
+        let queries = Arc::new(QueryContext::default());
         let identity = RingIdentity::new(shape.clone());
         let identity_task = parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone()));
         let runner = NodeRunner {
@@ -128,7 +131,7 @@ impl Ring {
             ended_sender.send_replace(Some(result));
         });
         if parts.created_with != CreatedWith::default() {
-            parts.process.spawn(created::compare(Arc::clone(&parts), shown.clone()));
+            parts.process.spawn(initial_config::compare(Arc::clone(&parts), shown.clone()));
         }
         let inner = RingInner {
             parts,
@@ -295,6 +298,38 @@ impl Ring {
         driven.map(|driven| driven.machine().copies_report(partition).in_sync).unwrap_or_default()
     }
 
+    /// The partitions that other nodes own and of which this node has an in-sync replica, as far as it knows.
+    pub fn copies_held(&self) -> Vec<PartitionId> {
+        let driven = self.shared_machine();
+        let Some(driven) = driven else { return Vec::new() };
+        let is_follower = |partition: &PartitionId| {
+            // The owner comes first.
+            driven.machine().copies_report(*partition).in_sync.iter().skip(1).any(|node| node == self.name())
+        };
+        self.inner.shape.partitions.ids().filter(is_follower).collect()
+    }
+
+    /// The ring's default read preference at *eventual* consistency.
+    pub fn reads_from(&self) -> ReadFrom {
+        self.inner.router.table().reads_from()
+    }
+
+    /// Reads a page of the ring's journal, which includes the entries of all nodes.
+    ///
+    /// # Errors
+    /// As [`Journal::read`].
+    pub async fn journal(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
+        let in_memory = || ServiceError::new(ErrorCode::NotFound, "a ring that runs without NATS has no journal");
+        self.inner.journal.get().ok_or_else(in_memory)?.reader.read(query).await
+    }
+
+    /// Waits briefly for the last entries to be written after the node has ended.
+    pub(crate) async fn journal_written(&self) {
+        if let Some(written) = self.inner.journal.get().and_then(|journal| journal.written.as_ref()) {
+            let _ = tokio::time::timeout(JOURNAL_FLUSH_TIMEOUT, written.cancelled()).await;
+        }
+    }
+
     /// Messages dropped because a subscription's reader was too slow.
     pub fn dropped_messages(&self) -> u64 {
         self.inner.parts.bus.dropped()
@@ -351,12 +386,39 @@ impl Ring {
     }
 }
 
-/// Runs a non-essential task, logging a panic instead of stopping the node.
-pub(super) async fn log_panic(task: &'static str, work: impl Future<Output = ()>) {
-    if AssertUnwindSafe(work).catch_unwind().await.is_err() {
-        tracing::error!(
-            task,
-            "background task panicked; the node keeps serving without it until the node is restarted"
-        );
+#[async_trait]
+impl Caller for Ring {
+    async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
+        self.inner.router.call(key, operation, payload, timeout).await
+    }
+
+    async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
+        self.inner.router.call_owner((key, operation, payload), how).await
+    }
+
+    async fn read_from(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        how: (ReadFrom, Duration),
+    ) -> Result<(Reply, Option<Duration>), CallError> {
+        self.inner.router.read((key, operation, payload), how.0, how.1).await
+    }
+
+    fn partitions(&self) -> Option<PartitionCount> {
+        self.inner.router.partitions()
+    }
+
+    fn partition_of(&self, key: &[u8]) -> Option<PartitionId> {
+        self.inner.router.partition_of(key)
+    }
+
+    fn owns(&self, partition: PartitionId) -> bool {
+        self.inner.router.owns(partition)
+    }
+
+    async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
+        self.inner.router.call_many(calls, timeout).await
     }
 }

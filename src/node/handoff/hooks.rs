@@ -3,9 +3,7 @@
 //! Calls for one partition run one at a time in the order enqueued, regardless of task scheduling. Outcomes return to
 //! the state machine, which enforces the timeouts.
 
-use std::any::Any;
 use std::future::Future;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt;
@@ -14,6 +12,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::offers::TransferredState;
+use crate::node::base::catch_panic;
 use crate::ring::RESTORE_FAILED;
 use crate::service::{BoxError, Grant, Release, Service};
 use crate::types::guard::{self, Guard};
@@ -22,7 +21,7 @@ use crate::types::{Clock, PartitionCount, PartitionId, Process};
 type Tail = Shared<oneshot::Receiver<()>>;
 
 /// Per-partition queues of hook calls, shared by all incarnations of a node.
-pub(super) struct Hooks {
+pub(in crate::node) struct Hooks {
     service: Arc<dyn Service>,
     tails: Mutex<Vec<Option<Tail>>>,
     /// Cancelled when the node ends, which aborts pending discards.
@@ -36,18 +35,18 @@ impl Drop for Hooks {
 }
 
 impl Hooks {
-    pub(super) fn new(service: Arc<dyn Service>, partitions: PartitionCount) -> Arc<Self> {
+    pub(in crate::node) fn new(service: Arc<dyn Service>, partitions: PartitionCount) -> Arc<Self> {
         let tails = Mutex::new(vec![None; usize::from(partitions.get())]);
         Arc::new(Self { service, tails, shutdown: CancellationToken::new() })
     }
 
-    pub(super) fn service(&self) -> &Arc<dyn Service> {
+    pub(in crate::node) fn service(&self) -> &Arc<dyn Service> {
         &self.service
     }
 
     /// Enqueues `work` for these partitions. The returned future runs it after all earlier calls for any of them.
     /// Dropping the future releases its place in the queues.
-    pub(super) fn enqueue<T: Send, F: Future<Output = T> + Send>(
+    pub(in crate::node) fn enqueue<T: Send, F: Future<Output = T> + Send>(
         &self,
         partitions: &[PartitionId],
         work: F,
@@ -71,14 +70,14 @@ impl Hooks {
 
     /// Discards a partition's data. The task outlives the incarnation, because the next one would not repeat it. Later
     /// calls for the partition queue behind it.
-    pub(super) fn discard(&self, process: &Process, partition: PartitionId) {
+    pub(in crate::node) fn discard(&self, process: &Process, partition: PartitionId) {
         let service = Arc::clone(&self.service);
         let call = self.enqueue(&[partition], async move { service.discard(partition).await });
         process.spawn(self.shutdown.clone().run_until_cancelled_owned(call));
     }
 
     /// Restores any transferred state, then calls `on_own`.
-    pub(super) async fn own(
+    pub(in crate::node) async fn own(
         &self,
         grants: Vec<Grant>,
         handed: Vec<(PartitionId, TransferredState)>,
@@ -87,41 +86,22 @@ impl Hooks {
         for (partition, TransferredState { chunks, made }) in handed {
             if let Some(grant) = grants.iter().find(|grant| grant.partition == partition) {
                 let made = if guard::holds(Guard::TransferAge) { made } else { clock.now() };
-                let restored = guarded(self.service.restore(grant, chunks, clock.now().since(made))).await;
+                let restored = run_hook(self.service.restore(grant, chunks, clock.now().since(made))).await;
                 restored.map_err(|reason| format!("{RESTORE_FAILED}{reason}"))?;
             }
         }
-        guarded(self.service.on_own(&grants)).await
+        run_hook(self.service.on_own(&grants)).await
     }
 
     /// Calls `on_release`.
-    pub(super) async fn release(&self, grants: Vec<Grant>, why: Release) -> Result<(), String> {
-        guarded(self.service.on_release(&grants, why)).await
+    pub(in crate::node) async fn release(&self, grants: Vec<Grant>, why: Release) -> Result<(), String> {
+        run_hook(self.service.on_release(&grants, why)).await
     }
 }
 
 /// Runs a hook, treating a panic as a failure.
-async fn guarded(hook: impl Future<Output = Result<(), BoxError>> + Send) -> Result<(), String> {
+async fn run_hook(hook: impl Future<Output = Result<(), BoxError>> + Send) -> Result<(), String> {
     catch_panic(hook).await?.map_err(|error| error.to_string())
-}
-
-/// Runs `work`, converting a panic into an error message.
-pub(super) async fn catch_panic<T>(work: impl Future<Output = T> + Send) -> Result<T, String> {
-    AssertUnwindSafe(work).catch_unwind().await.map_err(|panic| panicked(&*panic))
-}
-
-/// Synchronous version of [`catch_panic`].
-pub(super) fn catch_panic_sync<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    std::panic::catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panicked(&*panic))
-}
-
-fn panicked(panic: &(dyn Any + Send)) -> String {
-    format!("panicked: {}", panic_text(panic))
-}
-
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
 
 #[cfg(test)]

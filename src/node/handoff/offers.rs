@@ -16,23 +16,23 @@ const MAX: usize = 8192;
 
 /// An offer, with the state that was transferred before it.
 #[derive(Debug)]
-pub(super) struct PendingOffer {
+pub(in crate::node) struct PendingOffer {
     /// Reply subject.
-    pub(super) reply: String,
-    pub(super) partition: PartitionId,
+    pub(in crate::node) reply: String,
+    pub(in crate::node) partition: PartitionId,
     /// The current owner's epoch.
-    pub(super) epoch: Epoch,
+    pub(in crate::node) epoch: Epoch,
     /// The complete state, or `None` if the local replica already has it.
-    pub(super) state: Option<TransferredState>,
+    pub(in crate::node) state: Option<TransferredState>,
 }
 
 /// State received from the previous owner.
 #[derive(Debug, Clone)]
-pub(super) struct TransferredState {
+pub(in crate::node) struct TransferredState {
     /// In order.
-    pub(super) chunks: Vec<Bytes>,
+    pub(in crate::node) chunks: Vec<Bytes>,
     /// When the last chunk was created, on this node's clock.
-    pub(super) made: Time,
+    pub(in crate::node) made: Time,
 }
 
 #[derive(Debug, Default)]
@@ -43,13 +43,13 @@ struct OfferTable {
 
 /// Pending offers by operation ID.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Offers {
+pub(in crate::node) struct Offers {
     all: Arc<Mutex<OfferTable>>,
 }
 
 impl Offers {
     /// Registers an offer and returns its operation ID.
-    pub(super) fn add(&self, offer: PendingOffer) -> OpId {
+    pub(in crate::node) fn add(&self, offer: PendingOffer) -> OpId {
         let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         all.count += 1;
         let op = OpId(FIRST + all.count);
@@ -61,7 +61,7 @@ impl Offers {
     }
 
     /// Removes an offer in order to respond to it.
-    pub(super) fn take(&self, op: OpId) -> Option<PendingOffer> {
+    pub(in crate::node) fn take(&self, op: OpId) -> Option<PendingOffer> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner).pending.remove(&op)
     }
 }

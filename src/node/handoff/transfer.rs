@@ -1,11 +1,8 @@
-//! Transfers a partition's state from the old owner to the new one.
+//! Sends a partition's state from the old owner to the new one, followed by the offer.
 //!
-//! The sender (`send`) streams numbered chunks within a window. The receiver (`Staging`) buffers them until an offer
-//! names their stream and count, or until they are replaced or time out.
+//! `send` streams numbered chunks within a window. The receiving side is in `staging`.
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +10,8 @@ use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::offers::TransferredState;
 use crate::ring::SNAPSHOT_FAILED;
-use crate::rpc::envelope::{ChunkHead, FarewellHead, OfferHead, Verdict, open, seal};
+use crate::rpc::envelope::{ChunkHead, FarewellHead, Verdict, open, seal};
 use crate::rpc::subject::Intent;
 use crate::rpc::{Bus, RequestError};
 use crate::service::{Grant, Service};
@@ -33,29 +29,28 @@ const HEAD_BYTES: usize = 1024;
 /// Maximum chunk size, even if the server accepts more. It fits the largest cache entry, and larger chunks are no
 /// faster.
 const MAX_CHUNK_BYTES: usize = 1024 * 1024;
-/// Streams without a new chunk for this long are dropped.
-const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// Summary of a completed transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TransferSummary {
+pub(in crate::node) struct TransferSummary {
     /// Stream ID.
-    pub(super) stream: u64,
+    pub(in crate::node) stream: u64,
     /// Number of chunks.
-    pub(super) chunks: u32,
+    pub(in crate::node) chunks: u32,
     /// Total payload size.
-    pub(super) bytes: u64,
+    pub(in crate::node) bytes: u64,
     /// When the last chunk was created.
-    pub(super) made: Time,
+    pub(in crate::node) made: Time,
 }
 
 /// Streams the partition's state to the node at `subject`.
-pub(super) async fn send(
+pub(in crate::node) async fn send(
     bus: &dyn Bus,
     service: &dyn Service,
     grant: &Grant,
     clock: &dyn Clock,
-    (subject, stream): (&str, u64),
+    subject: &str,
+    stream: u64,
 ) -> Result<TransferSummary, String> {
     let max_bytes = bus.max_payload().saturating_sub(HEAD_BYTES).min(MAX_CHUNK_BYTES);
     let chunks = service.snapshot(grant, max_bytes).await.map_err(|error| format!("{SNAPSHOT_FAILED}{error}"))?;
@@ -104,7 +99,7 @@ async fn send_chunk(bus: &dyn Bus, subject: &str, message: Bytes) -> Result<(), 
 }
 
 /// Tells the target that the state is complete and that it may claim the partition. A timeout is not a rejection.
-pub(super) async fn offer<T: Serialize>(
+pub(in crate::node) async fn offer<T: Serialize>(
     bus: &dyn Bus,
     subject: &str,
     intent: Intent,
@@ -123,7 +118,7 @@ pub(super) async fn offer<T: Serialize>(
 
 /// Sends a leave notification, and waits until the peer knows the owners at `epochs`. A peer that does not respond is
 /// either gone or will get "no responders".
-pub(super) async fn notify_leave(bus: &dyn Bus, subject: String, epochs: &[(PartitionId, Epoch)]) {
+pub(in crate::node) async fn notify_leave(bus: &dyn Bus, subject: String, epochs: &[(PartitionId, Epoch)]) {
     // The message always fits: 4096 partitions with small epochs take 16 KiB.
     let Ok(message) = seal(&FarewellHead { epochs: epochs.to_vec() }, &[]) else { return };
     let subject = Intent::Farewell.at(&subject);
@@ -135,163 +130,7 @@ fn verdict(payload: &Bytes) -> Verdict {
 }
 
 /// Encodes the response to a chunk or an offer.
-pub(super) fn seal_verdict(verdict: &Verdict) -> Bytes {
+pub(in crate::node) fn seal_verdict(verdict: &Verdict) -> Bytes {
     // Cannot fail, because reasons are short.
     seal(verdict, &[]).unwrap_or_default()
-}
-
-#[derive(Debug)]
-struct StagedStream {
-    stream: u64,
-    chunks: BTreeMap<u32, StagedChunk>,
-    bytes: usize,
-    touched: Time,
-}
-
-#[derive(Debug)]
-struct StagedChunk {
-    payload: Bytes,
-    /// When the chunk first arrived.
-    arrived: Time,
-}
-
-/// A bounded buffer for received chunks that are not yet installed.
-pub(super) struct Staging {
-    clock: Arc<dyn Clock>,
-    max_bytes: usize,
-    streams: Mutex<HashMap<PartitionId, StagedStream>>,
-}
-
-impl Staging {
-    pub(super) fn new(clock: Arc<dyn Clock>, max_bytes: usize) -> Self {
-        Self { clock, max_bytes, streams: Mutex::new(HashMap::new()) }
-    }
-
-    fn streams(&self) -> std::sync::MutexGuard<'_, HashMap<PartitionId, StagedStream>> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Buffers a chunk. A new stream replaces the partition's previous one.
-    pub(super) fn insert(&self, head: &ChunkHead, payload: Bytes) -> Verdict {
-        if xxh3_64(&payload) != head.checksum {
-            return Err(format!("chunk {} of partition {} is corrupt", head.sequence, head.partition));
-        }
-        let now = self.clock.now();
-        let mut streams = self.streams();
-        streams.retain(|_, stream| now.since(stream.touched) < STALE_AFTER);
-        // Remove a replaced stream before checking the limit.
-        if streams.get(&head.partition).is_some_and(|stream| stream.stream != head.stream) {
-            streams.remove(&head.partition);
-        }
-        // A duplicate needs no more space.
-        if let Some(stream) = streams.get_mut(&head.partition)
-            && stream.chunks.contains_key(&head.sequence)
-        {
-            stream.touched = now;
-            return Ok(());
-        }
-        let held: usize = streams.values().map(|stream| stream.bytes).sum();
-        if held + payload.len() > self.max_bytes {
-            return Err(format!(
-                "{held} bytes are already being transferred to this node; the limit is {}",
-                self.max_bytes
-            ));
-        }
-        let fresh = || StagedStream { stream: head.stream, chunks: BTreeMap::new(), bytes: 0, touched: now };
-        let stream = streams.entry(head.partition).or_insert_with(fresh);
-        stream.touched = now;
-        stream.bytes += payload.len();
-        stream.chunks.insert(head.sequence, StagedChunk { payload, arrived: now });
-        Ok(())
-    }
-
-    /// Removes and returns the offer's chunks in order. Fails if any are missing.
-    ///
-    /// Both the offer's age and the last chunk's arrival time bound when that chunk was created. The earlier bound is
-    /// the more accurate.
-    pub(super) fn take_complete(&self, head: &OfferHead) -> Result<TransferredState, String> {
-        let by_offer = self.clock.now() - Duration::from_millis(u64::from(head.age_ms));
-        let mut streams = self.streams();
-        let found = streams.get(&head.partition).filter(|stream| stream.stream == head.stream);
-        let count = found.map_or(0, |stream| stream.chunks.len());
-        if count != head.chunks as usize {
-            return Err(format!("only {count} of {} chunks of partition {} have arrived", head.chunks, head.partition));
-        }
-        let chunks = streams.remove(&head.partition).map(|stream| stream.chunks).unwrap_or_default();
-        let made = chunks.values().next_back().map_or(by_offer, |last| last.arrived.min(by_offer));
-        Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), made })
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-    use crate::types::{Epoch, ManualClock};
-
-    fn chunk(stream: u64, sequence: u32, payload: &[u8]) -> ChunkHead {
-        let (partition, epoch) = (PartitionId::new(1), Epoch::new(1));
-        ChunkHead { partition, epoch, stream, sequence, checksum: xxh3_64(payload) }
-    }
-
-    fn offer(stream: u64, chunks: u32) -> OfferHead {
-        let incarnation = crate::types::Incarnation { start: 1, id: uuid::Uuid::nil() };
-        let from = crate::types::NodeId { node: crate::types::NodeName::new("n").unwrap(), incarnation };
-        let revision = crate::coord::Revision(1);
-        OfferHead { partition: PartitionId::new(1), epoch: Epoch::new(1), revision, from, stream, chunks, age_ms: 0 }
-    }
-
-    fn staging(max_bytes: usize) -> (Staging, Arc<ManualClock>) {
-        let clock = Arc::new(ManualClock::default());
-        (Staging::new(clock.clone(), max_bytes), clock)
-    }
-
-    #[test]
-    fn reordered_and_duplicate_chunks_are_returned_in_order_once() {
-        let (staging, _) = staging(100);
-        for sequence in [2, 0, 1, 0] {
-            let payload = [u8::try_from(sequence).unwrap()];
-            staging.insert(&chunk(9, sequence, &payload), Bytes::copy_from_slice(&payload)).unwrap();
-        }
-        assert!(staging.take_complete(&offer(9, 4)).is_err(), "a chunk is missing");
-        assert!(staging.take_complete(&offer(8, 3)).is_err(), "another stream");
-        let out: Vec<u8> = staging.take_complete(&offer(9, 3)).unwrap().chunks.iter().map(|c| c[0]).collect();
-        assert_eq!(out, [0, 1, 2]);
-        assert!(staging.take_complete(&offer(9, 3)).is_err(), "taken already");
-    }
-
-    #[test]
-    fn corrupt_and_over_limit_chunks_are_rejected() {
-        let (staging, _) = staging(4);
-        assert!(staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abd")).unwrap_err().contains("corrupt"));
-        staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-        assert!(staging.insert(&chunk(9, 1, b"de"), Bytes::from_static(b"de")).unwrap_err().contains("limit"));
-        let again = staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc"));
-        assert_eq!(again, Ok(()), "what is here already takes no room");
-    }
-
-    #[test]
-    fn replaced_or_stale_stream_frees_its_space() {
-        let (staging, clock) = staging(4);
-        staging.insert(&chunk(1, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-        clock.advance(STALE_AFTER);
-        staging.insert(&chunk(2, 0, b"wxyz"), Bytes::from_static(b"wxyz")).unwrap();
-        assert_eq!(staging.take_complete(&offer(2, 1)).unwrap().chunks, [Bytes::from_static(b"wxyz")]);
-    }
-
-    /// Any age that is not accounted for extends the TTL of cache entries.
-    #[test]
-    fn last_chunk_age_is_the_greater_of_the_two_estimates() {
-        let millis = Duration::from_millis;
-        for (offer_took_ms, age_ms, expected_ms) in [(300, 0, 300), (300, 250, 300), (300, 400, 400)] {
-            let (staging, clock) = staging(100);
-            clock.advance(millis(1000));
-            staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-            clock.advance(millis(offer_took_ms));
-            // A retry after a lost acknowledgement.
-            staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-            let handed = staging.take_complete(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();
-            assert_eq!(clock.now().since(handed.made), millis(expected_ms));
-        }
-    }
 }

@@ -1,20 +1,118 @@
-//! Handles the routed requests that other nodes and clients send to this node's own subject.
+//! Handles the messages that other nodes and native clients send to this node's own subject.
+//!
+//! A single task handles them in arrival order. Only a backlog of reads is spread over other threads. Start at
+//! `Ingress::read_own` and `Ingress::handle_node_message`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::Fuse;
+use futures::{FutureExt, StreamExt};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
-use super::entrance::Ingress;
-use crate::rpc::envelope::{CallHead, EnvelopeError, ReplyHead, open, seal};
+use super::read_failover::LIVENESS_PROBE;
+use super::state::Ingress;
+use crate::node::handoff::{PendingOffer, seal_verdict};
+use crate::node::replication::{HandoffHeader, decode_request, encode_response, replica_spans};
+use crate::replica::{Ask, Told};
+use crate::ring::{Input, Offer, OpId};
+use crate::rpc::drain::{DrainAnswer, DrainRequest};
+use crate::rpc::envelope::{
+    CallHead, ChunkHead, EnvelopeError, FarewellHead, OfferHead, ReplyHead, open, operation_of, seal,
+};
 use crate::rpc::server::{Answer, Job, Refusal, plain_message};
-use crate::rpc::{BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX};
+use crate::rpc::subject::{self, Intent};
+use crate::rpc::{BATCH_OPERATION, LocalReplicaReader, Message, REPLICA_READ_PREFIX, Subscription, way_back};
 use crate::service::{Form, Request};
-use crate::types::Epoch;
+use crate::types::{Epoch, NodeId, Time};
 
+/// Minimum number of worker threads for spreading. With fewer, the connection and this task already keep them all busy.
+const MIN_THREADS_TO_SPREAD: usize = 3;
+/// Number of reads that justifies spawning a task.
+const GROUP_READS: usize = 16;
+/// Limit on spawned groups per thread. Beyond it this task executes the reads itself, so the excess stays in the
+/// bounded subscription.
+const GROUPS_PER_THREAD: usize = 4;
+/// Maximum number of messages taken per pass, which bounds how long a read waits for its group.
+const MESSAGES_PER_PASS: usize = 256;
+/// How long a leaving node waits for its leave notification to be acknowledged.
+const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+// Reading and dispatch.
+impl Ingress {
+    /// Handles messages until the subscription ends.
+    #[inline(never)] // With the box, this preserves the symbol that benches/table/cores.py looks for in profiles.
+    pub(in crate::node) fn read_own(self: Arc<Self>, messages: Subscription) -> BoxFuture<'static, ()> {
+        let threads = Handle::current().metrics().num_workers();
+        let (mut messages, groups) = (messages.fuse(), Arc::new(Semaphore::new(threads * GROUPS_PER_THREAD)));
+        Box::pin(async move {
+            while let Some(message) = messages.next().await {
+                self.handle_node_message(message).await;
+                if threads >= MIN_THREADS_TO_SPREAD {
+                    self.spread_backlog(&mut messages, &groups).await;
+                }
+            }
+        })
+    }
+
+    async fn spread_backlog(self: &Arc<Self>, messages: &mut Fuse<Subscription>, groups: &Arc<Semaphore>) {
+        let mut reads = Vec::new();
+        for _ in 0..MESSAGES_PER_PASS {
+            let Some(Some(message)) = messages.next().now_or_never() else { break };
+            if self.is_read(&message) {
+                reads.push(message)
+            } else {
+                self.handle_node_message(message).await
+            }
+            if reads.len() >= GROUP_READS
+                && let Ok(permit) = Arc::clone(groups).try_acquire_owned()
+            {
+                let (ingress, group) =
+                    (Arc::clone(self), std::mem::replace(&mut reads, Vec::with_capacity(GROUP_READS)));
+                self.server.spawn(async move {
+                    ingress.call_each(group).await;
+                    drop(permit);
+                });
+            }
+        }
+        self.call_each(reads).await;
+    }
+
+    fn is_read(&self, message: &Message) -> bool {
+        subject::last_token(&message.subject) == Intent::Call.token()
+            && operation_of(&message.payload).is_some_and(|operation| self.service.only_reads(operation))
+    }
+
+    async fn call_each(&self, reads: Vec<Message>) {
+        for read in reads {
+            self.call(read, false).await;
+        }
+    }
+
+    /// Handles a message on this node's own subject.
+    async fn handle_node_message(&self, message: Message) {
+        match Intent::parse(subject::last_token(&message.subject)) {
+            Some(Intent::Call) => self.call(message, false).await,
+            Some(Intent::Again) => self.call(message, true).await,
+            Some(Intent::Chunk) => self.chunk(message).await,
+            Some(Intent::Offer) => self.offer(message).await,
+            Some(Intent::Copy) => self.replication(message).await,
+            Some(Intent::Switch) => self.handoff(message).await,
+            Some(Intent::Farewell) => self.leave_notification(message),
+            Some(Intent::Drain) => self.drain(message).await,
+            Some(Intent::Status) => self.status(message).await,
+            None => self.relay_reply(message).await,
+        }
+    }
+}
+
+// Routed requests.
 impl Ingress {
     /// Handles a routed request. `is_retry` marks a retry, which may already have been executed.
-    pub(super) async fn call(&self, message: Message, is_retry: bool) {
+    async fn call(&self, message: Message, is_retry: bool) {
         let (head, payload) = match open::<CallHead>(&message.payload) {
             Ok(opened) => opened,
             Err(error) => return self.reject_undecodable(message.reply, &error).await,
@@ -23,7 +121,7 @@ impl Ingress {
             return self.call_batch(message.reply, payload, head.trace);
         }
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
-            return self.read_replica(message.reply, (operation, head, payload)).await;
+            return self.read_replica(message.reply, operation, head, payload).await;
         }
         let form = head.form();
         if is_retry && head.once.is_none() {
@@ -81,15 +179,8 @@ impl Ingress {
         self.send(Message { subject, payload, headers, ..Message::default() }).await;
     }
 
-    pub(super) fn log_undecodable(&self, error: &EnvelopeError) {
-        // Throttled, because any publisher can trigger this.
-        if let Some(held_back) = self.malformed_throttle.pass(self.clock.now()) {
-            tracing::warn!(%error, held_back, "cannot decode a message from another node");
-        }
-    }
-
     /// Serves a read from the local replica, either because the owner does not respond or to spread load.
-    async fn read_replica(&self, reply: Option<String>, (operation, head, payload): (String, CallHead, Bytes)) {
+    async fn read_replica(&self, reply: Option<String>, operation: String, head: CallHead, payload: Bytes) {
         let Some(subject) = reply else { return };
         let remaining = Duration::from_millis(u64::from(head.remaining_ms));
         let form = head.form();
@@ -103,4 +194,135 @@ impl Ingress {
         };
         self.send(Message { subject, payload: sealed.unwrap_or_default(), ..Message::default() }).await;
     }
+
+    /// Relays an owner's response to a client whose request arrived at this node.
+    async fn relay_reply(&self, message: Message) {
+        match way_back::parse_relay_token(subject::last_token(&message.subject)) {
+            Some((partition, client)) => {
+                let lost = || self.table.lost(partition, self.clock.now(), Time::ZERO);
+                self.respond(way_back::to_client(client, message, lost)).await;
+            }
+            None => tracing::debug!(subject = message.subject, "ignoring a message on an unknown subject"),
+        }
+    }
+}
+
+// Replication, handoff and administration.
+impl Ingress {
+    /// Handles a replication request, usually from the owner. The request is applied before the response is sent.
+    async fn replication(&self, message: Message) {
+        let _spans = replica_spans(&message);
+        let Some(subject) = message.reply else { return };
+        let now = self.clock.now();
+        let (partition, request) = match decode_request(&message.payload, now) {
+            Ok(opened) => opened,
+            // Send no response. The owner treats this replica as silent, and keeps it out of the in-sync set.
+            Err(error) => return self.log_undecodable(&error),
+        };
+        let begins = matches!(request, Ask::CopyBegin { .. });
+        let response = self.copies.handle_request(partition, request);
+        if begins && response.response == Told::Accepted {
+            let _ = self.inputs.send(Input::CopyBegun { partition }).await;
+        }
+        match encode_response(partition, &response, now) {
+            Ok(payload) => self.send(Message { subject, payload, ..Message::default() }).await,
+            Err(error) => self.log_undecodable(&error),
+        }
+    }
+
+    async fn chunk(&self, message: Message) {
+        let Some(reply) = message.reply else { return };
+        let verdict = match open::<ChunkHead>(&message.payload) {
+            Ok((head, payload)) => self.staging.insert(&head, payload),
+            Err(error) => Err(error.to_string()),
+        };
+        self.send(Message { subject: reply, payload: seal_verdict(&verdict), ..Message::default() }).await;
+    }
+
+    /// Checks that the offered state is complete. The state machine decides whether to accept the partition.
+    async fn offer(&self, message: Message) {
+        let Some(reply) = message.reply else { return };
+        let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
+        let checked = checked.and_then(|(head, _)| self.staging.take_complete(&head).map(|handed| (head, handed)));
+        match checked {
+            Ok((head, handed)) => {
+                let OfferHead { partition, epoch, revision, from, .. } = head;
+                let op: OpId = self.offers.add(PendingOffer { reply, partition, epoch, state: Some(handed) });
+                let offer = Offer { partition, epoch, revision, from, replicas: Vec::new() };
+                let _ = self.inputs.send(Input::Offered { op, offer }).await;
+            }
+            Err(reason) => {
+                let payload = seal_verdict(&Err(reason));
+                self.send(Message { subject: reply, payload, ..Message::default() }).await;
+            }
+        }
+    }
+
+    /// Handles a handoff offer to an in-sync replica. Rejects it unless the replica is at the owner's last write.
+    async fn handoff(&self, message: Message) {
+        let Some(reply) = message.reply else { return };
+        let checked = open::<HandoffHeader>(&message.payload).map_err(|error| error.to_string());
+        let checked = checked.and_then(|(head, _)| match self.copies.is_at(head.partition, head.tail) {
+            true => Ok(head),
+            false => Err(format!("the target's replica is not at version {}", head.tail)),
+        });
+        match checked {
+            Ok(HandoffHeader { partition, epoch, revision, from, replicas, .. }) => {
+                let op = self.offers.add(PendingOffer { reply, partition, epoch, state: None });
+                let offer = Offer { partition, epoch, revision, from, replicas };
+                let _ = self.inputs.send(Input::Offered { op, offer }).await;
+            }
+            Err(reason) => {
+                let payload = seal_verdict(&Err(reason));
+                self.send(Message { subject: reply, payload, ..Message::default() }).await;
+            }
+        }
+    }
+
+    /// Acknowledges a leave notification once the routing table has the listed epochs or later ones. From then on, this
+    /// node sends nothing to the leaving node.
+    fn leave_notification(&self, message: Message) {
+        let Some(reply) = message.reply else { return };
+        let head = match open::<FarewellHead>(&message.payload) {
+            Ok((head, _)) => head,
+            // Send no response. The leaving node then waits for its full timeout, which lets in-flight messages arrive.
+            Err(error) => return self.log_undecodable(&error),
+        };
+        let (table, bus) = (self.table.clone(), Arc::clone(&self.bus));
+        self.tasks.spawn(async move {
+            if tokio::time::timeout(LEAVE_NOTIFICATION_TIMEOUT, table.reached(&head.epochs)).await.is_ok() {
+                let message = Message { subject: reply, payload: seal_verdict(&Ok(())), ..Message::default() };
+                let _ = bus.publish(message).await;
+            }
+        });
+    }
+
+    /// Handles a drain request and responds immediately, even to a duplicate. The drain's progress is visible in the
+    /// store.
+    async fn drain(&self, message: Message) {
+        let for_good = DrainRequest::decode(&message.payload).for_good;
+        tracing::info!(node = %self.me.node, for_good, "drain requested over NATS");
+        self.leave.request(for_good);
+        let Some(reply) = message.reply else { return };
+        let payload = DrainAnswer { node: self.me.node.clone(), start: self.me.incarnation.start }.encode();
+        self.send(Message { subject: reply, payload, ..Message::default() }).await;
+    }
+
+    /// Responds with this node's own status, or to a liveness probe.
+    async fn status(&self, message: Message) {
+        if message.payload == LIVENESS_PROBE {
+            if let Some(subject) = message.reply {
+                self.send(Message { subject, ..Message::default() }).await;
+            }
+            return;
+        }
+        let (Some(subject), Some(status)) = (message.reply, self.queries.status()) else { return };
+        let payload = status.answer().encode();
+        self.send(Message { subject, payload, ..Message::default() }).await;
+    }
+}
+
+/// The wildcard subject for all node-to-node messages addressed to this node.
+pub(in crate::node) fn own_subject(ring: &crate::types::RingName, me: &NodeId) -> String {
+    format!("{}.*", subject::node(ring, me))
 }

@@ -12,12 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use super::entrance::Ingress;
 use crate::rpc::server::{Answer, Job, Refusal, Server, plain_message};
 use crate::rpc::subject::Intent;
 use crate::rpc::{Bus, RequestError, Route, Router, stale_seconds, with_stale};
 use crate::service::{Request, ServiceError};
-use crate::types::{Clock, Epoch, NodeId, PartitionId, ReadFrom, Time};
+use crate::types::{Clock, Epoch, NodeId, PartitionId, Time};
 
 /// Interval between probes of an owner.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,7 +37,7 @@ const STALE_HEADER: &str = "Nats-Ring-Stale";
 /// status.
 pub(super) const LIVENESS_PROBE: &[u8] = b"?";
 
-struct ForwardedRead {
+pub(super) struct ForwardedRead {
     partition: PartitionId,
     request: Request,
     deadline: Time,
@@ -54,71 +53,26 @@ struct OwnerProbeState {
     down_until: Time,
 }
 
-pub(super) struct PlainReads {
-    router: Arc<Router>,
+pub(in crate::node) struct PlainReads {
+    pub(super) router: Arc<Router>,
     bus: Arc<dyn Bus>,
     clock: Arc<dyn Clock>,
     owners: Mutex<BTreeMap<NodeId, OwnerProbeState>>,
     replica_permits: Semaphore,
     /// Limits concurrent reads through the near cache.
-    near_cache_permits: Arc<Semaphore>,
+    pub(super) near_cache_permits: Arc<Semaphore>,
 }
 
 /// How to route a read.
-enum ReadRouting {
+pub(super) enum ReadRouting {
     Forward,
     /// Forward the read, and start a probe task for its owner.
     ForwardAndProbe,
     ReadReplicas(Box<ForwardedRead>),
 }
 
-impl Ingress {
-    /// Dispatches a plain read to the near cache, a replica or the owner, with failover if the owner is down.
-    pub(super) async fn dispatch_read(&self, job: Job) {
-        let from = self.table.reads_from();
-        let route = self.table.route(job.partition).filter(|route| route.owner != self.me && from != ReadFrom::Owner);
-        if let (Some(route), Answer::Plain(client)) = (route, &job.answer) {
-            let reads = Arc::clone(&self.plain_reads);
-            let through = self.queries.handler.get().and_then(|queries| queries.read_through(&job.request));
-            if let Some(through) = through
-                && let Ok(permit) = Arc::clone(&reads.near_cache_permits).try_acquire_owned()
-            {
-                let (bus, client) = (Arc::clone(&self.bus), client.clone());
-                return self.tasks.spawn(async move {
-                    respond(&*bus, client, through.await).await;
-                    drop(permit);
-                });
-            }
-            let wants_nearest =
-                || self.queries.handler.get().is_some_and(|queries| queries.is_for_nearest(&job.request));
-            if (matches!(from, ReadFrom::Nearest | ReadFrom::Any) || wants_nearest())
-                && let Some((reply, age)) = reads.router.read_local_replica(job.partition, &job.request, job.deadline)
-            {
-                return respond(&*self.bus, client.clone(), Ok((reply.payload, Some(age)))).await;
-            }
-            match reads.route_read(&route.owner, &job, client) {
-                ReadRouting::Forward => {}
-                ReadRouting::ForwardAndProbe => {
-                    let server = Arc::clone(&self.server);
-                    self.tasks.spawn(async move { reads.probe_owner(route, server).await });
-                }
-                ReadRouting::ReadReplicas(read) => {
-                    let server = Arc::clone(&self.server);
-                    return self.tasks.spawn(async move {
-                        if !reads.read_replicas(&read).await {
-                            // No replica responded, so wait for the next owner like any other request.
-                            server.dispatch(job).await;
-                        }
-                    });
-                }
-            }
-        }
-        self.server.dispatch(job).await;
-    }
-}
-
 impl PlainReads {
-    pub(super) fn new(router: Arc<Router>, bus: Arc<dyn Bus>, clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(in crate::node) fn new(router: Arc<Router>, bus: Arc<dyn Bus>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let through = Arc::new(Semaphore::new(MAX_NEAR_CACHE_READS));
         Arc::new(Self {
             router,
@@ -134,7 +88,7 @@ impl PlainReads {
         self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn route_read(&self, owner: &NodeId, job: &Job, client: &str) -> ReadRouting {
+    pub(super) fn route_read(&self, owner: &NodeId, job: &Job, client: &str) -> ReadRouting {
         let (partition, deadline) = (job.partition, job.deadline);
         let read = || ForwardedRead { partition, request: job.request.clone(), deadline, client: client.to_owned() };
         let now = self.clock.now();
@@ -153,7 +107,7 @@ impl PlainReads {
     }
 
     /// Probes an owner for as long as reads are forwarded to it.
-    async fn probe_owner(&self, route: Route, server: Arc<Server>) {
+    pub(super) async fn probe_owner(&self, route: Route, server: Arc<Server>) {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let Some(forwarded) = self.take_forwarded(&route.owner) else { return };
@@ -208,17 +162,21 @@ impl PlainReads {
     }
 
     /// Serves a read from a replica, and returns whether one responded.
-    async fn read_replicas(&self, read: &ForwardedRead) -> bool {
+    pub(super) async fn read_replicas(&self, read: &ForwardedRead) -> bool {
         let Ok(_permit) = self.replica_permits.acquire().await else { return false };
         let answer = self.router.read_from_replicas(read.partition, &read.request, read.deadline).await;
         let Some((reply, age)) = answer else { return false };
-        self::respond(&*self.bus, read.client.clone(), Ok((reply.payload, Some(age)))).await;
+        respond_to_read(&*self.bus, read.client.clone(), Ok((reply.payload, Some(age)))).await;
         true
     }
 }
 
 /// Responds to a plain client, marking the response if it may be stale.
-async fn respond(bus: &dyn Bus, client: String, answer: Result<(Bytes, Option<Duration>), ServiceError>) {
+pub(super) async fn respond_to_read(
+    bus: &dyn Bus,
+    client: String,
+    answer: Result<(Bytes, Option<Duration>), ServiceError>,
+) {
     let message = match answer {
         Ok((payload, Some(age))) => {
             let mut message = plain_message(client, Ok(with_stale(payload, age)));

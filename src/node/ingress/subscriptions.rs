@@ -4,17 +4,22 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::StreamExt;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::entrance::{Ingress, send_nops};
-use super::reader::ReaderHandle;
+use super::plain::NOP_HEADER;
+use super::state::Ingress;
 use crate::connect::SUBSCRIPTION_CAPACITY;
-use crate::rpc::{BusError, subject};
-use crate::types::{PartitionId, Process, RingName};
+
+use crate::rpc::{Bus, BusError, Message, Subscription, subject};
+use crate::types::guard::{self, Guard};
+use crate::types::{PartitionId, Process, RingName, Time};
 
 /// Time limit for ending all subscriptions.
 const UNSUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +35,7 @@ const PARTITION_GRACE: Duration = Duration::from_secs(2);
 const SUBSCRIBE_RETRY: Duration = Duration::from_millis(200);
 
 /// The node's queue group subscriptions.
-pub(super) struct Readers {
+pub(in crate::node) struct Readers {
     ingress: Arc<Ingress>,
     plain: Mutex<Vec<ReaderHandle>>,
     partitions: Mutex<BTreeMap<PartitionId, ReaderHandle>>,
@@ -71,7 +76,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Readers {
-    pub(super) fn new(entrance: Arc<Ingress>, process: Process) -> Arc<Self> {
+    pub(in crate::node) fn new(entrance: Arc<Ingress>, process: Process) -> Arc<Self> {
         Arc::new(Self {
             ingress: entrance,
             plain: Mutex::default(),
@@ -85,7 +90,7 @@ impl Readers {
 
     /// Subscribes to the ring's plain subjects: one per service operation, one per query, and one for all requests with
     /// the key in the subject.
-    pub(super) fn open_plain(self: &Arc<Self>, ring: &RingName) {
+    pub(in crate::node) fn open_plain(self: &Arc<Self>, ring: &RingName) {
         let entrance = &self.ingress;
         let operations = entrance.operations.iter().chain(&entrance.query_names);
         let entries = operations.map(|operation| subject::entry(ring, operation));
@@ -113,13 +118,13 @@ impl Readers {
 
     async fn read(&self, subject: &str, reader: ReaderHandle) -> Result<(), BusError> {
         let messages = self.ingress.bus.listen(subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await?;
-        Arc::clone(&self.ingress).read_plain(messages, reader).await;
+        read_plain(Arc::clone(&self.ingress), messages, reader).await;
         Ok(())
     }
 
     /// Subscribes to a partition's subject, if not yet subscribed. The server registers the subscription before it
     /// acknowledges any later request.
-    pub(super) async fn open_partition(
+    pub(in crate::node) async fn open_partition(
         self: &Arc<Self>,
         ring: &RingName,
         partition: PartitionId,
@@ -138,7 +143,7 @@ impl Readers {
                 let entrance = Arc::clone(&self.ingress);
                 let counted = SubscriptionGuard::new(self, &subject);
                 self.spawn(async move {
-                    entrance.read_plain(messages, reader).await;
+                    read_plain(entrance, messages, reader).await;
                     drop(counted);
                 });
                 Ok(())
@@ -152,7 +157,7 @@ impl Readers {
 
     /// Unsubscribes from a partition's subject. Messages are still read and forwarded until the subscription ends.
     /// After a grace period for the new owner's subscription to propagate, no-ops ensure that it does end.
-    pub(super) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
+    pub(in crate::node) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
         let Some(reader) = locked(&self.partitions).remove(&partition) else { return };
         reader.unsubscribe();
         let (readers, subject) = (Arc::clone(self), subject::partition(ring, partition));
@@ -181,7 +186,7 @@ impl Readers {
     }
 
     /// Ends all subscriptions, sending no-ops to speed that up.
-    pub(super) async fn unsubscribe_all(&self) {
+    pub(in crate::node) async fn unsubscribe_all(&self) {
         locked(&self.plain).drain(..).for_each(|reader| reader.unsubscribe());
         std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|reader| reader.unsubscribe());
         let counting = async {
@@ -202,9 +207,93 @@ impl Readers {
     }
 
     /// Cancels all remaining readers.
-    pub(super) async fn stop(&self) {
+    pub(in crate::node) async fn stop(&self) {
         self.stop.cancel();
         self.tracker.close();
         let _ = tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, self.tracker.wait()).await;
+    }
+}
+
+/// Reads a plain subject until it ends.
+async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, reader: ReaderHandle) {
+    let mut arrival_rate = ArrivalRate::new(ingress.clock.now());
+    let mut unsubscribe = pin!(reader.unsubscribe_requested());
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut unsubscribe => {
+                if !guard::holds(Guard::LetGoWithoutLoss) {
+                    return;
+                }
+                messages.let_go(arrival_rate.in_flight_at_most());
+                unsubscribe.set(reader.unsubscribe_requested());
+            }
+            message = messages.next() => match message {
+                Some(message) => {
+                    arrival_rate.count(ingress.clock.now());
+                    ingress.handle_plain(message).await;
+                }
+                None => return,
+            },
+        }
+    }
+}
+
+/// Publishes no-op messages, which a leaving member sends until its subscription ends.
+async fn send_nops(bus: &dyn Bus, subject: &str, count: u64) {
+    for _ in 0..count {
+        let headers = vec![(NOP_HEADER.to_owned(), "1".to_owned())];
+        let message = Message { subject: subject.to_owned(), headers, ..Message::default() };
+        if bus.publish(message).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Handle that tells a subscription's reader to unsubscribe.
+#[derive(Clone, Debug, Default)]
+struct ReaderHandle {
+    unsubscribe: Arc<Notify>,
+}
+
+impl ReaderHandle {
+    /// Ends the subscription once more messages have arrived than could be in flight, so that none is lost.
+    fn unsubscribe(&self) {
+        self.unsubscribe.notify_one();
+    }
+
+    /// Waits for an unsubscribe request.
+    async fn unsubscribe_requested(&self) {
+        self.unsubscribe.notified().await;
+    }
+}
+
+/// Measures the message rate, to estimate how many messages can be in flight.
+struct ArrivalRate {
+    since: Time,
+    counted: u64,
+    before: u64,
+}
+
+impl ArrivalRate {
+    /// Length of the counting window.
+    const WINDOW: Duration = Duration::from_millis(500);
+    /// Minimum estimate, added to half a window's messages. A message is assumed to be in flight for less than half a
+    /// window.
+    const AT_LEAST: u64 = 128;
+
+    fn new(now: Time) -> Self {
+        Self { since: now, counted: 0, before: 0 }
+    }
+
+    fn count(&mut self, now: Time) {
+        if now.since(self.since) >= Self::WINDOW {
+            (self.since, self.before, self.counted) = (now, self.counted, 0);
+        }
+        self.counted += 1;
+    }
+
+    fn in_flight_at_most(&self) -> u64 {
+        Self::AT_LEAST + self.before.max(self.counted) / 2
     }
 }

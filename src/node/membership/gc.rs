@@ -16,17 +16,17 @@ const RETENTION: Duration = Duration::from_secs(3600);
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
-pub(super) struct GcSchedule {
+pub(in crate::node) struct GcSchedule {
     next: Time,
 }
 
 impl GcSchedule {
-    pub(super) fn from(now: Time) -> Self {
+    pub(in crate::node) fn from(now: Time) -> Self {
         Self { next: now + GC_INTERVAL }
     }
 
     /// If a round is due, returns how long a record must have been unchanged to be removed.
-    pub(super) fn due(&mut self, now: Time) -> Option<Duration> {
+    pub(in crate::node) fn due(&mut self, now: Time) -> Option<Duration> {
         (now >= self.next).then(|| {
             self.next = now + GC_INTERVAL;
             RETENTION
@@ -35,7 +35,7 @@ impl GcSchedule {
 }
 
 /// Removes the records. Logs a warning and stops at the first failure.
-pub(super) async fn remove(store: Arc<dyn Store>, stale: Vec<StaleRecords>) {
+pub(in crate::node) async fn remove(store: Arc<dyn Store>, stale: Vec<StaleRecords>) {
     for record in stale {
         match remove_one(&*store, &record).await {
             Ok(()) => tracing::debug!(node = %record.node, "removed the records of a node that stopped long ago"),

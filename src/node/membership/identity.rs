@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 
-use super::parts::RingShape;
 use crate::coord::{Key, Meta, Record};
+use crate::node::base::RingShape;
 use crate::rpc::{Bus, Headers, Message, RequestError, subject};
 use crate::types::{BootClock, Clock, RingName, Throttle};
 
@@ -33,14 +33,14 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// This node's current view of the ring's identity. Clones share the value.
 #[derive(Debug, Clone)]
-pub(super) struct RingIdentity(Arc<Mutex<RingShape>>);
+pub(in crate::node) struct RingIdentity(Arc<Mutex<RingShape>>);
 
 impl RingIdentity {
-    pub(super) fn new(shape: RingShape) -> Self {
+    pub(in crate::node) fn new(shape: RingShape) -> Self {
         Self(Arc::new(Mutex::new(shape)))
     }
 
-    pub(super) fn set(&self, shape: RingShape) {
+    pub(in crate::node) fn set(&self, shape: RingShape) {
         *self.shape() = shape;
     }
 
@@ -54,7 +54,7 @@ impl RingIdentity {
     }
 
     /// Announces the identity to every reachable node that uses this ring's name.
-    pub(super) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
+    pub(in crate::node) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
         let (subject, headers, payload) = (subject::identity(ring), from_domain(bus), self.text());
         // An unreachable ring does no harm yet, and its nodes announce themselves when they start.
         let _ = bus.publish(Message { subject, headers, payload, ..Message::default() }).await;
@@ -66,7 +66,7 @@ impl RingIdentity {
     }
 
     /// Serves identity requests until the future is dropped.
-    pub(super) async fn serve(self, bus: Arc<dyn Bus>, ring: RingName) {
+    pub(in crate::node) async fn serve(self, bus: Arc<dyn Bus>, ring: RingName) {
         let (warned, announced) = (Throttle::new(WARN_EVERY), Throttle::new(WARN_EVERY));
         loop {
             if let Ok(mut requests) = bus.subscribe(&subject::identity(&ring), None, CAPACITY).await {

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::parts::{CreatedWith, NodeParts};
-use super::shown::IncarnationView;
+use super::view::IncarnationView;
 use crate::coord::{CasError, Key, Record, Revision, RingConfig};
+use crate::node::base::{CreatedWith, NodeParts};
 use crate::types::CopyRules;
 
-fn initial_config(given: CreatedWith) -> RingConfig {
+fn config_from(given: CreatedWith) -> RingConfig {
     let mut config = RingConfig::default();
     config.replicas = given.replicas;
     config.consistency = given.consistency.unwrap_or_default();
@@ -30,7 +30,7 @@ pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout:
     let config = match known {
         Some(known) => known,
         None if parts.created_with == CreatedWith::default() => return Ok(()),
-        None => initial_config(parts.created_with),
+        None => config_from(parts.created_with),
     };
     let value = Record::Config(Ok(config)).encode();
     match parts.store.cas(&Key::Config.text(), Revision::NONE, value, timeout).await {
@@ -41,7 +41,7 @@ pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout:
 }
 
 /// Waits for the ring's settings, and warns about any that differ from this node's.
-pub(super) async fn compare(parts: Arc<NodeParts>, mut shown: watch::Receiver<IncarnationView>) {
+pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut shown: watch::Receiver<IncarnationView>) {
     let Ok(known) = shown.wait_for(|shown| shown.report().table_seen).await.map(|shown| shown.report().rules) else {
         return;
     };

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use super::parts::{NodeParts, RingShape};
-use super::{copies, created, displaced, identity};
+use super::{identity, initial_config, replaced_ring};
 use crate::coord::{
     CasError, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Record, Revision, RingConfig, StoreIdentity,
     WatchScope, read_leases, read_meta, read_records,
 };
+use crate::node::base::{NodeParts, RingShape};
+use crate::node::persistence::{RingFile, last_ring};
 use crate::types::guard::{self, Guard};
 use crate::types::{Generation, Time};
 
@@ -15,12 +16,12 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The ring and store that a node has agreed to join.
-pub(super) struct AgreedMeta {
-    pub(super) shape: RingShape,
+pub(in crate::node) struct AgreedMeta {
+    pub(in crate::node) shape: RingShape,
     /// Identifies this instance of the store.
-    pub(super) identity: StoreIdentity,
+    pub(in crate::node) identity: StoreIdentity,
     /// The highest revision seen. A store that ends before it was rolled back.
-    pub(super) position: Position,
+    pub(in crate::node) position: Position,
 }
 
 /// Why a node cannot join the ring.
@@ -60,18 +61,18 @@ impl From<ReadMetaError> for MetaError {
 
 /// A node's own record of its ring, used to recover from metadata loss.
 #[derive(Debug, Clone)]
-pub(super) struct KnownRing {
-    pub(super) shape: RingShape,
+pub(in crate::node) struct KnownRing {
+    pub(in crate::node) shape: RingShape,
     /// The last ring configuration seen, if any.
-    pub(super) config: Option<RingConfig>,
+    pub(in crate::node) config: Option<RingConfig>,
     /// Number of members.
-    pub(super) members: usize,
+    pub(in crate::node) members: usize,
     /// When this node's lease was last acknowledged. `None` if this record came from a previous process's files.
-    pub(super) last_renewal: Option<Time>,
+    pub(in crate::node) last_renewal: Option<Time>,
 }
 
 /// Agrees on `meta` at process start, taking the saved ring file into account.
-pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFile>) -> Result<AgreedMeta, MetaError> {
+pub(in crate::node) async fn agree_first(parts: &NodeParts, file: Option<&RingFile>) -> Result<AgreedMeta, MetaError> {
     let Some(file) = file else { return agree(parts, None).await };
     let config = file.remembered.config.clone();
     let known = KnownRing { shape: check(parts, &file.meta)?, config, members: 0, last_renewal: None };
@@ -93,7 +94,7 @@ pub(super) async fn agree_first(parts: &NodeParts, file: Option<&copies::RingFil
 
 /// Reads or creates `meta`, and checks it against this node's settings. `known` is the ring as it was before metadata
 /// loss; if that ring is restored, it gets a later generation.
-pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<AgreedMeta, MetaError> {
+pub(in crate::node) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Result<AgreedMeta, MetaError> {
     loop {
         let store = &*parts.store;
         let found = read_meta(store).await?;
@@ -110,7 +111,7 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
             },
             None => {
                 let config = known.and_then(|known| known.config.clone());
-                match created::write(parts, config, TIMEOUT).await {
+                match initial_config::write(parts, config, TIMEOUT).await {
                     Ok(()) => {}
                     Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
                     Err(error) => {
@@ -126,12 +127,12 @@ pub(super) async fn agree(parts: &NodeParts, known: Option<&KnownRing>) -> Resul
             }
         };
         let is_foreign = found.as_ref().is_some_and(|(_, meta)| meta.nonce != wanted.nonce);
-        let foreign = if is_foreign { displaced::records(store).await? } else { Vec::new() };
+        let foreign = if is_foreign { replaced_ring::records(store).await? } else { Vec::new() };
         let expected = found.map_or(Revision::NONE, |(revision, _)| revision);
         let written = store.cas(&Key::Meta.text(), expected, Record::Meta(wanted).encode(), TIMEOUT).await;
         match written {
             // Always read `meta` back, because another node may have written first.
-            Ok(_) => displaced::void(store, foreign).await,
+            Ok(_) => replaced_ring::void(store, foreign).await,
             Err(CasError::Conflict) => {}
             Err(CasError::Refused(reason)) => return Err(MetaError::Refused(reason)),
             Err(error) => {
@@ -187,7 +188,7 @@ async fn initial_meta(parts: &NodeParts, in_files: Option<RingShape>) -> Result<
         );
         return Ok(next_generation(&shape));
     }
-    if let Some(shape) = in_files.or_else(|| copies::last_ring(parts)) {
+    if let Some(shape) = in_files.or_else(|| last_ring(parts)) {
         tracing::warn!(
             "NATS has no metadata for this ring, but this node's data directory does; resuming under the next \
              generation"

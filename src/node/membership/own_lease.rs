@@ -27,9 +27,11 @@ const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Reads the lease and sends it to the session loop. A stale result is harmless: the later revision wins, and the next
 /// renewal is a compare-and-set.
-pub(super) async fn look_up(
+pub(in crate::node) async fn look_up(
     store: &dyn Store,
-    (key, renewed, expected): (&Key, &Record, Revision),
+    key: &Key,
+    renewed: &Record,
+    expected: Revision,
     timeout: Duration,
     position: &Position,
     inputs: &mpsc::Sender<Input>,
@@ -38,7 +40,7 @@ pub(super) async fn look_up(
     let input = match found {
         Some(entry @ Entry { value: Some(_), .. }) => {
             position.saw(entry.revision);
-            if entry.revision < expected && is_rolled_back(store, &key.text(), (expected, timeout)).await {
+            if entry.revision < expected && is_rolled_back(store, &key.text(), expected, timeout).await {
                 let reason =
                     format!("this node's lease went back to revision {} from {}", entry.revision.0, expected.0);
                 Some(Input::StoreReset(reason))
@@ -48,8 +50,7 @@ pub(super) async fn look_up(
         }
         gone => {
             position.saw(gone.map_or(Revision::NONE, |marker| marker.revision));
-            let check =
-                tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, check_missing_lease(store, (key, renewed), position));
+            let check = tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, check_missing_lease(store, key, renewed, position));
             check.await.ok().flatten()
         }
     };
@@ -63,7 +64,7 @@ pub(super) async fn look_up(
 ///
 /// Reads repeatedly because a newly elected server may briefly return stale data. A watch opened after a rollback
 /// misses it if enough has been written since.
-async fn is_rolled_back(store: &dyn Store, key: &str, (expected, timeout): (Revision, Duration)) -> bool {
+async fn is_rolled_back(store: &dyn Store, key: &str, expected: Revision, timeout: Duration) -> bool {
     for _ in 0..ROLLBACK_CHECKS {
         tokio::time::sleep(ROLLBACK_CHECK_INTERVAL).await;
         match tokio::time::timeout(timeout, store.get_latest(key)).await {
@@ -76,7 +77,7 @@ async fn is_rolled_back(store: &dyn Store, key: &str, (expected, timeout): (Revi
 
 /// Interprets a missing lease as an eviction or a store reset. Returns `None` if the record exists after all, or if the
 /// check fails.
-async fn check_missing_lease(store: &dyn Store, (key, renewed): (&Key, &Record), position: &Position) -> Option<Input> {
+async fn check_missing_lease(store: &dyn Store, key: &Key, renewed: &Record, position: &Position) -> Option<Input> {
     let (Key::Lease(node), Record::Lease(lease)) = (key, renewed) else { return None };
     let scope = WatchScope::Leases(vec![node.clone()]);
     match store.watch_from(scope, position.clone()).await.ok()?.next().await? {
@@ -115,7 +116,7 @@ mod tests {
         let (inputs, mut received) = mpsc::channel(4);
         let timeout = Duration::from_secs(1);
         let mut input_for = async |expected| {
-            look_up(&store, (&key, &lease(9), expected), timeout, &Position::default(), &inputs).await;
+            look_up(&store, &key, &lease(9), expected, timeout, &Position::default(), &inputs).await;
             received.recv().await.unwrap()
         };
         assert!(

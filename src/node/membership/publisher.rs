@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use super::copies::ReplicaManager;
-use super::shown::SharedMachine;
+use super::view::SharedMachine;
+use crate::node::replication::ReplicaManager;
 use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::types::{NodeName, Time};
@@ -17,34 +17,35 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polling state. The routing table may list losses from the previous incarnation, so the first poll always updates it.
 #[derive(Debug)]
-pub(super) struct LossPublisher {
+pub(in crate::node) struct LossPublisher {
     next: Time,
     table_has_losses: bool,
 }
 
 impl LossPublisher {
-    pub(super) fn from(now: Time) -> Self {
+    pub(in crate::node) fn from(now: Time) -> Self {
         Self { next: now, table_has_losses: true }
     }
 
-    pub(super) fn poll(
+    pub(in crate::node) fn poll(
         &mut self,
         now: Time,
         machine: &SharedMachine,
-        (table, copies): (&RouteTable, Option<&ReplicaManager>),
+        table: &RouteTable,
+        copies: Option<&ReplicaManager>,
     ) {
         if now < self.next {
             return;
         }
         self.next = now + POLL_INTERVAL;
-        let (waiting, outdated, default_ttl, consistency) = {
+        let (waiting, outdated, (default_ttl, is_sliding), consistency) = {
             let machine = machine.machine();
             copies.inspect(|copies| copies.outdate_files(&machine));
             table.set_reads_from(machine.read_from());
             (machine.all_waits(), machine.outdated(THIS_RELEASE), machine.default_ttl(), machine.consistency())
         };
         if let Some(copies) = copies {
-            copies.facts().set(outdated, default_ttl, consistency);
+            copies.facts().set(outdated, default_ttl, is_sliding, consistency);
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();

@@ -16,7 +16,11 @@ use crate::types::RingName;
 /// # Errors
 ///
 /// Fails if one does, with advice on how to fix it.
-pub(super) async fn ensure_none(nats: &Connection, ring: &RingName, operations: &[&str]) -> Result<(), ConnectError> {
+pub(in crate::node) async fn ensure_none(
+    nats: &Connection,
+    ring: &RingName,
+    operations: &[&str],
+) -> Result<(), ConnectError> {
     match answering_stream(nats, &subject::all(ring, operations)).await {
         Ok(None) => Ok(()),
         Ok(Some(stream)) => Err(ConnectError::Client(stream.to_string())),
@@ -28,7 +32,7 @@ pub(super) async fn ensure_none(nats: &Connection, ring: &RingName, operations: 
 }
 
 /// Logs an error if a stream captures the ring's subjects.
-pub(super) async fn log_if_present(store: Arc<dyn Store>, ring: RingName, operations: Vec<&'static str>) {
+pub(in crate::node) async fn log_if_present(store: Arc<dyn Store>, ring: RingName, operations: Vec<&'static str>) {
     match store.answering_stream(&subject::all(&ring, &operations)).await {
         Ok(None) => {}
         Ok(Some(stream)) => tracing::error!("{stream}"),

@@ -3,34 +3,45 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::copies::ReplicaManager;
+use tokio::sync::watch;
+
+use crate::node::replication::ReplicaManager;
 use crate::ring::{Machine, Report};
+use crate::rpc::InSyncLookup;
 
 /// The state machine of one incarnation. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct SharedMachine(Arc<Mutex<Machine>>);
+pub(in crate::node) struct SharedMachine(Arc<Mutex<Machine>>);
 
 impl SharedMachine {
-    pub(super) fn new(machine: Machine) -> Self {
+    pub(in crate::node) fn new(machine: Machine) -> Self {
         Self(Arc::new(Mutex::new(machine)))
     }
 
     /// Locks the machine. Hold the lock only for one step or report, and never while waiting.
-    pub(super) fn machine(&self) -> MutexGuard<'_, Machine> {
+    pub(in crate::node) fn machine(&self) -> MutexGuard<'_, Machine> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The state of the current or last incarnation. Empty before the first.
 #[derive(Clone, Default)]
-pub(super) struct IncarnationView {
-    pub(super) machine: Option<SharedMachine>,
+pub(in crate::node) struct IncarnationView {
+    pub(in crate::node) machine: Option<SharedMachine>,
     /// Set once the lease is acquired.
-    pub(super) replicas: Option<Arc<ReplicaManager>>,
+    pub(in crate::node) replicas: Option<Arc<ReplicaManager>>,
 }
 
 impl IncarnationView {
-    pub(super) fn report(&self) -> Report {
+    pub(in crate::node) fn report(&self) -> Report {
         self.machine.as_ref().map(|driven| driven.machine().report()).unwrap_or_default()
     }
+}
+
+/// Returns a lookup of each partition's in-sync replicas, according to this node's state machine.
+pub(in crate::node) fn in_sync_lookup(shown: watch::Receiver<IncarnationView>) -> InSyncLookup {
+    Arc::new(move |partition| {
+        let driven = shown.borrow().machine.clone();
+        driven.map(|driven| driven.machine().holders(partition)).unwrap_or_default()
+    })
 }

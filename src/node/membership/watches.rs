@@ -18,16 +18,16 @@ const BATCH_MIN: usize = 16;
 /// The old watch runs until the new one has delivered its snapshot. Opening a watch takes seconds while JetStream is
 /// unresponsive, and a node that cannot see its own lease meanwhile would keep renewing at a stale revision.
 #[derive(Debug, Clone, Default)]
-pub(super) struct WatchSlot {
+pub(in crate::node) struct WatchSlot {
     /// Ends this watch.
-    pub(super) stop: CancellationToken,
+    pub(in crate::node) stop: CancellationToken,
     stop_previous: CancellationToken,
     snapshot_delivered: CancellationToken,
 }
 
 impl WatchSlot {
     /// The slot for the watch that replaces this one.
-    pub(super) fn next(&self) -> Self {
+    pub(in crate::node) fn next(&self) -> Self {
         let former = if self.snapshot_delivered.is_cancelled() {
             self.stop.clone()
         } else {
@@ -45,22 +45,22 @@ impl WatchSlot {
 }
 
 /// One watch on the store.
-pub(super) struct WatchTask {
-    pub(super) store: Arc<dyn Store>,
-    pub(super) scope: WatchScope,
-    pub(super) slot: WatchSlot,
+pub(in crate::node) struct WatchTask {
+    pub(in crate::node) store: Arc<dyn Store>,
+    pub(in crate::node) scope: WatchScope,
+    pub(in crate::node) slot: WatchSlot,
     /// The store instance that this incarnation belongs to.
-    pub(super) identity: StoreIdentity,
+    pub(in crate::node) identity: StoreIdentity,
     /// The highest store revision seen.
-    pub(super) position: Position,
+    pub(in crate::node) position: Position,
     /// For jitter.
-    pub(super) rng: Chance,
-    pub(super) inputs: mpsc::Sender<Input>,
+    pub(in crate::node) rng: Chance,
+    pub(in crate::node) inputs: mpsc::Sender<Input>,
 }
 
 impl WatchTask {
     /// Runs until the store is reset or the input channel closes.
-    pub(super) async fn run(&self) {
+    pub(in crate::node) async fn run(&self) {
         let mut follower = Follower::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
             .with_position(self.position.clone())
             .with_chance(self.rng.clone());

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::files::{SnapshotDir, SnapshotMeta};
-use super::super::{ReplicaManager, RetainedReplicas};
-use super::{Wal, numbered_files};
-use crate::node::parts::{NodeParts, RingShape};
-use crate::types::{PartitionId, Time};
+use super::files::numbered_files;
+use super::retained::RetainedReplicas;
+use super::snapshot::{SnapshotDir, SnapshotMeta};
+use super::wal::Wal;
+use crate::node::base::{NodeParts, RingShape};
+use crate::types::{Epoch, PartitionId, Time, Version};
 
 /// Interval between checks for replicas that lack a checkpoint.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Syncs the log periodically. Runs as its own task so that slow checkpoints do not delay it.
-pub(in crate::node) async fn sync(disk_log: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
+pub(in crate::node) async fn sync_periodically(disk_log: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
     loop {
         tokio::time::sleep(SYNC_INTERVAL).await;
         let disk_log = Arc::clone(&disk_log);
@@ -24,11 +25,13 @@ pub(in crate::node) async fn sync(disk_log: Arc<Wal>, parts: Arc<NodeParts>) -> 
     }
 }
 
-/// Writes checkpoints until the incarnation ends.
+/// Writes checkpoints until the incarnation ends. `position` returns a replica's epoch and position, or `None` if the
+/// replica is incomplete.
 pub(in crate::node) async fn write_checkpoints(
     disk_log: Arc<Wal>,
-    copies: Arc<ReplicaManager>,
-    (parts, shape): (Arc<NodeParts>, RingShape),
+    position: impl Fn(PartitionId) -> Option<(Epoch, Version)> + Clone + Send + 'static,
+    parts: Arc<NodeParts>,
+    shape: RingShape,
     every: Duration,
 ) -> Result<(), String> {
     let mut due = parts.clock.now() + every;
@@ -37,11 +40,11 @@ pub(in crate::node) async fn write_checkpoints(
         let now = parts.clock.now();
         // After a reboot, entry ages are derived from the wall clock, so a clock step invalidates the recorded times.
         let all = now >= due || disk_log.has_clock_stepped();
-        let (disk_log, copies, of, shape) =
-            (Arc::clone(&disk_log), Arc::clone(&copies), Arc::clone(&parts), shape.clone());
+        let (disk_log, position, of, shape) =
+            (Arc::clone(&disk_log), position.clone(), Arc::clone(&parts), shape.clone());
         let work = move || {
             let begun = of.clock.now();
-            let round = CheckpointRound { disk_log: &disk_log, copies: &copies, parts: &of, shape: &shape };
+            let round = CheckpointRound { disk_log: &disk_log, position: &position, parts: &of, shape: &shape };
             if all { round.checkpoint_all(begun) } else { round.checkpoint_new() }
         };
         parts.process.run_blocking(work).await.map_err(|error| error.to_string())?;
@@ -76,7 +79,7 @@ impl Wal {
 
 struct CheckpointRound<'a> {
     disk_log: &'a Wal,
-    copies: &'a ReplicaManager,
+    position: &'a dyn Fn(PartitionId) -> Option<(Epoch, Version)>,
     parts: &'a NodeParts,
     shape: &'a RingShape,
 }
@@ -100,7 +103,7 @@ impl CheckpointRound<'_> {
         let (first, whole) = (log.at.log, log.recoverable.clone());
         drop(log);
         // After a disk failure, none of the replicas held here is recorded on disk.
-        let held = self.shape.partitions.ids().filter(|partition| self.copies.position(*partition).is_some());
+        let held = self.shape.partitions.ids().filter(|partition| (self.position)(*partition).is_some());
         held.filter(|partition| !whole.contains(partition))
             .for_each(|partition| self.disk_log.log_full_sync_started(partition));
         let based: BTreeMap<_, u64> =
@@ -140,7 +143,7 @@ impl CheckpointRound<'_> {
         log.checkpointing = Some(partition);
         drop(log);
         // Read after taking the log position, so that every later write follows that position in the log.
-        let (promised, at) = self.copies.position(partition)?;
+        let (promised, at) = (self.position)(partition)?;
         let place = SnapshotDir {
             incarnation: uuid::Uuid::nil(),
             folder: &self.disk_log.folder,

@@ -1,41 +1,18 @@
 //! Loads replicas from the data directory (`--keep`) at startup, and saves them at shutdown. Start at `load` and
 //! `save`.
 
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::disk_log::{Wal, WalPosition, remove_unfinished, replay};
-use super::files::SnapshotDir;
-use super::freshness::{Freshness, PreviousIncarnation};
-use super::{RetainedReplicas, bounds, discard};
-use crate::node::parts::{NodeParts, RingShape};
-use crate::replica::Follower;
-use crate::types::PartitionId;
-
-/// The current persistence error, reported as an alert. Clones share the value.
-#[derive(Debug, Clone, Default)]
-pub(in crate::node) struct PersistenceAlert(Arc<Mutex<Option<String>>>);
-
-impl PersistenceAlert {
-    pub(in crate::node) fn get(&self) -> Option<String> {
-        self.reason().clone()
-    }
-
-    pub(in crate::node) fn set(&self, path: &Path, error: &dyn std::fmt::Display) {
-        *self.reason() = Some(format!("cannot write to {}: {error}", path.display()));
-    }
-
-    pub(super) fn clear(&self) {
-        *self.reason() = None;
-    }
-
-    fn reason(&self) -> MutexGuard<'_, Option<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+use super::alert::PersistenceAlert;
+use super::files::{file_prefix, remove_unfinished};
+use super::freshness::{FolderContent, Freshness, PreviousIncarnation};
+use super::replay::replay;
+use super::retained::{RetainedReplicas, discard};
+use super::snapshot::SnapshotDir;
+use super::wal::Wal;
+use crate::node::base::{NodeParts, RingShape, replica_bounds};
 
 /// Options for opening the data directory.
 pub(in crate::node) struct DataDirOptions {
@@ -45,59 +22,13 @@ pub(in crate::node) struct DataDirOptions {
     pub(in crate::node) trouble: PersistenceAlert,
 }
 
-/// The data recovered from the directory.
-#[derive(Default)]
-pub(super) struct FolderContent {
-    /// End of the readable part of the last log.
-    pub(super) ended: Option<WalPosition>,
-    pub(super) kept: BTreeMap<PartitionId, Follower>,
-    /// Partitions that may have been partly loaded and must be discarded.
-    pub(super) rejected: Vec<PartitionId>,
-    /// The incarnation that wrote the files.
-    pub(super) incarnation: Option<Uuid>,
-    /// That incarnation's last recorded lease renewal count.
-    pub(super) heartbeat: Option<u64>,
-    pub(super) freshness: Freshness,
-}
-
-impl FolderContent {
-    /// Checks the content's freshness against the last lease, and rejects all replicas if it is outdated.
-    fn check_freshness(mut self, last: &PreviousIncarnation, folder: &Path) -> Self {
-        let (copies, folder) = (self.kept.len(), folder.display());
-        let life = self.incarnation.or_else(|| last.drained().filter(|_| copies > 0));
-        self.freshness = self.freshness.max(life.map(|life| last.freshness(life, self.heartbeat)).unwrap_or_default());
-        self.incarnation = life.filter(|_| self.freshness == Freshness::Complete);
-        match self.freshness {
-            Freshness::Complete if copies == 0 => {}
-            Freshness::Complete => tracing::info!(copies, %folder, "loaded replicas from disk"),
-            Freshness::Incomplete => {
-                tracing::warn!(
-                    copies, %folder,
-                    "loaded replicas from disk, but some replicas or recent writes are missing; replicas on other \
-                     nodes take precedence"
-                );
-            }
-            Freshness::Outdated => {
-                tracing::warn!(
-                    copies, %folder,
-                    "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
-                     corrupt, or this node kept running after they were saved"
-                );
-                self.rejected.extend(std::mem::take(&mut self.kept).into_keys());
-                self.ended = None;
-            }
-        }
-        self
-    }
-}
-
 /// Recovers from the write-ahead log if there is one, and otherwise from the snapshots saved by a drain.
 fn open_data_dir(
     place: &SnapshotDir<'_>,
     DataDirOptions { logs, last, trouble }: &DataDirOptions,
 ) -> (FolderContent, Option<Wal>) {
     let SnapshotDir { parts, folder, shape, .. } = *place;
-    let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
+    let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
     let has_log = *logs || Wal::exists(parts, folder);
     if !has_log {
         prepare(place, trouble);
@@ -132,7 +63,7 @@ fn open_data_dir(
 
 /// Checks that the directory is writable now, rather than failing during the drain.
 fn prepare(SnapshotDir { parts, folder, .. }: &SnapshotDir<'_>, trouble: &PersistenceAlert) {
-    remove_unfinished(folder, &format!("{}.{}", parts.ring, parts.node));
+    remove_unfinished(folder, &file_prefix(parts));
     if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)) {
         tracing::error!(
             %error, folder = %folder.display(),

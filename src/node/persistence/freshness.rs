@@ -1,10 +1,15 @@
 //! Decides whether a data directory holds the node's final state, by comparing it with the node's lease in the store.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::stamp::WalPosition;
 use crate::coord::{Lease, LeaseState};
+use crate::replica::Follower;
+use crate::types::PartitionId;
 
 /// How long a node may have outlived its files. Allows for the last second before a power failure, and a slow disk.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(2);
@@ -56,6 +61,52 @@ impl PreviousIncarnation {
     /// lease.
     pub(super) fn drained(&self) -> Option<Uuid> {
         self.lease.as_ref().filter(|lease| lease.state == LeaseState::Left).map(|lease| lease.incarnation.id)
+    }
+}
+
+/// The data recovered from the directory.
+#[derive(Default)]
+pub(super) struct FolderContent {
+    /// End of the readable part of the last log.
+    pub(super) ended: Option<WalPosition>,
+    pub(super) kept: BTreeMap<PartitionId, Follower>,
+    /// Partitions that may have been partly loaded and must be discarded.
+    pub(super) rejected: Vec<PartitionId>,
+    /// The incarnation that wrote the files.
+    pub(super) incarnation: Option<Uuid>,
+    /// That incarnation's last recorded lease renewal count.
+    pub(super) heartbeat: Option<u64>,
+    pub(super) freshness: Freshness,
+}
+
+impl FolderContent {
+    /// Checks the content's freshness against the last lease, and rejects all replicas if it is outdated.
+    pub(super) fn check_freshness(mut self, last: &PreviousIncarnation, folder: &Path) -> Self {
+        let (copies, folder) = (self.kept.len(), folder.display());
+        let life = self.incarnation.or_else(|| last.drained().filter(|_| copies > 0));
+        self.freshness = self.freshness.max(life.map(|life| last.freshness(life, self.heartbeat)).unwrap_or_default());
+        self.incarnation = life.filter(|_| self.freshness == Freshness::Complete);
+        match self.freshness {
+            Freshness::Complete if copies == 0 => {}
+            Freshness::Complete => tracing::info!(copies, %folder, "loaded replicas from disk"),
+            Freshness::Incomplete => {
+                tracing::warn!(
+                    copies, %folder,
+                    "loaded replicas from disk, but some replicas or recent writes are missing; replicas on other \
+                     nodes take precedence"
+                );
+            }
+            Freshness::Outdated => {
+                tracing::warn!(
+                    copies, %folder,
+                    "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
+                     corrupt, or this node kept running after they were saved"
+                );
+                self.rejected.extend(std::mem::take(&mut self.kept).into_keys());
+                self.ended = None;
+            }
+        }
+        self
     }
 }
 

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::files::{SnapshotDir, boot_id, wall_clock_ms};
-use super::super::folder::FolderContent;
-use super::super::freshness::Freshness;
-use super::{MAGIC, RECORD_HEAD_BYTES, Stamp, WalHeader, WalPosition, WalRecord, numbered_files};
-use crate::node::parts::{NodeParts, RingShape};
+use super::files::{file_prefix, numbered_files};
+use super::freshness::{FolderContent, Freshness};
+use super::snapshot::{SnapshotDir, boot_id, wall_clock_ms};
+use super::stamp::{Stamp, WalPosition};
+use super::wal::{MAGIC, RECORD_HEAD_BYTES, WalHeader, WalRecord};
+use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Apply, Bounds, Change, Follower};
 use crate::types::{BootClock, Clock, PartitionId, Time};
 
@@ -45,25 +46,24 @@ struct Replay<'a> {
 }
 
 /// Replays the checkpoints and logs in the directory. Returns `None` if there are no logs.
-pub(in crate::node::copies) fn replay(place: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Option<FolderContent> {
-    let name = format!("{}.{}", place.parts.ring, place.parts.node);
+pub(super) fn replay(place: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Option<FolderContent> {
+    let name = file_prefix(place.parts);
     let logs = numbered_files(place.folder, &name, "log");
     let (first, _) = *logs.first()?;
-    let (held, refused, arriving) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
-    let (lacks, ended, begins, boot) = (false, None, None, boot_id());
+
     let mut replay = Replay {
         place,
         bounds,
-        held,
-        rejected: refused,
-        is_incomplete: lacks,
+        held: BTreeMap::new(),
+        rejected: Vec::new(),
+        is_incomplete: false,
         has_gap: false,
         first,
         missing_earlier_logs: false,
-        ended,
-        arriving,
-        begins,
-        boot,
+        ended: None,
+        arriving: BTreeMap::new(),
+        begins: None,
+        boot: boot_id(),
     };
     for (number, path) in numbered_files(place.folder, &name, "base") {
         replay.load_checkpoint(number, &path);
@@ -84,7 +84,7 @@ pub(in crate::node::copies) fn replay(place: &SnapshotDir<'_>, bounds: Bounds, s
 /// it.
 pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
     let folder = parts.returning.keep.as_ref()?;
-    let (_, last) = numbered_files(folder, &format!("{}.{}", parts.ring, parts.node), "log").pop()?;
+    let (_, last) = numbered_files(folder, &file_prefix(parts), "log").pop()?;
     let mut from = File::open(last).ok()?;
     let mut head = [0; MAGIC.len() + RECORD_HEAD_BYTES];
     from.read_exact(&mut head).ok()?;

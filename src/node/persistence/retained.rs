@@ -7,25 +7,22 @@
 //! earlier epochs. Replicas from another ring are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::StreamExt;
 use uuid::Uuid;
 
-use super::{ReplicaManager, ReplicaSlot};
-use crate::node::parts::RingShape;
+use crate::node::base::RingShape;
 use crate::replica::Follower;
-use crate::ring::Machine;
 use crate::service::Service;
-use crate::types::{Epoch, PartitionId};
+use crate::types::PartitionId;
 
 /// Replicas retained between two incarnations, or loaded from the previous process's files.
 #[derive(Default)]
 pub(in crate::node) struct RetainedReplicas {
     /// The ring's nonce.
     ring_nonce: Option<Uuid>,
-    pub(super) followers: BTreeMap<PartitionId, Follower>,
+    pub(in crate::node) followers: BTreeMap<PartitionId, Follower>,
     /// Partitions without a resumable replica, whose data must be freed.
     unusable: Vec<PartitionId>,
     /// The incarnation that saved the replicas, if they came from another process.
@@ -46,7 +43,7 @@ impl RetainedReplicas {
         Self { incarnation, from_files: true, ..self }
     }
 
-    pub(super) fn is_from_files(&self) -> bool {
+    pub(in crate::node) fn is_from_files(&self) -> bool {
         self.from_files
     }
 
@@ -91,53 +88,6 @@ impl RetainedReplicas {
     pub(in crate::node) async fn drop_all(cell: &RetainedCell, service: &dyn Service) {
         let kept = Self::take_all(cell);
         discard(service, kept.followers.into_keys().chain(kept.unusable).collect()).await;
-    }
-}
-
-impl ReplicaManager {
-    pub(super) fn restored(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
-        self.restored.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether the slot holds a consistent replica that was restored from disk and has not been superseded.
-    pub(super) fn is_restored(&self, partition: PartitionId, slot: &ReplicaSlot) -> bool {
-        self.restored().contains(&partition) && matches!(slot, ReplicaSlot::Follows(follower) if follower.is_sharp())
-    }
-
-    /// Stops using restored replicas as a fallback for partitions that moved on without this node, as they could
-    /// resurrect deleted entries. An owner can still bring them up to date.
-    pub(in crate::node) fn outdate_files(&self, machine: &Machine) {
-        self.restored().retain(|partition| !machine.claim_omits_me(*partition));
-    }
-
-    /// Stops dropping replicas, because the node is leaving and will save them for its next process.
-    pub(in crate::node) fn retain_replicas(&self) {
-        self.retains_replicas.store(true, Ordering::SeqCst);
-    }
-
-    pub(in crate::node) fn retains_replicas(&self) -> bool {
-        self.retains_replicas.load(Ordering::SeqCst)
-    }
-
-    /// Ends the incarnation's replication. Returns the replicas that hold exactly the writes up to their position, and
-    /// the remaining partitions.
-    pub(in crate::node) fn close(&self) -> (BTreeMap<PartitionId, Follower>, Vec<PartitionId>) {
-        self.closed.store(true, Ordering::SeqCst);
-        let (mut kept, mut rest) = (BTreeMap::new(), Vec::new());
-        for (index, slot) in self.slots.iter().enumerate() {
-            let partition = PartitionId::new(u16::try_from(index).unwrap_or(u16::MAX));
-            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
-            let empty = ReplicaSlot::follows(Follower::new(Epoch::ZERO, self.bounds));
-            let follower = match std::mem::replace(&mut *slot, empty) {
-                ReplicaSlot::Follows(follower) => follower.into_next(),
-                ReplicaSlot::Leads(led) => self.step_down(&led).into_next(),
-            };
-            match follower {
-                Some(follower) => _ = kept.insert(partition, follower),
-                None => rest.push(partition),
-            }
-        }
-        (kept, rest)
     }
 }
 

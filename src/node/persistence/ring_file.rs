@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::disk_log::temp_file_prefix;
+use super::files::temp_file_prefix;
 use crate::coord::{Meta, Revision};
-use crate::node::parts::NodeParts;
+use crate::node::base::NodeParts;
 use crate::ring::{Former, Remembered};
 
 const MAGIC: [u8; 5] = *b"NRRG\x01";

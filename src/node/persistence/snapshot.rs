@@ -24,10 +24,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::RetainedReplicas;
-use super::disk_log::{WalPosition, temp_file_prefix};
-use super::folder::FolderContent;
-use crate::node::parts::{NodeParts, RingShape};
+use super::files::{file_prefix, temp_file_prefix};
+use super::freshness::FolderContent;
+use super::retained::RetainedReplicas;
+use super::stamp::WalPosition;
+use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
 use crate::types::{BootClock, Clock, Epoch, Generation, PartitionId, Time, Version};
 
@@ -157,7 +158,7 @@ impl SnapshotDir<'_> {
     pub(super) fn write_checkpoint(&self, partition: PartitionId, copy: SnapshotMeta) -> Result<u64, FileError> {
         let path = self.folder.join(format!("{}.{}.{partition}.base", self.parts.ring, self.parts.node));
         let never = Time::from_nanos(u64::MAX);
-        self.write(partition, &copy, &path, (u64::MAX, never))
+        self.write(partition, &copy, &path, u64::MAX, never)
     }
 
     fn write(
@@ -165,7 +166,8 @@ impl SnapshotDir<'_> {
         partition: PartitionId,
         copy: &SnapshotMeta,
         path: &Path,
-        (room, until): (u64, Time),
+        max_bytes: u64,
+        deadline: Time,
     ) -> Result<u64, FileError> {
         let SnapshotMeta { promised, at, since } = *copy;
         let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(0) };
@@ -179,7 +181,7 @@ impl SnapshotDir<'_> {
         });
         let head = written.map_err(|_| FileError::Damaged("cannot encode the header"))?;
         // A temporary file is readable only by this user, which matters because entries are stored unencrypted.
-        let begins = temp_file_prefix(&format!("{}.{}", self.parts.ring, self.parts.node));
+        let begins = temp_file_prefix(&file_prefix(self.parts));
         let mut file = tempfile::Builder::new().prefix(&begins).tempfile_in(self.folder)?;
         let mut out = Hashed::new(BufWriter::new(file.as_file_mut()));
         out.put(&MAGIC)?;
@@ -187,7 +189,7 @@ impl SnapshotDir<'_> {
         for chunk in chunks {
             let chunk = chunk.map_err(FileError::Rejected)?;
             out.put_sized(&chunk)?;
-            if out.bytes > room || self.parts.clock.now() > until {
+            if out.bytes > max_bytes || self.parts.clock.now() > deadline {
                 return Err(FileError::LimitExceeded);
             }
         }
@@ -203,12 +205,12 @@ impl SnapshotDir<'_> {
 
     pub(super) fn write_all(&self, kept: &RetainedReplicas) {
         let begun = self.parts.clock.now();
-        let (until, mut bytes, mut copies) = (begun + KEEPING_LIMIT, 0, 0_usize);
+        let (deadline, mut bytes, mut copies) = (begun + KEEPING_LIMIT, 0, 0_usize);
         for (partition, follower) in &kept.followers {
             let Some(at) = follower.at() else { continue };
             let copy = SnapshotMeta { promised: follower.promised(), at, since: None };
-            let bounds = (KEPT_BYTES_MAX.saturating_sub(bytes), until);
-            match self.write(*partition, &copy, &self.file(*partition), bounds) {
+            let max_bytes = KEPT_BYTES_MAX.saturating_sub(bytes);
+            match self.write(*partition, &copy, &self.file(*partition), max_bytes, deadline) {
                 Ok(0) => {}
                 Ok(written) => (bytes, copies) = (bytes + written, copies + 1),
                 Err(error) => tracing::warn!(

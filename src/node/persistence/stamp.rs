@@ -12,12 +12,22 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::WalPosition;
-
 const BODY_BYTES: usize = 56;
 
+/// A position in the logs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct WalPosition {
+    pub(super) log: u64,
+    pub(super) bytes: u64,
+}
+
+impl WalPosition {
+    /// Beyond the end of any log.
+    pub(super) const NEVER: Self = Self { log: u64::MAX, bytes: u64::MAX };
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::node::copies) struct Stamp {
+pub(super) struct Stamp {
     pub(super) incarnation: Uuid,
     /// The incarnation's lease renewal count.
     pub(super) heartbeat: u64,

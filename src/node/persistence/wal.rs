@@ -2,7 +2,7 @@
 //!
 //! Every change to a replica is logged before it is acknowledged. All partitions share one log. Each partition is
 //! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `Wal::begin` and
-//! `Wal::changes`.
+//! `Wal::log_changes`.
 //!
 //! # Format 1
 //!
@@ -10,14 +10,10 @@
 //! body's XXH3-64, and the body: a postcard-encoded [`WalRecord`]. Numbers are little-endian. The last record may be
 //! torn if the process was killed while writing it; such a record was never acknowledged.
 //!
-//! A checkpoint, `<ring>.<node>.<partition>.base`, is a snapshot file (see `files`) that also records its log position.
-
-mod bases;
-mod replay;
-mod stamp;
+//! A checkpoint, `<ring>.<node>.<partition>.base`, is a snapshot file (see `snapshot`) that also records its log position.
 
 use std::collections::BTreeSet;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,30 +22,25 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::PersistenceAlert;
-use super::files::{boot_id, since_boot_ms, wall_clock_ms};
-use crate::node::parts::{NodeParts, RingShape};
+use super::alert::PersistenceAlert;
+use super::files::{create_private, file_prefix, lock_with_retry, log_numbers, remove_all, remove_unfinished};
+use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
+use super::stamp::{Stamp, WalPosition};
+use crate::node::base::{NodeParts, RingShape};
 use crate::replica::Change;
 use crate::types::{Epoch, Generation, KeyHash, PartitionCount, PartitionId, Throttle, Version};
 
-pub(in crate::node) use bases::{sync, write_checkpoints};
-pub(in crate::node) use replay::last_ring;
-pub(super) use replay::replay;
-use stamp::Stamp;
-
-const MAGIC: [u8; 5] = *b"NRJL\x01";
+pub(super) const MAGIC: [u8; 5] = *b"NRJL\x01";
 /// Length and checksum.
-const RECORD_HEAD_BYTES: usize = 12;
+pub(super) const RECORD_HEAD_BYTES: usize = 12;
 /// Minimum interval between warnings about failed checkpoints.
 const WARNING_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 /// Drift between the wall clock and the boot clock beyond which the wall clock counts as stepped.
 const CLOCK_STEP_MS: u64 = 1000;
-const LOCK_TRIES: u32 = 50;
-const LOCK_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// A log record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum WalRecord<C> {
+pub(super) enum WalRecord<C> {
     /// Identifies the incarnation that wrote the following records.
     Begins(WalHeader),
     /// Writes in order, with the time of each in nanoseconds on the boot clock.
@@ -64,18 +55,18 @@ enum WalRecord<C> {
 
 /// Identifies the ring, incarnation and boot that a log belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct WalHeader {
-    ring: Uuid,
-    generation: Generation,
-    partitions: PartitionCount,
-    key_hash: KeyHash,
-    incarnation: Uuid,
-    boot: String,
-    since_boot_ms: u64,
-    wall_ms: u64,
+pub(super) struct WalHeader {
+    pub(super) ring: Uuid,
+    pub(super) generation: Generation,
+    pub(super) partitions: PartitionCount,
+    pub(super) key_hash: KeyHash,
+    pub(super) incarnation: Uuid,
+    pub(super) boot: String,
+    pub(super) since_boot_ms: u64,
+    pub(super) wall_ms: u64,
     /// End of the previous log, as written or replayed. If that log now ends elsewhere, it is damaged. `None` if no
     /// earlier log is needed. A later header in the same log overrides this value.
-    after: Option<WalPosition>,
+    pub(super) after: Option<WalPosition>,
 }
 
 impl WalHeader {
@@ -85,57 +76,45 @@ impl WalHeader {
     }
 }
 
-/// A position in the logs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct WalPosition {
-    log: u64,
-    bytes: u64,
-}
-
-impl WalPosition {
-    /// Beyond the end of any log.
-    const NEVER: Self = Self { log: u64::MAX, bytes: u64::MAX };
-}
-
 /// The write-ahead log of one node. See the [module](self).
 #[derive(Debug)]
 pub(in crate::node) struct Wal {
-    folder: PathBuf,
+    pub(super) folder: PathBuf,
     /// File name prefix: `<ring>.<node>`.
-    name: String,
+    pub(super) name: String,
     log: Mutex<WalState>,
-    warning_throttle: Throttle,
+    pub(super) warning_throttle: Throttle,
     /// Locked for as long as this process writes to the directory.
     lock: File,
     /// Contents of the lock file.
     stamp: Mutex<Stamp>,
-    trouble: PersistenceAlert,
+    pub(super) trouble: PersistenceAlert,
 }
 
 #[derive(Debug)]
-struct WalState {
+pub(super) struct WalState {
     /// `None` after a write failure. Logging resumes with the next full checkpoint round.
-    file: Option<File>,
-    at: WalPosition,
+    pub(super) file: Option<File>,
+    pub(super) at: WalPosition,
     begins: Option<WalHeader>,
     /// End of the previous process's last log.
     ended: Option<WalPosition>,
     /// Partitions recoverable from disk: a checkpoint or an `Empty` record, plus all later changes.
-    recoverable: BTreeSet<PartitionId>,
+    pub(super) recoverable: BTreeSet<PartitionId>,
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
-    checkpointing: Option<PartitionId>,
+    pub(super) checkpointing: Option<PartitionId>,
 }
 
 impl Wal {
     /// Whether the directory holds logs of this node.
     pub(in crate::node) fn exists(parts: &NodeParts, folder: &Path) -> bool {
-        !log_numbers(folder, &format!("{}.{}", parts.ring, parts.node)).is_empty()
+        !log_numbers(folder, &file_prefix(parts)).is_empty()
     }
 
     /// Opens the directory to continue after the existing logs. Returns `None` if it is locked by another process or
     /// not writable.
     pub(super) fn open(parts: &NodeParts, folder: &Path, trouble: &PersistenceAlert) -> Option<Self> {
-        let name = format!("{}.{}", parts.ring, parts.node);
+        let name = file_prefix(parts);
         let opened = std::fs::create_dir_all(folder).and_then(|()| {
             File::options()
                 .read(true)
@@ -174,7 +153,7 @@ impl Wal {
         })
     }
 
-    fn log(&self) -> MutexGuard<'_, WalState> {
+    pub(super) fn log(&self) -> MutexGuard<'_, WalState> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -200,7 +179,7 @@ impl Wal {
     }
 
     /// Whether the wall clock has been stepped since the times in the files were recorded.
-    fn has_clock_stepped(&self) -> bool {
+    pub(super) fn has_clock_stepped(&self) -> bool {
         self.log().begins.as_ref().is_some_and(|begins| begins.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
     }
 
@@ -242,18 +221,18 @@ impl Wal {
     }
 
     /// Logs writes to one partition, in order.
-    pub(super) fn log_changes(&self, partition: PartitionId, changes: &[Change]) {
+    pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[Change]) {
         let made_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
         self.put(&mut self.log(), &WalRecord::Changes { partition, made_ns, changes });
     }
 
     /// Logs that the replica was dropped.
-    pub(super) fn log_dropped(&self, partition: PartitionId) {
+    pub(in crate::node) fn log_dropped(&self, partition: PartitionId) {
         self.mark_unrecoverable(partition, &WalRecord::Gone { partition });
     }
 
     /// Logs that a full sync is replacing the replica.
-    pub(super) fn log_full_sync_started(&self, partition: PartitionId) {
+    pub(in crate::node) fn log_full_sync_started(&self, partition: PartitionId) {
         self.mark_unrecoverable(partition, &WalRecord::Arrives { partition });
     }
 
@@ -265,7 +244,7 @@ impl Wal {
     }
 
     /// Logs that the replica starts empty.
-    pub(super) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
+    pub(in crate::node) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
         let mut log = self.log();
         self.put(&mut log, &WalRecord::<&[Change]>::Empty { partition, promised, at });
         log.recoverable.insert(partition);
@@ -300,7 +279,7 @@ impl Wal {
         remove_all(&self.folder, &self.name);
     }
 
-    fn rotate(&self, log: &mut WalState) {
+    pub(super) fn rotate(&self, log: &mut WalState) {
         let Some(begins) = &mut log.begins else { return };
         (begins.since_boot_ms, begins.wall_ms) = (since_boot_ms(), wall_clock_ms());
         let mut begins = WalHeader { after: log.ended.take(), ..begins.clone() };
@@ -328,7 +307,7 @@ impl Wal {
     }
 
     /// Records that the checkpoints and the current log suffice for recovery, so earlier logs may be removed.
-    fn log_checkpoint_complete(&self) {
+    pub(super) fn log_checkpoint_complete(&self) {
         let mut log = self.log();
         if let Some(begins) = log.begins.clone() {
             self.put(&mut log, &WalRecord::Begins(WalHeader { after: None, ..begins }));
@@ -336,7 +315,7 @@ impl Wal {
     }
 
     /// Flushes the log to disk. The mutex is released during the fsync so that writes are not blocked.
-    pub(in crate::node) fn sync(&self) {
+    pub(super) fn sync(&self) {
         let log = self.log();
         let (file, at) = (log.file.as_ref().and_then(|file| file.try_clone().ok()), log.at);
         drop(log);
@@ -346,72 +325,6 @@ impl Wal {
             None => {}
         }
         let _ = self.lock.sync_data();
-    }
-}
-
-/// Takes the file lock, retrying because the previous process may still be shutting down.
-// Runs on a blocking thread before the node joins, so the sleep affects no protocol timing.
-#[allow(clippy::disallowed_methods)]
-fn lock_with_retry(file: &File) -> std::io::Result<()> {
-    let mut tries = 0;
-    loop {
-        match file.try_lock() {
-            Err(std::fs::TryLockError::WouldBlock) if tries < LOCK_TRIES => {
-                tries += 1;
-                std::thread::sleep(LOCK_PAUSE);
-            }
-            locked => return locked.map_err(std::io::Error::from),
-        }
-    }
-}
-
-/// Removes temporary files left by a killed process.
-pub(super) fn remove_unfinished(folder: &Path, name: &str) {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let begins = temp_file_prefix(name);
-    let left = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&begins));
-    left.for_each(|entry| _ = std::fs::remove_file(entry.path()));
-}
-
-/// File name prefix of this node's temporary files.
-pub(super) fn temp_file_prefix(name: &str) -> String {
-    format!(".{name}.unfinished-")
-}
-
-/// Creates a file that only this user can read, because entries are stored unencrypted.
-fn create_private(path: &Path) -> std::io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options.open(path)
-}
-
-/// Lists the files `<name>.<number>.<ending>`, sorted by number.
-fn numbered_files(folder: &Path, name: &str, ending: &str) -> Vec<(u64, PathBuf)> {
-    let number = |path: &Path| {
-        let file = path.file_name()?.to_str()?;
-        file.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(ending)?.strip_suffix('.')?.parse::<u64>().ok()
-    };
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut found: Vec<(u64, PathBuf)> = entries.filter_map(|path| Some((number(&path)?, path))).collect();
-    found.sort();
-    found
-}
-
-fn log_numbers(folder: &Path, name: &str) -> Vec<u64> {
-    numbered_files(folder, name, "log").into_iter().map(|(number, _)| number).collect()
-}
-
-/// Removes every log and checkpoint of this node.
-fn remove_all(folder: &Path, name: &str) {
-    for (_, path) in numbered_files(folder, name, "log").into_iter().chain(numbered_files(folder, name, "base")) {
-        if let Err(error) = std::fs::remove_file(&path) {
-            tracing::error!(
-                %error, file = %path.display(),
-                "cannot remove an outdated file: delete it before the next start"
-            );
-        }
     }
 }
 

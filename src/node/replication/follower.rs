@@ -1,14 +1,82 @@
-//! Applies replicated data to the service and the write-ahead log.
+//! Handles replication requests from other nodes, and applies their data to the service and the write-ahead log.
+//!
+//! Start at `ReplicaManager::handle_request`.
 
 use std::sync::PoisonError;
 
-use super::ReplicaManager;
-use crate::node::hooks::catch_panic_sync;
-use crate::replica::Apply;
+use super::manager::{ReplicaManager, ReplicaSlot};
+use super::progress::MemoryShortage;
+use super::wire::WireResponse;
+use crate::node::base::catch_panic_sync;
+use crate::replica::{Apply, Ask, Told};
 use crate::service::BoxError;
 use crate::types::PartitionId;
 
 impl ReplicaManager {
+    /// Handles a replication request from another node. The service has applied the request when this returns.
+    pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: Ask) -> WireResponse {
+        let (begins, ends) = (matches!(request, Ask::CopyBegin { .. }), matches!(request, Ask::CopyEnd { .. }));
+        let response = self.respond(partition, request);
+        let short = match &response {
+            Told::Accepted if begins => self.record_sync_start(partition),
+            Told::At(_) if ends => self.shortage(partition),
+            _ => None,
+        };
+        WireResponse { response, shortage: short }
+    }
+
+    /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
+    fn record_sync_start(&self, partition: PartitionId) -> Option<MemoryShortage> {
+        let evicted = self.service.memory()?.evicted;
+        self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).entry(partition).or_insert(evicted);
+        None
+    }
+
+    /// The evictions since the full sync began, if any.
+    fn shortage(&self, partition: PartitionId) -> Option<MemoryShortage> {
+        let memory = self.service.memory()?;
+        let before = *self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
+        let evicted = memory.evicted.saturating_sub(before);
+        (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
+    }
+
+    pub(in crate::node) fn respond(&self, partition: PartitionId, request: Ask) -> Told {
+        let Some(mut slot) = self.slot(partition) else {
+            return Told::Refused(format!("there is no partition {partition}"));
+        };
+        if let ReplicaSlot::Leads(led) = &*slot {
+            if let Ask::Leave { epoch, node } = &request
+                && *epoch == led.epoch()
+            {
+                return if led.is_without(node) {
+                    Told::Accepted
+                } else {
+                    Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
+                };
+            }
+            if request.epoch() <= led.epoch() {
+                return led.respond(&request).unwrap_or(Told::Stale { promised: led.epoch() });
+            }
+            // Another node has claimed the partition, so ownership has ended even if this node has not seen the claim
+            // yet.
+            *slot = ReplicaSlot::follows(self.step_down(led));
+        }
+        if matches!(request, Ask::Append { .. } | Ask::CopyBegin { .. }) {
+            self.restored().remove(&partition);
+        }
+        let ReplicaSlot::Follows(follower) = &mut *slot else { return Told::Elsewhere { at: None } };
+        let (apply, response) = follower.ask(self.clock.now(), request);
+        self.context.absent.set_follower_bytes(partition, follower.memory_bytes());
+        match self.apply(partition, apply) {
+            Ok(()) => response,
+            Err(error) => {
+                tracing::warn!(%partition, %error, "failed to update a replica; it needs a full sync");
+                self.clear(partition);
+                follower.failed()
+            }
+        }
+    }
+
     /// Applies the operations in order. A panic in the service is treated as an error, so nothing is acknowledged.
     pub(super) fn apply(&self, partition: PartitionId, apply: Vec<Apply>) -> Result<(), BoxError> {
         catch_panic_sync(|| self.apply_unguarded(partition, apply))?

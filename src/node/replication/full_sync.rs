@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 
-use super::drive::ReplicationContext;
-use super::led::LeaderHandle;
+use super::context::ReplicationContext;
+use super::leader::LeaderHandle;
 use super::progress::FullSyncProgress;
 use super::wire::WireResponse;
-use crate::node::hooks::{catch_panic, catch_panic_sync};
+use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{Ask, CHUNK_WINDOW, Failure, Told};
 use crate::ring::{Event, SNAPSHOT_FAILED};
 use crate::types::{NodeId, Throttle, Time, Version};
@@ -65,8 +65,7 @@ impl FullSyncSender<'_> {
     async fn request(&self, ask: &Ask) -> Result<Option<WireResponse>, Failure> {
         self.tail()?;
         let tools = self.context;
-        match tools.request_with_timeout(self.leader.partition(), self.to, (ask, Vec::new()), tools.chunk_timeout).await
-        {
+        match tools.request_with_timeout(self.leader.partition(), self.to, ask, Vec::new(), tools.chunk_timeout).await {
             Ok(response) => Ok(Some(response)),
             Err(Failure::Timeout | Failure::NoResponders) => Ok(None),
             Err(failure) => Err(failure),

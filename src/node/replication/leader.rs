@@ -1,7 +1,7 @@
 //! Shares the pure `Leader` of an owned partition between the service and the replication task.
 //!
 //! The service appends writes and waits for commits through `LeaderChangeLog`. The replication task calls
-//! `LeaderHandle::step` and `LeaderHandle::came`.
+//! `LeaderHandle::step` and `LeaderHandle::on_outcome`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,12 +14,12 @@ use futures::future::BoxFuture;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::disk_log::Wal;
-use super::facts::RingFacts;
-use super::gather::{FULL_BATCH_BYTES, ReplicaWaiters};
-use super::growing::Watermark;
+use super::linger::{FULL_BATCH_BYTES, ReplicaWaiters};
 use super::progress::{FullSyncProgress, MemoryShortage};
+use super::ring_facts::RingFacts;
 use super::traces::WriteTraces;
+use super::watermark::Watermark;
+use crate::node::persistence::Wal;
 use crate::replica::{Ask, Change, Confirmed, Due, Failure, Leader, Members, Progress, Report, Send, Told};
 use crate::ring::{CopySet, OpId};
 use crate::service::{ChangeLog, Copies, Grant, NotCommitted};
@@ -167,7 +167,7 @@ impl LeaderHandle {
     }
 
     /// Sets the partition's replica set.
-    pub(super) fn set(&self, op: OpId, set: &CopySet, me: &NodeId) {
+    pub(in crate::node) fn set(&self, op: OpId, set: &CopySet, me: &NodeId) {
         let others = |nodes: &[NodeId]| nodes.iter().filter(|node| *node != me).cloned().collect::<BTreeSet<NodeId>>();
         let members = Members {
             in_sync: others(&set.in_sync),
@@ -277,7 +277,7 @@ impl LeaderHandle {
     }
 
     /// Progress of the last full sync to this incarnation.
-    pub(super) fn full_sync_progress(&self, to: &NodeId) -> Option<FullSyncProgress> {
+    pub(in crate::node) fn full_sync_progress(&self, to: &NodeId) -> Option<FullSyncProgress> {
         self.full_syncs().get(to).copied()
     }
 
@@ -287,7 +287,7 @@ impl LeaderHandle {
     }
 
     /// The current followers and learners that evicted entries during their full sync.
-    pub(super) fn memory_shortages(&self) -> Vec<(NodeName, FullSyncProgress)> {
+    pub(in crate::node) fn memory_shortages(&self) -> Vec<(NodeName, FullSyncProgress)> {
         if self.full_syncs().values().all(|copied| copied.shortage.is_none()) {
             return Vec::new();
         }
@@ -355,7 +355,7 @@ impl LeaderHandle {
         !self.progress().iter().any(|follower| follower.node == *node)
     }
 
-    pub(super) fn respond(&self, ask: &Ask) -> Option<Told> {
+    pub(in crate::node) fn respond(&self, ask: &Ask) -> Option<Told> {
         self.state().leader.as_ref().map(|leader| leader.answer(ask))
     }
 

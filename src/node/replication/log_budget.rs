@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::led::{LeaderHandle, LogUsage};
+use super::leader::{LeaderHandle, LogUsage};
 use crate::service::Service;
 use crate::types::{PartitionId, Time};
 
@@ -133,7 +133,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::node::copies::BATCH_BYTES;
+
     use crate::replica::{Bounds, Change, Leader, Log};
     use crate::service::{BoxError, Gate, Grant, Release, Request, ServiceError, Validity};
     use crate::types::{Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, Version};
@@ -168,7 +168,7 @@ mod tests {
     fn leader_handle(partition: u16, begun_ms: u64) -> Arc<LeaderHandle> {
         let epoch = Epoch::new(2);
         let bounds = Bounds {
-            batch_max_bytes: BATCH_BYTES,
+            batch_max_bytes: 128 * 1024,
             log_bytes: WRITE_BYTES,
             pinned_max_bytes: 2 * ALL_BYTES,
             held_max_bytes: 0,

@@ -1,84 +1,30 @@
-//! Manages this node's replicas: leads the partitions that it owns, and follows those owned by other nodes.
+//! Holds this node's role for each partition, and changes it between leader and follower.
 //!
-//! Inputs are the ring state machine's decisions (owners and replica sets) and requests from other nodes. Outputs are
-//! updates to the service, messages to other nodes, and reports to the state machine about replicas that have caught up
-//! or gone silent. The protocol rules are in [`crate::replica`]; this module provides their tasks and I/O.
-//!
-//! A partition's role changes only under its slot lock. Start at `ReplicaManager::lead` and
-//! `ReplicaManager::handle_request`.
+//! A partition's role changes only under its slot lock. Start at `ReplicaManager::lead`.
 
-mod absent;
-mod apply;
-mod disk_log;
-mod drive;
-mod facts;
-mod files;
-pub(super) mod folder;
-mod freshness;
-mod gather;
-mod growing;
-mod kept;
-mod leaving;
-mod led;
-mod making;
-mod pace;
-mod progress;
-mod reads;
-mod recover;
-mod ring_file;
-#[cfg(test)]
-#[allow(clippy::unwrap_used, clippy::panic)]
-mod tests;
-pub(super) mod traces;
-mod wire;
-
-use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{self, AtomicBool, AtomicU64};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc};
 
-pub(super) use disk_log::{Wal, last_ring, sync, write_checkpoints};
-pub(super) use folder::PersistenceAlert;
-pub(super) use freshness::PreviousIncarnation;
-pub(super) use kept::{RetainedCell, RetainedReplicas, discard};
-pub(super) use leaving::DropDecision;
-pub(super) use led::{LeaderChangeLog, LeaderHandle};
-pub(super) use progress::{FullSyncProgress, MemoryShortage};
-pub(super) use reads::ReplicaReads;
-pub(super) use ring_file::RingFile;
-pub(super) use wire::{HandoffHeader, WireResponse, decode_request, encode_response};
-
-use super::events::EventSender;
-use super::hooks::{catch_panic, catch_panic_sync};
-use super::parts::NodeParts;
-use super::supervise::Supervisor;
-use crate::replica::{Ask, Bounds, Follower, Leader, Log, Told};
-use crate::ring::{CopySet, Input, OpId, Timing};
+use super::context::ReplicationContext;
+use super::leader::LeaderHandle;
+use super::leader_task::drive;
+use super::log_budget::LogBudget;
+use super::progress::FullSyncProgress;
+use super::rate_limit::SyncRateLimiter;
+use super::ring_facts::RingFacts;
+use crate::node::base::{NodeParts, Supervisor, catch_panic, catch_panic_sync, replica_bounds};
+use crate::node::events::EventSender;
+use crate::node::persistence::{RetainedReplicas, Wal};
+use crate::replica::{Bounds, Follower, Leader, Log};
+use crate::ring::{CopySet, Input, Machine, OpId};
 use crate::service::{Grant, Service};
 use crate::types::{Clock, Epoch, NodeId, NodeName, PartitionCount, PartitionId, Version};
-use absent::LogBudget;
-use drive::ReplicationContext;
-use facts::RingFacts;
-use pace::SyncRateLimiter;
-
-/// Maximum bytes of writes per message. A single larger write may exceed it, and the server's payload limit may lower
-/// it.
-const BATCH_BYTES: usize = 128 * 1024;
-/// Bytes of recent writes that each replica retains.
-const LOG_BYTES: usize = 128 * 1024;
-/// Limit on the above across all of a node's replicas.
-const ALL_LOG_BYTES: usize = 64 * 1024 * 1024;
-/// Bytes of writes that an owner retains for lagging replicas. This bounds the writes possible during a full sync.
-const PINNED_BYTES: usize = 32 * 1024 * 1024;
-/// Limit on the above across all partitions.
-const ALL_PINNED_BYTES: usize = 2 * 1024 * 1024 * 1024;
-/// Buffer size for chunks that arrive out of order.
-const REORDER_BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
 /// This node's role for a partition.
-enum ReplicaSlot {
+pub(super) enum ReplicaSlot {
     /// Not owned here. The replica may be empty.
     Follows(Box<Follower>),
     /// Owned by this node.
@@ -86,7 +32,7 @@ enum ReplicaSlot {
 }
 
 impl ReplicaSlot {
-    fn follows(follower: Follower) -> Self {
+    pub(super) fn follows(follower: Follower) -> Self {
         Self::Follows(Box::new(follower))
     }
 
@@ -100,33 +46,33 @@ impl ReplicaSlot {
 }
 
 /// The replicas of all partitions during one incarnation.
-pub(super) struct ReplicaManager {
-    me: NodeId,
-    clock: Arc<dyn Clock>,
-    service: Arc<dyn Service>,
-    supervisor: Supervisor,
-    bounds: Bounds,
-    context: Arc<ReplicationContext>,
-    slots: Vec<Mutex<ReplicaSlot>>,
+pub(in crate::node) struct ReplicaManager {
+    pub(super) me: NodeId,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) service: Arc<dyn Service>,
+    pub(super) supervisor: Supervisor,
+    pub(super) bounds: Bounds,
+    pub(super) context: Arc<ReplicationContext>,
+    pub(super) slots: Vec<Mutex<ReplicaSlot>>,
     /// The service's eviction count at the start of each incoming full sync.
-    evictions_at_sync_start: Mutex<HashMap<PartitionId, u64>>,
+    pub(super) evictions_at_sync_start: Mutex<HashMap<PartitionId, u64>>,
     /// Set while draining, to stop replicas from being dropped.
-    retains_replicas: AtomicBool,
+    pub(super) retains_replicas: AtomicBool,
     /// Set when the incarnation ends.
-    closed: AtomicBool,
+    pub(super) closed: AtomicBool,
     /// Replica sets received before this node started leading the partition.
-    pending_sets: Mutex<HashMap<PartitionId, (OpId, Epoch, CopySet)>>,
+    pub(super) pending_sets: Mutex<HashMap<PartitionId, (OpId, Epoch, CopySet)>>,
     /// Replicas restored from disk that no owner has since updated or moved on from. A last resort if no other replica
     /// survives.
-    restored: Mutex<BTreeSet<PartitionId>>,
+    pub(super) restored: Mutex<BTreeSet<PartitionId>>,
     /// The write-ahead log, if enabled.
-    wal: Option<Arc<Wal>>,
-    facts: Arc<RingFacts>,
+    pub(super) wal: Option<Arc<Wal>>,
+    pub(super) facts: Arc<RingFacts>,
 }
 
 /// The source of a partition's state when ownership begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum InitialState {
+pub(in crate::node) enum InitialState {
     /// No previous state exists.
     None,
     /// The local replica.
@@ -137,16 +83,18 @@ pub(super) enum InitialState {
 
 impl ReplicaManager {
     /// Starts with the retained replicas. All other partitions are empty.
-    pub(super) fn new(
+    pub(in crate::node) fn new(
         parts: &NodeParts,
         me: NodeId,
         partitions: PartitionCount,
         supervisor: Supervisor,
-        (inputs, events): (mpsc::Sender<Input>, EventSender),
-        (kept, disk_log): (RetainedReplicas, Option<Arc<Wal>>),
+        inputs: mpsc::Sender<Input>,
+        events: EventSender,
+        kept: RetainedReplicas,
+        disk_log: Option<Arc<Wal>>,
     ) -> Arc<Self> {
         let memory_bytes = parts.service.memory().map_or(u64::MAX, |memory| memory.bound_bytes);
-        let bounds = bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
+        let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
             .within(memory_bytes, partitions);
         let tools = Arc::new(ReplicationContext {
             ring: parts.ring.clone(),
@@ -186,12 +134,12 @@ impl ReplicaManager {
         })
     }
 
-    pub(super) fn facts(&self) -> &RingFacts {
+    pub(in crate::node) fn facts(&self) -> &RingFacts {
         &self.facts
     }
 
     /// The replica's epoch and position. `None` if it is incomplete or may contain parts of later writes.
-    fn position(&self, partition: PartitionId) -> Option<(Epoch, Version)> {
+    pub(in crate::node) fn position(&self, partition: PartitionId) -> Option<(Epoch, Version)> {
         match &*self.slot(partition)? {
             ReplicaSlot::Follows(follower) if follower.is_sharp() => Some((follower.promised(), follower.at()?)),
             ReplicaSlot::Follows(_) => None,
@@ -199,11 +147,11 @@ impl ReplicaManager {
         }
     }
 
-    fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, ReplicaSlot>> {
+    pub(super) fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, ReplicaSlot>> {
         let slot = self.slots.get(partition.index())?.lock().unwrap_or_else(PoisonError::into_inner);
         // Checked under the lock: earlier holders' changes are included in what `close` retains, and later callers
         // change nothing.
-        (!self.closed.load(atomic::Ordering::SeqCst)).then_some(slot)
+        (!self.closed.load(Ordering::SeqCst)).then_some(slot)
     }
 
     /// Starts leading the partition, and returns the handle that receives the service's writes.
@@ -212,7 +160,11 @@ impl ReplicaManager {
     ///
     /// Fails if the local replica follows a newer epoch, if the state must come from the local replica and that is
     /// incomplete, or if the service panics while clearing the partition.
-    pub(super) fn lead(&self, grant: &Grant, initial_state: InitialState) -> Result<Arc<LeaderHandle>, String> {
+    pub(in crate::node) fn lead(
+        &self,
+        grant: &Grant,
+        initial_state: InitialState,
+    ) -> Result<Arc<LeaderHandle>, String> {
         let (partition, epoch) = (grant.partition, grant.epoch());
         let mut slot = self.slot(partition).ok_or_else(|| format!("there is no partition {partition}"))?;
         // Checked first, so that a stale call leaves the replica untouched.
@@ -279,7 +231,7 @@ impl ReplicaManager {
         }
         let (driven, tools) = (Arc::clone(&led), Arc::clone(&self.context));
         self.supervisor.spawn(async move {
-            if let Err(panic) = catch_panic(drive::drive(driven, Arc::clone(&tools))).await {
+            if let Err(panic) = catch_panic(drive(driven, Arc::clone(&tools))).await {
                 let why = format!("replication of partition {partition} stopped: {panic}");
                 let _ = tools.inputs.send(Input::GiveUp(why)).await;
             }
@@ -289,7 +241,7 @@ impl ReplicaManager {
 
     /// Clears the partition in the service. A panic is only logged: leftover data is never read, and is cleared again
     /// before a full sync.
-    fn clear(&self, partition: PartitionId) {
+    pub(super) fn clear(&self, partition: PartitionId) {
         if let Err(error) = catch_panic_sync(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
         }
@@ -299,7 +251,7 @@ impl ReplicaManager {
     }
 
     /// The partition's handle, if this node leads it at `epoch`.
-    pub(super) fn leader(&self, partition: PartitionId, epoch: Epoch) -> Option<Arc<LeaderHandle>> {
+    pub(in crate::node) fn leader(&self, partition: PartitionId, epoch: Epoch) -> Option<Arc<LeaderHandle>> {
         match &*self.slot(partition)? {
             ReplicaSlot::Leads(led) if led.epoch() == epoch => Some(Arc::clone(led)),
             _ => None,
@@ -307,7 +259,11 @@ impl ReplicaManager {
     }
 
     /// Progress of the last full sync from this node, as owner, to `node`.
-    pub(super) fn full_sync_progress(&self, partition: PartitionId, node: &NodeName) -> Option<FullSyncProgress> {
+    pub(in crate::node) fn full_sync_progress(
+        &self,
+        partition: PartitionId,
+        node: &NodeName,
+    ) -> Option<FullSyncProgress> {
         match &*self.slot(partition)? {
             ReplicaSlot::Leads(led) => led.full_sync_progress_by_name(node),
             ReplicaSlot::Follows(_) => None,
@@ -315,7 +271,7 @@ impl ReplicaManager {
     }
 
     /// The nodes that evicted entries during a full sync of this partition from this node.
-    pub(super) fn memory_shortages(&self, partition: PartitionId) -> Vec<(NodeName, FullSyncProgress)> {
+    pub(in crate::node) fn memory_shortages(&self, partition: PartitionId) -> Vec<(NodeName, FullSyncProgress)> {
         match self.slot(partition).as_deref() {
             Some(ReplicaSlot::Leads(led)) => led.memory_shortages(),
             _ => Vec::new(),
@@ -323,17 +279,17 @@ impl ReplicaManager {
     }
 
     /// Total full-sync bytes sent to other nodes.
-    pub(super) fn copied_bytes(&self) -> u64 {
-        self.context.copied_bytes.load(atomic::Ordering::Relaxed)
+    pub(in crate::node) fn copied_bytes(&self) -> u64 {
+        self.context.copied_bytes.load(Ordering::Relaxed)
     }
 
     /// Total bytes of missed writes sent to nodes outside the in-sync set.
-    pub(super) fn difference_bytes(&self) -> u64 {
-        self.context.difference_bytes.load(atomic::Ordering::Relaxed)
+    pub(in crate::node) fn difference_bytes(&self) -> u64 {
+        self.context.difference_bytes.load(Ordering::Relaxed)
     }
 
     /// Sets the replica set of an owned partition.
-    pub(super) fn replicate(&self, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
+    pub(in crate::node) fn replicate(&self, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
         match self.leader(partition, epoch) {
             Some(led) => led.set(op, &set, &self.me),
             // Ownership is about to begin; `lead` applies the set.
@@ -346,7 +302,7 @@ impl ReplicaManager {
     }
 
     /// Steps down in favour of the owner at `epoch`, keeping the local data as a replica.
-    pub(super) fn follow(&self, partition: PartitionId, epoch: Epoch) {
+    pub(in crate::node) fn follow(&self, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
         if let ReplicaSlot::Leads(led) = &*slot
             && led.epoch() < epoch
@@ -355,7 +311,7 @@ impl ReplicaManager {
         }
     }
 
-    fn step_down(&self, led: &LeaderHandle) -> Follower {
+    pub(super) fn step_down(&self, led: &LeaderHandle) -> Follower {
         match self.end_ownership(led) {
             Some(leader) => Follower::from_leader(led.epoch(), leader),
             None => Follower::new(led.epoch(), self.bounds),
@@ -382,7 +338,7 @@ impl ReplicaManager {
     }
 
     /// Drops the local data so that this node starts empty. `known` is the latest known owner epoch.
-    pub(super) fn drop_replica(&self, partition: PartitionId, known: Epoch) {
+    pub(in crate::node) fn drop_replica(&self, partition: PartitionId, known: Epoch) {
         // A replica restored from disk is kept, as it may be the only data left.
         if let Some(mut slot) = self.slot(partition).filter(|slot| !self.is_restored(partition, slot)) {
             self.reset_slot(partition, &mut slot, known);
@@ -391,7 +347,7 @@ impl ReplicaManager {
 
     /// Resets the slot and clears the service under the same lock. Clearing later could erase a full sync that had
     /// started since.
-    fn reset_slot(&self, partition: PartitionId, slot: &mut ReplicaSlot, known: Epoch) {
+    pub(super) fn reset_slot(&self, partition: PartitionId, slot: &mut ReplicaSlot, known: Epoch) {
         let left = match slot {
             ReplicaSlot::Follows(follower) => {
                 self.context.absent.set_follower_bytes(partition, 0);
@@ -404,96 +360,61 @@ impl ReplicaManager {
     }
 
     /// Whether the local replica is consistent and exactly at `version`.
-    pub(super) fn is_at(&self, partition: PartitionId, version: Version) -> bool {
+    pub(in crate::node) fn is_at(&self, partition: PartitionId, version: Version) -> bool {
         self.slot(partition).is_some_and(|slot| match &*slot {
             ReplicaSlot::Follows(follower) => follower.is_sharp() && follower.at() == Some(version),
             ReplicaSlot::Leads(_) => false,
         })
     }
 
-    /// Handles a replication request from another node. The service has applied the request when this returns.
-    pub(super) fn handle_request(&self, partition: PartitionId, request: Ask) -> WireResponse {
-        let (begins, ends) = (matches!(request, Ask::CopyBegin { .. }), matches!(request, Ask::CopyEnd { .. }));
-        let response = self.respond(partition, request);
-        let short = match &response {
-            Told::Accepted if begins => self.record_sync_start(partition),
-            Told::At(_) if ends => self.shortage(partition),
-            _ => None,
-        };
-        WireResponse { response, shortage: short }
+    pub(super) fn restored(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
+        self.restored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
-    fn record_sync_start(&self, partition: PartitionId) -> Option<MemoryShortage> {
-        let evicted = self.service.memory()?.evicted;
-        self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).entry(partition).or_insert(evicted);
-        None
+    /// Whether the slot holds a consistent replica that was restored from disk and has not been superseded.
+    pub(super) fn is_restored(&self, partition: PartitionId, slot: &ReplicaSlot) -> bool {
+        self.restored().contains(&partition) && matches!(slot, ReplicaSlot::Follows(follower) if follower.is_sharp())
     }
 
-    /// The evictions since the full sync began, if any.
-    fn shortage(&self, partition: PartitionId) -> Option<MemoryShortage> {
-        let memory = self.service.memory()?;
-        let before = *self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
-        let evicted = memory.evicted.saturating_sub(before);
-        (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
+    /// Stops using restored replicas as a fallback for partitions that moved on without this node, as they could
+    /// resurrect deleted entries. An owner can still bring them up to date.
+    pub(in crate::node) fn outdate_files(&self, machine: &Machine) {
+        self.restored().retain(|partition| !machine.claim_omits_me(*partition));
     }
 
-    fn respond(&self, partition: PartitionId, request: Ask) -> Told {
-        let Some(mut slot) = self.slot(partition) else {
-            return Told::Refused(format!("there is no partition {partition}"));
-        };
-        if let ReplicaSlot::Leads(led) = &*slot {
-            if let Ask::Leave { epoch, node } = &request
-                && *epoch == led.epoch()
-            {
-                return if led.is_without(node) {
-                    Told::Accepted
-                } else {
-                    Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
-                };
-            }
-            if request.epoch() <= led.epoch() {
-                return led.respond(&request).unwrap_or(Told::Stale { promised: led.epoch() });
-            }
-            // Another node has claimed the partition, so ownership has ended even if this node has not seen the claim
-            // yet.
-            *slot = ReplicaSlot::follows(self.step_down(led));
-        }
-        if matches!(request, Ask::Append { .. } | Ask::CopyBegin { .. }) {
-            self.restored().remove(&partition);
-        }
-        let ReplicaSlot::Follows(follower) = &mut *slot else { return Told::Elsewhere { at: None } };
-        let (apply, response) = follower.ask(self.clock.now(), request);
-        self.context.absent.set_follower_bytes(partition, follower.memory_bytes());
-        match self.apply(partition, apply) {
-            Ok(()) => response,
-            Err(error) => {
-                tracing::warn!(%partition, %error, "failed to update a replica; it needs a full sync");
-                self.clear(partition);
-                follower.failed()
+    /// Stops dropping replicas, because the node is leaving and will save them for its next process.
+    pub(in crate::node) fn retain_replicas(&self) {
+        self.retains_replicas.store(true, Ordering::SeqCst);
+    }
+
+    pub(in crate::node) fn retains_replicas(&self) -> bool {
+        self.retains_replicas.load(Ordering::SeqCst)
+    }
+
+    /// Ends the incarnation's replication. Returns the replicas that hold exactly the writes up to their position, and
+    /// the remaining partitions.
+    pub(in crate::node) fn close(&self) -> (BTreeMap<PartitionId, Follower>, Vec<PartitionId>) {
+        self.closed.store(true, Ordering::SeqCst);
+        let (mut kept, mut rest) = (BTreeMap::new(), Vec::new());
+        for (index, slot) in self.slots.iter().enumerate() {
+            let partition = PartitionId::new(u16::try_from(index).unwrap_or(u16::MAX));
+            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let empty = ReplicaSlot::follows(Follower::new(Epoch::ZERO, self.bounds));
+            let follower = match std::mem::replace(&mut *slot, empty) {
+                ReplicaSlot::Follows(follower) => follower.into_next(),
+                ReplicaSlot::Leads(led) => self.step_down(&led).into_next(),
+            };
+            match follower {
+                Some(follower) => _ = kept.insert(partition, follower),
+                None => rest.push(partition),
             }
         }
+        (kept, rest)
     }
 }
 
 fn end(slot: ReplicaSlot) {
     if let ReplicaSlot::Leads(led) = slot {
         led.end();
-    }
-}
-
-fn bounds(timing: &Timing, return_delay: Duration, max_payload_bytes: usize, partitions: PartitionCount) -> Bounds {
-    let partitions = usize::from(partitions.get());
-    Bounds {
-        // Leave room for framing. A single write always fits, because the request that carried it did.
-        batch_max_bytes: BATCH_BYTES.min(max_payload_bytes / 2),
-        log_bytes: LOG_BYTES.min(ALL_LOG_BYTES / partitions),
-        pinned_max_bytes: PINNED_BYTES.min(ALL_PINNED_BYTES / partitions),
-        held_max_bytes: REORDER_BUFFER_BYTES,
-        silent_after: timing.lease / 4,
-        resend_after: Duration::from_millis(20).min(timing.lease / 60),
-        copy_pause: Duration::from_millis(250),
-        copy_pause_max: Duration::from_secs(15),
-        return_delay,
     }
 }

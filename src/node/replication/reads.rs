@@ -11,8 +11,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ReplicaManager, ReplicaSlot};
-use crate::node::hooks::catch_panic_sync;
+use super::manager::{ReplicaManager, ReplicaSlot};
+use crate::node::base::catch_panic_sync;
 use crate::ring::Timing;
 use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaResponse};
 use crate::service::{Gate, Request, ServiceError};

@@ -21,7 +21,8 @@ impl RingFacts {
     pub(in crate::node) fn set(
         &self,
         outdated: Option<NodeName>,
-        (default_ttl, is_sliding): (Option<Duration>, bool),
+        default_ttl: Option<Duration>,
+        is_sliding: bool,
         default_consistency: Consistency,
     ) {
         // A sliding TTL is marked by a tag that members on an earlier release would reject.
@@ -32,11 +33,11 @@ impl RingFacts {
         self.default_ttl.store(ttl_ms, Ordering::Relaxed);
     }
 
-    pub(super) fn consistency(&self) -> Consistency {
+    pub(in crate::node) fn consistency(&self) -> Consistency {
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn outdated(&self) -> Option<NodeName> {
+    pub(in crate::node) fn outdated(&self) -> Option<NodeName> {
         self.outdated.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -44,7 +45,7 @@ impl RingFacts {
         self.default_ttl().filter(|_| self.is_sliding.load(Ordering::Relaxed))
     }
 
-    pub(super) fn default_ttl(&self) -> Option<Duration> {
+    pub(in crate::node) fn default_ttl(&self) -> Option<Duration> {
         let ttl_ms = self.default_ttl.load(Ordering::Relaxed);
         (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms))
     }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::{InitialState, LeaderHandle, ReplicaManager, ReplicaSlot};
+use super::leader::LeaderHandle;
+use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
 use crate::replica::{Ask, Told};
 use crate::service::Grant;
 use crate::types::{Epoch, NodeId, PartitionId, Version};
@@ -18,19 +19,34 @@ const TRIES: u32 = 2;
 /// Polling interval while the survivors catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl ReplicaManager {
-    /// Recovers the partition from its surviving replicas. Returns the new in-sync set, including this node.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the local replica is incomplete, if a fetched write cannot be applied, or if the replica was restored
-    /// from disk and cannot catch up with a survivor.
-    pub(in crate::node) async fn recover(&self, grant: &Grant, survivors: Vec<NodeId>) -> Result<Vec<NodeId>, String> {
-        let (partition, epoch) = (grant.partition, grant.epoch());
+/// Recovers the partition from its surviving replicas. Returns the new in-sync set, including this node.
+///
+/// # Errors
+///
+/// Fails if the local replica is incomplete, if a fetched write cannot be applied, or if the replica was restored
+/// from disk and cannot catch up with a survivor.
+pub(in crate::node) async fn recover(
+    replicas: &ReplicaManager,
+    grant: &Grant,
+    survivors: Vec<NodeId>,
+) -> Result<Vec<NodeId>, String> {
+    Takeover { replicas, partition: grant.partition, epoch: grant.epoch() }.run(grant, survivors).await
+}
+
+/// The recovery of one partition at the new owner's epoch.
+struct Takeover<'a> {
+    replicas: &'a ReplicaManager,
+    partition: PartitionId,
+    epoch: Epoch,
+}
+
+impl Takeover<'_> {
+    async fn run(&self, grant: &Grant, survivors: Vec<NodeId>) -> Result<Vec<NodeId>, String> {
+        let partition = self.partition;
         // Promise first, so that no earlier owner can advance the local replica after its position is read.
-        let mut own = self.promise(partition, epoch)?;
-        let others: Vec<NodeId> = survivors.into_iter().filter(|node| *node != self.me).collect();
-        let promises = others.iter().map(|node| self.request_promise(partition, epoch, node));
+        let mut own = self.promise()?;
+        let others: Vec<NodeId> = survivors.into_iter().filter(|node| *node != self.replicas.me).collect();
+        let promises = others.iter().map(|node| self.request_promise(node));
         let mut positions: Vec<(Version, &NodeId)> =
             join_all(promises).await.into_iter().zip(&others).filter_map(|(at, node)| Some((at?, node))).collect();
         positions.sort_by(|a, b| b.cmp(a));
@@ -38,22 +54,25 @@ impl ReplicaManager {
             if *at <= own {
                 break;
             }
-            own = self.fetch(partition, epoch, node, own).await?;
+            own = self.fetch(node, own).await?;
         }
         // A replica restored from disk may be further behind than any survivor's log reaches.
-        if let Some((_, node)) = positions.first().filter(|(at, _)| *at > own && self.restored().contains(&partition)) {
+        if let Some((_, node)) =
+            positions.first().filter(|(at, _)| *at > own && self.replicas.restored().contains(&partition))
+        {
             return Err(format!("{node} has newer data for partition {partition} than this node's files"));
         }
-        let led = self.lead(grant, InitialState::Replica)?;
+        let led = self.replicas.lead(grant, InitialState::Replica)?;
         let in_sync: BTreeSet<NodeId> = positions.into_iter().map(|(_, node)| node.clone()).collect();
         led.set_survivors(in_sync);
         let caught_up = self.wait_for_all(&led, own).await;
-        Ok(std::iter::once(self.me.clone()).chain(caught_up).collect())
+        Ok(std::iter::once(self.replicas.me.clone()).chain(caught_up).collect())
     }
 
-    fn promise(&self, partition: PartitionId, epoch: Epoch) -> Result<Version, String> {
+    fn promise(&self) -> Result<Version, String> {
+        let Self { partition, epoch, .. } = *self;
         let none = || format!("this node's replica of partition {partition} is incomplete");
-        let mut slot = self.slot(partition).ok_or_else(none)?;
+        let mut slot = self.replicas.slot(partition).ok_or_else(none)?;
         match &mut *slot {
             // Promise even if the replica is unusable: this node holds the claim, and must no longer confirm an earlier
             // owner.
@@ -65,9 +84,10 @@ impl ReplicaManager {
         }
     }
 
-    async fn request_promise(&self, partition: PartitionId, epoch: Epoch, node: &NodeId) -> Option<Version> {
+    async fn request_promise(&self, node: &NodeId) -> Option<Version> {
+        let Self { partition, epoch, .. } = *self;
         for _ in 0..TRIES {
-            if let Ok(response) = self.context.request(partition, node, &Ask::Promise { epoch }).await {
+            if let Ok(response) = self.replicas.context.request(partition, node, &Ask::Promise { epoch }).await {
                 return if let Told::Promised { at } = response { at } else { None };
             }
         }
@@ -75,20 +95,15 @@ impl ReplicaManager {
     }
 
     /// Fetches and applies a survivor's writes after `own`, as far as available. Returns the new local position.
-    async fn fetch(
-        &self,
-        partition: PartitionId,
-        epoch: Epoch,
-        node: &NodeId,
-        mut own: Version,
-    ) -> Result<Version, String> {
+    async fn fetch(&self, node: &NodeId, mut own: Version) -> Result<Version, String> {
+        let Self { partition, epoch, .. } = *self;
         while let Ok(Told::Fetched(changes)) =
-            self.context.request(partition, node, &Ask::Fetch { epoch, after: own }).await
+            self.replicas.context.request(partition, node, &Ask::Fetch { epoch, after: own }).await
         {
-            let Some(mut slot) = self.slot(partition).filter(|_| !changes.is_empty()) else { break };
+            let Some(mut slot) = self.replicas.slot(partition).filter(|_| !changes.is_empty()) else { break };
             let ReplicaSlot::Follows(follower) = &mut *slot else { break };
             let apply = follower.fetched(own, changes);
-            if let Err(error) = self.apply(partition, apply) {
+            if let Err(error) = self.replicas.apply(partition, apply) {
                 follower.failed();
                 return Err(format!("partition {partition}: cannot apply a write from the previous owner: {error}"));
             }
@@ -102,12 +117,12 @@ impl ReplicaManager {
 
     /// Returns the followers that reach `tail` within the silence timeout.
     async fn wait_for_all(&self, led: &LeaderHandle, tail: Version) -> Vec<NodeId> {
-        let begun = self.clock.now();
+        let begun = self.replicas.clock.now();
         loop {
             let progress = led.progress();
             let (caught_up, not_yet): (Vec<_>, Vec<_>) =
                 progress.into_iter().partition(|follower| follower.acknowledged.is_some_and(|at| at >= tail));
-            if not_yet.is_empty() || self.clock.now().since(begun) >= self.bounds.silent_after {
+            if not_yet.is_empty() || self.replicas.clock.now().since(begun) >= self.replicas.bounds.silent_after {
                 return caught_up.into_iter().map(|follower| follower.node).collect();
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,18 +1,34 @@
 //! Tests one partition's replica on one node, driven by owner requests and ring state machine actions.
 
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
+use tokio::sync::{Semaphore, mpsc};
 use uuid::Uuid;
 
-use super::led::{DriveStep, SendOutcome, SendResult};
-use super::wire::encode_request;
-use super::*;
+use super::context::ReplicationContext;
+use super::leader::{DriveStep, LeaderChangeLog, SendOutcome, SendResult};
+use super::log_budget::LogBudget;
+use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
+use super::rate_limit::SyncRateLimiter;
+use super::takeover::recover;
+use super::unassigned::DropDecision;
+use super::wire::{WireResponse, encode_request, encode_response};
 use crate::cache::{CacheConfig, CacheService};
-use crate::replica::{Change, Due, Report, Send};
+use crate::node::base::{Supervisor, replica_bounds};
+use crate::node::events::EventSender;
+use crate::replica::{Ask, Change, Due, Follower, Report, Send, Told};
+use crate::ring::{CopySet, OpId, Timing};
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::{Bus, Message};
-use crate::service::{BoxError, Form, Gate, Release, Request, ServiceError, Validity};
-use crate::types::{FencingToken, Generation, Incarnation, ManualClock, Process, RingName, Time};
+use crate::service::{BoxError, Form, Gate, Grant, Release, Request, Service, ServiceError, Validity};
+use crate::types::{
+    Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, PartitionCount, PartitionId,
+    Process, RingName, Time, Version,
+};
 
 /// The smallest supported server payload limit.
 const MAX_PAYLOAD_BYTES: usize = 65_536;
@@ -50,7 +66,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
     let stop = tokio_util::sync::CancellationToken::new();
     let supervisor = Supervisor::new(Process::real(), stop, clock.clone(), inputs.clone(), events.clone());
     let lease = Duration::from_secs(3);
-    let bounds = bounds(&Timing::for_lease(lease), Duration::ZERO, MAX_PAYLOAD_BYTES, PartitionCount::DEFAULT);
+    let bounds = replica_bounds(&Timing::for_lease(lease), Duration::ZERO, MAX_PAYLOAD_BYTES, PartitionCount::DEFAULT);
     let tools = ReplicationContext {
         ring: RingName::new("ring").unwrap(),
         bus: Arc::new(switch.bus()),
@@ -255,19 +271,6 @@ async fn service_panic_during_a_role_change_leaves_no_replica() {
     assert_eq!(at(&node_of), None);
 }
 
-#[test]
-fn total_log_size_is_bounded_for_any_partition_count() {
-    for count in [1, 64, 4096] {
-        let partitions = PartitionCount::new(count).unwrap();
-        let of_each = bounds(&Timing::for_lease(Duration::from_secs(3)), Duration::ZERO, MAX_PAYLOAD_BYTES, partitions);
-        let all = |bytes: usize| bytes * usize::from(count);
-        assert!(
-            all(of_each.log_bytes) <= ALL_LOG_BYTES && all(of_each.pinned_max_bytes) <= ALL_PINNED_BYTES,
-            "{count}"
-        );
-    }
-}
-
 #[tokio::test]
 async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
     let node = node(Arc::<PanickingService>::default());
@@ -308,7 +311,7 @@ async fn data_survives_epochs_in_which_on_own_failed() {
     // of neither.
     node.lead(&grant(2), InitialState::Replica).unwrap();
     for epoch in [3, 4] {
-        assert_eq!(node.recover(&grant(epoch), vec![id("me")]).await, Ok(vec![id("me")]));
+        assert_eq!(recover(&node, &grant(epoch), vec![id("me")]).await, Ok(vec![id("me")]));
     }
     assert_eq!(at(&node), Some(v(1, 1)), "it vouches for what was written");
     cache.on_own(&[with_log(4)]).await.unwrap();

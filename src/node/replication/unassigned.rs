@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
-use super::{ReplicaManager, ReplicaSlot};
+use super::manager::{ReplicaManager, ReplicaSlot};
 use crate::replica::{Ask, Told};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, NodeId, PartitionId};

@@ -19,8 +19,8 @@ const OVERHEAD_BYTES_HINT: usize = 32;
 
 /// Header of every replication message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::node) struct ReplicationHeader {
-    pub(in crate::node) partition: PartitionId,
+pub(super) struct ReplicationHeader {
+    pub(super) partition: PartitionId,
 }
 
 /// Offers a partition to a member of its in-sync set. No state is transferred: the member only needs to be at `tail`.

@@ -15,14 +15,14 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::ring::{Ring, WeakRing};
+use super::ring::{JOURNAL_FLUSH_TIMEOUT, Ring, WeakRing};
 use crate::coord::StoreError;
 use crate::coord::nats::journal::JournalStream;
-use crate::journal::{Journal, JournalPage, JournalQuery};
+use crate::node::base::log_panic;
 use crate::ring::Event;
 use crate::rpc::server::{Refusal, RequestObserver};
-use crate::service::{Notes, ServiceError};
-use crate::types::{Chance, Clock, ErrorCode, NodeName, PartitionId, RequestId, Time};
+use crate::service::Notes;
+use crate::types::{Chance, Clock, NodeName, PartitionId, RequestId, Time};
 use entry::{EntryBuilder, JournalDraft};
 
 /// Backoff range for failed writes.
@@ -34,68 +34,42 @@ const COLLECT_EVERY: Duration = Duration::from_secs(1);
 const QUEUED_MAX: usize = 8192;
 /// Maximum number of entries in flight.
 const MAX_IN_FLIGHT: usize = 64;
-/// Time allowed for writing the last entries after the node has ended.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A node's access to the journal.
-pub(super) struct NodeJournal {
-    pub(super) reader: Journal,
-    /// Cancelled when the writer has finished. `None` if this node does not write to the journal.
-    pub(super) written: Option<CancellationToken>,
-}
-
-impl Ring {
-    /// Reads a page of the ring's journal, which includes the entries of all nodes.
-    ///
-    /// # Errors
-    /// As [`Journal::read`].
-    pub async fn journal(&self, query: &JournalQuery) -> Result<JournalPage, ServiceError> {
-        let in_memory = || ServiceError::new(ErrorCode::NotFound, "a ring that runs without NATS has no journal");
-        self.inner.journal.get().ok_or_else(in_memory)?.reader.read(query).await
+/// Spawns the journal writer, which runs until the node ends. `keep` is the stream's retention. The returned token
+/// is cancelled when the writer finishes.
+pub(super) fn write_journal(
+    ring: &Ring,
+    stream: JournalStream,
+    keep: Duration,
+    notes: Arc<Notes>,
+) -> CancellationToken {
+    let parts = &ring.inner.parts;
+    ring.inner.router.set_notes(Arc::clone(&notes));
+    parts.service.note_in(Arc::clone(&notes));
+    let (queue, queued) = mpsc::channel(QUEUED_MAX);
+    let (events, status, clock) = (ring.events(), ring.status(), Arc::clone(&parts.clock));
+    let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
+    let writer = StreamWriter { stream, keep, clock: Arc::clone(&clock), rng: parts.chance.clone() };
+    let scribe = EntryBuilder::new(status.node, is_coordinator);
+    let mut collector = Collector { ring: ring.downgrade(), scribe, notes, queue, clock, missed: 0 };
+    // The lease may have been acquired before the subscription to events.
+    if let Some(life) = ring.life() {
+        collector.event(&Event::LeaseAcquired { incarnation: life.incarnation });
     }
-
-    /// Waits briefly for the last entries to be written after the node has ended.
-    pub(crate) async fn journal_written(&self) {
-        if let Some(written) = self.inner.journal.get().and_then(|journal| journal.written.as_ref()) {
-            let _ = tokio::time::timeout(FLUSH_TIMEOUT, written.cancelled()).await;
+    let written = CancellationToken::new();
+    let (done, ended) = (written.clone().drop_guard(), ring.ended());
+    parts.process.spawn(log_panic("journal", async move {
+        let _done = done;
+        let collecting = async {
+            collector.run(events, ended).await;
+            tokio::time::sleep(JOURNAL_FLUSH_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = collecting => {}
+            () = writer.run(queued) => {}
         }
-    }
-
-    /// Spawns the journal writer, which runs until the node ends. `keep` is the stream's retention. The returned token
-    /// is cancelled when the writer finishes.
-    pub(super) fn write_journal(
-        &self,
-        (stream, keep): (JournalStream, Duration),
-        notes: Arc<Notes>,
-    ) -> CancellationToken {
-        let parts = &self.inner.parts;
-        self.inner.router.set_notes(Arc::clone(&notes));
-        parts.service.note_in(Arc::clone(&notes));
-        let (queue, queued) = mpsc::channel(QUEUED_MAX);
-        let (events, status, clock) = (self.events(), self.status(), Arc::clone(&parts.clock));
-        let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
-        let writer = StreamWriter { stream, keep, clock: Arc::clone(&clock), rng: parts.chance.clone() };
-        let scribe = EntryBuilder::new(status.node, is_coordinator);
-        let mut collector = Collector { ring: self.downgrade(), scribe, notes, queue, clock, missed: 0 };
-        // The lease may have been acquired before the subscription to events.
-        if let Some(life) = self.life() {
-            collector.event(&Event::LeaseAcquired { incarnation: life.incarnation });
-        }
-        let written = CancellationToken::new();
-        let (done, ended) = (written.clone().drop_guard(), self.ended());
-        parts.process.spawn(super::ring::log_panic("journal", async move {
-            let _done = done;
-            let collecting = async {
-                collector.run(events, ended).await;
-                tokio::time::sleep(FLUSH_TIMEOUT).await;
-            };
-            tokio::select! {
-                () = collecting => {}
-                () = writer.run(queued) => {}
-            }
-        }));
-        written
-    }
+    }));
+    written
 }
 
 struct Collector {

@@ -1,0 +1,68 @@
+//! Size and time limits of the replication protocol, derived from the node's settings.
+
+use std::time::Duration;
+
+use crate::replica::Bounds;
+use crate::ring::Timing;
+use crate::types::PartitionCount;
+
+/// Maximum bytes of writes per message. A single larger write may exceed it, and the server's payload limit may lower
+/// it.
+const BATCH_BYTES: usize = 128 * 1024;
+/// Bytes of recent writes that each replica retains.
+const LOG_BYTES: usize = 128 * 1024;
+/// Limit on the above across all of a node's replicas.
+const ALL_LOG_BYTES: usize = 64 * 1024 * 1024;
+/// Bytes of writes that an owner retains for lagging replicas. This bounds the writes possible during a full sync.
+const PINNED_BYTES: usize = 32 * 1024 * 1024;
+/// Limit on the above across all partitions.
+const ALL_PINNED_BYTES: usize = 2 * 1024 * 1024 * 1024;
+/// Buffer size for chunks that arrive out of order.
+const REORDER_BUFFER_BYTES: usize = 8 * 1024 * 1024;
+
+/// The limits for one replica.
+pub(in crate::node) fn replica_bounds(
+    timing: &Timing,
+    return_delay: Duration,
+    max_payload_bytes: usize,
+    partitions: PartitionCount,
+) -> Bounds {
+    let partitions = usize::from(partitions.get());
+    Bounds {
+        // Leave room for framing. A single write always fits, because the request that carried it did.
+        batch_max_bytes: BATCH_BYTES.min(max_payload_bytes / 2),
+        log_bytes: LOG_BYTES.min(ALL_LOG_BYTES / partitions),
+        pinned_max_bytes: PINNED_BYTES.min(ALL_PINNED_BYTES / partitions),
+        held_max_bytes: REORDER_BUFFER_BYTES,
+        silent_after: timing.lease / 4,
+        resend_after: Duration::from_millis(20).min(timing.lease / 60),
+        copy_pause: Duration::from_millis(250),
+        copy_pause_max: Duration::from_secs(15),
+        return_delay,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX_PAYLOAD_BYTES: usize = 65_536;
+
+    #[test]
+    fn total_log_size_is_bounded_for_any_partition_count() {
+        for count in [1, 64, 4096] {
+            let partitions = PartitionCount::new(count).unwrap();
+            let of_each = replica_bounds(
+                &Timing::for_lease(Duration::from_secs(3)),
+                Duration::ZERO,
+                MAX_PAYLOAD_BYTES,
+                partitions,
+            );
+            let all = |bytes: usize| bytes * usize::from(count);
+            assert!(
+                all(of_each.log_bytes) <= ALL_LOG_BYTES && all(of_each.pinned_max_bytes) <= ALL_PINNED_BYTES,
+                "{count}"
+            );
+        }
+    }
+}

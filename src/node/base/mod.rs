@@ -1,0 +1,21 @@
+//! Types that every part of a node uses: its settings, its status and its task supervisor.
+//!
+//! Nothing here performs I/O. A node's clock, randomness, store and bus all come from `NodeParts`, so that tests can
+//! replace them. Start at `parts`.
+
+mod bounds;
+mod leave_signal;
+mod panics;
+mod parts;
+mod status;
+mod supervisor;
+
+pub(super) use bounds::replica_bounds;
+pub(super) use leave_signal::LeaveSignal;
+pub(super) use panics::{catch_panic, catch_panic_sync, log_panic};
+pub use parts::{Copying, CreatedWith, LaterAnswer, NodeParts, Returning, RingShape};
+pub use status::{
+    CopiesUnderWay, CopyStatus, LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase,
+    PlacesKept, ShortOfMemory, Status, Suspended, Waits, WaitsFor,
+};
+pub(super) use supervisor::Supervisor;

@@ -1,0 +1,15 @@
+//! The public face of a node: `NodeBuilder` starts it, and `Ring` provides calls, status, health and the journal.
+//!
+//! A node drains when its last `Ring` is dropped, so its own tasks hold only a `WeakRing`. Start at `builder`, then
+//! `ring`.
+
+mod builder;
+mod journal;
+mod monitor;
+mod queries;
+mod report;
+mod ring;
+
+pub use builder::{DEFAULT_LEASE, NodeBuilder, StartError};
+pub use queries::Queries;
+pub use ring::{Ring, WeakRing};

@@ -1,0 +1,79 @@
+//! Answers the plain queries that need the node's handle.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use super::ring::{Ring, WeakRing};
+use crate::node::base::{LaterAnswer, Status};
+use crate::node::ingress::LocalQueries;
+use crate::rpc::Message;
+use crate::service::{ReadThrough, Request, ServiceError};
+
+/// Handles plain queries on `<ring>.<query>`, which any node can answer locally.
+pub trait Queries: Send + Sync + 'static {
+    /// Returns the text response to one of [`NodeParts::queries`](crate::node::NodeParts::queries).
+    ///
+    /// `ring` is the node that received the query. Do not store it: a node drains only when its last handle is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`ServiceError`] if the query is malformed or cannot be answered now.
+    fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<Bytes, ServiceError>;
+
+    /// Returns a future for a slow query, or `None` if [`Queries::answer`] handles it. The future may hold a handle to
+    /// the node.
+    ///
+    /// Called only for messages on `<ring>.<query>` itself, so permission to use keyed subjects does not grant access
+    /// to these queries.
+    fn answer_later(&self, _ring: &Ring, _query: &str, _message: &Message) -> Option<LaterAnswer> {
+        None
+    }
+
+    /// Whether a plain read asks for the nearest replica, even if that is stale. Defaults to `false`.
+    fn is_for_nearest(&self, _request: &Request) -> bool {
+        false
+    }
+
+    /// Serves a plain read of another node's key through the near cache, with a staleness bound if the result may be
+    /// stale. The default, `None`, sends the read to the owner.
+    fn read_through(&self, _request: &Request) -> Option<ReadThrough> {
+        None
+    }
+}
+
+/// The node's handle and its query handler, each set once.
+#[derive(Default)]
+pub(super) struct QueryContext {
+    pub(super) ring: OnceLock<WeakRing>,
+    pub(super) handler: OnceLock<Arc<dyn Queries>>,
+}
+
+impl QueryContext {
+    /// The node's handle, or `None` while the node is starting or leaving.
+    fn ring(&self) -> Option<Ring> {
+        self.ring.get()?.upgrade()
+    }
+}
+
+impl LocalQueries for QueryContext {
+    fn status(&self) -> Option<Status> {
+        self.ring().map(|ring| ring.status())
+    }
+
+    fn answer(&self, query: &str, payload: &[u8]) -> Option<Result<Bytes, ServiceError>> {
+        Some(self.handler.get()?.answer(&self.ring()?, query, payload))
+    }
+
+    fn answer_later(&self, query: &str, message: &Message) -> Option<LaterAnswer> {
+        self.handler.get()?.answer_later(&self.ring()?, query, message)
+    }
+
+    fn is_for_nearest(&self, request: &Request) -> bool {
+        self.handler.get().is_some_and(|handler| handler.is_for_nearest(request))
+    }
+
+    fn read_through(&self, request: &Request) -> Option<ReadThrough> {
+        self.handler.get()?.read_through(request)
+    }
+}

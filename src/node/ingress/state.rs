@@ -1,0 +1,104 @@
+//! The state that the readers of all subjects share, and its ways to send a response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Semaphore, mpsc};
+
+use super::read_failover::PlainReads;
+use crate::node::base::{LaterAnswer, LeaveSignal, Status, Supervisor};
+use crate::node::handoff::{Offers, Staging};
+use crate::node::replication::{ReplicaManager, ReplicaReads};
+use crate::ring::Input;
+use crate::rpc::envelope::EnvelopeError;
+use crate::rpc::micro::MicroService;
+use crate::rpc::server::Server;
+use crate::rpc::{Bus, Message, RouteTable};
+use crate::service::{ReadThrough, Request, Service, ServiceError};
+use crate::types::{Clock, KeyHash, NodeId, PartitionCount, Throttle};
+
+/// Maximum number of concurrent asynchronous queries.
+pub(in crate::node) const MAX_ASYNC_QUERIES: usize = 64;
+/// Minimum interval between log lines about malformed messages.
+pub(in crate::node) const MALFORMED_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Responses that need the node's handle, which is defined above this sub-layer.
+///
+/// Apart from `status`, each method calls the method of the same name in [`crate::node::Queries`].
+pub(in crate::node) trait LocalQueries: Send + Sync {
+    /// The node's status, or `None` while the node is starting or leaving.
+    fn status(&self) -> Option<Status>;
+
+    /// Returns `None` while the node is starting or leaving, or has no query handler.
+    fn answer(&self, query: &str, payload: &[u8]) -> Option<Result<Bytes, ServiceError>>;
+
+    fn answer_later(&self, query: &str, message: &Message) -> Option<LaterAnswer>;
+
+    fn is_for_nearest(&self, request: &Request) -> bool;
+
+    fn read_through(&self, request: &Request) -> Option<ReadThrough>;
+}
+
+/// State shared by the subject readers.
+pub(in crate::node) struct Ingress {
+    /// Executes or forwards requests.
+    pub(in crate::node) server: Arc<Server>,
+    /// Extracts the key from a plain request.
+    pub(in crate::node) service: Arc<dyn Service>,
+    pub(in crate::node) bus: Arc<dyn Bus>,
+    pub(in crate::node) clock: Arc<dyn Clock>,
+    pub(in crate::node) key_hash: KeyHash,
+    pub(in crate::node) partitions: PartitionCount,
+    /// Incoming state transfers.
+    pub(in crate::node) staging: Arc<Staging>,
+    pub(in crate::node) copies: Arc<ReplicaManager>,
+    /// Serves reads from local replicas.
+    pub(in crate::node) reads: Arc<ReplicaReads>,
+    pub(in crate::node) plain_reads: Arc<PlainReads>,
+    /// Inputs to the ring state machine.
+    pub(in crate::node) inputs: mpsc::Sender<Input>,
+    /// Handoff offers awaiting a response.
+    pub(in crate::node) offers: Offers,
+    /// Handles the queries that any node can answer locally.
+    pub(in crate::node) queries: Arc<dyn LocalQueries>,
+    /// Limits concurrent asynchronous queries.
+    pub(in crate::node) query_permits: Arc<Semaphore>,
+    /// The operations handled by `queries`.
+    pub(in crate::node) query_names: Vec<&'static str>,
+    /// The service operations available to plain clients.
+    pub(in crate::node) operations: Vec<&'static str>,
+    pub(in crate::node) table: RouteTable,
+    pub(in crate::node) me: NodeId,
+    /// Triggered by an operator's drain request.
+    pub(in crate::node) leave: LeaveSignal,
+    /// Runs work that must not block a reader.
+    pub(in crate::node) tasks: Supervisor,
+    /// Advertises the plain subjects and their request statistics.
+    pub(in crate::node) micro: Arc<MicroService>,
+    /// Throttles log lines about malformed messages.
+    pub(in crate::node) malformed_throttle: Throttle,
+}
+
+impl Ingress {
+    /// Sends a response to a plain client.
+    pub(super) async fn respond(&self, message: Message) {
+        if let Err(error) = self.bus.answer(message).await {
+            tracing::debug!(%error, "failed to send a response");
+        }
+    }
+
+    /// Sends a response to another node or a native client.
+    pub(in crate::node) async fn send(&self, message: Message) {
+        if let Err(error) = self.bus.publish(message).await {
+            tracing::debug!(%error, "failed to send a response");
+        }
+    }
+
+    pub(super) fn log_undecodable(&self, error: &EnvelopeError) {
+        // Throttled, because any publisher can trigger this.
+        if let Some(held_back) = self.malformed_throttle.pass(self.clock.now()) {
+            tracing::warn!(%error, held_back, "cannot decode a message from another node");
+        }
+    }
+}

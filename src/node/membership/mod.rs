@@ -1,0 +1,23 @@
+//! Connects a node to its ring's metadata: agrees on `meta`, watches the store, and shares the state machine's view.
+//!
+//! The ring state machine makes the membership decisions; this module performs the store I/O around them. A ring that
+//! is restored after metadata loss always gets a later generation. Start at `meta::agree`, then `watches`.
+
+pub(super) mod gc;
+mod identity;
+pub(super) mod initial_config;
+pub(super) mod meta;
+pub(super) mod own_lease;
+mod publisher;
+mod replaced_ring;
+pub(super) mod stream_check;
+mod view;
+mod watches;
+
+pub(super) use gc::GcSchedule;
+pub(super) use identity::RingIdentity;
+pub use meta::MetaError;
+pub(super) use meta::{AgreedMeta, KnownRing};
+pub(super) use publisher::LossPublisher;
+pub(super) use view::{IncarnationView, SharedMachine, in_sync_lookup};
+pub(super) use watches::{WatchSlot, WatchTask};

@@ -1,0 +1,75 @@
+//! The dependencies and counters that all replication tasks of a node share, and their requests to other nodes.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, mpsc};
+
+use super::linger::WriteRate;
+use super::log_budget::LogBudget;
+use super::rate_limit::SyncRateLimiter;
+use super::traces::HEADERS_MAX_BYTES;
+use super::wire::{WireResponse, decode_response, encode_request};
+use crate::node::events::EventSender;
+use crate::replica::{Ask, Failure, Told};
+use crate::ring::Input;
+use crate::rpc::subject::{self, Intent};
+use crate::rpc::{Bus, Headers, RequestError};
+use crate::service::Service;
+use crate::types::{Clock, NodeId, PartitionId, RingName};
+
+/// State shared by all replication tasks of a node.
+pub(super) struct ReplicationContext {
+    pub(super) ring: RingName,
+    pub(super) bus: Arc<dyn Bus>,
+    pub(super) service: Arc<dyn Service>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) inputs: mpsc::Sender<Input>,
+    pub(super) events: EventSender,
+    pub(super) response_timeout: Duration,
+    /// Timeout for a full-sync chunk, which queues behind earlier chunks. Retrying too early makes a slow node slower.
+    pub(super) chunk_timeout: Duration,
+    /// Limits the number of concurrent full syncs.
+    pub(super) full_sync_permits: Semaphore,
+    pub(super) rate_limiter: SyncRateLimiter,
+    /// Full-sync bytes that other nodes have acknowledged.
+    pub(super) copied_bytes: AtomicU64,
+    /// Bytes of writes sent to nodes that missed them.
+    pub(super) difference_bytes: AtomicU64,
+    /// Writes retained for offline nodes.
+    pub(super) absent: LogBudget,
+    pub(super) write_rate: WriteRate,
+}
+
+impl ReplicationContext {
+    /// Sends a request to the partition's replica on another node.
+    pub(super) async fn request(&self, partition: PartitionId, to: &NodeId, ask: &Ask) -> Result<Told, Failure> {
+        self.request_with_timeout(partition, to, ask, Headers::new(), self.response_timeout)
+            .await
+            .map(|heard| heard.response)
+    }
+
+    pub(super) async fn request_with_timeout(
+        &self,
+        partition: PartitionId,
+        to: &NodeId,
+        ask: &Ask,
+        mut headers: Headers,
+        timeout: Duration,
+    ) -> Result<WireResponse, Failure> {
+        let Ok(message) = encode_request(partition, ask, self.clock.now()) else { return Err(Failure::Timeout) };
+        let subject = Intent::Copy.at(&subject::node(&self.ring, to));
+        // Drop the trace headers if they could make the message too large to send.
+        if !headers.is_empty() && message.len() + HEADERS_MAX_BYTES > self.bus.max_payload() {
+            headers.clear();
+        }
+        match self.bus.request(&subject, headers, message, timeout).await {
+            Ok(answer) => decode_response(&answer.payload, self.clock.now()).map_err(|error| {
+                Failure::Told(Told::Refused(format!("cannot decode the response from {}: {error}", to.node)))
+            }),
+            Err(RequestError::NoResponders(_)) => Err(Failure::NoResponders),
+            Err(RequestError::Timeout(..) | RequestError::NotSent(_)) => Err(Failure::Timeout),
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Manages this node's replicas: leads the partitions that it owns, and follows those owned by other nodes.
+//!
+//! Inputs are the ring state machine's decisions (owners and replica sets) and requests from other nodes. Outputs are
+//! updates to the service, messages to other nodes, and reports to the state machine about replicas that have caught up
+//! or gone silent. The protocol rules are in [`crate::replica`]; this module provides their tasks and I/O.
+//!
+//! A partition's role changes only under its slot lock. Start at `manager`, then `leader_task` for the owner's side and
+//! `follower` for the other.
+
+mod context;
+mod follower;
+mod full_sync;
+mod leader;
+mod leader_task;
+mod linger;
+mod log_budget;
+mod manager;
+mod progress;
+mod rate_limit;
+mod reads;
+mod ring_facts;
+mod takeover;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::panic)]
+mod tests;
+mod traces;
+mod unassigned;
+mod watermark;
+mod wire;
+
+pub(super) use leader::{LeaderChangeLog, LeaderHandle};
+pub(super) use manager::{InitialState, ReplicaManager};
+pub(super) use progress::{FullSyncProgress, MemoryShortage};
+pub(super) use reads::ReplicaReads;
+pub(super) use takeover::recover;
+pub(super) use traces::replica_spans;
+pub(super) use unassigned::DropDecision;
+pub(super) use wire::{HandoffHeader, decode_request, encode_response};

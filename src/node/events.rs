@@ -204,7 +204,7 @@ fn log(node: &NodeName, event: &Event) {
 }
 
 fn list(partitions: &[crate::types::PartitionId]) -> String {
-    let shown: Vec<String> = partitions.iter().take(8).map(ToString::to_string).collect();
+    let listed: Vec<String> = partitions.iter().take(8).map(ToString::to_string).collect();
     let more = partitions.len().saturating_sub(8);
-    if more == 0 { shown.join(",") } else { format!("{} and {more} more", shown.join(",")) }
+    if more == 0 { listed.join(",") } else { format!("{} and {more} more", listed.join(",")) }
 }

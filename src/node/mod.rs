@@ -25,10 +25,30 @@ mod replication;
 pub use crate::ring::Event;
 pub(crate) use crate::ring::MemberChange;
 pub use base::{
-    CopiesUnderWay, CopyStatus, Copying, CreatedWith, LaterAnswer, LearnerStatus, MemberStatus, MoveStatus, NodeParts,
-    PartitionState, PartitionStatus, Phase, PlacesKept, Returning, RingShape, ShortOfMemory, Status, Suspended, Waits,
-    WaitsFor,
+    CopiesUnderWay, CopyStatus, FullSyncLimits, InitialRingSettings, LaterAnswer, LearnerStatus, MemberStatus,
+    MoveStatus, NodeParts, PartitionState, PartitionStatus, Phase, RejoinSettings, ReservationStatus, RingShape,
+    ShortOfMemory, Status, Suspended, Waits, WaitsFor,
 };
 pub use driver::NodeError;
 pub use handle::{DEFAULT_LEASE, NodeBuilder, Queries, Ring, StartError, WeakRing};
 pub use membership::MetaError;
+
+/// The former name of [`FullSyncLimits`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `FullSyncLimits`")]
+pub type Copying = FullSyncLimits;
+
+/// The former name of [`InitialRingSettings`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `InitialRingSettings`")]
+pub type CreatedWith = InitialRingSettings;
+
+/// The former name of [`ReservationStatus`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ReservationStatus`")]
+pub type PlacesKept = ReservationStatus;
+
+/// The former name of [`RejoinSettings`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RejoinSettings`")]
+pub type Returning = RejoinSettings;

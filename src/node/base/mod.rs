@@ -13,9 +13,9 @@ mod supervisor;
 pub(super) use bounds::replica_bounds;
 pub(super) use leave_signal::LeaveSignal;
 pub(super) use panics::{catch_panic, catch_panic_sync, log_panic};
-pub use parts::{Copying, CreatedWith, LaterAnswer, NodeParts, Returning, RingShape};
+pub use parts::{FullSyncLimits, InitialRingSettings, LaterAnswer, NodeParts, RejoinSettings, RingShape};
 pub use status::{
     CopiesUnderWay, CopyStatus, LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase,
-    PlacesKept, ShortOfMemory, Status, Suspended, Waits, WaitsFor,
+    ReservationStatus, ShortOfMemory, Status, Suspended, Waits, WaitsFor,
 };
 pub(super) use supervisor::Supervisor;

@@ -36,7 +36,7 @@ pub struct NodeParts {
     /// Key hash. Used if this node creates the ring; otherwise it must match the ring's.
     pub key_hash: KeyHash,
     /// Replication settings, used only if this node creates the ring.
-    pub created_with: CreatedWith,
+    pub created_with: InitialRingSettings,
     /// Lease duration and timeouts.
     pub timing: Timing,
     /// The service that runs on the ring.
@@ -62,16 +62,16 @@ pub struct NodeParts {
     /// Maximum bytes buffered for incoming state transfers.
     pub staging_bytes: usize,
     /// Limits on outgoing full syncs.
-    pub copying: Copying,
+    pub copying: FullSyncLimits,
     /// Settings for nodes that return after a short absence.
-    pub returning: Returning,
+    pub returning: RejoinSettings,
     /// Plain subjects that any node answers locally, once [`crate::node::Ring::answer_queries`] has been called.
     pub queries: Vec<&'static str>,
 }
 
 /// Initial values of the ring-wide settings that operators can change later. `None` selects the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CreatedWith {
+pub struct InitialRingSettings {
     /// Replicas of each partition, including the owner's.
     pub replicas: Option<Factor>,
     /// Consistency level for requests that do not specify one.
@@ -82,14 +82,14 @@ pub struct CreatedWith {
 
 /// Limits on the full syncs that a node sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Copying {
+pub struct FullSyncLimits {
     /// Maximum number of concurrent full syncs.
     pub parallel: usize,
     /// Maximum combined rate of all full syncs.
     pub bytes_per_second: u64,
 }
 
-impl Default for Copying {
+impl Default for FullSyncLimits {
     fn default() -> Self {
         Self { parallel: 4, bytes_per_second: 100 * 1000 * 1000 }
     }
@@ -97,7 +97,7 @@ impl Default for Copying {
 
 /// Settings that let a returning node catch up from the writes it missed, without a full sync.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Returning {
+pub struct RejoinSettings {
     /// How long an owner retains writes for a node that left an in-sync set, and how long a returning node keeps
     /// replicas that are not yet assigned to it. With zero, nothing is retained and every replica needs a full sync.
     pub delay: Duration,
@@ -106,11 +106,11 @@ pub struct Returning {
     /// Directory in which a draining node saves its replicas for its next process. `None` disables this.
     pub keep: Option<PathBuf>,
     /// How long this node's replica assignments stay reserved after it is evicted, since a paused or partitioned node
-    /// returns with its data. After a drain with `keep` set, [`Returning::delay`] applies instead.
+    /// returns with its data. After a drain with `keep` set, [`RejoinSettings::delay`] applies instead.
     pub evicted_delay: Duration,
 }
 
-impl Default for Returning {
+impl Default for RejoinSettings {
     fn default() -> Self {
         Self { delay: Duration::from_secs(30), max_bytes: 256 * 1024 * 1024, keep: None, evicted_delay: Duration::ZERO }
     }

@@ -93,7 +93,7 @@ pub struct ShortOfMemory {
 
 /// An offline node whose replica assignments are reserved for its return.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct PlacesKept {
+pub struct ReservationStatus {
     /// The node's name.
     pub node: NodeName,
     /// Number of partitions that have one replica fewer meanwhile.
@@ -162,7 +162,7 @@ pub struct Status {
     /// The ring's replication settings.
     pub rules: CopyRules,
     /// Offline nodes whose replica assignments are reserved.
-    pub places_kept: Vec<PlacesKept>,
+    pub places_kept: Vec<ReservationStatus>,
     /// Full-sync bytes sent to other nodes since this node acquired its lease.
     pub copied_bytes: u64,
     /// Bytes of missed writes sent to other nodes since this node acquired its lease.

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::coord::{CasError, Key, Position, Record, Revision};
 use crate::node::base::{NodeParts, RingShape, Supervisor, catch_panic};
 use crate::node::handoff::{Hooks, PendingOffer, TransferSummary, TransferredState, seal_verdict, transfer};
-use crate::node::ingress::{Ingress, Readers};
+use crate::node::ingress::{Ingress, Subscriptions};
 use crate::node::membership::own_lease;
 use crate::node::replication::{
     DropDecision, HandoffHeader, InitialState, LeaderChangeLog, LeaderHandle, ReplicaManager, recover,
@@ -46,7 +46,7 @@ pub(super) struct Executor {
     pub(super) position: Position,
     pub(super) me: NodeId,
     pub(super) hooks: Arc<Hooks>,
-    pub(super) readers: Arc<Readers>,
+    pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) ingress: Arc<Ingress>,
     pub(super) gate: Arc<Gate>,
     pub(super) supervisor: Supervisor,
@@ -58,7 +58,7 @@ pub(super) struct Executor {
     pub(super) transfers: HashMap<PartitionId, OutgoingTransfer>,
     pub(super) replicas: Arc<ReplicaManager>,
     /// Cancels the tasks that are asking an owner for permission to drop a replica.
-    pub(super) leaving: HashMap<PartitionId, CancellationToken>,
+    pub(super) leave_tasks: HashMap<PartitionId, CancellationToken>,
     /// Whether the partition list in service discovery needs updating.
     pub(super) partitions_changed: bool,
 }
@@ -86,11 +86,11 @@ impl Executor {
                     validity.revoke();
                 }
             }
-            Action::Unsubscribe { partition } => self.readers.close_partition(&self.parts.ring, partition),
+            Action::Unsubscribe { partition } => self.subscriptions.close_partition(&self.parts.ring, partition),
             Action::OnOwn { op, grants, origin } => self.own(op, &grants, origin),
             Action::OnRelease { op, grants, why } => self.release(op, &grants, why),
             Action::Transfer { partition, epoch, to, in_sync: false } => self.transfer(partition, epoch, &to),
-            Action::Transfer { partition, epoch, in_sync: true, .. } => self.settle(partition, epoch),
+            Action::Transfer { partition, epoch, in_sync: true, .. } => self.await_replicas(partition, epoch),
             Action::Replicate { op, partition, epoch, copies } => self.replicas.replicate(op, partition, epoch, copies),
             Action::Recover { partition, epoch, survivors } => self.recover(partition, epoch, survivors),
             Action::Copy { partition, epoch, wanted } => self.update_replica(partition, epoch, wanted),
@@ -114,7 +114,7 @@ impl Executor {
     }
 
     /// Publishes the changes batched during one iteration of the session loop.
-    pub(super) fn end_turn(&mut self, more_to_come: bool) {
+    pub(super) fn end_iteration(&mut self, more_to_come: bool) {
         self.publish_routes();
         // Each update lists all partitions, so publish once at the end of a burst.
         if !more_to_come && std::mem::take(&mut self.partitions_changed) {
@@ -135,13 +135,13 @@ impl Executor {
 
     fn cas(&self, write: CasWrite, heartbeat: bool, subscribe: Option<PartitionId>) {
         let parts = Arc::clone(&self.parts);
-        let (readers, position) = (Arc::clone(&self.readers), self.position.clone());
+        let (subscriptions, position) = (Arc::clone(&self.subscriptions), self.position.clone());
         let own_lease = matches!(&write.key, Key::Lease(node) if *node == self.me.node);
         let inputs = self.ingress.inputs.clone();
         self.spawn_input(async move {
             let store = if heartbeat { &parts.heartbeat_store } else { &parts.store };
             if let Some(partition) = subscribe.filter(|_| guard::holds(Guard::SubscribeFirst))
-                && let Err(error) = readers.open_partition(&parts.ring, partition).await
+                && let Err(error) = subscriptions.open_partition(&parts.ring, partition).await
             {
                 // Nothing was written. The machine retries, as for any write with an unknown outcome.
                 return Input::Cas { op: write.op, result: Err(CasError::Unknown(error.to_string())) };
@@ -161,7 +161,7 @@ impl Executor {
                 .await;
             }
             if let Some(partition) = subscribe.filter(|_| !guard::holds(Guard::SubscribeFirst)) {
-                let _ = readers.open_partition(&parts.ring, partition).await;
+                let _ = subscriptions.open_partition(&parts.ring, partition).await;
             }
             Input::Cas { op: write.op, result }
         });
@@ -213,10 +213,10 @@ impl Executor {
         let grants: Result<Vec<Grant>, String> =
             owned.iter().map(|(partition, epoch)| self.begin_grant(*partition, *epoch, origin)).collect();
         let partitions: Vec<PartitionId> = owned.iter().map(|(partition, _)| *partition).collect();
-        let handed = if origin == Origin::Switch { self.received_state_for(owned) } else { Ok(Vec::new()) };
+        let transferred = if origin == Origin::Switch { self.received_state_for(owned) } else { Ok(Vec::new()) };
         let hooks = Arc::clone(&self.hooks);
         let clock = Arc::clone(&self.parts.clock);
-        let work = async move { hooks.own(grants?, handed?, &*clock).await };
+        let work = async move { hooks.own(grants?, transferred?, &*clock).await };
         let call = self.hooks.enqueue(&partitions, work);
         self.spawn_input(async move { Input::Hook { op, result: call.await } });
     }
@@ -227,21 +227,21 @@ impl Executor {
             return Ok(self.new_grant(partition, epoch));
         }
         // After a takeover, recovery has already created the leader for this epoch.
-        let led = match self.replicas.leader(partition, epoch) {
-            Some(led) => led,
+        let leader = match self.replicas.leader(partition, epoch) {
+            Some(leader) => leader,
             None => self.lead(partition, epoch, origin)?,
         };
         let Some((grant, _)) = self.grants.get_mut(&partition) else {
             return Err("this node no longer owns the partition".to_owned());
         };
-        *grant = grant.clone().with_log(Arc::new(LeaderChangeLog(led)));
+        *grant = grant.clone().with_log(Arc::new(LeaderChangeLog(leader)));
         Ok(grant.clone())
     }
 
     fn lead(&mut self, partition: PartitionId, epoch: Epoch, origin: Origin) -> Result<Arc<LeaderHandle>, String> {
-        let handed = self.received_state.get(&partition).is_some_and(|(at, _)| *at == epoch);
+        let transferred = self.received_state.get(&partition).is_some_and(|(at, _)| *at == epoch);
         let initial_state = match origin {
-            Origin::Switch if handed => InitialState::Transferred,
+            Origin::Switch if transferred => InitialState::Transferred,
             Origin::Switch | Origin::Abandoned => InitialState::Replica,
             Origin::Initial | Origin::Takeover => InitialState::None,
         };
@@ -252,21 +252,21 @@ impl Executor {
     /// Recovers a partition from its surviving replicas.
     fn recover(&mut self, partition: PartitionId, epoch: Epoch, survivors: Vec<NodeId>) {
         let grant = self.new_grant(partition, epoch);
-        let copies = Arc::clone(&self.replicas);
+        let replicas = Arc::clone(&self.replicas);
         self.spawn_input(async move {
-            let result = catch_panic(recover(&copies, &grant, survivors)).await.and_then(|result| result);
+            let result = catch_panic(recover(&replicas, &grant, survivors)).await.and_then(|result| result);
             Input::Recovered { partition, epoch, result }
         });
     }
 
     /// Waits until every in-sync replica, including the handoff target, has all writes.
-    fn settle(&mut self, partition: PartitionId, epoch: Epoch) {
+    fn await_replicas(&mut self, partition: PartitionId, epoch: Epoch) {
         let stop = CancellationToken::new();
         self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), sent: Arc::default() });
-        let led = self.replicas.leader(partition, epoch);
+        let leader = self.replicas.leader(partition, epoch);
         self.spawn_input(async move {
-            let result = match led {
-                Some(led) => stop.run_until_cancelled(led.settled()).await.unwrap_or(Err(NotCommitted)),
+            let result = match leader {
+                Some(leader) => stop.run_until_cancelled(leader.settled()).await.unwrap_or(Err(NotCommitted)),
                 None => Err(NotCommitted),
             };
             let result = result.map_err(|_| "the partition's replicas could not be brought up to date".to_owned());
@@ -277,8 +277,8 @@ impl Executor {
     /// Keeps the local data as a replica, or drops it, now that another node owns the partition.
     fn update_replica(&mut self, partition: PartitionId, epoch: Epoch, wanted: bool) {
         // This action supersedes any earlier drop.
-        if let Some(leaving) = self.leaving.remove(&partition) {
-            leaving.cancel();
+        if let Some(task) = self.leave_tasks.remove(&partition) {
+            task.cancel();
         }
         if self.grants.get(&partition).is_some_and(|(grant, _)| grant.epoch() < epoch) {
             self.end_grant(partition);
@@ -296,11 +296,11 @@ impl Executor {
     fn request_leave(&mut self, partition: PartitionId, epoch: Epoch) {
         // The route to the owner may still be buffered from this iteration.
         self.publish_routes();
-        let (table, copies, stop) = (self.table.clone(), Arc::clone(&self.replicas), CancellationToken::new());
-        self.leaving.insert(partition, stop.clone());
+        let (table, replicas, stop) = (self.table.clone(), Arc::clone(&self.replicas), CancellationToken::new());
+        self.leave_tasks.insert(partition, stop.clone());
         self.supervisor.spawn(async move {
             let owner = || table.route(partition).filter(|route| route.epoch == epoch).map(|route| route.owner);
-            stop.run_until_cancelled(copies.leave(partition, epoch, owner)).await;
+            stop.run_until_cancelled(replicas.leave(partition, epoch, owner)).await;
         });
     }
 
@@ -322,16 +322,16 @@ impl Executor {
         owned: &[(PartitionId, Epoch)],
     ) -> Result<Vec<(PartitionId, TransferredState)>, String> {
         let find = |(partition, epoch): &(PartitionId, Epoch)| match self.received_state.get(partition) {
-            Some((handed_at, handed)) if handed_at == epoch => Ok((*partition, handed.clone())),
+            Some((state_epoch, transferred)) if state_epoch == epoch => Ok((*partition, transferred.clone())),
             // No chunks were sent, because the local replica is the state.
             _ if self.parts.service.replicates() => {
-                Ok((*partition, TransferredState { chunks: Vec::new(), made: self.parts.clock.now() }))
+                Ok((*partition, TransferredState { chunks: Vec::new(), created_at: self.parts.clock.now() }))
             }
             _ => Err(format!("this node does not have the state of partition {partition} for epoch {epoch}")),
         };
-        let handed: Result<Vec<_>, String> = owned.iter().map(find).collect();
+        let transferred: Result<Vec<_>, String> = owned.iter().map(find).collect();
         // With no chunks, there is nothing to restore.
-        handed.map(|all| all.into_iter().filter(|(_, handed)| !handed.chunks.is_empty()).collect())
+        transferred.map(|all| all.into_iter().filter(|(_, transferred)| !transferred.chunks.is_empty()).collect())
     }
 
     fn release(&mut self, op: OpId, released: &[(PartitionId, Epoch)], why: Release) {
@@ -373,11 +373,11 @@ impl Executor {
         let sent = self.transfers.get(&offer.partition).map(|outgoing| Arc::clone(&outgoing.sent));
         let sent = sent.and_then(|sent| *sent.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
         let Offer { partition, epoch, revision, from, .. } = offer;
-        let Some(TransferSummary { stream, chunks, made, .. }) = sent else {
+        let Some(TransferSummary { stream, chunks, created_at, .. }) = sent else {
             let reason = "this node no longer has a record of the transfer".to_owned();
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
-        let age = self.parts.clock.now().since(made);
+        let age = self.parts.clock.now().since(created_at);
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
         let head = OfferHead { partition, epoch, revision, from, stream, chunks, age_ms };
         self.spawn_offer(to, Intent::Offer, partition, epoch, head);
@@ -385,7 +385,7 @@ impl Executor {
 
     fn send_handoff(&self, to: &NodeId, offer: Offer) {
         let Offer { partition, epoch, revision, from, replicas } = offer;
-        let Some(tail) = self.replicas.leader(partition, epoch).and_then(|led| led.tail()) else {
+        let Some(tail) = self.replicas.leader(partition, epoch).and_then(|leader| leader.tail()) else {
             let reason = "this node no longer leads the partition's replication".to_owned();
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
@@ -412,14 +412,14 @@ impl Executor {
     }
 
     fn respond_to_offer(&mut self, op: OpId, result: Result<(), String>) {
-        let Some(PendingOffer { reply: subject, partition, epoch, state: handed }) = self.ingress.offers.take(op)
+        let Some(PendingOffer { reply: subject, partition, epoch, state: transferred }) = self.ingress.offers.take(op)
         else {
             return;
         };
         if result.is_ok()
-            && let Some(handed) = handed
+            && let Some(transferred) = transferred
         {
-            self.received_state.insert(partition, (epoch.next(), handed));
+            self.received_state.insert(partition, (epoch.next(), transferred));
         }
         let bus = Arc::clone(&self.parts.bus);
         self.supervisor.spawn(async move {
@@ -442,10 +442,10 @@ impl Executor {
     }
 
     fn disconnect(&self, peers: Vec<NodeId>) {
-        let (readers, parts) = (Arc::clone(&self.readers), Arc::clone(&self.parts));
+        let (subscriptions, parts) = (Arc::clone(&self.subscriptions), Arc::clone(&self.parts));
         let epochs = self.table.epochs();
         self.spawn_input(async move {
-            readers.unsubscribe_all().await;
+            subscriptions.unsubscribe_all().await;
             let peers = peers.iter().filter(|_| guard::holds(Guard::Farewell));
             let notifications =
                 peers.map(|peer| transfer::notify_leave(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
@@ -458,7 +458,7 @@ impl Executor {
     pub(super) async fn close(mut self) {
         self.publish_routes();
         self.gate.close();
-        self.readers.stop().await;
+        self.subscriptions.stop().await;
         self.ingress.server.close(SERVER_CLOSE_TIMEOUT).await;
         // Make sure that the last responses reach the server before the connection closes.
         let _ = self.parts.bus.flush().await;

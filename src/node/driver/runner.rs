@@ -59,7 +59,7 @@ pub(in crate::node) struct NodeRunner {
     pub(in crate::node) parts: Arc<NodeParts>,
     pub(in crate::node) router: Arc<Router>,
     pub(in crate::node) events: EventSender,
-    pub(in crate::node) shown: watch::Sender<IncarnationView>,
+    pub(in crate::node) view: watch::Sender<IncarnationView>,
     pub(in crate::node) gates: watch::Sender<Arc<Gate>>,
     pub(in crate::node) commands: watch::Receiver<NodeCommand>,
     pub(in crate::node) queries: Arc<dyn LocalQueries>,
@@ -92,14 +92,14 @@ impl NodeRunner {
         let file = file.filter(|file| file.meta.nonce == agreed.shape.nonce);
         let (former, remembered) = file.map(|file| (file.former, file.remembered)).unwrap_or_default();
         let loaded = self.persistence.load(&agreed.shape, former.as_ref()).await;
-        let mut before = CarriedState { id: loaded.incarnation(), former, remembered, last_renewal: Time::ZERO };
+        let mut carried = CarriedState { id: loaded.incarnation(), former, remembered, last_renewal: Time::ZERO };
         *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         let ended = loop {
-            let session = Box::pin(self.incarnation(&agreed, &before, &hooks).run());
-            let outcome = self.persistence.run_with(session, &agreed, self.shown.subscribe()).await;
-            before = self.carry_over(&agreed.shape, &before);
+            let session = Box::pin(self.incarnation(&agreed, &carried, &hooks).run());
+            let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
+            carried = self.carry_over(&agreed.shape, &carried);
             match outcome {
                 Outcome::Left => break Ok(()),
                 Outcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
@@ -114,18 +114,18 @@ impl NodeRunner {
                     // Other nodes act on the lost metadata until they see the new generation, so do not wait for the
                     // service to free its data first.
                     let freed = RetainedReplicas::free_unusable(&self.retained, &*self.parts.service);
-                    let (first_agreement, ()) = tokio::join!(self.agree_again(&agreed.shape, &before), freed);
+                    let (first_agreement, ()) = tokio::join!(self.agree_again(&agreed.shape, &carried), freed);
                     if first_agreement?.is_none() {
                         break Ok(());
                     }
                     // Agree again: the store may have been replaced again while no watch was open.
-                    let Some(again) = self.agree_again(&agreed.shape, &before).await? else { break Ok(()) };
+                    let Some(again) = self.agree_again(&agreed.shape, &carried).await? else { break Ok(()) };
                     if again.shape.nonce != agreed.shape.nonce {
                         tracing::warn!(
                             "a different ring with the same name has replaced this one; dropping this node's data"
                         );
                         RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
-                        before = CarriedState::default();
+                        carried = CarriedState::default();
                     }
                     self.identity.set(again.shape.clone());
                     agreed = again;
@@ -133,10 +133,16 @@ impl NodeRunner {
             }
         };
         if self.leave.is_permanent() {
-            self.persistence.forget();
+            self.persistence.remove_files();
         } else {
             self.persistence
-                .save(&agreed, before.id, RetainedReplicas::take_all(&self.retained), before.former, before.remembered)
+                .save(
+                    &agreed,
+                    carried.id,
+                    RetainedReplicas::take_all(&self.retained),
+                    carried.former,
+                    carried.remembered,
+                )
                 .await;
         }
         ended
@@ -148,12 +154,12 @@ impl NodeRunner {
 
     /// Agrees on the next generation, retrying for as long as the store is unavailable. Returns `None` if the node is
     /// asked to leave meanwhile, which is safe because it owns nothing.
-    async fn agree_again(&self, shape: &RingShape, before: &CarriedState) -> Result<Option<AgreedMeta>, MetaError> {
+    async fn agree_again(&self, shape: &RingShape, carried: &CarriedState) -> Result<Option<AgreedMeta>, MetaError> {
         let known = KnownRing {
             shape: shape.clone(),
-            config: before.remembered.config.clone(),
-            members: before.former.as_ref().map_or(0, |former| former.members.len()),
-            last_renewal: Some(before.last_renewal),
+            config: carried.remembered.config.clone(),
+            members: carried.former.as_ref().map_or(0, |former| former.members.len()),
+            last_renewal: Some(carried.last_renewal),
         };
         let mut pause = MIN_BACKOFF;
         loop {
@@ -178,30 +184,30 @@ impl NodeRunner {
     /// The node's timing, including how long other nodes should wait for its return.
     fn timing(&self) -> Timing {
         let returning = &self.parts.returning;
-        let keeps_copies = self.parts.service.replicates();
+        let replicates = self.parts.service.replicates();
         let only_if = |holds: bool, delay: Duration| if holds { delay } else { Duration::ZERO };
         Timing {
-            returns_after_leaving: only_if(keeps_copies && returning.keep.is_some(), returning.delay),
-            returns_after_eviction: only_if(keeps_copies, returning.evicted_delay),
+            returns_after_leaving: only_if(replicates && returning.keep.is_some(), returning.delay),
+            returns_after_eviction: only_if(replicates, returning.evicted_delay),
             ..self.parts.timing.clone()
         }
     }
 
     /// Collects the state that the ended incarnation passes to the next.
-    fn carry_over(&self, shape: &RingShape, before: &CarriedState) -> CarriedState {
-        let driven = self.shown.borrow().machine.clone();
-        let Some(driven) = driven else { return CarriedState::default() };
-        let machine = driven.machine();
-        let keeps = self.parts.service.replicates() && RetainedReplicas::belongs_to(&self.retained, shape);
+    fn carry_over(&self, shape: &RingShape, carried: &CarriedState) -> CarriedState {
+        let machine = self.view.borrow().machine.clone();
+        let Some(machine) = machine else { return CarriedState::default() };
+        let machine = machine.lock();
+        let has_replicas = self.parts.service.replicates() && RetainedReplicas::belongs_to(&self.retained, shape);
         CarriedState {
-            id: machine.id().map(|id| id.incarnation.id).or(before.id).filter(|_| keeps),
+            id: machine.id().map(|id| id.incarnation.id).or(carried.id).filter(|_| has_replicas),
             former: machine.former(),
             remembered: machine.remembered(),
-            last_renewal: machine.lease_acked_at().unwrap_or(before.last_renewal),
+            last_renewal: machine.lease_acked_at().unwrap_or(carried.last_renewal),
         }
     }
 
-    fn incarnation(&self, agreed: &AgreedMeta, before: &CarriedState, hooks: &Arc<Hooks>) -> Session {
+    fn incarnation(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {
         let AgreedMeta { shape, identity, position } = agreed;
         let parts = &self.parts;
         let random_id = parts.chance.uuid();
@@ -213,7 +219,7 @@ impl NodeRunner {
             position: position.clone(),
             node_identity: Identity {
                 node: parts.node.clone(),
-                incarnation_id: before.id.map_or(random_id, |former| Incarnation::id_after(former, random_id)),
+                incarnation_id: carried.id.map_or(random_id, |former| Incarnation::id_after(former, random_id)),
                 generation: shape.generation,
                 partitions: shape.partitions,
                 zone: parts.zone.clone(),
@@ -221,13 +227,13 @@ impl NodeRunner {
                 http: parts.http.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 replicates: parts.service.replicates(),
-                former: before.former.clone(),
+                former: carried.former.clone(),
             },
-            remembered: before.remembered.clone(),
+            remembered: carried.remembered.clone(),
             timing: self.timing(),
             router: Arc::clone(&self.router),
             events: self.events.clone(),
-            shown: self.shown.clone(),
+            view: self.view.clone(),
             gates: self.gates.clone(),
             commands: self.commands.clone(),
             queries: self.queries.clone(),

@@ -18,10 +18,10 @@ use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor};
 use crate::node::events::EventSender;
 use crate::node::handoff::{Hooks, Offers, Staging};
 use crate::node::ingress::{
-    Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, PlainReads, Readers, own_subject,
+    Ingress, LocalQueries, MALFORMED_LOG_INTERVAL, MAX_ASYNC_QUERIES, ReadFailover, Subscriptions, own_subject,
 };
 use crate::node::membership::{
-    GcSchedule, IncarnationView, LossPublisher, SharedMachine, WatchSlot, WatchTask, gc, in_sync_lookup, stream_check,
+    GcSchedule, IncarnationView, SharedMachine, StatePublisher, WatchSlot, WatchTask, gc, in_sync_lookup, stream_check,
 };
 use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, sync_periodically, write_checkpoints};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
@@ -54,7 +54,7 @@ pub(super) struct Session {
     pub(super) timing: Timing,
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
-    pub(super) shown: watch::Sender<IncarnationView>,
+    pub(super) view: watch::Sender<IncarnationView>,
     pub(super) gates: watch::Sender<Arc<Gate>>,
     pub(super) commands: watch::Receiver<NodeCommand>,
     pub(super) queries: Arc<dyn LocalQueries>,
@@ -83,7 +83,7 @@ impl Session {
         let machine = SharedMachine::new(
             Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_remembered(self.remembered.clone()),
         );
-        self.shown.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
+        self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
         let stop = CancellationToken::new();
         let supervisor = Supervisor::new(
@@ -93,9 +93,9 @@ impl Session {
             inputs.clone(),
             self.events.clone(),
         );
-        self.follow(&supervisor, WatchScope::Ring, WatchSlot::default(), &inputs);
+        self.spawn_watch(&supervisor, WatchScope::Ring, WatchSlot::default(), &inputs);
         self.watch_connection(&supervisor, &inputs);
-        let mut drive = SessionLoop {
+        let mut event_loop = SessionLoop {
             executor: None,
             lease_watch: WatchSlot::default(),
             commands: self.commands.clone(),
@@ -107,28 +107,28 @@ impl Session {
             notices: Arc::new(Notices::default()),
             drained: false,
             gc: GcSchedule::from(now),
-            losses: LossPublisher::from(now),
+            publisher: StatePublisher::from(now),
         };
-        let outcome = drive.run().await;
-        drive.close(&outcome).await;
+        let outcome = event_loop.run().await;
+        event_loop.close(&outcome).await;
         outcome
     }
 
-    fn follow(&self, supervisor: &Supervisor, scope: WatchScope, place: WatchSlot, inputs: &mpsc::Sender<Input>) {
-        let ended = place.stop.clone();
-        let watching = Arc::new(WatchTask {
+    fn spawn_watch(&self, supervisor: &Supervisor, scope: WatchScope, slot: WatchSlot, inputs: &mpsc::Sender<Input>) {
+        let ended = slot.stop.clone();
+        let task = Arc::new(WatchTask {
             store: Arc::clone(&self.parts.store),
             scope,
-            slot: place,
+            slot,
             identity: self.identity.clone(),
             position: self.position.clone(),
             rng: self.parts.chance.clone(),
             inputs: inputs.clone(),
         });
         supervisor.supervise_until(ended, "watch", move || {
-            let watching = Arc::clone(&watching);
+            let task = Arc::clone(&task);
             async move {
-                watching.run().await;
+                task.run().await;
                 // The incarnation is ending, so stay pending to avoid a restart by the supervisor.
                 std::future::pending().await
             }
@@ -148,7 +148,7 @@ impl Session {
     }
 
     /// Retains the replicas for the next incarnation or process, depending on the outcome.
-    async fn retain_replicas(&self, copies: &ReplicaManager, outcome: &Outcome) {
+    async fn retain_replicas(&self, replicas: &ReplicaManager, outcome: &Outcome) {
         let returning = &self.parts.returning;
         let wanted = match outcome {
             Outcome::Evicted => !returning.delay.is_zero(),
@@ -157,20 +157,20 @@ impl Session {
             Outcome::StoreReset(_) => true,
             _ => false,
         };
-        let (followers, mut rest) = copies.close();
-        let mut kept = RetainedReplicas::default();
+        let (followers, mut unusable) = replicas.close();
+        let mut retained = RetainedReplicas::default();
         if wanted {
-            kept = RetainedReplicas::new(&self.shape, followers);
+            retained = RetainedReplicas::new(&self.shape, followers);
         } else {
-            rest.extend(followers.into_keys());
+            unusable.extend(followers.into_keys());
         }
         match outcome {
-            Outcome::Evicted => discard(&*self.parts.service, rest).await,
+            Outcome::Evicted => discard(&*self.parts.service, unusable).await,
             // Freed later, concurrently with agreeing on the next generation.
-            Outcome::StoreReset(_) => kept = kept.with_unusable(rest),
+            Outcome::StoreReset(_) => retained = retained.with_unusable(unusable),
             _ => {}
         }
-        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = kept;
+        *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = retained;
     }
 }
 
@@ -187,12 +187,12 @@ struct SessionLoop {
     commands: watch::Receiver<NodeCommand>,
     drained: bool,
     gc: GcSchedule,
-    losses: LossPublisher,
+    publisher: StatePublisher,
 }
 
 impl SessionLoop {
     async fn run(&mut self) -> Outcome {
-        let first_scope = self.machine.machine().first_scope();
+        let first_scope = self.machine.lock().first_scope();
         self.watch_leases(first_scope);
         let mut batch = Vec::with_capacity(BATCH);
         loop {
@@ -226,33 +226,33 @@ impl SessionLoop {
             if batch.is_empty() {
                 batch.push(Input::Wake);
             }
-            self.machine.machine().store_reached(self.session.position.get());
+            self.machine.lock().store_reached(self.session.position.get());
             for input in batch.drain(..) {
-                let actions = self.machine.machine().step(self.session.parts.clock.now(), input);
+                let actions = self.machine.lock().step(self.session.parts.clock.now(), input);
                 if let Some(outcome) = self.execute(actions) {
                     return outcome;
                 }
             }
             let more_to_come = !self.receiver.is_empty();
             if let Some(executor) = &mut self.executor {
-                executor.end_turn(more_to_come);
+                executor.end_iteration(more_to_come);
             }
             self.run_maintenance();
-            let copies = self.executor.as_ref().map(|executor| &*executor.replicas);
-            self.losses.poll(self.session.parts.clock.now(), &self.machine, self.session.router.table(), copies);
+            let replicas = self.executor.as_ref().map(|executor| &*executor.replicas);
+            self.publisher.poll(self.session.parts.clock.now(), &self.machine, self.session.router.table(), replicas);
             // Wake the tasks waiting for readiness.
-            self.session.shown.send_modify(|_| {});
+            self.session.view.send_modify(|_| {});
         }
     }
 
     /// Periodic maintenance: reports streams that capture the ring's subjects and, on the coordinator, removes the
     /// records of long-stopped nodes.
     fn run_maintenance(&mut self) {
-        let Some(kept) = self.gc.due(self.session.parts.clock.now()) else { return };
+        let Some(retention) = self.gc.due(self.session.parts.clock.now()) else { return };
         let parts = &self.session.parts;
         let operations = parts.service.operations().into_iter().chain(parts.queries.iter().copied()).collect();
         self.supervisor.spawn(stream_check::log_if_present(Arc::clone(&parts.store), parts.ring.clone(), operations));
-        let stale = self.machine.machine().take_stale(kept);
+        let stale = self.machine.lock().take_stale(retention);
         if !stale.is_empty() {
             self.supervisor.spawn(gc::remove(Arc::clone(&self.session.parts.store), stale));
         }
@@ -268,7 +268,7 @@ impl SessionLoop {
     fn sleep(&self) -> Duration {
         let now: Time = self.session.parts.clock.now();
         let longest = self.session.parts.clock.longest_sleep();
-        self.machine.machine().next_wake().map_or(longest, |at| at.since(now)).min(longest)
+        self.machine.lock().next_wake().map_or(longest, |at| at.since(now)).min(longest)
     }
 
     fn execute(&mut self, actions: Vec<Action>) -> Option<Outcome> {
@@ -279,7 +279,7 @@ impl SessionLoop {
                 Action::WatchLeases(scope) => self.watch_leases(scope),
                 action => {
                     if self.executor.is_none() {
-                        let me = self.machine.machine().id();
+                        let me = self.machine.lock().id();
                         self.executor = me.map(|me| self.start_serving(me));
                     }
                     match &mut self.executor {
@@ -312,7 +312,7 @@ impl SessionLoop {
 
     fn watch_leases(&mut self, scope: WatchScope) {
         self.lease_watch = self.lease_watch.next();
-        self.session.follow(&self.supervisor, scope, self.lease_watch.clone(), &self.inputs);
+        self.session.spawn_watch(&self.supervisor, scope, self.lease_watch.clone(), &self.inputs);
     }
 
     /// Starts the server, replication and subscriptions once the lease is held.
@@ -336,13 +336,13 @@ impl SessionLoop {
             observer: Arc::clone(&parts.observer),
         });
         let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes));
-        let copies = self.start_replication(&me);
-        session.shown.send_modify(|shown| shown.replicas = Some(Arc::clone(&copies)));
+        let replicas = self.start_replication(&me);
+        session.view.send_modify(|view| view.replicas = Some(Arc::clone(&replicas)));
         let reads = ReplicaReads::new(
-            Arc::clone(&copies),
+            Arc::clone(&replicas),
             Arc::clone(&gate),
             &parts.timing,
-            in_sync_lookup(session.shown.subscribe()),
+            in_sync_lookup(session.view.subscribe()),
         );
         session.router.set_local_replicas(Some(Arc::clone(&reads) as _));
         let ingress = Arc::new(Ingress {
@@ -353,9 +353,13 @@ impl SessionLoop {
             key_hash: session.shape.key_hash,
             partitions: session.shape.partitions,
             staging: Arc::clone(&staging),
-            copies: Arc::clone(&copies),
+            replica_manager: Arc::clone(&replicas),
             reads,
-            plain_reads: PlainReads::new(Arc::clone(&session.router), Arc::clone(&parts.bus), Arc::clone(&parts.clock)),
+            read_failover: ReadFailover::new(
+                Arc::clone(&session.router),
+                Arc::clone(&parts.bus),
+                Arc::clone(&parts.clock),
+            ),
             inputs: self.inputs.clone(),
             offers: Offers::default(),
             queries: session.queries.clone(),
@@ -377,7 +381,7 @@ impl SessionLoop {
             position: session.position.clone(),
             me,
             hooks: Arc::clone(&session.hooks),
-            readers: Readers::new(Arc::clone(&ingress), parts.process.clone()),
+            subscriptions: Subscriptions::new(Arc::clone(&ingress), parts.process.clone()),
             ingress,
             gate,
             supervisor: self.supervisor.clone(),
@@ -386,11 +390,11 @@ impl SessionLoop {
             grants: HashMap::new(),
             received_state: HashMap::new(),
             transfers: HashMap::new(),
-            leaving: HashMap::new(),
-            replicas: copies,
+            leave_tasks: HashMap::new(),
+            replicas,
             partitions_changed: false,
         };
-        executor.readers.open_plain(&parts.ring);
+        executor.subscriptions.open_plain(&parts.ring);
         executor
     }
 
@@ -399,34 +403,34 @@ impl SessionLoop {
         let session = &self.session;
         let parts = &session.parts;
 
-        let kept = RetainedReplicas::take(&session.retained, &session.shape);
-        let disk_log = session.wal.as_ref().map(|(disk_log, _)| Arc::clone(disk_log));
-        if let Some(disk_log) = &disk_log {
-            disk_log.begin(&session.shape, me.incarnation.id, &kept.partitions());
+        let retained = RetainedReplicas::take(&session.retained, &session.shape);
+        let wal = session.wal.as_ref().map(|(wal, _)| Arc::clone(wal));
+        if let Some(wal) = &wal {
+            wal.begin(&session.shape, me.incarnation.id, &retained.partitions());
         }
 
-        let copies = ReplicaManager::new(
+        let replicas = ReplicaManager::new(
             parts,
             me.clone(),
             session.shape.partitions,
             self.supervisor.clone(),
             self.inputs.clone(),
             session.events.clone(),
-            kept,
-            disk_log,
+            retained,
+            wal,
         );
-        copies.outdate_files(&self.machine.machine());
-        if let Some((disk_log, every)) = session.wal.clone() {
-            let (copies, parts, shape) = (Arc::clone(&copies), Arc::clone(parts), session.shape.clone());
-            let synced = (Arc::clone(&disk_log), Arc::clone(&parts));
+        replicas.prune_restored(&self.machine.lock());
+        if let Some((wal, checkpoint_interval)) = session.wal.clone() {
+            let (replicas, parts, shape) = (Arc::clone(&replicas), Arc::clone(parts), session.shape.clone());
+            let synced = (Arc::clone(&wal), Arc::clone(&parts));
             self.supervisor.supervise("disk", move || sync_periodically(Arc::clone(&synced.0), Arc::clone(&synced.1)));
             self.supervisor.supervise("snapshot writer", move || {
-                let copies = Arc::clone(&copies);
-                let position = move |partition| copies.position(partition);
-                write_checkpoints(Arc::clone(&disk_log), position, Arc::clone(&parts), shape.clone(), every)
+                let replicas = Arc::clone(&replicas);
+                let position = move |partition| replicas.position(partition);
+                write_checkpoints(Arc::clone(&wal), position, Arc::clone(&parts), shape.clone(), checkpoint_interval)
             });
         }
-        copies
+        replicas
     }
 
     /// Describes this node's plain endpoints as a micro service, listed by `nats micro ls`.
@@ -453,24 +457,24 @@ impl SessionLoop {
         })
     }
 
-    fn listen(&self, me: &NodeId, entrance: &Arc<Ingress>) {
+    fn listen(&self, me: &NodeId, ingress: &Arc<Ingress>) {
         let own = own_subject(&self.session.parts.ring, me);
-        let (bus, readers) = (Arc::clone(&self.session.parts.bus), Arc::clone(entrance));
+        let (bus, reader) = (Arc::clone(&self.session.parts.bus), Arc::clone(ingress));
         self.supervisor.supervise("node subject", move || {
-            let (bus, entrance, own) = (Arc::clone(&bus), Arc::clone(&readers), own.clone());
+            let (bus, ingress, own) = (Arc::clone(&bus), Arc::clone(&reader), own.clone());
             async move {
                 let messages = bus.subscribe(&own, None, SUBSCRIPTION_CAPACITY).await.map_err(|e| e.to_string())?;
-                entrance.read_own(messages).await;
+                ingress.read_own(messages).await;
                 Ok(())
             }
         });
-        let (bus, micro) = (Arc::clone(&self.session.parts.bus), Arc::clone(&entrance.micro));
+        let (bus, micro) = (Arc::clone(&self.session.parts.bus), Arc::clone(&ingress.micro));
         self.supervisor.supervise("discovery", move || {
             let (bus, micro) = (Arc::clone(&bus), Arc::clone(&micro));
             // The supervisor cancels this task, so its own token is unused.
             async move { micro.run(bus, CancellationToken::new()).await.map_err(|error| error.to_string()) }
         });
-        let server = Arc::clone(&entrance.server);
+        let server = Arc::clone(&ingress.server);
         self.supervisor.supervise("deadlines", move || {
             let server = Arc::clone(&server);
             async move {
@@ -487,14 +491,14 @@ impl SessionLoop {
     async fn close(self, outcome: &Outcome) {
         self.session.router.set_server(None);
         self.session.router.set_local_replicas(None);
-        let copies = self.executor.as_ref().map(|executor| Arc::clone(&executor.replicas));
+        let replicas = self.executor.as_ref().map(|executor| Arc::clone(&executor.replicas));
         if let Some(executor) = self.executor {
             executor.close().await;
         }
-        self.session.shown.send_modify(|_| {});
+        self.session.view.send_modify(|_| {});
         self.supervisor.close(CLOSE_TIMEOUT).await;
-        if let Some(copies) = copies {
-            self.session.retain_replicas(&copies, outcome).await;
+        if let Some(replicas) = replicas {
+            self.session.retain_replicas(&replicas, outcome).await;
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::coord::nats::NatsStore;
 use crate::coord::nats::journal::JournalStream;
 use crate::health::{DEGRADED_ABOVE, Meter};
 use crate::journal::Journal;
-use crate::node::base::{Copying, CreatedWith, NodeParts, Returning};
+use crate::node::base::{FullSyncLimits, InitialRingSettings, NodeParts, RejoinSettings};
 use crate::node::driver::NodeError;
 use crate::node::membership::{MetaError, stream_check};
 use crate::ring::Timing;
@@ -70,12 +70,12 @@ pub struct NodeBuilder {
     partitions: PartitionCount,
     key_hash: KeyHash,
     kv_replicas: Option<usize>,
-    created_with: CreatedWith,
+    created_with: InitialRingSettings,
     timing: Timing,
     clock: Arc<dyn Clock>,
     staging_bytes: usize,
-    copying: Copying,
-    returning: Returning,
+    copying: FullSyncLimits,
+    returning: RejoinSettings,
     keep_every: Option<Duration>,
     journal: Option<Duration>,
     degraded_above: Option<f64>,
@@ -97,12 +97,12 @@ impl NodeBuilder {
             partitions: PartitionCount::DEFAULT,
             key_hash: KeyHash::default(),
             kv_replicas: None,
-            created_with: CreatedWith::default(),
+            created_with: InitialRingSettings::default(),
             timing: Timing::for_lease(DEFAULT_LEASE),
             clock: Arc::new(BootClock),
             staging_bytes: DEFAULT_STAGING_BYTES,
-            copying: Copying::default(),
-            returning: Returning::default(),
+            copying: FullSyncLimits::default(),
+            returning: RejoinSettings::default(),
             keep_every: None,
             journal: None,
             degraded_above: Some(DEGRADED_ABOVE),
@@ -155,7 +155,7 @@ impl NodeBuilder {
 
     /// Initial replication settings, if this node creates the ring. Use [`admin`](crate::admin) to change them later.
     #[must_use]
-    pub fn created_with(mut self, created_with: CreatedWith) -> Self {
+    pub fn created_with(mut self, created_with: InitialRingSettings) -> Self {
         self.created_with = created_with;
         self
     }
@@ -183,32 +183,32 @@ impl NodeBuilder {
 
     /// Limits on the full syncs that this node sends.
     #[must_use]
-    pub fn copying(mut self, copying: Copying) -> Self {
+    pub fn copying(mut self, copying: FullSyncLimits) -> Self {
         self.copying = copying;
         self
     }
 
     /// Settings for nodes that return after a short absence, including this one.
     #[must_use]
-    pub fn returning(mut self, returning: Returning) -> Self {
+    pub fn returning(mut self, returning: RejoinSettings) -> Self {
         self.returning = returning;
         self
     }
 
-    /// Interval between snapshots of all replicas to the directory [`Returning::keep`]. Setting it also logs each
+    /// Interval between snapshots of all replicas to the directory [`RejoinSettings::keep`]. Setting it also logs each
     /// change immediately, so that a killed node recovers its data. With `None`, the default, replicas are saved only
     /// when the node drains.
     #[must_use]
-    pub fn keep_every(mut self, every: Option<Duration>) -> Self {
-        self.keep_every = every;
+    pub fn keep_every(mut self, interval: Option<Duration>) -> Self {
+        self.keep_every = interval;
         self
     }
 
-    /// Records events in the ring's [journal](crate::journal). `keep` is the retention time, if this node creates the
+    /// Records events in the ring's [journal](crate::journal). `retention` applies only if this node creates the
     /// journal. With `None`, the default, this node records nothing.
     #[must_use]
-    pub fn journal(mut self, keep: Option<Duration>) -> Self {
-        self.journal = keep;
+    pub fn journal(mut self, retention: Option<Duration>) -> Self {
+        self.journal = retention;
         self
     }
 
@@ -247,7 +247,7 @@ impl NodeBuilder {
         stream_check::ensure_none(nats.data(), &self.ring, &operations).await?;
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
-        let journal = self.journal.map(|keep| (keep, Arc::new(Notes::default())));
+        let journal = self.journal.map(|retention| (retention, Arc::new(Notes::default())));
         let observer = match &journal {
             Some((_, notes)) => Arc::new(JournalObserver(self.observer, Arc::clone(notes))),
             None => self.observer,
@@ -279,7 +279,7 @@ impl NodeBuilder {
         };
         let ring = retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.keep_every)).await?;
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
-        let written = journal.map(|(keep, notes)| write_journal(&ring, stream, keep, notes));
+        let written = journal.map(|(retention, notes)| write_journal(&ring, stream, retention, notes));
         let _ = ring.inner.journal.set(NodeJournal { reader: Journal::of(nats.data(), &parts.ring), written });
         let mut meter = Meter::new(parts.clock.now());
         ring.monitor(move |now| meter.read(now), self.degraded_above);

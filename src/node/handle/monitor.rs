@@ -46,10 +46,18 @@ impl Ring {
 
     /// Makes an in-memory node treat `nodes` as degraded, regardless of their reports.
     #[cfg(feature = "testing")]
-    pub fn take_for_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
-        if let Some(driven) = self.shared_machine() {
-            driven.machine().spare(nodes);
+    pub fn treat_as_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
+        if let Some(machine) = self.shared_machine() {
+            machine.lock().spare(nodes);
         }
+    }
+
+    /// The former name of [`Ring::treat_as_degraded`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `treat_as_degraded`")]
+    #[cfg(feature = "testing")]
+    pub fn take_for_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
+        self.treat_as_degraded(nodes);
     }
 
     /// Starts health monitoring, which runs until the node ends.
@@ -115,9 +123,9 @@ impl Monitor {
 
     /// Runs one health check, and returns the report to publish if one is due.
     fn check(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
-        let (signs, vitals, error) = (signs(ring), ring.inner.parts.service.vitals(), self.last_error());
+        let (signals, vitals, error) = (ring_signals(ring), ring.inner.parts.service.vitals(), self.last_error());
         let load = NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
-        for change in self.alerts.update(now, &self.rules.conditions(&signs, &vitals, &load)) {
+        for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
             self.report_at = now;
             ring.inner.events.emit(match change {
                 AlertChange::Raised(alert, detail) => Event::AlertRaised { alert, detail },
@@ -128,14 +136,14 @@ impl Monitor {
             self.stats_at = now + STATS_INTERVAL;
             record_stats(ring, &vitals, &load);
         }
-        let pause = REPORT_PAUSE_PER_NODE * u32::try_from(signs.active).unwrap_or(1);
+        let pause = REPORT_PAUSE_PER_NODE * u32::try_from(signals.active).unwrap_or(1);
         let good_for_ms =
             u32::try_from(((pause + CHECK_INTERVAL) * (REPORTS_LOST_MAX + 1)).as_millis()).unwrap_or(u32::MAX);
         let mut report = HealthReport { load, alerts: self.alerts.list(now, ring.name()), good_for_ms };
         let board = ring.inner.router.health();
         board.put(now, report.clone());
-        if let Some(driven) = ring.shared_machine() {
-            driven.machine().spare(board.degraded(now));
+        if let Some(machine) = ring.shared_machine() {
+            machine.lock().spare(board.degraded(now));
         }
         if now < self.report_at {
             return None;
@@ -166,9 +174,9 @@ impl Monitor {
 
 /// Collects the inputs for the alert rules. Avoids `Ring::status`, which takes milliseconds with thousands of
 /// partitions.
-fn signs(ring: &Ring) -> RingSignals {
-    let (shown, margin) = (ring.inner.shown.borrow().clone(), ring.inner.gates.borrow().margin());
-    let machine = shown.machine.as_ref().map(|driven| driven.machine());
+fn ring_signals(ring: &Ring) -> RingSignals {
+    let (view, margin) = (ring.inner.view.borrow().clone(), ring.inner.gates.borrow().margin());
+    let machine = view.machine.as_ref().map(|machine| machine.lock());
     let (report, under_replicated, moves_due) = machine
         .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.moves_due()))
         .unwrap_or_default();
@@ -179,7 +187,7 @@ fn signs(ring: &Ring) -> RingSignals {
         zones: active.filter_map(|active| active.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,
         moves_due,
-        copied_bytes: shown.replicas.as_ref().map_or(0, |copies| copies.copied_bytes()),
+        copied_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.copied_bytes()),
         lease_margin: (!matches!(phase(&report, margin), Phase::Joining | Phase::Left)).then_some(margin),
         lease: ring.inner.parts.timing.lease,
         persistence_error: ring.inner.persistence_alert.get(),

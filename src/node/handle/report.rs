@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::ring::Ring;
 use crate::node::base::{
-    LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, PlacesKept, ShortOfMemory, Status,
-    Suspended, Waits,
+    LearnerStatus, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, ReservationStatus, ShortOfMemory,
+    Status, Suspended, Waits,
 };
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use crate::ring::{CopiesReport, PlacesReport, Report, Standing, Wait, WaitReport};
@@ -16,7 +16,7 @@ impl Ring {
     /// Whether the node's lease was ended by another node or by its supervisor. Only the coordinator knows this for all
     /// nodes.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {
-        self.shared_machine().is_some_and(|driven| driven.machine().was_evicted(node))
+        self.shared_machine().is_some_and(|machine| machine.lock().was_evicted(node))
     }
 
     /// The reason why the partition is waiting, if all its replicas are lost.
@@ -24,14 +24,14 @@ impl Ring {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
         }
-        let driven = self.shared_machine();
-        driven.and_then(|driven| driven.machine().waits(partition)).map(|report| waits_status(&report))
+        let machine = self.shared_machine();
+        machine.and_then(|machine| machine.lock().waits(partition)).map(|report| waits_status(&report))
     }
 
     /// The node's suspension state, or `None` if it is not suspended.
     pub fn suspended(&self) -> Option<Suspended> {
         let margin = self.inner.gates.borrow().margin();
-        let report = margin.is_zero().then(|| self.inner.shown.borrow().report())?;
+        let report = margin.is_zero().then(|| self.inner.view.borrow().report())?;
         (phase(&report, margin) == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()))
     }
 
@@ -44,8 +44,8 @@ impl Ring {
     /// A snapshot of this node's current view of the ring.
     pub fn status(&self) -> Status {
         let inner = &self.inner;
-        let shown = inner.shown.borrow().clone();
-        let report = shown.report();
+        let view = inner.view.borrow().clone();
+        let report = view.report();
         let margin = inner.gates.borrow().margin();
         let phase = phase(&report, margin);
         let connected = inner.parts.bus.is_connected();
@@ -59,12 +59,12 @@ impl Ring {
             uptime: inner.parts.clock.now().since(inner.started),
             plan_version: report.plan_version,
             members: report.members.iter().map(member_status).collect(),
-            partitions: partitions(&report, shown.replicas.as_deref(), inner.shape.partitions.ids()),
+            partitions: partitions(&report, view.replicas.as_deref(), inner.shape.partitions.ids()),
             moves: moves(&report),
             rules: report.rules,
             places_kept: report.places_kept.iter().map(reserved_assignments).collect(),
-            copied_bytes: shown.replicas.as_ref().map_or(0, |copies| copies.copied_bytes()),
-            difference_bytes: shown.replicas.as_ref().map_or(0, |copies| copies.difference_bytes()),
+            copied_bytes: view.replicas.as_ref().map_or(0, |manager| manager.copied_bytes()),
+            difference_bytes: view.replicas.as_ref().map_or(0, |manager| manager.difference_bytes()),
             lease_margin: margin,
             suspended,
             not_ready: not_ready(&report, phase, suspended, connected),
@@ -73,10 +73,10 @@ impl Ring {
 }
 
 /// A suspended node can serve only if some partition has a follower, however much time remains.
-fn suspended(report: &Report, left: Duration) -> Suspended {
-    let has_followers = report.copies.iter().any(|copies| copies.in_sync.len() > 1);
-    let left = if has_followers && report.joined && !report.draining { left } else { Duration::ZERO };
-    Suspended { serves_with_copies: !left.is_zero(), remaining_seconds: tenths(left) }
+fn suspended(report: &Report, remaining: Duration) -> Suspended {
+    let has_followers = report.copies.iter().any(|set| set.in_sync.len() > 1);
+    let remaining = if has_followers && report.joined && !report.draining { remaining } else { Duration::ZERO };
+    Suspended { serves_with_copies: !remaining.is_zero(), remaining_seconds: tenths(remaining) }
 }
 
 /// Converts to seconds, rounded to a tenth.
@@ -131,15 +131,15 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
     }
 }
 
-fn reserved_assignments(report: &PlacesReport) -> PlacesKept {
+fn reserved_assignments(report: &PlacesReport) -> ReservationStatus {
     // Rounded to milliseconds.
     let remaining_seconds = (report.remaining.as_secs_f64() * 1000.0).round() / 1000.0;
-    PlacesKept { node: report.node.clone(), places: report.places, remaining_seconds }
+    ReservationStatus { node: report.node.clone(), places: report.places, remaining_seconds }
 }
 
 fn partitions(
     report: &Report,
-    copies: Option<&ReplicaManager>,
+    manager: Option<&ReplicaManager>,
     ids: impl Iterator<Item = PartitionId>,
 ) -> Vec<PartitionStatus> {
     let unknown = (None, Epoch::ZERO, Standing::Unowned);
@@ -154,20 +154,20 @@ fn partitions(
             Standing::Moving => PartitionState::Moving,
             Standing::Orphaned => PartitionState::Orphaned,
         };
-        let copied = report.copies.get(partition.index()).unwrap_or(&none);
+        let set = report.copies.get(partition.index()).unwrap_or(&none);
         PartitionStatus {
             partition,
             owner,
             epoch,
             state,
-            replicas: copied.in_sync.clone(),
-            learners: copied
+            replicas: set.in_sync.clone(),
+            learners: set
                 .learners
                 .iter()
-                .map(|(node, caught_up)| learner_status(partition, node, *caught_up, copies))
+                .map(|(node, caught_up)| learner_status(partition, node, *caught_up, manager))
                 .collect(),
-            short_of_memory: short_of_memory(partition, copies),
-            under_replicated: copied.live < report.copies_wanted,
+            short_of_memory: short_of_memory(partition, manager),
+            under_replicated: set.live < report.copies_wanted,
             waits: waits.get(&partition).map(|report| waits_status(report)),
         }
     };
@@ -185,26 +185,26 @@ fn learner_status(
     partition: PartitionId,
     node: &NodeName,
     caught_up: bool,
-    copies: Option<&ReplicaManager>,
+    manager: Option<&ReplicaManager>,
 ) -> LearnerStatus {
-    let copied = copies.and_then(|copies| copies.full_sync_progress(partition, node));
+    let progress = manager.and_then(|manager| manager.full_sync_progress(partition, node));
     LearnerStatus {
         node: node.clone(),
         caught_up,
-        copied_bytes: copied.map_or(0, |copied| copied.bytes),
-        total_bytes: copied.and_then(FullSyncProgress::total_bytes),
-        bytes_per_second: copied.and_then(FullSyncProgress::bytes_per_second),
-        remaining_seconds: copied.and_then(FullSyncProgress::remaining).map(|left| left.as_secs_f64()),
+        copied_bytes: progress.map_or(0, |progress| progress.bytes),
+        total_bytes: progress.and_then(FullSyncProgress::total_bytes),
+        bytes_per_second: progress.and_then(FullSyncProgress::bytes_per_second),
+        remaining_seconds: progress.and_then(FullSyncProgress::remaining).map(|remaining| remaining.as_secs_f64()),
     }
 }
 
-fn short_of_memory(partition: PartitionId, copies: Option<&ReplicaManager>) -> Vec<ShortOfMemory> {
-    let short = copies.map(|copies| copies.memory_shortages(partition)).unwrap_or_default();
-    let status = |(node, copied): (NodeName, FullSyncProgress)| {
-        let MemoryShortage { evicted, bound_bytes } = copied.shortage?;
-        Some(ShortOfMemory { node, evicted, wanted_bytes: copied.estimate().unwrap_or(copied.bytes), bound_bytes })
+fn short_of_memory(partition: PartitionId, manager: Option<&ReplicaManager>) -> Vec<ShortOfMemory> {
+    let shortages = manager.map(|manager| manager.memory_shortages(partition)).unwrap_or_default();
+    let status = |(node, progress): (NodeName, FullSyncProgress)| {
+        let MemoryShortage { evicted, bound_bytes } = progress.shortage?;
+        Some(ShortOfMemory { node, evicted, wanted_bytes: progress.estimate().unwrap_or(progress.bytes), bound_bytes })
     };
-    short.into_iter().filter_map(status).collect()
+    shortages.into_iter().filter_map(status).collect()
 }
 
 fn moves(report: &Report) -> Vec<MoveStatus> {

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::queries::{Queries, QueryContext};
 use crate::journal::{Journal, JournalPage, JournalQuery};
-use crate::node::base::{CreatedWith, LeaveSignal, NodeParts, RingShape, log_panic};
+use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, log_panic};
 use crate::node::driver::{NodeCommand, NodeError, NodePersistence, NodeRunner};
 use crate::node::events::EventSender;
 use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_sync_lookup, initial_config, meta};
@@ -50,7 +50,7 @@ pub(super) struct RingInner {
     pub(super) shape: RingShape,
     pub(super) router: Arc<Router>,
     pub(super) events: EventSender,
-    pub(super) shown: watch::Receiver<IncarnationView>,
+    pub(super) view: watch::Receiver<IncarnationView>,
     pub(super) gates: watch::Receiver<Arc<Gate>>,
     commands: watch::Sender<NodeCommand>,
     ended: watch::Receiver<NodeExit>,
@@ -77,13 +77,13 @@ impl Ring {
         Self::start_with_checkpoints(parts, None).await
     }
 
-    /// Like `start`, with a write-ahead log and checkpoints every `keep_every`, if set.
+    /// Like `start`, with a write-ahead log and checkpoints every `checkpoint_interval`, if set.
     pub(crate) async fn start_with_checkpoints(
         parts: NodeParts,
-        keep_every: Option<Duration>,
+        checkpoint_interval: Option<Duration>,
     ) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
-        let (file, keep_trouble) = (RingFile::read(&parts), PersistenceAlert::default());
+        let (file, persistence_alert) = (RingFile::read(&parts), PersistenceAlert::default());
         let agreed = meta::agree_first(&parts, file.as_ref()).await?;
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
@@ -97,8 +97,8 @@ impl Ring {
             partitions: shape.partitions,
         }));
         let events = EventSender::new(parts.node.clone());
-        let (shown_sender, shown) = watch::channel(IncarnationView::default());
-        router.set_in_sync_lookup(in_sync_lookup(shown.clone()));
+        let (view_sender, view) = watch::channel(IncarnationView::default());
+        router.set_in_sync_lookup(in_sync_lookup(view.clone()));
         let (gate_sender, gates) = watch::channel(Gate::closed(Arc::clone(&clock)));
         let (commands, command_receiver) = watch::channel(NodeCommand::Run);
         let (ended_sender, ended) = watch::channel(None);
@@ -110,13 +110,13 @@ impl Ring {
             parts: Arc::clone(&parts),
             router: Arc::clone(&router),
             events: events.clone(),
-            shown: shown_sender,
+            view: view_sender,
             gates: gate_sender,
             commands: command_receiver,
             queries: queries.clone(),
             leave: LeaveSignal::default(),
             retained: RetainedCell::default(),
-            persistence: NodePersistence::new(Arc::clone(&parts), keep_every, keep_trouble.clone()),
+            persistence: NodePersistence::new(Arc::clone(&parts), checkpoint_interval, persistence_alert.clone()),
         };
         let started = clock.now();
         let loop_ended = parts.process.spawn_main(runner.run(agreed, file));
@@ -130,21 +130,21 @@ impl Ring {
             };
             ended_sender.send_replace(Some(result));
         });
-        if parts.created_with != CreatedWith::default() {
-            parts.process.spawn(initial_config::compare(Arc::clone(&parts), shown.clone()));
+        if parts.created_with != InitialRingSettings::default() {
+            parts.process.spawn(initial_config::compare(Arc::clone(&parts), view.clone()));
         }
         let inner = RingInner {
             parts,
             shape,
             router,
             events,
-            shown,
+            view,
             gates,
             commands,
             ended,
             started,
             journal: OnceLock::new(),
-            persistence_alert: keep_trouble,
+            persistence_alert,
             queries,
         };
         let ring = Self { inner: Arc::new(inner) };
@@ -159,12 +159,12 @@ impl Ring {
     ///
     /// [`NodeError`] if the node ended first, for example because its name is in use.
     pub async fn ready(&self) -> Result<(), NodeError> {
-        let mut turns = self.inner.shown.clone();
+        let mut view = self.inner.view.clone();
         loop {
-            turns.mark_unchanged();
+            view.mark_unchanged();
             // Check `has_joined` first, because building a status is expensive.
-            let driven = self.shared_machine();
-            let joined = driven.is_some_and(|driven| driven.machine().has_joined());
+            let machine = self.shared_machine();
+            let joined = machine.is_some_and(|machine| machine.lock().has_joined());
             if joined && self.status().not_ready.is_none() {
                 return Ok(());
             }
@@ -174,7 +174,7 @@ impl Ring {
                     return ended.and_then(|()| Err(NodeError::GaveUp("the node has left the ring".to_owned())));
                 }
                 // The session loop publishes several times a second, until the node ends.
-                _ = turns.changed() => {}
+                _ = view.changed() => {}
             }
         }
     }
@@ -237,8 +237,15 @@ impl Ring {
 
     /// The node's current or last incarnation, or `None` before its first lease. A supervisor can use it to end the
     /// lease after the process dies: see [`end_lease`](crate::coord::end_lease).
+    pub fn node_id(&self) -> Option<NodeId> {
+        self.inner.view.borrow().machine.as_ref()?.lock().id()
+    }
+
+    /// The former name of [`Ring::node_id`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `node_id`")]
     pub fn life(&self) -> Option<NodeId> {
-        self.inner.shown.borrow().machine.as_ref()?.machine().id()
+        self.node_id()
     }
 
     /// The node's core NATS connection.
@@ -294,17 +301,17 @@ impl Ring {
         if !self.inner.shape.partitions.contains(partition) {
             return Vec::new();
         }
-        let driven = self.shared_machine();
-        driven.map(|driven| driven.machine().copies_report(partition).in_sync).unwrap_or_default()
+        let machine = self.shared_machine();
+        machine.map(|machine| machine.lock().copies_report(partition).in_sync).unwrap_or_default()
     }
 
     /// The partitions that other nodes own and of which this node has an in-sync replica, as far as it knows.
     pub fn copies_held(&self) -> Vec<PartitionId> {
-        let driven = self.shared_machine();
-        let Some(driven) = driven else { return Vec::new() };
+        let machine = self.shared_machine();
+        let Some(machine) = machine else { return Vec::new() };
         let is_follower = |partition: &PartitionId| {
             // The owner comes first.
-            driven.machine().copies_report(*partition).in_sync.iter().skip(1).any(|node| node == self.name())
+            machine.lock().copies_report(*partition).in_sync.iter().skip(1).any(|node| node == self.name())
         };
         self.inner.shape.partitions.ids().filter(is_follower).collect()
     }
@@ -348,23 +355,23 @@ impl Ring {
     /// Whether a request from this node to itself over NATS completes in time. This is the only quick way to detect a
     /// half-open connection, which gives neither responses nor errors.
     pub async fn reaches_itself(&self, within: Duration) -> bool {
-        let driven = self.shared_machine();
-        let Some(me) = driven.and_then(|driven| driven.machine().id()) else { return false };
+        let machine = self.shared_machine();
+        let Some(me) = machine.and_then(|machine| machine.lock().id()) else { return false };
         let parts = &self.inner.parts;
         let subject = Intent::Status.at(&subject::node(&parts.ring, &me));
         parts.bus.request(&subject, Vec::new(), Bytes::new(), within).await.is_ok()
     }
 
-    /// The records that this node would now remove from the ring's bucket if retention were `kept`.
+    /// The records that this node would now remove from the ring's bucket with the given retention.
     #[cfg(feature = "testing")]
-    pub(crate) fn take_stale(&self, kept: Duration) -> Vec<crate::ring::StaleRecords> {
-        let driven = self.shared_machine();
-        driven.map(|driven| driven.machine().take_stale(kept)).unwrap_or_default()
+    pub(crate) fn take_stale(&self, retention: Duration) -> Vec<crate::ring::StaleRecords> {
+        let machine = self.shared_machine();
+        machine.map(|machine| machine.lock().take_stale(retention)).unwrap_or_default()
     }
 
     /// The state machine of the current or last incarnation.
     pub(super) fn shared_machine(&self) -> Option<SharedMachine> {
-        self.inner.shown.borrow().machine.clone()
+        self.inner.view.borrow().machine.clone()
     }
 
     /// Resolves when the node has ended. Does not keep the node alive.

@@ -80,13 +80,13 @@ impl Hooks {
     pub(in crate::node) async fn own(
         &self,
         grants: Vec<Grant>,
-        handed: Vec<(PartitionId, TransferredState)>,
+        transferred: Vec<(PartitionId, TransferredState)>,
         clock: &dyn Clock,
     ) -> Result<(), String> {
-        for (partition, TransferredState { chunks, made }) in handed {
+        for (partition, TransferredState { chunks, created_at }) in transferred {
             if let Some(grant) = grants.iter().find(|grant| grant.partition == partition) {
-                let made = if guard::holds(Guard::TransferAge) { made } else { clock.now() };
-                let restored = run_hook(self.service.restore(grant, chunks, clock.now().since(made))).await;
+                let created_at = if guard::holds(Guard::TransferAge) { created_at } else { clock.now() };
+                let restored = run_hook(self.service.restore(grant, chunks, clock.now().since(created_at))).await;
                 restored.map_err(|reason| format!("{RESTORE_FAILED}{reason}"))?;
             }
         }

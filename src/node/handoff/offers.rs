@@ -32,7 +32,7 @@ pub(in crate::node) struct TransferredState {
     /// In order.
     pub(in crate::node) chunks: Vec<Bytes>,
     /// When the last chunk was created, on this node's clock.
-    pub(in crate::node) made: Time,
+    pub(in crate::node) created_at: Time,
 }
 
 #[derive(Debug, Default)]

@@ -93,8 +93,8 @@ impl Staging {
             return Err(format!("only {count} of {} chunks of partition {} have arrived", head.chunks, head.partition));
         }
         let chunks = streams.remove(&head.partition).map(|stream| stream.chunks).unwrap_or_default();
-        let made = chunks.values().next_back().map_or(by_offer, |last| last.arrived.min(by_offer));
-        Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), made })
+        let created_at = chunks.values().next_back().map_or(by_offer, |last| last.arrived.min(by_offer));
+        Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), created_at })
     }
 }
 
@@ -165,8 +165,8 @@ mod tests {
             clock.advance(millis(offer_took_ms));
             // A retry after a lost acknowledgement.
             staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
-            let handed = staging.take_complete(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();
-            assert_eq!(clock.now().since(handed.made), millis(expected_ms));
+            let transferred = staging.take_complete(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();
+            assert_eq!(clock.now().since(transferred.created_at), millis(expected_ms));
         }
     }
 }

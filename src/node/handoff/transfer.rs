@@ -40,7 +40,7 @@ pub(in crate::node) struct TransferSummary {
     /// Total payload size.
     pub(in crate::node) bytes: u64,
     /// When the last chunk was created.
-    pub(in crate::node) made: Time,
+    pub(in crate::node) created_at: Time,
 }
 
 /// Streams the partition's state to the node at `subject`.
@@ -58,22 +58,22 @@ pub(in crate::node) async fn send(
     let subject = Intent::Chunk.at(subject);
     let chunks = chunks.map_err(|error| format!("{SNAPSHOT_FAILED}{error}")).boxed();
     let numbered = chunks.zip(futures::stream::iter(0u32..));
-    let made = AtomicU64::new(clock.now().as_nanos());
-    let numbered = numbered.inspect(|_| made.store(clock.now().as_nanos(), Ordering::Relaxed));
+    let created_at = AtomicU64::new(clock.now().as_nanos());
+    let numbered = numbered.inspect(|_| created_at.store(clock.now().as_nanos(), Ordering::Relaxed));
     let acknowledged =
-        numbered.map(|(chunk, sequence)| acknowledge(bus, &subject, ChunkHead { sequence, ..head }, chunk));
+        numbered.map(|(chunk, sequence)| send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk));
     let sizes: Vec<u64> = acknowledged.buffered(WINDOW).try_collect().await?;
     let count = u32::try_from(sizes.len()).map_err(|_| "too many chunks".to_owned())?;
     Ok(TransferSummary {
         stream,
         chunks: count,
         bytes: sizes.iter().sum(),
-        made: Time::from_nanos(made.load(Ordering::Relaxed)),
+        created_at: Time::from_nanos(created_at.load(Ordering::Relaxed)),
     })
 }
 
 /// Sends one chunk, and returns its size once it is acknowledged.
-async fn acknowledge(
+async fn send_acknowledged(
     bus: &dyn Bus,
     subject: &str,
     head: ChunkHead,

@@ -220,7 +220,7 @@ impl Ingress {
             Err(error) => return self.log_undecodable(&error),
         };
         let begins = matches!(request, Ask::CopyBegin { .. });
-        let response = self.copies.handle_request(partition, request);
+        let response = self.replica_manager.handle_request(partition, request);
         if begins && response.response == Told::Accepted {
             let _ = self.inputs.send(Input::CopyBegun { partition }).await;
         }
@@ -243,11 +243,12 @@ impl Ingress {
     async fn offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
-        let checked = checked.and_then(|(head, _)| self.staging.take_complete(&head).map(|handed| (head, handed)));
+        let checked =
+            checked.and_then(|(head, _)| self.staging.take_complete(&head).map(|transferred| (head, transferred)));
         match checked {
-            Ok((head, handed)) => {
+            Ok((head, transferred)) => {
                 let OfferHead { partition, epoch, revision, from, .. } = head;
-                let op: OpId = self.offers.add(PendingOffer { reply, partition, epoch, state: Some(handed) });
+                let op: OpId = self.offers.add(PendingOffer { reply, partition, epoch, state: Some(transferred) });
                 let offer = Offer { partition, epoch, revision, from, replicas: Vec::new() };
                 let _ = self.inputs.send(Input::Offered { op, offer }).await;
             }
@@ -262,7 +263,7 @@ impl Ingress {
     async fn handoff(&self, message: Message) {
         let Some(reply) = message.reply else { return };
         let checked = open::<HandoffHeader>(&message.payload).map_err(|error| error.to_string());
-        let checked = checked.and_then(|(head, _)| match self.copies.is_at(head.partition, head.tail) {
+        let checked = checked.and_then(|(head, _)| match self.replica_manager.is_at(head.partition, head.tail) {
             true => Ok(head),
             false => Err(format!("the target's replica is not at version {}", head.tail)),
         });

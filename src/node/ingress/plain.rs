@@ -88,33 +88,34 @@ impl Ingress {
         let from = self.table.reads_from();
         let route = self.table.route(job.partition).filter(|route| route.owner != self.me && from != ReadFrom::Owner);
         if let (Some(route), Answer::Plain(client)) = (route, &job.answer) {
-            let reads = Arc::clone(&self.plain_reads);
-            let through = self.queries.read_through(&job.request);
-            if let Some(through) = through
-                && let Ok(permit) = Arc::clone(&reads.near_cache_permits).try_acquire_owned()
+            let failover = Arc::clone(&self.read_failover);
+            let cached_read = self.queries.read_through(&job.request);
+            if let Some(cached_read) = cached_read
+                && let Ok(permit) = Arc::clone(&failover.near_cache_permits).try_acquire_owned()
             {
                 let (bus, client) = (Arc::clone(&self.bus), client.clone());
                 return self.tasks.spawn(async move {
-                    respond_to_read(&*bus, client, through.await).await;
+                    respond_to_read(&*bus, client, cached_read.await).await;
                     drop(permit);
                 });
             }
 
             if (matches!(from, ReadFrom::Nearest | ReadFrom::Any) || self.queries.is_for_nearest(&job.request))
-                && let Some((reply, age)) = reads.router.read_local_replica(job.partition, &job.request, job.deadline)
+                && let Some((reply, age)) =
+                    failover.router.read_local_replica(job.partition, &job.request, job.deadline)
             {
                 return respond_to_read(&*self.bus, client.clone(), Ok((reply.payload, Some(age)))).await;
             }
-            match reads.route_read(&route.owner, &job, client) {
+            match failover.route_read(&route.owner, &job, client) {
                 ReadRouting::Forward => {}
                 ReadRouting::ForwardAndProbe => {
                     let server = Arc::clone(&self.server);
-                    self.tasks.spawn(async move { reads.probe_owner(route, server).await });
+                    self.tasks.spawn(async move { failover.probe_owner(route, server).await });
                 }
                 ReadRouting::ReadReplicas(read) => {
                     let server = Arc::clone(&self.server);
                     return self.tasks.spawn(async move {
-                        if !reads.read_replicas(&read).await {
+                        if !failover.read_replicas(&read).await {
                             // No replica responded, so wait for the next owner like any other request.
                             server.dispatch(job).await;
                         }
@@ -160,12 +161,12 @@ impl Ingress {
         let Some(reply) = message.reply.clone() else { return };
 
         if subject::is_plain(&message.subject)
-            && let Some(later) = self.queries.answer_later(query, &message)
+            && let Some(response) = self.queries.answer_later(query, &message)
         {
             let span = ingress_span(query, &message);
-            let later = with_trace_context(span.carried(), later)
+            let response = with_trace_context(span.carried(), response)
                 .map(move |result| result.inspect_err(|error| span.fail(&error.code)));
-            return self.respond_async(reply, later.boxed()).await;
+            return self.respond_async(reply, response.boxed()).await;
         }
         let payload = match key {
             Some(key) => serde_json::json!({ "key": key }).to_string().into(),
@@ -179,7 +180,7 @@ impl Ingress {
     }
 
     /// Responds from a separate task when the query completes. Concurrency is limited because responses may be large.
-    async fn respond_async(&self, reply: String, later: LaterAnswer) {
+    async fn respond_async(&self, reply: String, response: LaterAnswer) {
         let Ok(permit) = Arc::clone(&self.query_permits).try_acquire_owned() else {
             let reason = format!("the node is already handling its limit of {MAX_ASYNC_QUERIES} requests of this kind");
             return self.respond(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
@@ -188,8 +189,8 @@ impl Ingress {
         self.tasks.spawn(async move {
             let message = "outcome unknown: the request timed out and may have been partly executed; check its effect \
                            before retrying";
-            let late = || Err(ServiceError::new(ErrorCode::Unknown, message));
-            let result = tokio::time::timeout(MAX_TIMEOUT, later).await.unwrap_or_else(|_| late());
+            let timed_out = || Err(ServiceError::new(ErrorCode::Unknown, message));
+            let result = tokio::time::timeout(MAX_TIMEOUT, response).await.unwrap_or_else(|_| timed_out());
             let _ = bus.answer(plain_message(reply, result.map_err(Refusal::Service))).await;
             drop(permit);
         });
@@ -247,7 +248,7 @@ fn client_timeout(message: &Message) -> Result<Duration, ServiceError> {
             "header \"{TIMEOUT_HEADER}\": expected a number of milliseconds, got '{given}'"
         ))
     };
-    text.trim().parse().map(Duration::from_millis).map(|asked| asked.min(MAX_TIMEOUT)).map_err(invalid)
+    text.trim().parse().map(Duration::from_millis).map(|requested| requested.min(MAX_TIMEOUT)).map_err(invalid)
 }
 
 /// The request ID, if the client supplied one.

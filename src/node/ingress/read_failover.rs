@@ -53,7 +53,7 @@ struct OwnerProbeState {
     down_until: Time,
 }
 
-pub(in crate::node) struct PlainReads {
+pub(in crate::node) struct ReadFailover {
     pub(super) router: Arc<Router>,
     bus: Arc<dyn Bus>,
     clock: Arc<dyn Clock>,
@@ -71,16 +71,16 @@ pub(super) enum ReadRouting {
     ReadReplicas(Box<ForwardedRead>),
 }
 
-impl PlainReads {
+impl ReadFailover {
     pub(in crate::node) fn new(router: Arc<Router>, bus: Arc<dyn Bus>, clock: Arc<dyn Clock>) -> Arc<Self> {
-        let through = Arc::new(Semaphore::new(MAX_NEAR_CACHE_READS));
+        let near_cache_permits = Arc::new(Semaphore::new(MAX_NEAR_CACHE_READS));
         Arc::new(Self {
             router,
             bus,
             clock,
             owners: Mutex::default(),
             replica_permits: Semaphore::new(MAX_REPLICA_READS),
-            near_cache_permits: through,
+            near_cache_permits,
         })
     }
 
@@ -114,18 +114,18 @@ impl PlainReads {
             if self.is_alive(&route).await {
                 continue;
             }
-            let gone_until = self.clock.now() + PRESUMED_DOWN_FOR;
+            let down_until = self.clock.now() + PRESUMED_DOWN_FOR;
             if let Some(owner) = self.owners().get_mut(&route.owner) {
-                owner.down_until = gone_until;
+                owner.down_until = down_until;
             }
             futures::future::join_all(forwarded.into_iter().map(|read| self.fail_over(read, &route, &server))).await;
         }
     }
 
     /// Retries a read whose owner is down. Prefers a new owner, if there is one, to avoid a needlessly stale response.
-    async fn fail_over(&self, read: ForwardedRead, gone: &Route, server: &Arc<Server>) {
+    async fn fail_over(&self, read: ForwardedRead, failed: &Route, server: &Arc<Server>) {
         let owner = self.router.table().route(read.partition).map(|route| route.owner);
-        if owner.is_none_or(|owner| owner == gone.owner) && self.read_replicas(&read).await {
+        if owner.is_none_or(|owner| owner == failed.owner) && self.read_replicas(&read).await {
             return;
         }
         let ForwardedRead { partition, request, deadline, client } = read;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::read_failover::PlainReads;
+use super::read_failover::ReadFailover;
 use crate::node::base::{LaterAnswer, LeaveSignal, Status, Supervisor};
 use crate::node::handoff::{Offers, Staging};
 use crate::node::replication::{ReplicaManager, ReplicaReads};
@@ -52,10 +52,10 @@ pub(in crate::node) struct Ingress {
     pub(in crate::node) partitions: PartitionCount,
     /// Incoming state transfers.
     pub(in crate::node) staging: Arc<Staging>,
-    pub(in crate::node) copies: Arc<ReplicaManager>,
+    pub(in crate::node) replica_manager: Arc<ReplicaManager>,
     /// Serves reads from local replicas.
     pub(in crate::node) reads: Arc<ReplicaReads>,
-    pub(in crate::node) plain_reads: Arc<PlainReads>,
+    pub(in crate::node) read_failover: Arc<ReadFailover>,
     /// Inputs to the ring state machine.
     pub(in crate::node) inputs: mpsc::Sender<Input>,
     /// Handoff offers awaiting a response.

@@ -35,10 +35,10 @@ const PARTITION_GRACE: Duration = Duration::from_secs(2);
 const SUBSCRIBE_RETRY: Duration = Duration::from_millis(200);
 
 /// The node's queue group subscriptions.
-pub(in crate::node) struct Readers {
+pub(in crate::node) struct Subscriptions {
     ingress: Arc<Ingress>,
-    plain: Mutex<Vec<ReaderHandle>>,
-    partitions: Mutex<BTreeMap<PartitionId, ReaderHandle>>,
+    plain: Mutex<Vec<UnsubscribeSignal>>,
+    partitions: Mutex<BTreeMap<PartitionId, UnsubscribeSignal>>,
     /// Number of active subscriptions per subject, including those that are ending.
     open: Mutex<BTreeMap<String, usize>>,
     tracker: TaskTracker,
@@ -48,20 +48,20 @@ pub(in crate::node) struct Readers {
 
 /// Counts a subscription until its reader ends.
 struct SubscriptionGuard {
-    readers: Arc<Readers>,
+    subscriptions: Arc<Subscriptions>,
     subject: String,
 }
 
 impl SubscriptionGuard {
-    fn new(readers: &Arc<Readers>, subject: &str) -> Self {
-        *locked(&readers.open).entry(subject.to_owned()).or_default() += 1;
-        Self { readers: Arc::clone(readers), subject: subject.to_owned() }
+    fn new(subscriptions: &Arc<Subscriptions>, subject: &str) -> Self {
+        *locked(&subscriptions.open).entry(subject.to_owned()).or_default() += 1;
+        Self { subscriptions: Arc::clone(subscriptions), subject: subject.to_owned() }
     }
 }
 
 impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        let mut open = locked(&self.readers.open);
+        let mut open = locked(&self.subscriptions.open);
         if let Some(count) = open.get_mut(&self.subject) {
             *count -= 1;
             if *count == 0 {
@@ -75,10 +75,10 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Readers {
-    pub(in crate::node) fn new(entrance: Arc<Ingress>, process: Process) -> Arc<Self> {
+impl Subscriptions {
+    pub(in crate::node) fn new(ingress: Arc<Ingress>, process: Process) -> Arc<Self> {
         Arc::new(Self {
-            ingress: entrance,
+            ingress,
             plain: Mutex::default(),
             partitions: Mutex::default(),
             open: Mutex::default(),
@@ -91,15 +91,15 @@ impl Readers {
     /// Subscribes to the ring's plain subjects: one per service operation, one per query, and one for all requests with
     /// the key in the subject.
     pub(in crate::node) fn open_plain(self: &Arc<Self>, ring: &RingName) {
-        let entrance = &self.ingress;
-        let operations = entrance.operations.iter().chain(&entrance.query_names);
+        let ingress = &self.ingress;
+        let operations = ingress.operations.iter().chain(&ingress.query_names);
         let entries = operations.map(|operation| subject::entry(ring, operation));
         for subject in entries.chain([subject::keyed(ring)]) {
-            let reader = ReaderHandle::default();
-            locked(&self.plain).push(reader.clone());
-            let (readers, counted) = (Arc::clone(self), SubscriptionGuard::new(self, &subject));
+            let signal = UnsubscribeSignal::default();
+            locked(&self.plain).push(signal.clone());
+            let (subscriptions, counted) = (Arc::clone(self), SubscriptionGuard::new(self, &subject));
             self.spawn(async move {
-                while let Err(error) = readers.read(&subject, reader.clone()).await {
+                while let Err(error) = subscriptions.read(&subject, signal.clone()).await {
                     tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
                     tokio::time::sleep(SUBSCRIBE_RETRY).await;
                 }
@@ -116,9 +116,9 @@ impl Readers {
         });
     }
 
-    async fn read(&self, subject: &str, reader: ReaderHandle) -> Result<(), BusError> {
+    async fn read(&self, subject: &str, signal: UnsubscribeSignal) -> Result<(), BusError> {
         let messages = self.ingress.bus.listen(subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await?;
-        read_plain(Arc::clone(&self.ingress), messages, reader).await;
+        read_plain(Arc::clone(&self.ingress), messages, signal).await;
         Ok(())
     }
 
@@ -129,21 +129,21 @@ impl Readers {
         ring: &RingName,
         partition: PartitionId,
     ) -> Result<(), BusError> {
-        let reader = ReaderHandle::default();
+        let signal = UnsubscribeSignal::default();
         {
             let mut partitions = locked(&self.partitions);
             if partitions.contains_key(&partition) {
                 return Ok(());
             }
-            partitions.insert(partition, reader.clone());
+            partitions.insert(partition, signal.clone());
         }
         let subject = subject::partition(ring, partition);
         match self.ingress.bus.listen(&subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await {
             Ok(messages) => {
-                let entrance = Arc::clone(&self.ingress);
+                let ingress = Arc::clone(&self.ingress);
                 let counted = SubscriptionGuard::new(self, &subject);
                 self.spawn(async move {
-                    read_plain(entrance, messages, reader).await;
+                    read_plain(ingress, messages, signal).await;
                     drop(counted);
                 });
                 Ok(())
@@ -158,19 +158,19 @@ impl Readers {
     /// Unsubscribes from a partition's subject. Messages are still read and forwarded until the subscription ends.
     /// After a grace period for the new owner's subscription to propagate, no-ops ensure that it does end.
     pub(in crate::node) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
-        let Some(reader) = locked(&self.partitions).remove(&partition) else { return };
-        reader.unsubscribe();
-        let (readers, subject) = (Arc::clone(self), subject::partition(ring, partition));
+        let Some(signal) = locked(&self.partitions).remove(&partition) else { return };
+        signal.unsubscribe();
+        let (subscriptions, subject) = (Arc::clone(self), subject::partition(ring, partition));
         self.spawn(async move {
             tokio::time::sleep(PARTITION_GRACE).await;
             let mut pause = NOP_PAUSE;
             // If this node has resubscribed, the newer subscription takes a share of the no-ops.
             for _ in 0..NOP_ROUNDS_MAX {
-                let mine = usize::from(locked(&readers.partitions).contains_key(&partition));
-                if locked(&readers.open).get(&subject).is_none_or(|count| *count <= mine) {
+                let current = usize::from(locked(&subscriptions.partitions).contains_key(&partition));
+                if locked(&subscriptions.open).get(&subject).is_none_or(|count| *count <= current) {
                     return;
                 }
-                readers.send_nop_round(std::slice::from_ref(&subject), &mut pause).await;
+                subscriptions.send_nop_round(std::slice::from_ref(&subject), &mut pause).await;
             }
         });
     }
@@ -187,9 +187,9 @@ impl Readers {
 
     /// Ends all subscriptions, sending no-ops to speed that up.
     pub(in crate::node) async fn unsubscribe_all(&self) {
-        locked(&self.plain).drain(..).for_each(|reader| reader.unsubscribe());
-        std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|reader| reader.unsubscribe());
-        let counting = async {
+        locked(&self.plain).drain(..).for_each(|signal| signal.unsubscribe());
+        std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|signal| signal.unsubscribe());
+        let ending = async {
             let mut pause = NOP_PAUSE;
             // Busy subscriptions may end without no-ops.
             tokio::time::sleep(pause).await;
@@ -201,7 +201,7 @@ impl Readers {
                 self.send_nop_round(&subjects, &mut pause).await;
             }
         };
-        if tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, counting).await.is_err() {
+        if tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, ending).await.is_err() {
             tracing::warn!("timed out while unsubscribing; requests in flight may be lost");
         }
     }
@@ -215,9 +215,9 @@ impl Readers {
 }
 
 /// Reads a plain subject until it ends.
-async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, reader: ReaderHandle) {
+async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, signal: UnsubscribeSignal) {
     let mut arrival_rate = ArrivalRate::new(ingress.clock.now());
-    let mut unsubscribe = pin!(reader.unsubscribe_requested());
+    let mut unsubscribe = pin!(signal.unsubscribe_requested());
     loop {
         tokio::select! {
             biased;
@@ -226,7 +226,7 @@ async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, reader: R
                     return;
                 }
                 messages.let_go(arrival_rate.in_flight_at_most());
-                unsubscribe.set(reader.unsubscribe_requested());
+                unsubscribe.set(signal.unsubscribe_requested());
             }
             message = messages.next() => match message {
                 Some(message) => {
@@ -252,11 +252,11 @@ async fn send_nops(bus: &dyn Bus, subject: &str, count: u64) {
 
 /// Handle that tells a subscription's reader to unsubscribe.
 #[derive(Clone, Debug, Default)]
-struct ReaderHandle {
+struct UnsubscribeSignal {
     unsubscribe: Arc<Notify>,
 }
 
-impl ReaderHandle {
+impl UnsubscribeSignal {
     /// Ends the subscription once more messages have arrived than could be in flight, so that none is lost.
     fn unsubscribe(&self) {
         self.unsubscribe.notify_one();
@@ -272,7 +272,7 @@ impl ReaderHandle {
 struct ArrivalRate {
     since: Time,
     counted: u64,
-    before: u64,
+    previous: u64,
 }
 
 impl ArrivalRate {
@@ -283,17 +283,17 @@ impl ArrivalRate {
     const AT_LEAST: u64 = 128;
 
     fn new(now: Time) -> Self {
-        Self { since: now, counted: 0, before: 0 }
+        Self { since: now, counted: 0, previous: 0 }
     }
 
     fn count(&mut self, now: Time) {
         if now.since(self.since) >= Self::WINDOW {
-            (self.since, self.before, self.counted) = (now, self.counted, 0);
+            (self.since, self.previous, self.counted) = (now, self.counted, 0);
         }
         self.counted += 1;
     }
 
     fn in_flight_at_most(&self) -> u64 {
-        Self::AT_LEAST + self.before.max(self.counted) / 2
+        Self::AT_LEAST + self.previous.max(self.counted) / 2
     }
 }

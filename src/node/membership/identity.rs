@@ -55,7 +55,7 @@ impl RingIdentity {
 
     /// Announces the identity to every reachable node that uses this ring's name.
     pub(in crate::node) async fn announce(&self, bus: &dyn Bus, ring: &RingName) {
-        let (subject, headers, payload) = (subject::identity(ring), from_domain(bus), self.text());
+        let (subject, headers, payload) = (subject::identity(ring), domain_header(bus), self.text());
         // An unreachable ring does no harm yet, and its nodes announce themselves when they start.
         let _ = bus.publish(Message { subject, headers, payload, ..Message::default() }).await;
     }
@@ -94,7 +94,7 @@ impl RingIdentity {
     }
 }
 
-fn from_domain(bus: &dyn Bus) -> Headers {
+fn domain_header(bus: &dyn Bus) -> Headers {
     bus.domain().map(|domain| (DOMAIN.to_owned(), domain)).into_iter().collect()
 }
 
@@ -109,8 +109,8 @@ fn is_from_other_domain(bus: &dyn Bus, message: &Message) -> bool {
 /// that are subscribed but silent, because they may be paused and resume serving later.
 pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<RingShape> {
     let subject = subject::identity(ring);
-    for tried in 1..=TRIES.max(max_wait.as_millis().div_ceil(RESPONSE_TIMEOUT.as_millis())) {
-        let answer = bus.request(&subject, from_domain(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
+    for attempt in 1..=TRIES.max(max_wait.as_millis().div_ceil(RESPONSE_TIMEOUT.as_millis())) {
+        let answer = bus.request(&subject, domain_header(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
         match &answer {
             Ok(answer) => match Record::decode(&Key::Meta, &answer.payload) {
                 Ok(Record::Meta(Meta { nonce, generation, partitions, key_hash })) => {
@@ -122,7 +122,7 @@ pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) ->
             Err(RequestError::NoResponders(_)) => return None,
             Err(error) => tracing::debug!(%error, "no node of this ring responded"),
         }
-        if tried == TRIES {
+        if attempt == TRIES {
             if answer.is_ok() || !has_no_wildcard_subscribers(bus, &subject).await {
                 return None;
             }
@@ -137,6 +137,6 @@ pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) ->
 
 /// Detects wildcard subscribers such as `nats sub '>'` by probing a sibling subject that no node subscribes to.
 async fn has_no_wildcard_subscribers(bus: &dyn Bus, subject: &str) -> bool {
-    let beside = bus.request(&format!("{subject}-probe"), Headers::new(), Bytes::new(), RESPONSE_TIMEOUT).await;
-    matches!(beside, Err(RequestError::NoResponders(_)))
+    let probe = bus.request(&format!("{subject}-probe"), Headers::new(), Bytes::new(), RESPONSE_TIMEOUT).await;
+    matches!(probe, Err(RequestError::NoResponders(_)))
 }

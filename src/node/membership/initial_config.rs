@@ -9,10 +9,10 @@ use tokio::sync::watch;
 
 use super::view::IncarnationView;
 use crate::coord::{CasError, Key, Record, Revision, RingConfig};
-use crate::node::base::{CreatedWith, NodeParts};
+use crate::node::base::{InitialRingSettings, NodeParts};
 use crate::types::CopyRules;
 
-fn config_from(given: CreatedWith) -> RingConfig {
+fn config_from(given: InitialRingSettings) -> RingConfig {
     let mut config = RingConfig::default();
     config.replicas = given.replicas;
     config.consistency = given.consistency.unwrap_or_default();
@@ -29,7 +29,7 @@ fn config_from(given: CreatedWith) -> RingConfig {
 pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout: Duration) -> Result<(), CasError> {
     let config = match known {
         Some(known) => known,
-        None if parts.created_with == CreatedWith::default() => return Ok(()),
+        None if parts.created_with == InitialRingSettings::default() => return Ok(()),
         None => config_from(parts.created_with),
     };
     let value = Record::Config(Ok(config)).encode();
@@ -41,8 +41,8 @@ pub(super) async fn write(parts: &NodeParts, known: Option<RingConfig>, timeout:
 }
 
 /// Waits for the ring's settings, and warns about any that differ from this node's.
-pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut shown: watch::Receiver<IncarnationView>) {
-    let Ok(known) = shown.wait_for(|shown| shown.report().table_seen).await.map(|shown| shown.report().rules) else {
+pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Receiver<IncarnationView>) {
+    let Ok(known) = view.wait_for(|view| view.report().table_seen).await.map(|view| view.report().rules) else {
         return;
     };
     for Difference { what, ring, node } in differences(&parts.created_with, &known) {
@@ -62,7 +62,7 @@ struct Difference {
     node: String,
 }
 
-fn differences(given: &CreatedWith, known: &CopyRules) -> Vec<Difference> {
+fn differences(given: &InitialRingSettings, known: &CopyRules) -> Vec<Difference> {
     fn one<T: PartialEq + ToString>(what: &'static str, given: Option<T>, known: &T) -> Option<Difference> {
         let given = given.filter(|given| given != known)?;
         Some(Difference { what, ring: known.to_string(), node: given.to_string() })
@@ -86,14 +86,15 @@ mod tests {
     #[test]
     fn only_explicit_settings_that_differ_are_reported() {
         let known = CopyRules { consistency: Consistency::Quorum, ..CopyRules::default() };
-        assert_eq!(differences(&CreatedWith::default(), &known), []);
-        let given = CreatedWith {
+        assert_eq!(differences(&InitialRingSettings::default(), &known), []);
+        let given = InitialRingSettings {
             replicas: Some(Factor::new(2).unwrap()),
             consistency: Some(Consistency::Quorum),
             on_loss: Some(OnLoss::Wait),
         };
-        let told: Vec<_> = differences(&given, &known).into_iter().map(|one| (one.what, one.ring, one.node)).collect();
+        let reported: Vec<_> =
+            differences(&given, &known).into_iter().map(|one| (one.what, one.ring, one.node)).collect();
         let text = |text: &str| text.to_owned();
-        assert_eq!(told, [("replicas", text("3"), text("2")), ("on-loss", text("accept"), text("wait"))]);
+        assert_eq!(reported, [("replicas", text("3"), text("2")), ("on-loss", text("accept"), text("wait"))]);
     }
 }

@@ -151,9 +151,11 @@ async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Re
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
         return Ok(false);
     }
-    let Some(heard_at) = known.last_renewal else { return should_restore_from_files(parts, &known.shape, meta).await };
-    let away = parts.clock.now().since(heard_at);
-    if meta.nonce == known.shape.nonce || away < parts.timing.set_ends_after() {
+    let Some(last_renewal) = known.last_renewal else {
+        return should_restore_from_files(parts, &known.shape, meta).await;
+    };
+    let offline_for = parts.clock.now().since(last_renewal);
+    if meta.nonce == known.shape.nonce || offline_for < parts.timing.set_ends_after() {
         return Ok(true);
     }
     let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;

@@ -18,6 +18,6 @@ pub(super) use gc::GcSchedule;
 pub(super) use identity::RingIdentity;
 pub use meta::MetaError;
 pub(super) use meta::{AgreedMeta, KnownRing};
-pub(super) use publisher::LossPublisher;
+pub(super) use publisher::StatePublisher;
 pub(super) use view::{IncarnationView, SharedMachine, in_sync_lookup};
 pub(super) use watches::{WatchSlot, WatchTask};

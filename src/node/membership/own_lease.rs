@@ -48,8 +48,8 @@ pub(in crate::node) async fn look_up(
                 read_entry(entry).map(Input::LeaseChange)
             }
         }
-        gone => {
-            position.saw(gone.map_or(Revision::NONE, |marker| marker.revision));
+        missing => {
+            position.saw(missing.map_or(Revision::NONE, |marker| marker.revision));
             let check = tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, check_missing_lease(store, key, renewed, position));
             check.await.ok().flatten()
         }
@@ -81,7 +81,7 @@ async fn check_missing_lease(store: &dyn Store, key: &Key, renewed: &Record, pos
     let (Key::Lease(node), Record::Lease(lease)) = (key, renewed) else { return None };
     let scope = WatchScope::Leases(vec![node.clone()]);
     match store.watch_from(scope, position.clone()).await.ok()?.next().await? {
-        WatchItem::Snapshot(there) if there.is_empty() => {
+        WatchItem::Snapshot(leases) if leases.is_empty() => {
             tracing::warn!(%node, "this node's lease is missing from the ring's bucket; rejoining");
             let lease = Lease { state: LeaseState::Evicted, ..lease.clone() };
             // Must supersede every revision seen so far.

@@ -12,17 +12,17 @@ use crate::rpc::{Loss, RouteTable};
 use crate::types::{NodeName, Time};
 
 /// The first release that supports tags and invalidation.
-const THIS_RELEASE: (u32, u32) = (0, 2);
+const TAGS_RELEASE: (u32, u32) = (0, 2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polling state. The routing table may list losses from the previous incarnation, so the first poll always updates it.
 #[derive(Debug)]
-pub(in crate::node) struct LossPublisher {
+pub(in crate::node) struct StatePublisher {
     next: Time,
     table_has_losses: bool,
 }
 
-impl LossPublisher {
+impl StatePublisher {
     pub(in crate::node) fn from(now: Time) -> Self {
         Self { next: now, table_has_losses: true }
     }
@@ -32,20 +32,20 @@ impl LossPublisher {
         now: Time,
         machine: &SharedMachine,
         table: &RouteTable,
-        copies: Option<&ReplicaManager>,
+        replicas: Option<&ReplicaManager>,
     ) {
         if now < self.next {
             return;
         }
         self.next = now + POLL_INTERVAL;
         let (waiting, outdated, (default_ttl, is_sliding), consistency) = {
-            let machine = machine.machine();
-            copies.inspect(|copies| copies.outdate_files(&machine));
+            let machine = machine.lock();
+            replicas.inspect(|replicas| replicas.prune_restored(&machine));
             table.set_reads_from(machine.read_from());
-            (machine.all_waits(), machine.outdated(THIS_RELEASE), machine.default_ttl(), machine.consistency())
+            (machine.all_waits(), machine.outdated(TAGS_RELEASE), machine.default_ttl(), machine.consistency())
         };
-        if let Some(copies) = copies {
-            copies.facts().set(outdated, default_ttl, is_sliding, consistency);
+        if let Some(replicas) = replicas {
+            replicas.facts().set(outdated, default_ttl, is_sliding, consistency);
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();

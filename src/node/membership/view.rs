@@ -19,7 +19,7 @@ impl SharedMachine {
     }
 
     /// Locks the machine. Hold the lock only for one step or report, and never while waiting.
-    pub(in crate::node) fn machine(&self) -> MutexGuard<'_, Machine> {
+    pub(in crate::node) fn lock(&self) -> MutexGuard<'_, Machine> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -34,14 +34,14 @@ pub(in crate::node) struct IncarnationView {
 
 impl IncarnationView {
     pub(in crate::node) fn report(&self) -> Report {
-        self.machine.as_ref().map(|driven| driven.machine().report()).unwrap_or_default()
+        self.machine.as_ref().map(|machine| machine.lock().report()).unwrap_or_default()
     }
 }
 
 /// Returns a lookup of each partition's in-sync replicas, according to this node's state machine.
-pub(in crate::node) fn in_sync_lookup(shown: watch::Receiver<IncarnationView>) -> InSyncLookup {
+pub(in crate::node) fn in_sync_lookup(view: watch::Receiver<IncarnationView>) -> InSyncLookup {
     Arc::new(move |partition| {
-        let driven = shown.borrow().machine.clone();
-        driven.map(|driven| driven.machine().holders(partition)).unwrap_or_default()
+        let machine = view.borrow().machine.clone();
+        machine.map(|machine| machine.lock().holders(partition)).unwrap_or_default()
     })
 }

@@ -28,14 +28,14 @@ pub(in crate::node) struct WatchSlot {
 impl WatchSlot {
     /// The slot for the watch that replaces this one.
     pub(in crate::node) fn next(&self) -> Self {
-        let former = if self.snapshot_delivered.is_cancelled() {
+        let stop_previous = if self.snapshot_delivered.is_cancelled() {
             self.stop.clone()
         } else {
             // This watch has delivered nothing, so stop it and keep its predecessor running.
             self.stop.cancel();
             self.stop_previous.clone()
         };
-        Self { stop_previous: former, ..Self::default() }
+        Self { stop_previous, ..Self::default() }
     }
 
     fn take_over(&self) {

@@ -17,53 +17,52 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Syncs the log periodically. Runs as its own task so that slow checkpoints do not delay it.
-pub(in crate::node) async fn sync_periodically(disk_log: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
+pub(in crate::node) async fn sync_periodically(wal: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
     loop {
         tokio::time::sleep(SYNC_INTERVAL).await;
-        let disk_log = Arc::clone(&disk_log);
-        parts.process.run_blocking(move || disk_log.sync()).await.map_err(|error| error.to_string())?;
+        let wal = Arc::clone(&wal);
+        parts.process.run_blocking(move || wal.sync()).await.map_err(|error| error.to_string())?;
     }
 }
 
 /// Writes checkpoints until the incarnation ends. `position` returns a replica's epoch and position, or `None` if the
 /// replica is incomplete.
 pub(in crate::node) async fn write_checkpoints(
-    disk_log: Arc<Wal>,
+    wal: Arc<Wal>,
     position: impl Fn(PartitionId) -> Option<(Epoch, Version)> + Clone + Send + 'static,
     parts: Arc<NodeParts>,
     shape: RingShape,
-    every: Duration,
+    interval: Duration,
 ) -> Result<(), String> {
-    let mut due = parts.clock.now() + every;
+    let mut due = parts.clock.now() + interval;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let now = parts.clock.now();
         // After a reboot, entry ages are derived from the wall clock, so a clock step invalidates the recorded times.
-        let all = now >= due || disk_log.has_clock_stepped();
-        let (disk_log, position, of, shape) =
-            (Arc::clone(&disk_log), position.clone(), Arc::clone(&parts), shape.clone());
+        let all = now >= due || wal.has_clock_stepped();
+        let (wal, position, own_parts, shape) = (Arc::clone(&wal), position.clone(), Arc::clone(&parts), shape.clone());
         let work = move || {
-            let begun = of.clock.now();
-            let round = CheckpointRound { disk_log: &disk_log, position: &position, parts: &of, shape: &shape };
+            let begun = own_parts.clock.now();
+            let round = CheckpointRound { wal: &wal, position: &position, parts: &own_parts, shape: &shape };
             if all { round.checkpoint_all(begun) } else { round.checkpoint_new() }
         };
         parts.process.run_blocking(work).await.map_err(|error| error.to_string())?;
         if all {
-            due = parts.clock.now() + every;
+            due = parts.clock.now() + interval;
         }
     }
 }
 
 impl Wal {
     /// Checkpoints any replicas that still lack a checkpoint at shutdown, then syncs the log.
-    pub(in crate::node) fn finish(&self, parts: &NodeParts, shape: &RingShape, kept: &RetainedReplicas) {
-        let place = SnapshotDir { incarnation: uuid::Uuid::nil(), folder: &self.folder, parts, shape };
-        for (partition, follower) in &kept.followers {
+    pub(in crate::node) fn finish(&self, parts: &NodeParts, shape: &RingShape, retained: &RetainedReplicas) {
+        let dir = SnapshotDir { incarnation: uuid::Uuid::nil(), folder: &self.folder, parts, shape };
+        for (partition, follower) in &retained.followers {
             let mut log = self.log();
             let Some(at) = follower.at().filter(|_| log.file.is_some() && !log.recoverable.contains(partition)) else {
                 continue;
             };
-            match place
+            match dir
                 .write_checkpoint(*partition, SnapshotMeta { promised: follower.promised(), at, since: Some(log.at) })
             {
                 Ok(_) => _ = log.recoverable.insert(*partition),
@@ -78,7 +77,7 @@ impl Wal {
 }
 
 struct CheckpointRound<'a> {
-    disk_log: &'a Wal,
+    wal: &'a Wal,
     position: &'a dyn Fn(PartitionId) -> Option<(Epoch, Version)>,
     parts: &'a NodeParts,
     shape: &'a RingShape,
@@ -87,49 +86,50 @@ struct CheckpointRound<'a> {
 impl CheckpointRound<'_> {
     /// Checkpoints the complete replicas that are not yet recoverable from disk.
     fn checkpoint_new(&self) {
-        let whole = self.disk_log.log().recoverable.clone();
-        self.shape.partitions.ids().filter(|partition| !whole.contains(partition)).for_each(|partition| {
+        let recoverable = self.wal.log().recoverable.clone();
+        self.shape.partitions.ids().filter(|partition| !recoverable.contains(partition)).for_each(|partition| {
             self.checkpoint(partition);
         });
     }
 
     /// Checkpoints every replica, then removes the older logs.
     fn checkpoint_all(&self, begun: Time) {
-        self.disk_log.trouble.clear();
+        self.wal.alert.clear();
         // Sync first, to shorten the sync during log rotation, which blocks writes.
-        self.disk_log.sync();
-        let mut log = self.disk_log.log();
-        self.disk_log.rotate(&mut log);
-        let (first, whole) = (log.at.log, log.recoverable.clone());
+        self.wal.sync();
+        let mut log = self.wal.log();
+        self.wal.rotate(&mut log);
+        let (first, recoverable) = (log.at.log, log.recoverable.clone());
         drop(log);
         // After a disk failure, none of the replicas held here is recorded on disk.
         let held = self.shape.partitions.ids().filter(|partition| (self.position)(*partition).is_some());
-        held.filter(|partition| !whole.contains(partition))
-            .for_each(|partition| self.disk_log.log_full_sync_started(partition));
-        let based: BTreeMap<_, u64> =
+        held.filter(|partition| !recoverable.contains(partition))
+            .for_each(|partition| self.wal.log_full_sync_started(partition));
+        let written: BTreeMap<_, u64> =
             self.shape.partitions.ids().filter_map(|id| Some((id, self.checkpoint(id)?))).collect();
         // The disk is full or the incarnation has ended. Keep the logs, which the old checkpoints need.
-        if self.disk_log.log().recoverable.intersection(&whole).any(|partition| !based.contains_key(partition)) {
+        if self.wal.log().recoverable.intersection(&recoverable).any(|partition| !written.contains_key(partition)) {
             return;
         }
         self.remove_before(first);
-        let bytes: u64 = based.values().sum();
+        let bytes: u64 = written.values().sum();
         tracing::debug!(bytes, took = ?self.parts.clock.now().since(begun), "checkpoint written");
     }
 
     /// Removes the logs numbered below `first`, and the checkpoints of partitions that are no longer held.
     fn remove_before(&self, first: u64) {
-        let (folder, name) = (&self.disk_log.folder, &self.disk_log.name);
-        let whole = self.disk_log.log().recoverable.clone();
-        let is_whole =
-            |number: u64| u16::try_from(number).is_ok_and(|number| whole.contains(&PartitionId::new(number)));
+        let (folder, name) = (&self.wal.folder, &self.wal.name);
+        let recoverable = self.wal.log().recoverable.clone();
+        let is_recoverable =
+            |number: u64| u16::try_from(number).is_ok_and(|number| recoverable.contains(&PartitionId::new(number)));
         // The new checkpoints, and the record that they supersede the old logs, must be durable before the removal.
-        self.disk_log.log_checkpoint_complete();
-        self.disk_log.sync();
+        self.wal.log_checkpoint_complete();
+        self.wal.sync();
         let _ = std::fs::File::open(folder).and_then(|folder| folder.sync_all());
-        let bases = numbered_files(folder, name, "base").into_iter().filter(|(partition, _)| !is_whole(*partition));
+        let checkpoints =
+            numbered_files(folder, name, "base").into_iter().filter(|(partition, _)| !is_recoverable(*partition));
         let logs = numbered_files(folder, name, "log").into_iter().filter(|(number, _)| *number < first);
-        for (_, path) in bases.chain(logs) {
+        for (_, path) in checkpoints.chain(logs) {
             // A leftover file is harmless at the next start.
             let _ = std::fs::remove_file(path);
         }
@@ -138,20 +138,20 @@ impl CheckpointRound<'_> {
     /// Checkpoints one partition and returns the bytes written. Returns `None` if there is no complete replica or the
     /// attempt fails.
     fn checkpoint(&self, partition: PartitionId) -> Option<u64> {
-        let mut log = self.disk_log.log();
+        let mut log = self.wal.log();
         let since = log.file.is_some().then_some(log.at)?;
         log.checkpointing = Some(partition);
         drop(log);
         // Read after taking the log position, so that every later write follows that position in the log.
         let (promised, at) = (self.position)(partition)?;
-        let place = SnapshotDir {
+        let dir = SnapshotDir {
             incarnation: uuid::Uuid::nil(),
-            folder: &self.disk_log.folder,
+            folder: &self.wal.folder,
             parts: self.parts,
             shape: self.shape,
         };
-        let written = place.write_checkpoint(partition, SnapshotMeta { promised, at, since: Some(since) });
-        let mut log = self.disk_log.log();
+        let written = dir.write_checkpoint(partition, SnapshotMeta { promised, at, since: Some(since) });
+        let mut log = self.wal.log();
         let still_valid = log.checkpointing.take() == Some(partition);
         match written {
             Ok(bytes) if still_valid && bytes > 0 => {
@@ -160,9 +160,9 @@ impl CheckpointRound<'_> {
             }
             Ok(bytes) => still_valid.then_some(bytes),
             Err(error) => {
-                self.disk_log.trouble.set(&self.disk_log.folder, &error);
+                self.wal.alert.set(&self.wal.folder, &error);
                 // Throttled: on a full disk, every checkpoint fails every second.
-                if let Some(held_back) = self.disk_log.warning_throttle.pass(self.parts.clock.now()) {
+                if let Some(held_back) = self.wal.warning_throttle.pass(self.parts.clock.now()) {
                     tracing::warn!(%partition, %error, held_back, "failed to write a replica snapshot");
                 }
                 None

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::alert::PersistenceAlert;
-use super::files::{file_prefix, remove_unfinished};
-use super::freshness::{FolderContent, Freshness, PreviousIncarnation};
+use super::files::{file_prefix, remove_temp_files};
+use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
 use super::replay::replay;
 use super::retained::{RetainedReplicas, discard};
 use super::snapshot::SnapshotDir;
@@ -17,59 +17,59 @@ use crate::node::base::{NodeParts, RingShape, replica_bounds};
 /// Options for opening the data directory.
 pub(in crate::node) struct DataDirOptions {
     /// Whether to enable the write-ahead log.
-    pub(in crate::node) logs: bool,
-    pub(in crate::node) last: PreviousIncarnation,
-    pub(in crate::node) trouble: PersistenceAlert,
+    pub(in crate::node) wal_enabled: bool,
+    pub(in crate::node) previous: PreviousIncarnation,
+    pub(in crate::node) alert: PersistenceAlert,
 }
 
 /// Recovers from the write-ahead log if there is one, and otherwise from the snapshots saved by a drain.
 fn open_data_dir(
-    place: &SnapshotDir<'_>,
-    DataDirOptions { logs, last, trouble }: &DataDirOptions,
-) -> (FolderContent, Option<Wal>) {
-    let SnapshotDir { parts, folder, shape, .. } = *place;
+    dir: &SnapshotDir<'_>,
+    DataDirOptions { wal_enabled, previous, alert }: &DataDirOptions,
+) -> (RecoveredState, Option<Wal>) {
+    let SnapshotDir { parts, folder, shape, .. } = *dir;
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
-    let has_log = *logs || Wal::exists(parts, folder);
+    let has_log = *wal_enabled || Wal::exists(parts, folder);
     if !has_log {
-        prepare(place, trouble);
+        prepare(dir, alert);
     }
     // Without the lock, leave the log alone: another process may be writing to it.
-    let Some(disk_log) = has_log.then(|| Wal::open(parts, folder, trouble)).flatten() else {
-        return (place.read_all(bounds).check_freshness(last, folder), None);
+    let Some(wal) = has_log.then(|| Wal::open(parts, folder, alert)).flatten() else {
+        return (dir.read_all(bounds).check_freshness(previous, folder), None);
     };
-    let found = match replay(place, bounds, disk_log.stamp()).map(|found| found.check_freshness(last, folder)) {
+    let found = match replay(dir, bounds, wal.stamp()).map(|found| found.check_freshness(previous, folder)) {
         // A release without write-ahead logs may have run since, and saved snapshots.
         Some(outdated) if outdated.freshness == Freshness::Outdated => {
-            disk_log.remove();
-            let mut found = place.read_all(bounds).check_freshness(last, folder);
+            wal.remove();
+            let mut found = dir.read_all(bounds).check_freshness(previous, folder);
             found
                 .rejected
-                .extend(outdated.rejected.into_iter().filter(|partition| !found.kept.contains_key(partition)));
+                .extend(outdated.rejected.into_iter().filter(|partition| !found.followers.contains_key(partition)));
             found
         }
         Some(found) => {
-            shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(place.file(partition)));
-            disk_log.resume_from(found.kept.keys().copied().collect(), found.ended);
+            shape.partitions.ids().for_each(|partition| _ = std::fs::remove_file(dir.file(partition)));
+            wal.resume_from(found.followers.keys().copied().collect(), found.ended);
             found
         }
-        None => place.read_all(bounds).check_freshness(last, folder),
+        None => dir.read_all(bounds).check_freshness(previous, folder),
     };
     // With logging disabled, the files would be stale by the next start.
-    if !logs {
-        disk_log.remove();
+    if !wal_enabled {
+        wal.remove();
     }
-    (found, logs.then_some(disk_log))
+    (found, wal_enabled.then_some(wal))
 }
 
 /// Checks that the directory is writable now, rather than failing during the drain.
-fn prepare(SnapshotDir { parts, folder, .. }: &SnapshotDir<'_>, trouble: &PersistenceAlert) {
-    remove_unfinished(folder, &file_prefix(parts));
+fn prepare(SnapshotDir { parts, folder, .. }: &SnapshotDir<'_>, alert: &PersistenceAlert) {
+    remove_temp_files(folder, &file_prefix(parts));
     if let Err(error) = std::fs::create_dir_all(folder).and_then(|()| tempfile::tempfile_in(folder)) {
         tracing::error!(
             %error, folder = %folder.display(),
             "cannot use the data directory; replicas cannot be saved for the next start"
         );
-        trouble.set(folder, &error);
+        alert.set(folder, &error);
     }
 }
 
@@ -77,14 +77,14 @@ fn prepare(SnapshotDir { parts, folder, .. }: &SnapshotDir<'_>, trouble: &Persis
 pub(in crate::node) async fn save(
     parts: &Arc<NodeParts>,
     shape: &RingShape,
-    kept: RetainedReplicas,
+    retained: RetainedReplicas,
     incarnation: Uuid,
 ) {
     let Some(folder) = parts.returning.keep.clone() else { return };
     let (parts, shape) = (Arc::clone(parts), shape.clone());
     let process = parts.process.clone();
     let work = move || match std::fs::create_dir_all(&folder) {
-        Ok(()) => SnapshotDir { incarnation, folder: &folder, parts: &parts, shape: &shape }.write_all(&kept),
+        Ok(()) => SnapshotDir { incarnation, folder: &folder, parts: &parts, shape: &shape }.write_all(&retained),
         Err(error) => tracing::warn!(
             %error, folder = %folder.display(),
             "failed to save replicas to disk; none will be available after a restart"
@@ -99,7 +99,7 @@ pub(in crate::node) async fn save(
 pub(in crate::node) async fn load(
     parts: &Arc<NodeParts>,
     shape: &RingShape,
-    opening: DataDirOptions,
+    options: DataDirOptions,
 ) -> (RetainedReplicas, Option<Wal>) {
     let Some(folder) = parts.returning.keep.clone().filter(|_| parts.service.replicates()) else {
         return (RetainedReplicas::default(), None);
@@ -108,13 +108,13 @@ pub(in crate::node) async fn load(
     let work = move || {
         open_data_dir(
             &SnapshotDir { incarnation: Uuid::nil(), folder: &folder, parts: &own_parts, shape: &own_shape },
-            &opening,
+            &options,
         )
     };
     match parts.process.run_blocking(work).await {
-        Ok((FolderContent { kept, rejected: refused, incarnation: life, .. }, disk_log)) => {
-            discard(&*parts.service, refused).await;
-            (RetainedReplicas::new(shape, kept).saved_by(life), disk_log)
+        Ok((RecoveredState { followers, rejected, incarnation, .. }, wal)) => {
+            discard(&*parts.service, rejected).await;
+            (RetainedReplicas::new(shape, followers).saved_by(incarnation), wal)
         }
         Err(error) => {
             tracing::error!(%error, "loading replicas from disk did not complete: they need a full sync");

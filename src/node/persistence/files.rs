@@ -30,11 +30,11 @@ pub(super) fn lock_with_retry(file: &File) -> std::io::Result<()> {
 }
 
 /// Removes temporary files left by a killed process.
-pub(super) fn remove_unfinished(folder: &Path, name: &str) {
+pub(super) fn remove_temp_files(folder: &Path, name: &str) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let begins = temp_file_prefix(name);
-    let left = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&begins));
-    left.for_each(|entry| _ = std::fs::remove_file(entry.path()));
+    let prefix = temp_file_prefix(name);
+    let leftovers = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
+    leftovers.for_each(|entry| _ = std::fs::remove_file(entry.path()));
 }
 
 /// File name prefix of this node's temporary files.
@@ -52,10 +52,10 @@ pub(super) fn create_private(path: &Path) -> std::io::Result<File> {
 }
 
 /// Lists the files `<name>.<number>.<ending>`, sorted by number.
-pub(super) fn numbered_files(folder: &Path, name: &str, ending: &str) -> Vec<(u64, PathBuf)> {
+pub(super) fn numbered_files(folder: &Path, name: &str, extension: &str) -> Vec<(u64, PathBuf)> {
     let number = |path: &Path| {
         let file = path.file_name()?.to_str()?;
-        file.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(ending)?.strip_suffix('.')?.parse::<u64>().ok()
+        file.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(extension)?.strip_suffix('.')?.parse::<u64>().ok()
     };
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut found: Vec<(u64, PathBuf)> = entries.filter_map(|path| Some((number(&path)?, path))).collect();

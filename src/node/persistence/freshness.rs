@@ -1,4 +1,5 @@
-//! Decides whether a data directory holds the node's final state, by comparing it with the node's lease in the store.
+//! Decides whether the data recovered from the directory is the node's final state, by comparing it with the node's
+//! lease in the store.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,10 +67,10 @@ impl PreviousIncarnation {
 
 /// The data recovered from the directory.
 #[derive(Default)]
-pub(super) struct FolderContent {
+pub(super) struct RecoveredState {
     /// End of the readable part of the last log.
     pub(super) ended: Option<WalPosition>,
-    pub(super) kept: BTreeMap<PartitionId, Follower>,
+    pub(super) followers: BTreeMap<PartitionId, Follower>,
     /// Partitions that may have been partly loaded and must be discarded.
     pub(super) rejected: Vec<PartitionId>,
     /// The incarnation that wrote the files.
@@ -79,30 +80,32 @@ pub(super) struct FolderContent {
     pub(super) freshness: Freshness,
 }
 
-impl FolderContent {
+impl RecoveredState {
     /// Checks the content's freshness against the last lease, and rejects all replicas if it is outdated.
-    pub(super) fn check_freshness(mut self, last: &PreviousIncarnation, folder: &Path) -> Self {
-        let (copies, folder) = (self.kept.len(), folder.display());
-        let life = self.incarnation.or_else(|| last.drained().filter(|_| copies > 0));
-        self.freshness = self.freshness.max(life.map(|life| last.freshness(life, self.heartbeat)).unwrap_or_default());
-        self.incarnation = life.filter(|_| self.freshness == Freshness::Complete);
+    pub(super) fn check_freshness(mut self, previous: &PreviousIncarnation, folder: &Path) -> Self {
+        let (count, folder) = (self.followers.len(), folder.display());
+        let incarnation = self.incarnation.or_else(|| previous.drained().filter(|_| count > 0));
+        self.freshness = self
+            .freshness
+            .max(incarnation.map(|incarnation| previous.freshness(incarnation, self.heartbeat)).unwrap_or_default());
+        self.incarnation = incarnation.filter(|_| self.freshness == Freshness::Complete);
         match self.freshness {
-            Freshness::Complete if copies == 0 => {}
-            Freshness::Complete => tracing::info!(copies, %folder, "loaded replicas from disk"),
+            Freshness::Complete if count == 0 => {}
+            Freshness::Complete => tracing::info!(copies = count, %folder, "loaded replicas from disk"),
             Freshness::Incomplete => {
                 tracing::warn!(
-                    copies, %folder,
+                    copies = count, %folder,
                     "loaded replicas from disk, but some replicas or recent writes are missing; replicas on other \
                      nodes take precedence"
                 );
             }
             Freshness::Outdated => {
                 tracing::warn!(
-                    copies, %folder,
+                    copies = count, %folder,
                     "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
                      corrupt, or this node kept running after they were saved"
                 );
-                self.rejected.extend(std::mem::take(&mut self.kept).into_keys());
+                self.rejected.extend(std::mem::take(&mut self.followers).into_keys());
                 self.ended = None;
             }
         }
@@ -118,13 +121,13 @@ mod tests {
 
     #[test]
     fn freshness_falls_the_longer_the_node_outlived_its_files() {
-        let of = |(start, beat), noted| {
+        let of = |(start, beat), heartbeat| {
             let incarnation = Incarnation { start, id: Uuid::from_u128(start.into()) };
             let lease = Lease { incarnation, state: LeaseState::Evicted, beat, lease_ms: 3000, resumed: None };
-            PreviousIncarnation { lease: Some(lease), start: Some(5) }.freshness(Uuid::from_u128(5), noted)
+            PreviousIncarnation { lease: Some(lease), start: Some(5) }.freshness(Uuid::from_u128(5), heartbeat)
         };
-        let same_life = [50, 106, 107, 132, 133].map(|beat| of((5, beat), Some(100)));
-        assert_eq!(same_life, [Complete, Complete, Incomplete, Incomplete, Outdated]);
+        let same_incarnation = [50, 106, 107, 132, 133].map(|beat| of((5, beat), Some(100)));
+        assert_eq!(same_incarnation, [Complete, Complete, Incomplete, Incomplete, Outdated]);
         let drained = [(4, 900), (5, 900), (6, 0), (6, 1)].map(|lease| of(lease, None));
         assert_eq!(drained, [Complete, Complete, Complete, Outdated]);
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::files::{file_prefix, numbered_files};
-use super::freshness::{FolderContent, Freshness};
+use super::freshness::{Freshness, RecoveredState};
 use super::snapshot::{SnapshotDir, boot_id, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use super::wal::{MAGIC, RECORD_HEAD_BYTES, WalHeader, WalRecord};
@@ -23,10 +23,10 @@ use crate::types::{BootClock, Clock, PartitionId, Time};
 const RECORD_BYTES_MAX: usize = 1 << 30;
 
 struct Replay<'a> {
-    place: &'a SnapshotDir<'a>,
+    dir: &'a SnapshotDir<'a>,
     bounds: Bounds,
     /// The replicas recovered so far, each with the position from which log records apply to it.
-    held: BTreeMap<PartitionId, (Follower, WalPosition)>,
+    replicas: BTreeMap<PartitionId, (Follower, WalPosition)>,
     rejected: Vec<PartitionId>,
     /// A replica could not be recovered, so other nodes may expect more than this node has.
     is_incomplete: bool,
@@ -39,40 +39,40 @@ struct Replay<'a> {
     /// Position after the last record read.
     ended: Option<WalPosition>,
     /// Partitions whose full sync had started, with the position of that record.
-    arriving: BTreeMap<PartitionId, WalPosition>,
-    begins: Option<WalHeader>,
+    syncing: BTreeMap<PartitionId, WalPosition>,
+    header: Option<WalHeader>,
     /// ID of the current boot.
     boot: String,
 }
 
 /// Replays the checkpoints and logs in the directory. Returns `None` if there are no logs.
-pub(super) fn replay(place: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Option<FolderContent> {
-    let name = file_prefix(place.parts);
-    let logs = numbered_files(place.folder, &name, "log");
+pub(super) fn replay(dir: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> Option<RecoveredState> {
+    let name = file_prefix(dir.parts);
+    let logs = numbered_files(dir.folder, &name, "log");
     let (first, _) = *logs.first()?;
 
     let mut replay = Replay {
-        place,
+        dir,
         bounds,
-        held: BTreeMap::new(),
+        replicas: BTreeMap::new(),
         rejected: Vec::new(),
         is_incomplete: false,
         has_gap: false,
         first,
         missing_earlier_logs: false,
         ended: None,
-        arriving: BTreeMap::new(),
-        begins: None,
+        syncing: BTreeMap::new(),
+        header: None,
         boot: boot_id(),
     };
-    for (number, path) in numbered_files(place.folder, &name, "base") {
+    for (number, path) in numbered_files(dir.folder, &name, "base") {
         replay.load_checkpoint(number, &path);
     }
     for (number, path) in &logs {
         if let Err(what) = replay.replay_log(*number, path) {
             tracing::warn!(what, file = %path.display(), "write-ahead log is corrupt; skipping the rest of the file");
             // After a power failure, the last log is expected to end with whatever reached the disk.
-            let lost_power = replay.begins.as_ref().is_some_and(|begins| begins.boot != replay.boot);
+            let lost_power = replay.header.as_ref().is_some_and(|header| header.boot != replay.boot);
             // A gap in an earlier log is detected from the next log's header.
             replay.has_gap |= !lost_power && logs.last().is_some_and(|(last, _)| last == number);
         }
@@ -85,38 +85,38 @@ pub(super) fn replay(place: &SnapshotDir<'_>, bounds: Bounds, stamp: Stamp) -> O
 pub(in crate::node) fn last_ring(parts: &NodeParts) -> Option<RingShape> {
     let folder = parts.returning.keep.as_ref()?;
     let (_, last) = numbered_files(folder, &file_prefix(parts), "log").pop()?;
-    let mut from = File::open(last).ok()?;
+    let mut reader = File::open(last).ok()?;
     let mut head = [0; MAGIC.len() + RECORD_HEAD_BYTES];
-    from.read_exact(&mut head).ok()?;
+    reader.read_exact(&mut head).ok()?;
     let length = u32::from_le_bytes(head[MAGIC.len()..][..4].try_into().ok()?);
     let mut body = Vec::new();
-    from.take(length.into()).read_to_end(&mut body).ok()?;
-    let WalRecord::<Vec<Change>>::Begins(begins) = postcard::from_bytes(&body).ok()? else { return None };
-    let WalHeader { ring: nonce, generation, partitions, key_hash, .. } = begins;
+    reader.take(length.into()).read_to_end(&mut body).ok()?;
+    let WalRecord::<Vec<Change>>::Begins(header) = postcard::from_bytes(&body).ok()? else { return None };
+    let WalHeader { ring: nonce, generation, partitions, key_hash, .. } = header;
     let fits = (partitions, key_hash) == (parts.partitions, parts.key_hash);
     fits.then_some(RingShape { nonce, generation, partitions, key_hash })
 }
 
 impl Replay<'_> {
-    fn end(self, stamp: Stamp) -> FolderContent {
-        let Self { held, rejected: refused, arriving, ended, .. } = self;
-        let life = self.begins.map(|begins| begins.incarnation);
-        let stamp = Some(stamp).filter(|stamp| Some(stamp.incarnation) == life);
+    fn end(self, stamp: Stamp) -> RecoveredState {
+        let Self { replicas, rejected, syncing, ended, .. } = self;
+        let incarnation = self.header.map(|header| header.incarnation);
+        let stamp = Some(stamp).filter(|stamp| Some(stamp.incarnation) == incarnation);
         // Other nodes may also rely on a replica whose full sync was not yet checkpointed.
-        let was_arriving = arriving.iter().any(|(id, at)| held.get(id).is_none_or(|(_, since)| since < at));
+        let was_syncing = syncing.iter().any(|(id, at)| replicas.get(id).is_none_or(|(_, since)| since < at));
         let freshness = if self.has_gap || stamp.is_some_and(|stamp| ended < stamp.synced) {
             Freshness::Outdated
-        } else if self.is_incomplete || self.missing_earlier_logs || was_arriving {
+        } else if self.is_incomplete || self.missing_earlier_logs || was_syncing {
             Freshness::Incomplete
         } else {
             Freshness::Complete
         };
-        let kept = held.into_iter().map(|(partition, (copy, _))| (partition, copy)).collect();
-        FolderContent {
+        let followers = replicas.into_iter().map(|(partition, (follower, _))| (partition, follower)).collect();
+        RecoveredState {
             ended,
-            kept,
-            rejected: refused,
-            incarnation: life,
+            followers,
+            rejected,
+            incarnation,
             heartbeat: stamp.map(|stamp| stamp.heartbeat),
             freshness,
         }
@@ -124,10 +124,10 @@ impl Replay<'_> {
 
     fn load_checkpoint(&mut self, number: u64, path: &Path) {
         let Ok(partition) = u16::try_from(number).map(PartitionId::new) else { return };
-        if !self.place.shape.partitions.contains(partition) {
+        if !self.dir.shape.partitions.contains(partition) {
             return;
         }
-        let read = File::open(path).map_err(Into::into).and_then(|file| self.place.read(file, partition, self.bounds));
+        let read = File::open(path).map_err(Into::into).and_then(|file| self.dir.read(file, partition, self.bounds));
         match read.map(|read| (read.follower, read.since)) {
             Ok((_, Some(since))) if since.log < self.first => {
                 tracing::warn!(
@@ -137,7 +137,7 @@ impl Replay<'_> {
                 self.is_incomplete = true;
                 self.rejected.push(partition);
             }
-            Ok((follower, Some(since))) => _ = self.held.insert(partition, (follower, since)),
+            Ok((follower, Some(since))) => _ = self.replicas.insert(partition, (follower, since)),
             Ok((_, None)) => self.rejected.push(partition),
             Err(error) => {
                 tracing::warn!(
@@ -151,20 +151,21 @@ impl Replay<'_> {
     }
 
     fn replay_log(&mut self, number: u64, path: &Path) -> Result<(), &'static str> {
-        let mut from = BufReader::new(File::open(path).map_err(|_| "cannot read the file")?);
+        let mut reader = BufReader::new(File::open(path).map_err(|_| "cannot read the file")?);
         let mut magic = [0; MAGIC.len()];
-        if read_exact_or_eof(&mut from, &mut magic)? && magic != MAGIC {
+        if read_exact_or_eof(&mut reader, &mut magic)? && magic != MAGIC {
             return Err("not a write-ahead log, or written in a newer format");
         }
         let mut at = WalPosition { log: number, bytes: MAGIC.len() as u64 };
         let mut head = [0; RECORD_HEAD_BYTES];
-        while read_exact_or_eof(&mut from, &mut head)? {
+        while read_exact_or_eof(&mut reader, &mut head)? {
             let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
             if length == 0 || length > RECORD_BYTES_MAX {
                 return Err("invalid record length");
             }
             let mut body = Vec::new();
-            let read = from.by_ref().take(length as u64).read_to_end(&mut body).map_err(|_| "cannot read the file")?;
+            let read =
+                reader.by_ref().take(length as u64).read_to_end(&mut body).map_err(|_| "cannot read the file")?;
             if read < length {
                 return Ok(());
             }
@@ -180,12 +181,12 @@ impl Replay<'_> {
 
     fn record(&mut self, at: WalPosition, record: WalRecord<Vec<Change>>) {
         match record {
-            WalRecord::Begins(begins) => {
-                let follows = begins.after.is_none() || begins.after == self.ended;
+            WalRecord::Begins(header) => {
+                let follows = header.after.is_none() || header.after == self.ended;
                 self.missing_earlier_logs =
-                    if at.log == self.first { !follows } else { self.missing_earlier_logs && begins.after.is_some() };
+                    if at.log == self.first { !follows } else { self.missing_earlier_logs && header.after.is_some() };
                 self.has_gap |= at.log > self.first && !follows;
-                self.begins = Some(begins);
+                self.header = Some(header);
             }
             _ if !self.is_of_this_ring() => {}
             WalRecord::Changes { partition, made_ns, mut changes } => {
@@ -195,50 +196,50 @@ impl Replay<'_> {
                 self.changes(at, partition, changes);
             }
             WalRecord::Arrives { partition } => {
-                self.arriving.insert(partition, at);
-                if self.held.get(&partition).is_some_and(|(_, since)| *since <= at) {
+                self.syncing.insert(partition, at);
+                if self.replicas.get(&partition).is_some_and(|(_, since)| *since <= at) {
                     self.reject(partition);
                 }
             }
             WalRecord::Gone { partition } => {
-                self.arriving.remove(&partition);
-                if self.held.get(&partition).is_some_and(|(_, since)| *since <= at) {
+                self.syncing.remove(&partition);
+                if self.replicas.get(&partition).is_some_and(|(_, since)| *since <= at) {
                     self.reject(partition);
                 }
             }
             WalRecord::Empty { partition, promised, at: version } => {
-                if self.held.get(&partition).is_none_or(|(_, since)| *since <= at) {
-                    self.place.parts.service.clear(partition);
-                    self.held.insert(partition, (Follower::kept(promised, version, self.bounds), at));
+                if self.replicas.get(&partition).is_none_or(|(_, since)| *since <= at) {
+                    self.dir.parts.service.clear(partition);
+                    self.replicas.insert(partition, (Follower::kept(promised, version, self.bounds), at));
                 }
             }
         }
     }
 
     fn is_of_this_ring(&self) -> bool {
-        let shape = self.place.shape;
-        self.begins.as_ref().is_some_and(|begins| begins.ring == shape.nonce && begins.generation <= shape.generation)
+        let shape = self.dir.shape;
+        self.header.as_ref().is_some_and(|header| header.ring == shape.nonce && header.generation <= shape.generation)
     }
 
     fn reject(&mut self, partition: PartitionId) {
-        self.held.remove(&partition);
+        self.replicas.remove(&partition);
         self.rejected.push(partition);
     }
 
     fn changes(&mut self, at: WalPosition, partition: PartitionId, mut changes: Vec<Change>) {
-        let Some((copy, _)) = self.held.get_mut(&partition).filter(|(_, since)| *since <= at) else { return };
-        let Some(position) = copy.at() else { return };
+        let Some((follower, _)) = self.replicas.get_mut(&partition).filter(|(_, since)| *since <= at) else { return };
+        let Some(position) = follower.at() else { return };
         // A checkpoint taken during writes already contains some of them.
         changes.retain(|change| change.version > position);
         let Some(last) = changes.last().map(|change| change.version) else { return };
-        copy.promise(last.epoch);
-        let apply = copy.fetched(position, changes);
-        let service = &self.place.parts.service;
+        follower.promise(last.epoch);
+        let apply = follower.fetched(position, changes);
+        let service = &self.dir.parts.service;
         let applied = apply.into_iter().all(|apply| match apply {
             Apply::Changes(changes) => service.copy_changes(partition, &changes).is_ok(),
             Apply::Clear | Apply::Chunk { .. } => false,
         });
-        if !applied || copy.at() != Some(last) {
+        if !applied || follower.at() != Some(last) {
             tracing::warn!(%partition, "a write is missing from the write-ahead log: the replica needs a full sync");
             self.is_incomplete = true;
             self.reject(partition);
@@ -247,22 +248,21 @@ impl Replay<'_> {
 
     /// Converts a logged write time to the clock of the current boot.
     fn write_time(&self, made_ns: u64) -> Time {
-        let is_another = |begins: &&WalHeader| begins.boot.is_empty() || begins.boot != self.boot;
-        let Some(begins) = self.begins.as_ref().filter(is_another) else {
+        let is_other_boot = |header: &&WalHeader| header.boot.is_empty() || header.boot != self.boot;
+        let Some(header) = self.header.as_ref().filter(is_other_boot) else {
             return Time::from_nanos(made_ns);
         };
         // Only the wall clock spans a reboot.
-        let before_the_log = (begins.since_boot_ms * 1_000_000).abs_diff(made_ns) / 1_000_000;
-        let older = begins.since_boot_ms * 1_000_000 > made_ns;
-        let wall_ms =
-            if older { begins.wall_ms.saturating_sub(before_the_log) } else { begins.wall_ms + before_the_log };
+        let offset_ms = (header.since_boot_ms * 1_000_000).abs_diff(made_ns) / 1_000_000;
+        let older = header.since_boot_ms * 1_000_000 > made_ns;
+        let wall_ms = if older { header.wall_ms.saturating_sub(offset_ms) } else { header.wall_ms + offset_ms };
         BootClock.now() - Duration::from_millis(wall_clock_ms().saturating_sub(wall_ms))
     }
 }
 
 /// Fills `into`. Returns `false` at end of file, which includes a record torn by a kill.
-fn read_exact_or_eof(from: &mut impl Read, into: &mut [u8]) -> Result<bool, &'static str> {
-    match from.read_exact(into) {
+fn read_exact_or_eof(reader: &mut impl Read, into: &mut [u8]) -> Result<bool, &'static str> {
+    match reader.read_exact(into) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
         Err(_) => Err("cannot read the file"),

@@ -69,8 +69,8 @@ impl RetainedReplicas {
 
     /// Empties the cell, and returns its replicas if they belong to this ring.
     pub(in crate::node) fn take(cell: &RetainedCell, shape: &RingShape) -> Self {
-        let kept = Self::take_all(cell);
-        if kept.ring_nonce == Some(shape.nonce) { kept } else { Self::default() }
+        let retained = Self::take_all(cell);
+        if retained.ring_nonce == Some(shape.nonce) { retained } else { Self::default() }
     }
 
     /// Empties the cell and returns its content.
@@ -80,14 +80,14 @@ impl RetainedReplicas {
 
     /// Frees the data that cannot be resumed.
     pub(in crate::node) async fn free_unusable(cell: &RetainedCell, service: &dyn Service) {
-        let rest = std::mem::take(&mut cell.lock().unwrap_or_else(PoisonError::into_inner).unusable);
-        discard(service, rest).await;
+        let unusable = std::mem::take(&mut cell.lock().unwrap_or_else(PoisonError::into_inner).unusable);
+        discard(service, unusable).await;
     }
 
     /// Frees all retained data.
     pub(in crate::node) async fn drop_all(cell: &RetainedCell, service: &dyn Service) {
-        let kept = Self::take_all(cell);
-        discard(service, kept.followers.into_keys().chain(kept.unusable).collect()).await;
+        let retained = Self::take_all(cell);
+        discard(service, retained.followers.into_keys().chain(retained.unusable).collect()).await;
     }
 }
 

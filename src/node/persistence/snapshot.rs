@@ -25,7 +25,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::files::{file_prefix, temp_file_prefix};
-use super::freshness::FolderContent;
+use super::freshness::RecoveredState;
 use super::retained::RetainedReplicas;
 use super::stamp::WalPosition;
 use crate::node::base::{NodeParts, RingShape};
@@ -37,8 +37,8 @@ const CHUNK_BYTES: usize = 1024 * 1024;
 /// Hard limit on a chunk's size. Generous, because a large entry can exceed the nominal chunk size.
 const CHUNK_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Limits on the total size of the snapshots and the time to write them, because shutdown must be quick.
-const KEPT_BYTES_MAX: u64 = 4_000_000_000;
-const KEEPING_LIMIT: Duration = Duration::from_secs(20);
+const SNAPSHOT_BYTES_MAX: u64 = 4_000_000_000;
+const SAVE_TIME_LIMIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SnapshotHeader {
@@ -92,7 +92,7 @@ pub(super) enum FileError {
     Foreign,
     #[error("the file is corrupt or belongs to another service: {0}")]
     Rejected(crate::service::BoxError),
-    #[error("the snapshot exceeds the limit of {KEPT_BYTES_MAX} bytes or {KEEPING_LIMIT:?}")]
+    #[error("the snapshot exceeds the limit of {SNAPSHOT_BYTES_MAX} bytes or {SAVE_TIME_LIMIT:?}")]
     LimitExceeded,
 }
 
@@ -155,34 +155,34 @@ impl SnapshotDir<'_> {
     }
 
     /// Writes a checkpoint, without a size or time limit. Concurrent writes are covered by the log.
-    pub(super) fn write_checkpoint(&self, partition: PartitionId, copy: SnapshotMeta) -> Result<u64, FileError> {
+    pub(super) fn write_checkpoint(&self, partition: PartitionId, meta: SnapshotMeta) -> Result<u64, FileError> {
         let path = self.folder.join(format!("{}.{}.{partition}.base", self.parts.ring, self.parts.node));
         let never = Time::from_nanos(u64::MAX);
-        self.write(partition, &copy, &path, u64::MAX, never)
+        self.write(partition, &meta, &path, u64::MAX, never)
     }
 
     fn write(
         &self,
         partition: PartitionId,
-        copy: &SnapshotMeta,
+        meta: &SnapshotMeta,
         path: &Path,
         max_bytes: u64,
         deadline: Time,
     ) -> Result<u64, FileError> {
-        let SnapshotMeta { promised, at, since } = *copy;
+        let SnapshotMeta { promised, at, since } = *meta;
         let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(0) };
         let RingShape { nonce: ring, generation, .. } = *self.shape;
         let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
-        let source = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms: since_boot_ms() };
-        let written = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&source, head));
+        let origin = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms: since_boot_ms() };
+        let written = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
         let written = written.and_then(|head| match since {
             Some(since) => postcard::to_extend(&since, head),
             None => Ok(head),
         });
         let head = written.map_err(|_| FileError::Damaged("cannot encode the header"))?;
         // A temporary file is readable only by this user, which matters because entries are stored unencrypted.
-        let begins = temp_file_prefix(&file_prefix(self.parts));
-        let mut file = tempfile::Builder::new().prefix(&begins).tempfile_in(self.folder)?;
+        let prefix = temp_file_prefix(&file_prefix(self.parts));
+        let mut file = tempfile::Builder::new().prefix(&prefix).tempfile_in(self.folder)?;
         let mut out = Hashed::new(BufWriter::new(file.as_file_mut()));
         out.put(&MAGIC)?;
         out.put_sized(&head)?;
@@ -203,16 +203,16 @@ impl SnapshotDir<'_> {
         Ok(bytes)
     }
 
-    pub(super) fn write_all(&self, kept: &RetainedReplicas) {
+    pub(super) fn write_all(&self, retained: &RetainedReplicas) {
         let begun = self.parts.clock.now();
-        let (deadline, mut bytes, mut copies) = (begun + KEEPING_LIMIT, 0, 0_usize);
-        for (partition, follower) in &kept.followers {
+        let (deadline, mut bytes, mut count) = (begun + SAVE_TIME_LIMIT, 0, 0_usize);
+        for (partition, follower) in &retained.followers {
             let Some(at) = follower.at() else { continue };
-            let copy = SnapshotMeta { promised: follower.promised(), at, since: None };
-            let max_bytes = KEPT_BYTES_MAX.saturating_sub(bytes);
-            match self.write(*partition, &copy, &self.file(*partition), max_bytes, deadline) {
+            let meta = SnapshotMeta { promised: follower.promised(), at, since: None };
+            let max_bytes = SNAPSHOT_BYTES_MAX.saturating_sub(bytes);
+            match self.write(*partition, &meta, &self.file(*partition), max_bytes, deadline) {
                 Ok(0) => {}
-                Ok(written) => (bytes, copies) = (bytes + written, copies + 1),
+                Ok(written) => (bytes, count) = (bytes + written, count + 1),
                 Err(error) => tracing::warn!(
                     %partition, %error,
                     "failed to save the replica to disk; it will not be available after a restart"
@@ -222,59 +222,59 @@ impl SnapshotDir<'_> {
         // Sync the directory so that the file names survive a power failure. If this fails, the cost is a full sync.
         let _ = File::open(self.folder).and_then(|folder| folder.sync_all());
         let took = self.parts.clock.now().since(begun);
-        tracing::info!(copies, bytes, ?took, folder = %self.folder.display(), "saved replicas to disk");
+        tracing::info!(copies = count, bytes, ?took, folder = %self.folder.display(), "saved replicas to disk");
     }
 
     pub(super) fn read(&self, file: File, partition: PartitionId, bounds: Bounds) -> Result<LoadedSnapshot, FileError> {
-        let mut from = Hashed::new(BufReader::new(file));
-        match from.take(MAGIC.len())?[..] {
+        let mut reader = Hashed::new(BufReader::new(file));
+        match reader.take(MAGIC.len())?[..] {
             ref magic if *magic == MAGIC => {}
             [b'N', b'R', b'C', b'P', format] => return Err(FileError::Format(format)),
             _ => return Err(FileError::Damaged("not a snapshot file")),
         }
-        let bytes = from.take_sized()?;
+        let bytes = reader.take_sized()?;
         let (head, more): (SnapshotHeader, _) =
             postcard::take_from_bytes(&bytes).map_err(|_| FileError::Damaged("cannot decode the header"))?;
-        let source = postcard::take_from_bytes::<SnapshotOrigin>(more).ok();
-        let since = source.as_ref().and_then(|(_, more)| postcard::from_bytes(more).ok());
-        let source = source.map(|(source, _)| source);
+        let origin = postcard::take_from_bytes::<SnapshotOrigin>(more).ok();
+        let since = origin.as_ref().and_then(|(_, more)| postcard::from_bytes(more).ok());
+        let origin = origin.map(|(origin, _)| origin);
         if (head.ring, head.partition) != (self.shape.nonce, partition) || head.generation > self.shape.generation {
             return Err(FileError::Foreign);
         }
-        let (service, away) = (&*self.parts.service, snapshot_age(&head, source.as_ref()));
+        let (service, age) = (&*self.parts.service, snapshot_age(&head, origin.as_ref()));
         service.clear(partition);
         loop {
-            let chunk = from.take_sized()?;
+            let chunk = reader.take_sized()?;
             if chunk.is_empty() {
                 break;
             }
-            service.copy_chunk(partition, Bytes::from(chunk), away).map_err(FileError::Rejected)?;
+            service.copy_chunk(partition, Bytes::from(chunk), age).map_err(FileError::Rejected)?;
         }
-        let (found, mut written) = (from.hash.digest().to_le_bytes(), [0; 8]);
-        from.inner.read_exact(&mut written).map_err(|_| FileError::Damaged("unexpected end of file"))?;
+        let (found, mut written) = (reader.hash.digest().to_le_bytes(), [0; 8]);
+        reader.inner.read_exact(&mut written).map_err(|_| FileError::Damaged("unexpected end of file"))?;
         if found != written {
             return Err(FileError::Damaged("checksum mismatch"));
         }
         let follower = Follower::kept(head.promised, head.at, bounds);
-        Ok(LoadedSnapshot { follower, incarnation: source.map(|source| source.incarnation), since })
+        Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), since })
     }
 
-    pub(super) fn read_all(&self, bounds: Bounds) -> FolderContent {
-        let (mut kept, mut refused, mut life) = (BTreeMap::new(), Vec::new(), None);
+    pub(super) fn read_all(&self, bounds: Bounds) -> RecoveredState {
+        let (mut followers, mut rejected, mut incarnation) = (BTreeMap::new(), Vec::new(), None);
         for partition in self.shape.partitions.ids() {
             let path = self.file(partition);
             let Ok(file) = File::open(&path) else { continue };
             match self.read(file, partition, bounds) {
-                Ok(LoadedSnapshot { follower, incarnation: by, .. }) => {
-                    life = by.or(life);
-                    kept.insert(partition, follower);
+                Ok(LoadedSnapshot { follower, incarnation: writer, .. }) => {
+                    incarnation = writer.or(incarnation);
+                    followers.insert(partition, follower);
                 }
                 Err(error) => {
                     tracing::warn!(
                         %partition, %error, file = %path.display(),
                         "snapshot ignored: the replica needs a full sync"
                     );
-                    refused.push(partition);
+                    rejected.push(partition);
                 }
             }
             // Remove the file whether or not it loaded: it becomes stale once the node runs.
@@ -282,16 +282,16 @@ impl SnapshotDir<'_> {
                 tracing::warn!(%error, file = %path.display(), "cannot remove a snapshot file");
             }
         }
-        FolderContent { kept, rejected: refused, incarnation: life, ..FolderContent::default() }
+        RecoveredState { followers, rejected, incarnation, ..RecoveredState::default() }
     }
 }
 
 /// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
-fn snapshot_age(head: &SnapshotHeader, source: Option<&SnapshotOrigin>) -> Duration {
+fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>) -> Duration {
     let boot = boot_id();
-    let same_start = source.filter(|source| !boot.is_empty() && source.boot == boot);
-    Duration::from_millis(match same_start {
-        Some(source) => since_boot_ms().saturating_sub(source.since_boot_ms),
+    let same_boot = origin.filter(|origin| !boot.is_empty() && origin.boot == boot);
+    Duration::from_millis(match same_boot {
+        Some(origin) => since_boot_ms().saturating_sub(origin.since_boot_ms),
         None => wall_clock_ms().saturating_sub(head.written_ms),
     })
 }

@@ -10,7 +10,8 @@
 //! body's XXH3-64, and the body: a postcard-encoded [`WalRecord`]. Numbers are little-endian. The last record may be
 //! torn if the process was killed while writing it; such a record was never acknowledged.
 //!
-//! A checkpoint, `<ring>.<node>.<partition>.base`, is a snapshot file (see `snapshot`) that also records its log position.
+//! A checkpoint, `<ring>.<node>.<partition>.base`, is a snapshot file (see `snapshot`) that also records its log
+//! position.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,7 +24,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
-use super::files::{create_private, file_prefix, lock_with_retry, log_numbers, remove_all, remove_unfinished};
+use super::files::{create_private, file_prefix, lock_with_retry, log_numbers, remove_all, remove_temp_files};
 use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::{NodeParts, RingShape};
@@ -88,7 +89,7 @@ pub(in crate::node) struct Wal {
     lock: File,
     /// Contents of the lock file.
     stamp: Mutex<Stamp>,
-    pub(super) trouble: PersistenceAlert,
+    pub(super) alert: PersistenceAlert,
 }
 
 #[derive(Debug)]
@@ -96,7 +97,7 @@ pub(super) struct WalState {
     /// `None` after a write failure. Logging resumes with the next full checkpoint round.
     pub(super) file: Option<File>,
     pub(super) at: WalPosition,
-    begins: Option<WalHeader>,
+    header: Option<WalHeader>,
     /// End of the previous process's last log.
     ended: Option<WalPosition>,
     /// Partitions recoverable from disk: a checkpoint or an `Empty` record, plus all later changes.
@@ -113,7 +114,7 @@ impl Wal {
 
     /// Opens the directory to continue after the existing logs. Returns `None` if it is locked by another process or
     /// not writable.
-    pub(super) fn open(parts: &NodeParts, folder: &Path, trouble: &PersistenceAlert) -> Option<Self> {
+    pub(super) fn open(parts: &NodeParts, folder: &Path, alert: &PersistenceAlert) -> Option<Self> {
         let name = file_prefix(parts);
         let opened = std::fs::create_dir_all(folder).and_then(|()| {
             File::options()
@@ -127,7 +128,7 @@ impl Wal {
         let lock = match lock {
             Ok(lock) => lock,
             Err(error) => {
-                trouble.set(folder, &error);
+                alert.set(folder, &error);
                 let folder = folder.display();
                 tracing::error!(
                     %error, %folder,
@@ -137,11 +138,11 @@ impl Wal {
                 return None;
             }
         };
-        remove_unfinished(folder, &name);
+        remove_temp_files(folder, &name);
         let last = log_numbers(folder, &name).last().copied().unwrap_or(0);
         let at = WalPosition { log: last, bytes: 0 };
         let log =
-            WalState { file: None, at, begins: None, ended: None, recoverable: BTreeSet::new(), checkpointing: None };
+            WalState { file: None, at, header: None, ended: None, recoverable: BTreeSet::new(), checkpointing: None };
         Some(Self {
             folder: folder.to_owned(),
             name,
@@ -149,7 +150,7 @@ impl Wal {
             warning_throttle: Throttle::new(WARNING_INTERVAL),
             stamp: Mutex::new(Stamp::read(&lock).unwrap_or_default()),
             lock,
-            trouble: trouble.clone(),
+            alert: alert.clone(),
         })
     }
 
@@ -170,17 +171,17 @@ impl Wal {
     }
 
     /// Records the incarnation's lease renewal count.
-    pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, beat: u64) {
+    pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, heartbeat: u64) {
         self.restamp(|stamp| {
             if stamp.incarnation == incarnation {
-                stamp.heartbeat = beat
+                stamp.heartbeat = heartbeat
             }
         });
     }
 
     /// Whether the wall clock has been stepped since the times in the files were recorded.
     pub(super) fn has_clock_stepped(&self) -> bool {
-        self.log().begins.as_ref().is_some_and(|begins| begins.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
+        self.log().header.as_ref().is_some_and(|header| header.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
     }
 
     /// Removes all logs and checkpoints.
@@ -189,35 +190,35 @@ impl Wal {
     }
 
     /// Marks the replayed partitions as recoverable, and records where the last log ended.
-    pub(super) fn resume_from(&self, read: BTreeSet<PartitionId>, ended: Option<WalPosition>) {
+    pub(super) fn resume_from(&self, replayed: BTreeSet<PartitionId>, ended: Option<WalPosition>) {
         let mut log = self.log();
-        (log.recoverable, log.ended) = (read, ended);
+        (log.recoverable, log.ended) = (replayed, ended);
     }
 
     /// Starts a log for a new incarnation that holds replicas of `held`.
-    pub(in crate::node) fn begin(&self, shape: &RingShape, life: Uuid, held: &BTreeSet<PartitionId>) {
+    pub(in crate::node) fn begin(&self, shape: &RingShape, incarnation: Uuid, held: &BTreeSet<PartitionId>) {
         let RingShape { nonce: ring, generation, partitions, key_hash } = shape.clone();
         let (boot, since_boot_ms, wall_ms) = (boot_id(), since_boot_ms(), wall_clock_ms());
         let mut log = self.log();
-        log.begins = Some(WalHeader {
+        log.header = Some(WalHeader {
             ring,
             generation,
             partitions,
             key_hash,
-            incarnation: life,
+            incarnation,
             boot,
             since_boot_ms,
             wall_ms,
             after: None,
         });
-        self.restamp(|stamp| *stamp = Stamp { incarnation: life, ..Stamp::default() });
+        self.restamp(|stamp| *stamp = Stamp { incarnation, ..Stamp::default() });
         self.rotate(&mut log);
-        let gone: Vec<PartitionId> = log.recoverable.difference(held).copied().collect();
-        let not_yet: Vec<PartitionId> = held.difference(&log.recoverable).copied().collect();
+        let dropped: Vec<PartitionId> = log.recoverable.difference(held).copied().collect();
+        let unsaved: Vec<PartitionId> = held.difference(&log.recoverable).copied().collect();
         drop(log);
         // If killed before these are checkpointed, the node would recover less than other nodes expect.
-        not_yet.into_iter().for_each(|partition| self.log_full_sync_started(partition));
-        gone.into_iter().for_each(|partition| self.log_dropped(partition));
+        unsaved.into_iter().for_each(|partition| self.log_full_sync_started(partition));
+        dropped.into_iter().for_each(|partition| self.log_dropped(partition));
     }
 
     /// Logs writes to one partition, in order.
@@ -238,7 +239,7 @@ impl Wal {
 
     fn mark_unrecoverable(&self, partition: PartitionId, record: &WalRecord<&[Change]>) {
         let mut log = self.log();
-        log.checkpointing.take_if(|basing| *basing == partition);
+        log.checkpointing.take_if(|current| *current == partition);
         log.recoverable.remove(&partition);
         self.put(&mut log, record);
     }
@@ -273,18 +274,18 @@ impl Wal {
         );
         log.file = None;
         log.recoverable.clear();
-        self.trouble.set(&self.folder, error);
+        self.alert.set(&self.folder, error);
         // The removal may fail too, so mark the files as outdated first.
         self.restamp(|stamp| stamp.synced = Some(WalPosition::NEVER));
         remove_all(&self.folder, &self.name);
     }
 
     pub(super) fn rotate(&self, log: &mut WalState) {
-        let Some(begins) = &mut log.begins else { return };
-        (begins.since_boot_ms, begins.wall_ms) = (since_boot_ms(), wall_clock_ms());
-        let mut begins = WalHeader { after: log.ended.take(), ..begins.clone() };
+        let Some(header) = &mut log.header else { return };
+        (header.since_boot_ms, header.wall_ms) = (since_boot_ms(), wall_clock_ms());
+        let mut header = WalHeader { after: log.ended.take(), ..header.clone() };
         if let Some(file) = log.file.take() {
-            begins.after = Some(log.at);
+            header.after = Some(log.at);
             if let Err(error) = file.sync_data() {
                 return self.disable(log, &error);
             }
@@ -300,7 +301,7 @@ impl Wal {
                 log.file = Some(file);
                 log.at.bytes = MAGIC.len() as u64;
                 self.restamp(|stamp| _ = stamp.synced.take_if(|synced| *synced == WalPosition::NEVER));
-                self.put(log, &WalRecord::Begins(begins));
+                self.put(log, &WalRecord::Begins(header));
             }
             Err(error) => self.disable(log, &error),
         }
@@ -309,8 +310,8 @@ impl Wal {
     /// Records that the checkpoints and the current log suffice for recovery, so earlier logs may be removed.
     pub(super) fn log_checkpoint_complete(&self) {
         let mut log = self.log();
-        if let Some(begins) = log.begins.clone() {
-            self.put(&mut log, &WalRecord::Begins(WalHeader { after: None, ..begins }));
+        if let Some(header) = log.header.clone() {
+            self.put(&mut log, &WalRecord::Begins(WalHeader { after: None, ..header }));
         }
     }
 
@@ -334,7 +335,7 @@ mod tests {
 
     #[test]
     fn wall_clock_step_is_detected_in_both_directions() {
-        let begins = WalHeader {
+        let header = WalHeader {
             ring: Uuid::nil(),
             generation: Generation::new(1),
             partitions: PartitionCount::DEFAULT,
@@ -346,7 +347,7 @@ mod tests {
             after: None,
         };
         let a_minute_later =
-            [840_000, 959_500, 960_500, 1_080_000].map(|wall_ms| begins.has_clock_stepped(65_000, wall_ms));
+            [840_000, 959_500, 960_500, 1_080_000].map(|wall_ms| header.has_clock_stepped(65_000, wall_ms));
         assert_eq!(a_minute_later, [true, false, false, true]);
     }
 }

@@ -38,27 +38,27 @@ pub(super) struct ReplicationContext {
     /// Bytes of writes sent to nodes that missed them.
     pub(super) difference_bytes: AtomicU64,
     /// Writes retained for offline nodes.
-    pub(super) absent: LogBudget,
+    pub(super) log_budget: LogBudget,
     pub(super) write_rate: WriteRate,
 }
 
 impl ReplicationContext {
     /// Sends a request to the partition's replica on another node.
-    pub(super) async fn request(&self, partition: PartitionId, to: &NodeId, ask: &Ask) -> Result<Told, Failure> {
-        self.request_with_timeout(partition, to, ask, Headers::new(), self.response_timeout)
+    pub(super) async fn request(&self, partition: PartitionId, to: &NodeId, request: &Ask) -> Result<Told, Failure> {
+        self.request_with_timeout(partition, to, request, Headers::new(), self.response_timeout)
             .await
-            .map(|heard| heard.response)
+            .map(|wire| wire.response)
     }
 
     pub(super) async fn request_with_timeout(
         &self,
         partition: PartitionId,
         to: &NodeId,
-        ask: &Ask,
+        request: &Ask,
         mut headers: Headers,
         timeout: Duration,
     ) -> Result<WireResponse, Failure> {
-        let Ok(message) = encode_request(partition, ask, self.clock.now()) else { return Err(Failure::Timeout) };
+        let Ok(message) = encode_request(partition, request, self.clock.now()) else { return Err(Failure::Timeout) };
         let subject = Intent::Copy.at(&subject::node(&self.ring, to));
         // Drop the trace headers if they could make the message too large to send.
         if !headers.is_empty() && message.len() + HEADERS_MAX_BYTES > self.bus.max_payload() {

@@ -17,12 +17,12 @@ impl ReplicaManager {
     pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: Ask) -> WireResponse {
         let (begins, ends) = (matches!(request, Ask::CopyBegin { .. }), matches!(request, Ask::CopyEnd { .. }));
         let response = self.respond(partition, request);
-        let short = match &response {
+        let shortage = match &response {
             Told::Accepted if begins => self.record_sync_start(partition),
             Told::At(_) if ends => self.shortage(partition),
             _ => None,
         };
-        WireResponse { response, shortage: short }
+        WireResponse { response, shortage }
     }
 
     /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.
@@ -44,29 +44,29 @@ impl ReplicaManager {
         let Some(mut slot) = self.slot(partition) else {
             return Told::Refused(format!("there is no partition {partition}"));
         };
-        if let ReplicaSlot::Leads(led) = &*slot {
+        if let ReplicaSlot::Leads(leader) = &*slot {
             if let Ask::Leave { epoch, node } = &request
-                && *epoch == led.epoch()
+                && *epoch == leader.epoch()
             {
-                return if led.is_without(node) {
+                return if leader.excludes(node) {
                     Told::Accepted
                 } else {
                     Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
                 };
             }
-            if request.epoch() <= led.epoch() {
-                return led.respond(&request).unwrap_or(Told::Stale { promised: led.epoch() });
+            if request.epoch() <= leader.epoch() {
+                return leader.respond(&request).unwrap_or(Told::Stale { promised: leader.epoch() });
             }
             // Another node has claimed the partition, so ownership has ended even if this node has not seen the claim
             // yet.
-            *slot = ReplicaSlot::follows(self.step_down(led));
+            *slot = ReplicaSlot::follows(self.step_down(leader));
         }
         if matches!(request, Ask::Append { .. } | Ask::CopyBegin { .. }) {
             self.restored().remove(&partition);
         }
         let ReplicaSlot::Follows(follower) = &mut *slot else { return Told::Elsewhere { at: None } };
         let (apply, response) = follower.ask(self.clock.now(), request);
-        self.context.absent.set_follower_bytes(partition, follower.memory_bytes());
+        self.context.log_budget.set_follower_bytes(partition, follower.memory_bytes());
         match self.apply(partition, apply) {
             Ok(()) => response,
             Err(error) => {
@@ -88,14 +88,14 @@ impl ReplicaManager {
                 Apply::Clear => {
                     self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
                     self.service.clear(partition);
-                    if let Some(disk_log) = &self.wal {
-                        disk_log.log_full_sync_started(partition);
+                    if let Some(wal) = &self.wal {
+                        wal.log_full_sync_started(partition);
                     }
                 }
                 Apply::Changes(changes) => {
                     self.service.copy_changes(partition, &changes)?;
-                    if let Some(disk_log) = &self.wal {
-                        disk_log.log_changes(partition, &changes);
+                    if let Some(wal) = &self.wal {
+                        wal.log_changes(partition, &changes);
                     }
                 }
                 Apply::Chunk { body, age } => self.service.copy_chunk(partition, body, age)?,

@@ -62,22 +62,25 @@ impl FullSyncSender<'_> {
     }
 
     /// Sends one request. Returns `None` if there was no response.
-    async fn request(&self, ask: &Ask) -> Result<Option<WireResponse>, Failure> {
+    async fn request(&self, request: &Ask) -> Result<Option<WireResponse>, Failure> {
         self.tail()?;
-        let tools = self.context;
-        match tools.request_with_timeout(self.leader.partition(), self.to, ask, Vec::new(), tools.chunk_timeout).await {
+        let context = self.context;
+        match context
+            .request_with_timeout(self.leader.partition(), self.to, request, Vec::new(), context.chunk_timeout)
+            .await
+        {
             Ok(response) => Ok(Some(response)),
             Err(Failure::Timeout | Failure::NoResponders) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Sends a message until it gets a response; the receiver ignores duplicates. `part` is called for each attempt so
-    /// that its age is current.
-    async fn send(&self, part: impl Fn() -> Ask) -> Result<WireResponse, Failure> {
+    /// Sends a message until it gets a response; the receiver ignores duplicates. `build_request` is called for each
+    /// attempt so that its age is current.
+    async fn send(&self, build_request: impl Fn() -> Ask) -> Result<WireResponse, Failure> {
         let begun = self.now();
         loop {
-            if let Some(response) = self.request(&part()).await? {
+            if let Some(response) = self.request(&build_request()).await? {
                 *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner) = self.now();
                 return Ok(response);
             }
@@ -95,52 +98,52 @@ impl FullSyncSender<'_> {
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(MAX_BACKOFF);
-            if let Some(last_ack) = self.request(&self.begin()).await? {
-                return expect_accepted(last_ack.response);
+            if let Some(reply) = self.request(&self.begin()).await? {
+                return expect_accepted(reply.response);
             }
         }
     }
 
-    async fn send_chunk(&self, number: u32, made: Time, body: Bytes) -> Result<(), Failure> {
+    async fn send_chunk(&self, number: u32, created_at: Time, body: Bytes) -> Result<(), Failure> {
         let (epoch, stream) = (self.leader.epoch(), self.stream);
-        let part = || Ask::chunk(epoch, stream, number, self.now().since(made), body.clone());
-        expect_accepted(self.send(part).await?.response)?;
-        let copied = self.leader.record_synced_bytes(self.to, self.now(), body.len());
+        let build_request = || Ask::chunk(epoch, stream, number, self.now().since(created_at), body.clone());
+        expect_accepted(self.send(build_request).await?.response)?;
+        let progress = self.leader.record_synced_bytes(self.to, self.now(), body.len());
         self.context.copied_bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
-        if let Some(copied) = copied.filter(|copied| copied.elapsed() >= PROGRESS_INTERVAL)
+        if let Some(progress) = progress.filter(|progress| progress.elapsed() >= PROGRESS_INTERVAL)
             && self.progress_throttle.pass(self.now()).is_some()
         {
-            self.emit_progress(copied);
+            self.emit_progress(progress);
         }
         Ok(())
     }
 
-    fn emit_progress(&self, copied: FullSyncProgress) {
+    fn emit_progress(&self, progress: FullSyncProgress) {
         self.context.events.emit(Event::CopyProgress {
             partition: self.leader.partition(),
             to: self.to.node.clone(),
-            bytes: copied.bytes,
-            of_bytes: copied.total_bytes(),
-            bytes_per_second: copied.bytes_per_second(),
-            remaining: copied.remaining(),
+            bytes: progress.bytes,
+            of_bytes: progress.total_bytes(),
+            bytes_per_second: progress.bytes_per_second(),
+            remaining: progress.remaining(),
         });
     }
 
     /// Sends all chunks of the snapshot within the window, and returns their number.
     async fn send_all(&self) -> Result<u32, Failure> {
-        let tools = self.context;
-        let max_bytes = tools.bus.max_payload().saturating_sub(CHUNK_OVERHEAD_BYTES);
-        let chunks = tools.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(failed)?;
+        let context = self.context;
+        let max_bytes = context.bus.max_payload().saturating_sub(CHUNK_OVERHEAD_BYTES);
+        let chunks = context.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(failed)?;
         let numbered = chunks.map_err(failed).boxed().zip(futures::stream::iter(0_u32..));
         let paced = numbered.then(|(chunk, number)| async move {
             let body = chunk?;
-            let made = tools.clock.now();
-            tools.rate_limiter.take(body.len()).await;
-            Ok::<_, Failure>((number, made, body))
+            let created_at = context.clock.now();
+            context.rate_limiter.take(body.len()).await;
+            Ok::<_, Failure>((number, created_at, body))
         });
-        let answered = paced.boxed().map_ok(|(number, made, body)| self.send_chunk(number, made, body));
+        let acknowledged = paced.boxed().map_ok(|(number, created_at, body)| self.send_chunk(number, created_at, body));
         let window = CHUNK_WINDOW as usize;
-        answered.try_buffered(window).try_fold(0_u32, |count, ()| async move { Ok(count + 1) }).await
+        acknowledged.try_buffered(window).try_fold(0_u32, |count, ()| async move { Ok(count + 1) }).await
     }
 
     async fn run(&self) -> Result<(), Failure> {
@@ -148,18 +151,18 @@ impl FullSyncSender<'_> {
         let chunks = self.send_all().await?;
         let (epoch, stream, until) = (self.leader.epoch(), self.stream, self.tail()?);
         match self.send(|| Ask::CopyEnd { epoch, stream, chunks, until }).await? {
-            WireResponse { response: Told::At(_), shortage: short } => {
-                self.leader.finish_full_sync(self.to, self.now(), short);
+            WireResponse { response: Told::At(_), shortage } => {
+                self.leader.finish_full_sync(self.to, self.now(), shortage);
                 Ok(())
             }
-            WireResponse { response: told, .. } => Err(Failure::Told(told)),
+            WireResponse { response, .. } => Err(Failure::Told(response)),
         }
     }
 
     fn emit_result(&self, result: &Result<(), Failure>) {
-        let Some(copied) = self.leader.full_sync_progress(self.to) else { return };
+        let Some(progress) = self.leader.full_sync_progress(self.to) else { return };
         let (partition, to) = (self.leader.partition(), self.to.node.clone());
-        let (bytes, took) = (copied.bytes, copied.elapsed());
+        let (bytes, took) = (progress.bytes, progress.elapsed());
         match result {
             Ok(()) => self.context.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
             Err(failure) => {
@@ -171,9 +174,9 @@ impl FullSyncSender<'_> {
                 self.context.events.emit(Event::CopyFailed { partition, to: to.clone(), bytes, reason });
             }
         }
-        if let Some(short) = copied.shortage {
-            let (wanted_bytes, bound_bytes) = (copied.estimate().unwrap_or(bytes), short.bound_bytes);
-            let evicted = short.evicted;
+        if let Some(shortage) = progress.shortage {
+            let (wanted_bytes, bound_bytes) = (progress.estimate().unwrap_or(bytes), shortage.bound_bytes);
+            let evicted = shortage.evicted;
             self.context.events.emit(Event::CopyShort { partition, to, evicted, wanted_bytes, bound_bytes });
         }
     }

@@ -38,7 +38,7 @@ pub(super) enum SendResult {
 }
 
 /// The work for one step of the replication task.
-pub(super) struct DriveStep {
+pub(super) struct LeaderStep {
     pub(super) due: Vec<Due>,
     /// Each report with the ID of the replica set that it refers to.
     pub(super) reports: Vec<(Report, Option<OpId>)>,
@@ -185,30 +185,30 @@ impl LeaderHandle {
     }
 
     fn set_members(&self, op: Option<OpId>, members: &Members, copies: Copies) {
-        let mut held = self.state();
-        let inside = &mut *held;
-        let before = std::mem::replace(&mut inside.set, op);
-        (inside.copies, inside.settled) = (copies, 1 + members.in_sync.len());
-        inside.to_confirm =
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let before = std::mem::replace(&mut state.set, op);
+        (state.copies, state.settled) = (copies, 1 + members.in_sync.len());
+        state.to_confirm =
             members.pending.iter().flatten().filter(|node| !members.in_sync.contains(node)).cloned().collect();
-        if let Some(leader) = &mut inside.leader {
+        if let Some(leader) = &mut state.leader {
             // `CaughtUp` was earned as a learner of the previous set and says nothing about the new one. Silence
             // applies to any set.
             for report in leader.reports() {
                 let of = if matches!(report, Report::CaughtUp(_)) { before } else { op };
-                inside.reported.push((report, of));
+                state.reported.push((report, of));
             }
             leader.set_members(members);
         }
-        self.publish(inside);
-        drop(held);
+        self.publish(state);
+        drop(guard);
         self.woken.notify_one();
     }
 
     /// Returns the work that is due, or `None` once ownership has ended.
-    pub(super) fn step(&self, now: Time) -> Option<DriveStep> {
-        let mut inside = self.state();
-        let LeaderState { leader, set, to_confirm, reported, writes, .. } = &mut *inside;
+    pub(super) fn step(&self, now: Time) -> Option<LeaderStep> {
+        let mut state = self.state();
+        let LeaderState { leader, set, to_confirm, reported, writes, .. } = &mut *state;
         let leader = leader.as_mut()?;
         let due = leader.due(now);
         let missed = due.iter().filter(|due| !leader.is_member(&due.to)).map(|due| written_bytes(&due.send));
@@ -218,24 +218,24 @@ impl LeaderHandle {
         for node in leader.joined() {
             reports.extend(to_confirm.take(node).map(|node| (Report::CaughtUp(node), *set)));
         }
-        let turn =
-            DriveStep { due, reports, wake: leader.next_wake(), difference_bytes, writes: std::mem::take(writes) };
-        self.publish(&inside);
-        Some(turn)
+        let step =
+            LeaderStep { due, reports, wake: leader.next_wake(), difference_bytes, writes: std::mem::take(writes) };
+        self.publish(&state);
+        Some(step)
     }
 
-    pub(super) fn on_outcome(&self, now: Time, SendOutcome { to, number, result: came }: SendOutcome) {
-        let mut inside = self.state();
-        let Some(leader) = inside.leader.as_mut() else { return };
-        match came {
-            SendResult::Response(answer) => leader.told(now, &to, number, answer),
+    pub(super) fn on_outcome(&self, now: Time, SendOutcome { to, number, result }: SendOutcome) {
+        let mut state = self.state();
+        let Some(leader) = state.leader.as_mut() else { return };
+        match result {
+            SendResult::Response(response) => leader.told(now, &to, number, response),
             SendResult::FullSync(result) => leader.copied(now, &to, number, result),
         }
-        self.publish(&inside);
+        self.publish(&state);
     }
 
-    fn publish(&self, inside: &LeaderState) {
-        if let Some(leader) = &inside.leader {
+    fn publish(&self, state: &LeaderState) {
+        if let Some(leader) = &state.leader {
             self.committed.set(leader.committed());
             self.confirmed.set(leader.confirmed());
         }
@@ -255,24 +255,24 @@ impl LeaderHandle {
     }
 
     /// Starts tracking a full sync, replacing any earlier one to a node of that name.
-    pub(super) fn track_full_sync(&self, to: &NodeId, copied: FullSyncProgress) {
-        let mut copies = self.full_syncs();
-        copies.retain(|id, _| id.node != to.node);
-        copies.insert(to.clone(), copied);
+    pub(super) fn track_full_sync(&self, to: &NodeId, progress: FullSyncProgress) {
+        let mut full_syncs = self.full_syncs();
+        full_syncs.retain(|id, _| id.node != to.node);
+        full_syncs.insert(to.clone(), progress);
     }
 
     /// Records acknowledged full-sync bytes.
     pub(super) fn record_synced_bytes(&self, to: &NodeId, now: Time, bytes: usize) -> Option<FullSyncProgress> {
-        let mut copies = self.full_syncs();
-        let copied = copies.get_mut(to)?;
-        copied.acknowledged(now, bytes);
-        Some(*copied)
+        let mut full_syncs = self.full_syncs();
+        let progress = full_syncs.get_mut(to)?;
+        progress.acknowledged(now, bytes);
+        Some(*progress)
     }
 
     /// Records that a full sync has completed.
-    pub(super) fn finish_full_sync(&self, to: &NodeId, now: Time, short: Option<MemoryShortage>) {
-        if let Some(copied) = self.full_syncs().get_mut(to) {
-            copied.finish(now, short);
+    pub(super) fn finish_full_sync(&self, to: &NodeId, now: Time, shortage: Option<MemoryShortage>) {
+        if let Some(progress) = self.full_syncs().get_mut(to) {
+            progress.finish(now, shortage);
         }
     }
 
@@ -283,18 +283,18 @@ impl LeaderHandle {
 
     /// Progress of the last full sync to the node with this name.
     pub(super) fn full_sync_progress_by_name(&self, to: &NodeName) -> Option<FullSyncProgress> {
-        self.full_syncs().iter().find(|(id, _)| id.node == *to).map(|(_, copied)| *copied)
+        self.full_syncs().iter().find(|(id, _)| id.node == *to).map(|(_, progress)| *progress)
     }
 
     /// The current followers and learners that evicted entries during their full sync.
     pub(in crate::node) fn memory_shortages(&self) -> Vec<(NodeName, FullSyncProgress)> {
-        if self.full_syncs().values().all(|copied| copied.shortage.is_none()) {
+        if self.full_syncs().values().all(|progress| progress.shortage.is_none()) {
             return Vec::new();
         }
         let followers: BTreeSet<NodeId> = self.progress().into_iter().map(|follower| follower.node).collect();
-        let made = self.full_syncs();
-        let short = made.iter().filter(|(id, copied)| copied.shortage.is_some() && followers.contains(id));
-        short.map(|(id, copied)| (id.node.clone(), *copied)).collect()
+        let full_syncs = self.full_syncs();
+        let affected = full_syncs.iter().filter(|(id, progress)| progress.shortage.is_some() && followers.contains(id));
+        affected.map(|(id, progress)| (id.node.clone(), *progress)).collect()
     }
 
     fn full_syncs(&self) -> MutexGuard<'_, BTreeMap<NodeId, FullSyncProgress>> {
@@ -351,12 +351,12 @@ impl LeaderHandle {
     }
 
     /// Whether the node is neither a member of the in-sync set nor a learner.
-    pub(super) fn is_without(&self, node: &NodeId) -> bool {
+    pub(super) fn excludes(&self, node: &NodeId) -> bool {
         !self.progress().iter().any(|follower| follower.node == *node)
     }
 
-    pub(in crate::node) fn respond(&self, ask: &Ask) -> Option<Told> {
-        self.state().leader.as_ref().map(|leader| leader.answer(ask))
+    pub(in crate::node) fn respond(&self, request: &Ask) -> Option<Told> {
+        self.state().leader.as_ref().map(|leader| leader.answer(request))
     }
 
     /// Waits until all members have every write so far. Fails if ownership ends first.
@@ -368,8 +368,8 @@ impl LeaderHandle {
     /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
     /// still wait for them.
     fn committed_replicas(&self) -> Copies {
-        let inside = self.state();
-        Copies { in_sync: inside.settled, ..inside.copies }
+        let state = self.state();
+        Copies { in_sync: state.settled, ..state.copies }
     }
 
     async fn wait_committed(&self, version: Version) -> Result<(), NotCommitted> {
@@ -385,9 +385,9 @@ impl LeaderHandle {
         async move {
             let ticket = ticket.ok_or(NotCommitted)?;
             let _waiter = self.waiters.register();
-            let answered = self.confirmed.wait_for(|confirmed| confirmed.covers(ticket) || confirmed.is_replaced());
-            let answered = self.ended.run_until_cancelled(answered).await;
-            answered.filter(|answer| answer.covers(ticket)).map(|_| ()).ok_or(NotCommitted)
+            let confirmed = self.confirmed.wait_for(|confirmed| confirmed.covers(ticket) || confirmed.is_replaced());
+            let confirmed = self.ended.run_until_cancelled(confirmed).await;
+            confirmed.filter(|confirmed| confirmed.covers(ticket)).map(|_| ()).ok_or(NotCommitted)
         }
         .boxed()
     }
@@ -407,23 +407,23 @@ pub(in crate::node) struct LeaderChangeLog(pub(in crate::node) Arc<LeaderHandle>
 impl ChangeLog for LeaderChangeLog {
     fn append(&self, change: Change) {
         self.0.traces.note(change.version);
-        let mut inside = self.0.state();
+        let mut state = self.0.state();
         // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
-        let Some(leader) = &mut inside.leader else { return };
-        let disk_log = self.0.wal.get().map(|disk_log| (disk_log, change.clone()));
+        let Some(leader) = &mut state.leader else { return };
+        let wal = self.0.wal.get().map(|wal| (wal, change.clone()));
         if let Err(error) = leader.append(change) {
             // A gap would propagate to every replica, so stop leading.
             let _ = self.0.broken.set(format!("partition {}: {error}", self.0.partition()));
             self.0.ended.cancel();
             return;
         }
-        inside.writes += 1;
-        self.0.publish(&inside);
-        drop(inside);
+        state.writes += 1;
+        self.0.publish(&state);
+        drop(state);
         self.0.woken.notify_one();
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
-        if let Some((disk_log, change)) = disk_log {
-            disk_log.log_changes(self.0.partition(), &[change]);
+        if let Some((wal, change)) = wal {
+            wal.log_changes(self.0.partition(), &[change]);
         }
     }
 
@@ -432,10 +432,10 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<Copies, NotCommitted>> {
-        let led = Arc::clone(&self.0);
+        let leader = Arc::clone(&self.0);
         async move {
-            led.wait_committed(version).await?;
-            Ok(led.committed_replicas())
+            leader.wait_committed(version).await?;
+            Ok(leader.committed_replicas())
         }
         .boxed()
     }

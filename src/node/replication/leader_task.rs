@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::context::ReplicationContext;
 use super::full_sync::full_sync;
-use super::leader::{DriveStep, LeaderHandle, SendOutcome, SendResult};
+use super::leader::{LeaderHandle, LeaderStep, SendOutcome, SendResult};
 use crate::replica::{Due, Report, Send};
 use crate::ring::Input;
 
@@ -21,9 +21,9 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
     let mut in_flight = FuturesUnordered::new();
     let mut ended = std::pin::pin!(leader.ended.cancelled());
     let should_linger = |writes| context.write_rate.is_busy_with(writes, context.clock.now()) && leader.may_linger();
-    while let Some(DriveStep { due, reports, wake, difference_bytes, writes }) = leader.step(context.clock.now()) {
+    while let Some(LeaderStep { due, reports, wake, difference_bytes, writes }) = leader.step(context.clock.now()) {
         context.difference_bytes.fetch_add(difference_bytes, Ordering::Relaxed);
-        context.absent.update(&leader, context.service.as_ref());
+        context.log_budget.update(&leader, context.service.as_ref());
         for (report, set) in reports {
             let input = match (report, set) {
                 (Report::CaughtUp(node), Some(op)) => Input::CaughtUp { partition, epoch, node, op },
@@ -63,7 +63,7 @@ pub(super) async fn drive(leader: Arc<LeaderHandle>, context: Arc<ReplicationCon
             () = tokio::time::sleep(sleep), if wake.is_some() => {}
         }
     }
-    context.absent.remove(partition);
+    context.log_budget.remove(partition);
     if let Some(why) = leader.broken() {
         let _ = context.inputs.send(Input::GiveUp(why.to_owned())).await;
     }
@@ -75,12 +75,12 @@ async fn linger(
     context: &ReplicationContext,
     in_flight: &mut FuturesUnordered<impl Future<Output = SendOutcome>>,
 ) {
-    let mut gathering = std::pin::pin!(leader.waiters.linger(context.clock.now()));
+    let mut lingering = std::pin::pin!(leader.waiters.linger(context.clock.now()));
     loop {
         tokio::select! {
             biased;
             Some(outcome) = in_flight.next() => leader.on_outcome(context.clock.now(), outcome),
-            () = &mut gathering => return,
+            () = &mut lingering => return,
         }
     }
 }
@@ -91,13 +91,13 @@ async fn send_due(
     Due { to, number, send }: Due,
 ) -> SendOutcome {
     let result = match send {
-        Send::Append(ask) => {
+        Send::Append(request) => {
             let response = context
                 .request_with_timeout(
                     leader.partition(),
                     &to,
-                    &ask,
-                    leader.traces.headers(&ask),
+                    &request,
+                    leader.traces.headers(&request),
                     context.response_timeout,
                 )
                 .await;

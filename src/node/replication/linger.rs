@@ -70,9 +70,9 @@ impl ReplicaWaiters {
     pub(super) async fn linger(&self, now: Time) {
         let left = MAX_LINGER - Duration::from_nanos(now.as_nanos() % MAX_LINGER.as_nanos() as u64);
         // Created before the check, so that a waiter registering just after it is not missed.
-        let urged = self.waiter_added.notified();
+        let waiter_added = self.waiter_added.notified();
         if !self.has_waiters() {
-            let _ = tokio::time::timeout(left, urged).await;
+            let _ = tokio::time::timeout(left, waiter_added).await;
         }
     }
 }

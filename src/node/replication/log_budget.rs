@@ -34,17 +34,17 @@ struct LogBudgetUsage {
 }
 
 impl LogBudgetUsage {
-    fn insert(&mut self, partition: PartitionId, held: OfflineRetention) {
-        self.offline_bytes += held.bytes;
-        if let Some(before) = self.offline.insert(partition, held) {
+    fn insert(&mut self, partition: PartitionId, retention: OfflineRetention) {
+        self.offline_bytes += retention.bytes;
+        if let Some(before) = self.offline.insert(partition, retention) {
             self.offline_bytes -= before.bytes;
         }
     }
 
     fn remove(&mut self, partition: PartitionId) -> Option<OfflineRetention> {
-        let held = self.offline.remove(&partition)?;
-        self.offline_bytes -= held.bytes;
-        Some(held)
+        let retention = self.offline.remove(&partition)?;
+        self.offline_bytes -= retention.bytes;
+        Some(retention)
     }
 
     /// Records a partition's total log size, including the part for offline nodes, and how much of it followers lack.
@@ -90,13 +90,12 @@ impl LogBudget {
         let max_bytes = left.map_or(self.max_bytes, |left| self.max_bytes.min(left.saturating_sub(live_bytes)));
         let mut evicted = Vec::new();
         while usage.offline_bytes > max_bytes {
-            let longest =
-                usage.offline.iter().filter(|(_, usage)| usage.bytes > 0).min_by_key(|(_, usage)| usage.until);
-            let Some(partition) = longest.map(|(partition, _)| *partition) else { break };
-            let Some(gone) = usage.remove(partition) else { break };
+            let oldest = usage.offline.iter().filter(|(_, usage)| usage.bytes > 0).min_by_key(|(_, usage)| usage.until);
+            let Some(partition) = oldest.map(|(partition, _)| *partition) else { break };
+            let Some(dropped) = usage.remove(partition) else { break };
             let (log_bytes, lacking_bytes) = usage.logs.get(&partition).copied().unwrap_or_default();
-            usage.set_log_size(partition, log_bytes.saturating_sub(gone.bytes), lacking_bytes);
-            evicted.push((partition, gone));
+            usage.set_log_size(partition, log_bytes.saturating_sub(dropped.bytes), lacking_bytes);
+            evicted.push((partition, dropped));
         }
         drop(usage);
         for (partition, OfflineRetention { leader, bytes, .. }) in evicted {
@@ -191,16 +190,16 @@ mod tests {
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
         let gate = Gate::closed(Arc::new(ManualClock::default()));
-        let led = LeaderHandle::new(Grant::new(PartitionId::new(partition), token, Validity::new(gate)), leader);
-        led.step(Time::ZERO + Duration::from_millis(begun_ms));
-        led
+        let handle = LeaderHandle::new(Grant::new(PartitionId::new(partition), token, Validity::new(gate)), leader);
+        handle.step(Time::ZERO + Duration::from_millis(begun_ms));
+        handle
     }
 
     #[test]
     fn the_oldest_offline_log_is_dropped_first_and_owners_far_ahead_are_flagged() {
         let budget = LogBudget::new(usize::MAX);
         let (older, newer) = (leader_handle(1, 0), leader_handle(2, 5));
-        let kept = |led: &LeaderHandle| led.log_usage().log_bytes > ALL_BYTES;
+        let kept = |handle: &LeaderHandle| handle.log_usage().log_bytes > ALL_BYTES;
         let enough = FixedBudgetService(3 * ALL_BYTES as u64);
         budget.update(&older, &enough);
         budget.update(&newer, &enough);

@@ -40,7 +40,7 @@ impl ReplicaSlot {
     fn promised(&self) -> Epoch {
         match self {
             Self::Follows(follower) => follower.promised(),
-            Self::Leads(led) => led.epoch(),
+            Self::Leads(handle) => handle.epoch(),
         }
     }
 }
@@ -90,13 +90,13 @@ impl ReplicaManager {
         supervisor: Supervisor,
         inputs: mpsc::Sender<Input>,
         events: EventSender,
-        kept: RetainedReplicas,
-        disk_log: Option<Arc<Wal>>,
+        retained: RetainedReplicas,
+        wal: Option<Arc<Wal>>,
     ) -> Arc<Self> {
         let memory_bytes = parts.service.memory().map_or(u64::MAX, |memory| memory.bound_bytes);
         let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
             .within(memory_bytes, partitions);
-        let tools = Arc::new(ReplicationContext {
+        let context = Arc::new(ReplicationContext {
             ring: parts.ring.clone(),
             bus: Arc::clone(&parts.bus),
             service: Arc::clone(&parts.service),
@@ -110,11 +110,11 @@ impl ReplicaManager {
             copied_bytes: AtomicU64::new(0),
             difference_bytes: AtomicU64::new(0),
             write_rate: Default::default(),
-            absent: LogBudget::new(parts.returning.max_bytes),
+            log_budget: LogBudget::new(parts.returning.max_bytes),
         });
-        let left = if kept.is_from_files() { kept.partitions() } else { BTreeSet::new() };
-        let mut kept = kept.followers;
-        let follower = |partition| kept.remove(&partition).unwrap_or_else(|| Follower::new(Epoch::ZERO, bounds));
+        let restored = if retained.is_from_files() { retained.partitions() } else { BTreeSet::new() };
+        let mut followers = retained.followers;
+        let follower = |partition| followers.remove(&partition).unwrap_or_else(|| Follower::new(Epoch::ZERO, bounds));
         let slots = partitions.ids().map(follower).map(|follower| Mutex::new(ReplicaSlot::follows(follower))).collect();
         Arc::new(Self {
             me,
@@ -122,14 +122,14 @@ impl ReplicaManager {
             service: Arc::clone(&parts.service),
             supervisor,
             bounds,
-            context: tools,
+            context,
             slots,
             evictions_at_sync_start: Mutex::default(),
             retains_replicas: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             pending_sets: Mutex::default(),
-            restored: Mutex::new(left),
-            wal: disk_log,
+            restored: Mutex::new(restored),
+            wal,
             facts: Arc::default(),
         })
     }
@@ -143,7 +143,7 @@ impl ReplicaManager {
         match &*self.slot(partition)? {
             ReplicaSlot::Follows(follower) if follower.is_sharp() => Some((follower.promised(), follower.at()?)),
             ReplicaSlot::Follows(_) => None,
-            ReplicaSlot::Leads(led) => Some((led.epoch(), led.tail()?)),
+            ReplicaSlot::Leads(handle) => Some((handle.epoch(), handle.tail()?)),
         }
     }
 
@@ -191,8 +191,8 @@ impl ReplicaManager {
                 end(former);
                 // Do not start from leftover data.
                 catch_panic_sync(|| self.service.clear(partition))?;
-                if let Some(disk_log) = &self.wal {
-                    disk_log.log_dropped(partition);
+                if let Some(wal) = &self.wal {
+                    wal.log_dropped(partition);
                 }
                 // Start at a position unique to this epoch: transferred data precedes it, and no other replica can be
                 // at it.
@@ -207,7 +207,7 @@ impl ReplicaManager {
                     format!("this node's replica of partition {partition} is incomplete, or a newer epoch exists")
                 })?
             }
-            (InitialState::Replica, ReplicaSlot::Leads(led)) => match self.end_ownership(&led) {
+            (InitialState::Replica, ReplicaSlot::Leads(handle)) => match self.end_ownership(&handle) {
                 // Keep the whole log, so that lagging members can resume from their positions.
                 Some(leader) => {
                     let (log, bounds) = leader.into_log();
@@ -216,27 +216,27 @@ impl ReplicaManager {
                 None => return Err(format!("this node no longer has its previous data for partition {partition}")),
             },
         };
-        let led = LeaderHandle::new(grant.clone(), leader);
-        led.set_facts(Arc::clone(&self.facts));
-        if let Some(disk_log) = &self.wal {
+        let handle = LeaderHandle::new(grant.clone(), leader);
+        handle.set_facts(Arc::clone(&self.facts));
+        if let Some(wal) = &self.wal {
             if initial_state == InitialState::None {
-                disk_log.log_empty(partition, epoch, Version { epoch, sequence: 0 });
+                wal.log_empty(partition, epoch, Version { epoch, sequence: 0 });
             }
-            led.set_wal(Arc::clone(disk_log));
+            handle.set_wal(Arc::clone(wal));
         }
-        *slot = ReplicaSlot::Leads(Arc::clone(&led));
+        *slot = ReplicaSlot::Leads(Arc::clone(&handle));
         drop(slot);
         if let Some((op, _, set)) = self.pending_sets().remove(&partition).filter(|(_, of, _)| *of == epoch) {
-            led.set(op, &set, &self.me);
+            handle.set(op, &set, &self.me);
         }
-        let (driven, tools) = (Arc::clone(&led), Arc::clone(&self.context));
+        let (task_handle, context) = (Arc::clone(&handle), Arc::clone(&self.context));
         self.supervisor.spawn(async move {
-            if let Err(panic) = catch_panic(drive(driven, Arc::clone(&tools))).await {
+            if let Err(panic) = catch_panic(drive(task_handle, Arc::clone(&context))).await {
                 let why = format!("replication of partition {partition} stopped: {panic}");
-                let _ = tools.inputs.send(Input::GiveUp(why)).await;
+                let _ = context.inputs.send(Input::GiveUp(why)).await;
             }
         });
-        Ok(led)
+        Ok(handle)
     }
 
     /// Clears the partition in the service. A panic is only logged: leftover data is never read, and is cleared again
@@ -245,15 +245,15 @@ impl ReplicaManager {
         if let Err(error) = catch_panic_sync(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
         }
-        if let Some(disk_log) = &self.wal {
-            disk_log.log_dropped(partition);
+        if let Some(wal) = &self.wal {
+            wal.log_dropped(partition);
         }
     }
 
     /// The partition's handle, if this node leads it at `epoch`.
     pub(in crate::node) fn leader(&self, partition: PartitionId, epoch: Epoch) -> Option<Arc<LeaderHandle>> {
         match &*self.slot(partition)? {
-            ReplicaSlot::Leads(led) if led.epoch() == epoch => Some(Arc::clone(led)),
+            ReplicaSlot::Leads(handle) if handle.epoch() == epoch => Some(Arc::clone(handle)),
             _ => None,
         }
     }
@@ -265,7 +265,7 @@ impl ReplicaManager {
         node: &NodeName,
     ) -> Option<FullSyncProgress> {
         match &*self.slot(partition)? {
-            ReplicaSlot::Leads(led) => led.full_sync_progress_by_name(node),
+            ReplicaSlot::Leads(handle) => handle.full_sync_progress_by_name(node),
             ReplicaSlot::Follows(_) => None,
         }
     }
@@ -273,7 +273,7 @@ impl ReplicaManager {
     /// The nodes that evicted entries during a full sync of this partition from this node.
     pub(in crate::node) fn memory_shortages(&self, partition: PartitionId) -> Vec<(NodeName, FullSyncProgress)> {
         match self.slot(partition).as_deref() {
-            Some(ReplicaSlot::Leads(led)) => led.memory_shortages(),
+            Some(ReplicaSlot::Leads(handle)) => handle.memory_shortages(),
             _ => Vec::new(),
         }
     }
@@ -291,7 +291,7 @@ impl ReplicaManager {
     /// Sets the replica set of an owned partition.
     pub(in crate::node) fn replicate(&self, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
         match self.leader(partition, epoch) {
-            Some(led) => led.set(op, &set, &self.me),
+            Some(handle) => handle.set(op, &set, &self.me),
             // Ownership is about to begin; `lead` applies the set.
             None => _ = self.pending_sets().insert(partition, (op, epoch, set)),
         }
@@ -304,17 +304,17 @@ impl ReplicaManager {
     /// Steps down in favour of the owner at `epoch`, keeping the local data as a replica.
     pub(in crate::node) fn follow(&self, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
-        if let ReplicaSlot::Leads(led) = &*slot
-            && led.epoch() < epoch
+        if let ReplicaSlot::Leads(handle) = &*slot
+            && handle.epoch() < epoch
         {
-            *slot = ReplicaSlot::follows(self.step_down(led));
+            *slot = ReplicaSlot::follows(self.step_down(handle));
         }
     }
 
-    pub(super) fn step_down(&self, led: &LeaderHandle) -> Follower {
-        match self.end_ownership(led) {
-            Some(leader) => Follower::from_leader(led.epoch(), leader),
-            None => Follower::new(led.epoch(), self.bounds),
+    pub(super) fn step_down(&self, handle: &LeaderHandle) -> Follower {
+        match self.end_ownership(handle) {
+            Some(leader) => Follower::from_leader(handle.epoch(), leader),
+            None => Follower::new(handle.epoch(), self.bounds),
         }
     }
 
@@ -322,10 +322,10 @@ impl ReplicaManager {
     ///
     /// The service is notified even if this node is also the next owner. It may have missed an epoch, because `on_own`
     /// can fail, and would otherwise consider its data stale.
-    fn end_ownership(&self, led: &LeaderHandle) -> Option<Leader> {
-        let partition = led.partition();
+    fn end_ownership(&self, handle: &LeaderHandle) -> Option<Leader> {
+        let partition = handle.partition();
         let follows = catch_panic_sync(|| self.service.follow(partition));
-        let leader = led.end();
+        let leader = handle.end();
         if let Err(error) = follows {
             tracing::warn!(
                 %partition, %error,
@@ -348,14 +348,14 @@ impl ReplicaManager {
     /// Resets the slot and clears the service under the same lock. Clearing later could erase a full sync that had
     /// started since.
     pub(super) fn reset_slot(&self, partition: PartitionId, slot: &mut ReplicaSlot, known: Epoch) {
-        let left = match slot {
+        let emptied = match slot {
             ReplicaSlot::Follows(follower) => {
-                self.context.absent.set_follower_bytes(partition, 0);
+                self.context.log_budget.set_follower_bytes(partition, 0);
                 follower.let_go(known)
             }
-            ReplicaSlot::Leads(led) => Follower::new(led.epoch().max(known), self.bounds),
+            ReplicaSlot::Leads(handle) => Follower::new(handle.epoch().max(known), self.bounds),
         };
-        end(std::mem::replace(slot, ReplicaSlot::follows(left)));
+        end(std::mem::replace(slot, ReplicaSlot::follows(emptied)));
         self.clear(partition);
     }
 
@@ -378,7 +378,7 @@ impl ReplicaManager {
 
     /// Stops using restored replicas as a fallback for partitions that moved on without this node, as they could
     /// resurrect deleted entries. An owner can still bring them up to date.
-    pub(in crate::node) fn outdate_files(&self, machine: &Machine) {
+    pub(in crate::node) fn prune_restored(&self, machine: &Machine) {
         self.restored().retain(|partition| !machine.claim_omits_me(*partition));
     }
 
@@ -395,26 +395,26 @@ impl ReplicaManager {
     /// the remaining partitions.
     pub(in crate::node) fn close(&self) -> (BTreeMap<PartitionId, Follower>, Vec<PartitionId>) {
         self.closed.store(true, Ordering::SeqCst);
-        let (mut kept, mut rest) = (BTreeMap::new(), Vec::new());
+        let (mut retained, mut unusable) = (BTreeMap::new(), Vec::new());
         for (index, slot) in self.slots.iter().enumerate() {
             let partition = PartitionId::new(u16::try_from(index).unwrap_or(u16::MAX));
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
             let empty = ReplicaSlot::follows(Follower::new(Epoch::ZERO, self.bounds));
             let follower = match std::mem::replace(&mut *slot, empty) {
                 ReplicaSlot::Follows(follower) => follower.into_next(),
-                ReplicaSlot::Leads(led) => self.step_down(&led).into_next(),
+                ReplicaSlot::Leads(handle) => self.step_down(&handle).into_next(),
             };
             match follower {
-                Some(follower) => _ = kept.insert(partition, follower),
-                None => rest.push(partition),
+                Some(follower) => _ = retained.insert(partition, follower),
+                None => unusable.push(partition),
             }
         }
-        (kept, rest)
+        (retained, unusable)
     }
 }
 
 fn end(slot: ReplicaSlot) {
-    if let ReplicaSlot::Leads(led) = slot {
-        led.end();
+    if let ReplicaSlot::Leads(handle) = slot {
+        handle.end();
     }
 }

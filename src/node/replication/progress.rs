@@ -38,8 +38,8 @@ impl FullSyncProgress {
         (self.last, self.bytes) = (now, self.bytes + bytes as u64);
     }
 
-    pub(in crate::node) fn finish(&mut self, now: Time, short: Option<MemoryShortage>) {
-        (self.last, self.done, self.shortage) = (now, true, short);
+    pub(in crate::node) fn finish(&mut self, now: Time, shortage: Option<MemoryShortage>) {
+        (self.last, self.done, self.shortage) = (now, true, shortage);
     }
 
     /// Time from the start to the last acknowledgement or to completion.
@@ -81,18 +81,18 @@ mod tests {
         let mut paced = FullSyncProgress::new(at(0), None, 100);
         paced.acknowledged(at(1), 500);
         assert_eq!(paced.bytes_per_second(), Some(100));
-        let mut copied = FullSyncProgress::new(at(10), Some(1000), 500);
-        assert_eq!((copied.bytes_per_second(), copied.remaining()), (None, None));
-        copied.acknowledged(at(12), 250);
-        assert_eq!((copied.bytes_per_second(), copied.total_bytes()), (Some(125), Some(1000)));
-        assert_eq!(copied.remaining(), Some(Duration::from_secs(6)));
-        copied.acknowledged(at(16), 950);
+        let mut progress = FullSyncProgress::new(at(10), Some(1000), 500);
+        assert_eq!((progress.bytes_per_second(), progress.remaining()), (None, None));
+        progress.acknowledged(at(12), 250);
+        assert_eq!((progress.bytes_per_second(), progress.total_bytes()), (Some(125), Some(1000)));
+        assert_eq!(progress.remaining(), Some(Duration::from_secs(6)));
+        progress.acknowledged(at(16), 950);
         assert_eq!(
-            (copied.total_bytes(), copied.remaining()),
+            (progress.total_bytes(), progress.remaining()),
             (Some(1200), Some(Duration::ZERO)),
             "it was an estimate"
         );
-        copied.finish(at(16), None);
-        assert_eq!((copied.total_bytes(), copied.elapsed()), (Some(1200), Duration::from_secs(6)));
+        progress.finish(at(16), None);
+        assert_eq!((progress.total_bytes(), progress.elapsed()), (Some(1200), Duration::from_secs(6)));
     }
 }

@@ -42,16 +42,16 @@ mod tests {
     #[allow(clippy::disallowed_methods)] // The test measures the runtime's paused time.
     async fn rate_is_shared_and_unused_capacity_does_not_accumulate() {
         let clock = Arc::new(ManualClock::default());
-        let pace = SyncRateLimiter::new(1_000, clock.clone());
+        let limiter = SyncRateLimiter::new(1_000, clock.clone());
         let begun = tokio::time::Instant::now();
         for _ in 0..3 {
-            pace.take(500).await;
+            limiter.take(500).await;
         }
         assert_eq!(begun.elapsed(), Duration::from_millis(1_500), "none, 500 ms, 1 s: the clock stands");
         clock.advance(Duration::from_secs(100));
         let begun = tokio::time::Instant::now();
-        pace.take(500).await;
-        pace.take(500).await;
+        limiter.take(500).await;
+        limiter.take(500).await;
         assert_eq!(begun.elapsed(), Duration::from_millis(500));
     }
 }

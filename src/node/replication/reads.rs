@@ -19,9 +19,9 @@ use crate::service::{Gate, Request, ServiceError};
 use crate::types::{ErrorCode, NodeId, PartitionId};
 
 pub(in crate::node) struct ReplicaReads {
-    copies: Arc<ReplicaManager>,
+    replicas: Arc<ReplicaManager>,
     gate: Arc<Gate>,
-    holders: InSyncLookup,
+    in_sync: InSyncLookup,
     lease: Duration,
     /// Time from sending a heartbeat until the gate closes.
     open_for: Duration,
@@ -29,27 +29,27 @@ pub(in crate::node) struct ReplicaReads {
 
 impl ReplicaReads {
     pub(in crate::node) fn new(
-        copies: Arc<ReplicaManager>,
+        replicas: Arc<ReplicaManager>,
         gate: Arc<Gate>,
         timing: &Timing,
-        holders: InSyncLookup,
+        in_sync: InSyncLookup,
     ) -> Arc<Self> {
-        Arc::new(Self { copies, gate, holders, lease: timing.lease, open_for: timing.act() })
+        Arc::new(Self { replicas, gate, in_sync, lease: timing.lease, open_for: timing.act() })
     }
 
     /// Staleness bound for a replica that lags by `behind`.
     fn age(&self, behind: Duration) -> Option<Duration> {
         let until = self.gate.until()?;
-        let since_heartbeat = (self.copies.clock.now() + self.open_for).since(until);
+        let since_heartbeat = (self.replicas.clock.now() + self.open_for).since(until);
         Some(since_heartbeat + self.lease * 4 / 3 + behind)
     }
 
     /// Maximum lag behind a live owner, or `None` if the replica is incomplete.
     fn max_lag(&self, partition: PartitionId) -> Option<Duration> {
-        let silent_after = self.copies.bounds.silent_after;
-        match self.copies.slot(partition).as_deref() {
+        let silent_after = self.replicas.bounds.silent_after;
+        match self.replicas.slot(partition).as_deref() {
             Some(ReplicaSlot::Follows(follower)) if follower.is_sharp() => {
-                Some(silent_after + follower.behind(self.copies.clock.now(), silent_after))
+                Some(silent_after + follower.behind(self.replicas.clock.now(), silent_after))
             }
             // This node owns the partition but has no lease.
             Some(ReplicaSlot::Leads(_)) => Some(Duration::ZERO),
@@ -60,7 +60,7 @@ impl ReplicaReads {
 
 impl LocalReplicaReader for ReplicaReads {
     fn me(&self) -> &NodeId {
-        &self.copies.me
+        &self.replicas.me
     }
 
     fn read(&self, partition: PartitionId, request: &Request) -> Result<ReplicaResponse, ServiceError> {
@@ -68,12 +68,12 @@ impl LocalReplicaReader for ReplicaReads {
             |why: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {why}"));
         let none = || unavailable("this node has no complete replica");
         let behind = self.max_lag(partition).ok_or_else(none)?;
-        if !(self.holders)(partition).contains(&self.copies.me) {
+        if !(self.in_sync)(partition).contains(&self.replicas.me) {
             return Err(unavailable("this node's replica is not in sync"));
         }
         let age = self.age(behind).ok_or_else(|| unavailable("this node has no lease"))?;
-        let default_consistency = self.copies.facts.consistency();
-        let payload = catch_panic_sync(|| self.copies.service.read_copy(partition, request, default_consistency))
+        let default_consistency = self.replicas.facts.consistency();
+        let payload = catch_panic_sync(|| self.replicas.service.read_copy(partition, request, default_consistency))
             .map_err(|why| unavailable(&why))??;
         // If the replica was cleared meanwhile, the read may have seen a partial full sync.
         if self.max_lag(partition).is_some() { Ok(ReplicaResponse { payload, age }) } else { Err(none()) }

@@ -62,10 +62,10 @@ impl Takeover<'_> {
         {
             return Err(format!("{node} has newer data for partition {partition} than this node's files"));
         }
-        let led = self.replicas.lead(grant, InitialState::Replica)?;
+        let leader = self.replicas.lead(grant, InitialState::Replica)?;
         let in_sync: BTreeSet<NodeId> = positions.into_iter().map(|(_, node)| node.clone()).collect();
-        led.set_survivors(in_sync);
-        let caught_up = self.wait_for_all(&led, own).await;
+        leader.set_survivors(in_sync);
+        let caught_up = self.wait_for_all(&leader, own).await;
         Ok(std::iter::once(self.replicas.me.clone()).chain(caught_up).collect())
     }
 
@@ -77,10 +77,10 @@ impl Takeover<'_> {
             // Promise even if the replica is unusable: this node holds the claim, and must no longer confirm an earlier
             // owner.
             ReplicaSlot::Follows(follower) => {
-                let sharp = follower.is_sharp();
-                follower.promise(epoch).filter(|_| sharp).ok_or_else(none)
+                let is_consistent = follower.is_sharp();
+                follower.promise(epoch).filter(|_| is_consistent).ok_or_else(none)
             }
-            ReplicaSlot::Leads(led) => led.tail().ok_or_else(none),
+            ReplicaSlot::Leads(leader) => leader.tail().ok_or_else(none),
         }
     }
 
@@ -116,13 +116,13 @@ impl Takeover<'_> {
     }
 
     /// Returns the followers that reach `tail` within the silence timeout.
-    async fn wait_for_all(&self, led: &LeaderHandle, tail: Version) -> Vec<NodeId> {
+    async fn wait_for_all(&self, leader: &LeaderHandle, tail: Version) -> Vec<NodeId> {
         let begun = self.replicas.clock.now();
         loop {
-            let progress = led.progress();
-            let (caught_up, not_yet): (Vec<_>, Vec<_>) =
+            let progress = leader.progress();
+            let (caught_up, lagging): (Vec<_>, Vec<_>) =
                 progress.into_iter().partition(|follower| follower.acknowledged.is_some_and(|at| at >= tail));
-            if not_yet.is_empty() || self.replicas.clock.now().since(begun) >= self.replicas.bounds.silent_after {
+            if lagging.is_empty() || self.replicas.clock.now().since(begun) >= self.replicas.bounds.silent_after {
                 return caught_up.into_iter().map(|follower| follower.node).collect();
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, mpsc};
 use uuid::Uuid;
 
 use super::context::ReplicationContext;
-use super::leader::{DriveStep, LeaderChangeLog, SendOutcome, SendResult};
+use super::leader::{LeaderChangeLog, LeaderStep, SendOutcome, SendResult};
 use super::log_budget::LogBudget;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
 use super::rate_limit::SyncRateLimiter;
@@ -67,7 +67,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
     let supervisor = Supervisor::new(Process::real(), stop, clock.clone(), inputs.clone(), events.clone());
     let lease = Duration::from_secs(3);
     let bounds = replica_bounds(&Timing::for_lease(lease), Duration::ZERO, MAX_PAYLOAD_BYTES, PartitionCount::DEFAULT);
-    let tools = ReplicationContext {
+    let context = ReplicationContext {
         ring: RingName::new("ring").unwrap(),
         bus: Arc::new(switch.bus()),
         service: service.clone(),
@@ -81,7 +81,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         copied_bytes: AtomicU64::new(0),
         difference_bytes: AtomicU64::new(0),
         write_rate: Default::default(),
-        absent: LogBudget::new(0),
+        log_budget: LogBudget::new(0),
     };
     let node = ReplicaManager {
         me: id("me"),
@@ -89,7 +89,7 @@ fn node_with_network(service: Arc<dyn Service>) -> (ReplicaManager, MemSwitch) {
         service,
         supervisor,
         bounds,
-        context: Arc::new(tools),
+        context: Arc::new(context),
         slots: vec![Mutex::new(ReplicaSlot::follows(Follower::new(Epoch::ZERO, bounds)))],
         evictions_at_sync_start: Mutex::default(),
         retains_replicas: AtomicBool::new(false),
@@ -169,7 +169,7 @@ fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
 fn at(node: &ReplicaManager) -> Option<Version> {
     match &*node.slot(PARTITION).unwrap() {
         ReplicaSlot::Follows(follower) => follower.at(),
-        ReplicaSlot::Leads(led) => led.tail(),
+        ReplicaSlot::Leads(leader) => leader.tail(),
     }
 }
 
@@ -183,30 +183,35 @@ async fn stale_drop_does_not_remove_a_replica_the_owner_relies_on() {
     assert_eq!(at(&node), Some(v(1, 3)));
     // A replica that no current owner uses is dropped immediately, so the owner's next request finds it gone.
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(3)), DropDecision::Drop);
-    let asked = node.respond(PARTITION, append(3, 1, v(1, 3), Vec::new()));
-    assert_eq!(asked, Told::Elsewhere { at: None });
+    let response = node.respond(PARTITION, append(3, 1, v(1, 3), Vec::new()));
+    assert_eq!(response, Told::Elsewhere { at: None });
 }
 
 #[tokio::test]
 async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
-    for heritage in [InitialState::Transferred, InitialState::None] {
+    for initial_state in [InitialState::Transferred, InitialState::None] {
         let node = node(Arc::<PanickingService>::default());
-        let led = node.lead(&grant(3), heritage).unwrap();
-        led.set_survivors(std::iter::once(id("other")).collect());
-        let Some(DriveStep { due, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
-        let [Due { number, send: Send::Append(ask), .. }] = &due[..] else { panic!("{due:?}") };
+        let leader = node.lead(&grant(3), initial_state).unwrap();
+        leader.set_survivors(std::iter::once(id("other")).collect());
+        let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
+        let [Due { number, send: Send::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
         let epoch = Epoch::new(3);
-        let mut kept = Follower::kept(Epoch::new(1), Version::default(), node.bounds);
-        let (_, told) = kept.ask(Time::ZERO, ask.clone());
-        assert_eq!(told, Told::Elsewhere { at: Some(Version::default()) }, "it has nothing of what was handed over");
-        let came = |told| SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(told)) };
-        led.on_outcome(Time::ZERO, came(Told::At(Version { epoch, sequence: 0 })));
-        let led_log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
+        let mut follower = Follower::kept(Epoch::new(1), Version::default(), node.bounds);
+        let (_, response) = follower.ask(Time::ZERO, request.clone());
+        assert_eq!(
+            response,
+            Told::Elsewhere { at: Some(Version::default()) },
+            "it has nothing of what was handed over"
+        );
+        let outcome =
+            |response| SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(response)) };
+        leader.on_outcome(Time::ZERO, outcome(Told::At(Version { epoch, sequence: 0 })));
+        let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         // Transferred entries keep the versions of earlier owners.
-        let committed = led_log.committed(v(2, 900)).now_or_never();
-        assert!(committed.is_some_and(|copies| copies.is_ok()), "{heritage:?}");
-        assert_eq!(led.tail().map(Version::next), Some(Version::first_of(epoch)));
-        led.end();
+        let committed = log.committed(v(2, 900)).now_or_never();
+        assert!(committed.is_some_and(|copies| copies.is_ok()), "{initial_state:?}");
+        assert_eq!(leader.tail().map(Version::next), Some(Version::first_of(epoch)));
+        leader.end();
     }
 }
 
@@ -214,8 +219,8 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
 async fn leading_at_a_stale_epoch_leaves_replica_and_promise_unchanged() {
     let node = node(Arc::<PanickingService>::default());
     full_sync_empty(&node, 5, v(5, 7));
-    for heritage in [InitialState::None, InitialState::Replica, InitialState::Transferred] {
-        assert!(node.lead(&grant(4), heritage).is_err());
+    for initial_state in [InitialState::None, InitialState::Replica, InitialState::Transferred] {
+        assert!(node.lead(&grant(4), initial_state).is_err());
         assert_eq!(node.respond(PARTITION, append(4, 9, v(5, 7), Vec::new())), Told::Stale { promised: Epoch::new(5) });
         assert_eq!(at(&node), Some(v(5, 7)));
     }
@@ -224,68 +229,68 @@ async fn leading_at_a_stale_epoch_leaves_replica_and_promise_unchanged() {
 #[tokio::test]
 async fn request_is_not_acknowledged_if_the_service_panics() {
     let change = |sequence| Change { version: v(1, sequence), made: Time::ZERO, body: Bytes::new() };
-    let node_of = node(PanickingService::panicking_in("copy_changes"));
-    full_sync_empty(&node_of, 1, v(1, 0));
+    let manager = node(PanickingService::panicking_in("copy_changes"));
+    full_sync_empty(&manager, 1, v(1, 0));
     let writes = append(1, 2, v(1, 0), vec![change(1)]);
     for _ in 0..2 {
         assert_eq!(
-            node_of.respond(PARTITION, writes.clone()),
+            manager.respond(PARTITION, writes.clone()),
             Told::Elsewhere { at: None },
             "sent again, it is not there"
         );
     }
-    let node_of = node(PanickingService::panicking_in("copy_chunk"));
+    let manager = node(PanickingService::panicking_in("copy_chunk"));
     let (epoch, stream) = (Epoch::new(1), 1);
-    assert_eq!(node_of.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }), Told::Accepted);
+    assert_eq!(manager.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }), Told::Accepted);
     let chunk = Ask::chunk(epoch, stream, 0, Duration::ZERO, Bytes::new());
-    assert_eq!(node_of.respond(PARTITION, chunk), Told::Elsewhere { at: None });
+    assert_eq!(manager.respond(PARTITION, chunk), Told::Elsewhere { at: None });
     assert!(matches!(
-        node_of.respond(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 1, until: v(1, 0) }),
+        manager.respond(PARTITION, Ask::CopyEnd { epoch, stream, chunks: 1, until: v(1, 0) }),
         Told::Refused(_)
     ));
-    let node_of = node(PanickingService::panicking_in("clear"));
+    let manager = node(PanickingService::panicking_in("clear"));
     assert_eq!(
-        node_of.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }),
+        manager.respond(PARTITION, Ask::CopyBegin { epoch, stream, since: v(1, 0) }),
         Told::Elsewhere { at: None }
     );
 }
 
 #[tokio::test]
 async fn service_panic_during_a_role_change_leaves_no_replica() {
-    let node_of = node(PanickingService::panicking_in("follow"));
-    node_of.lead(&grant(2), InitialState::None).unwrap();
-    node_of.follow(PARTITION, Epoch::new(3));
-    assert_eq!(at(&node_of), None);
-    let node_of = node(PanickingService::panicking_in("follow"));
-    node_of.lead(&grant(2), InitialState::None).unwrap();
-    assert!(node_of.lead(&grant(3), InitialState::Replica).is_err(), "it goes on with nothing");
-    assert_eq!(at(&node_of), None);
-    let node_of = node(PanickingService::panicking_in("clear"));
-    assert!(node_of.lead(&grant(2), InitialState::None).is_err_and(|why| why.contains("on purpose")));
-    assert_eq!(at(&node_of), None);
+    let manager = node(PanickingService::panicking_in("follow"));
+    manager.lead(&grant(2), InitialState::None).unwrap();
+    manager.follow(PARTITION, Epoch::new(3));
+    assert_eq!(at(&manager), None);
+    let manager = node(PanickingService::panicking_in("follow"));
+    manager.lead(&grant(2), InitialState::None).unwrap();
+    assert!(manager.lead(&grant(3), InitialState::Replica).is_err(), "it goes on with nothing");
+    assert_eq!(at(&manager), None);
+    let manager = node(PanickingService::panicking_in("clear"));
+    assert!(manager.lead(&grant(2), InitialState::None).is_err_and(|why| why.contains("on purpose")));
+    assert_eq!(at(&manager), None);
     let service = Arc::<PanickingService>::default();
-    let node_of = node(service.clone());
-    full_sync_empty(&node_of, 1, v(1, 0));
+    let manager = node(service.clone());
+    full_sync_empty(&manager, 1, v(1, 0));
     *service.0.lock().unwrap() = Some("clear");
-    assert_eq!(node_of.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::Drop);
-    assert_eq!(at(&node_of), None);
+    assert_eq!(manager.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::Drop);
+    assert_eq!(at(&manager), None);
 }
 
 #[tokio::test]
 async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
     let node = node(Arc::<PanickingService>::default());
-    let led = node.lead(&grant(1), InitialState::None).unwrap();
-    led.set_survivors(std::iter::once(id("other")).collect());
-    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
+    let leader = node.lead(&grant(1), InitialState::None).unwrap();
+    leader.set_survivors(std::iter::once(id("other")).collect());
+    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     for sequence in 1..=1000 {
         log.append(Change { version: v(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
     }
-    let led = node.lead(&grant(2), InitialState::Replica).unwrap();
-    led.set_survivors(std::iter::once(id("other")).collect());
-    let next = || led.step(Time::ZERO).unwrap().due.pop().unwrap();
+    let leader = node.lead(&grant(2), InitialState::Replica).unwrap();
+    leader.set_survivors(std::iter::once(id("other")).collect());
+    let next = || leader.step(Time::ZERO).unwrap().due.pop().unwrap();
     let Due { to, number, .. } = next();
     let behind = SendResult::Response(Ok(Told::Elsewhere { at: Some(v(1, 100)) }));
-    led.on_outcome(Time::ZERO, SendOutcome { to, number, result: behind });
+    leader.on_outcome(Time::ZERO, SendOutcome { to, number, result: behind });
     let due = next();
     let Send::Append(Ask::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
     assert_eq!((*prev, changes[0].version), (v(1, 100), v(1, 101)), "it goes on from where it is");
@@ -297,8 +302,8 @@ async fn data_survives_epochs_in_which_on_own_failed() {
     let cache = Arc::new(CacheService::new(config, Arc::new(ManualClock::default())));
     let node = node(cache.clone());
     let with_log = |epoch| {
-        let led = node.leader(PARTITION, Epoch::new(epoch)).unwrap();
-        grant(epoch).with_log(Arc::new(LeaderChangeLog(led)))
+        let leader = node.leader(PARTITION, Epoch::new(epoch)).unwrap();
+        grant(epoch).with_log(Arc::new(LeaderChangeLog(leader)))
     };
     node.lead(&grant(1), InitialState::None).unwrap();
     let first = with_log(1);
@@ -322,34 +327,38 @@ async fn data_survives_epochs_in_which_on_own_failed() {
 async fn catch_up_messages_fit_the_server_payload_limit() {
     for body_bytes in [0, 1000] {
         let node = node(Arc::<PanickingService>::default());
-        let led = node.lead(&grant(1), InitialState::None).unwrap();
-        led.set_survivors(std::iter::once(id("other")).collect());
-        let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
+        let leader = node.lead(&grant(1), InitialState::None).unwrap();
+        leader.set_survivors(std::iter::once(id("other")).collect());
+        let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         for sequence in 1..=1000 {
             log.append(Change { version: v(1, sequence), made: Time::ZERO, body: vec![0; body_bytes].into() });
         }
-        let mut told = v(1, 100);
-        while told != v(1, 1000) {
-            let Some(DriveStep { due, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
-            let [Due { number, send: Send::Append(ask), .. }] = &due[..] else { panic!("{due:?}") };
-            let message = encode_request(PARTITION, ask, Time::ZERO).unwrap();
+        let mut acknowledged = v(1, 100);
+        while acknowledged != v(1, 1000) {
+            let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
+            let [Due { number, send: Send::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
+            let message = encode_request(PARTITION, request, Time::ZERO).unwrap();
             assert!(message.len() < MAX_PAYLOAD_BYTES - 1024, "{} bytes with bodies of {body_bytes}", message.len());
-            if let Ask::Append { changes, .. } = ask {
-                told = changes.last().map_or(told, |last| last.version);
+            if let Ask::Append { changes, .. } = request {
+                acknowledged = changes.last().map_or(acknowledged, |last| last.version);
             }
-            led.on_outcome(
+            leader.on_outcome(
                 Time::ZERO,
-                SendOutcome { to: id("other"), number: *number, result: SendResult::Response(Ok(Told::At(told))) },
+                SendOutcome {
+                    to: id("other"),
+                    number: *number,
+                    result: SendResult::Response(Ok(Told::At(acknowledged))),
+                },
             );
         }
-        led.end();
+        leader.end();
     }
 }
 
 #[tokio::test]
 async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
     let node = node(Arc::<PanickingService>::default());
-    let led = node.lead(&grant(1), InitialState::None).unwrap();
+    let leader = node.lead(&grant(1), InitialState::None).unwrap();
     let other = id("other");
     let set = |learners: &[NodeId]| CopySet {
         in_sync: vec![id("me")],
@@ -359,28 +368,28 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
         consistency: crate::types::Consistency::Eventual,
     };
     let (first, second, third) = (OpId(1), OpId(2), OpId(3));
-    led.set(first, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(DriveStep { due, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
-    let came = SendResult::Response(Ok(Told::At(v(1, 0))));
-    led.on_outcome(Time::ZERO, SendOutcome { to: other.clone(), number: due[0].number, result: came });
+    leader.set(first, &set(std::slice::from_ref(&other)), &id("me"));
+    let Some(LeaderStep { due, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
+    let outcome = SendResult::Response(Ok(Told::At(v(1, 0))));
+    leader.on_outcome(Time::ZERO, SendOutcome { to: other.clone(), number: due[0].number, result: outcome });
     // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
-    led.set(second, &set(&[]), &id("me"));
-    led.set(third, &set(std::slice::from_ref(&other)), &id("me"));
-    let Some(DriveStep { reports, .. }) = led.step(Time::ZERO) else { panic!("it leads") };
+    leader.set(second, &set(&[]), &id("me"));
+    leader.set(third, &set(std::slice::from_ref(&other)), &id("me"));
+    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO) else { panic!("it leads") };
     assert_eq!(reports, [(Report::CaughtUp(other), Some(first))]);
-    led.end();
+    leader.end();
 }
 
 #[tokio::test]
 async fn write_during_a_set_shrink_commits_on_both_sets() {
     let node = node(Arc::<PanickingService>::default());
-    let led = node.lead(&grant(1), InitialState::None).unwrap();
-    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&led)));
+    let leader = node.lead(&grant(1), InitialState::None).unwrap();
+    let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     let all = |names: &[&str]| names.iter().map(|name| id(name)).collect::<Vec<_>>();
     let set = |op, in_sync: &[&str], pending: Option<&[&str]>| {
         let (in_sync, pending) = (all(in_sync), pending.map(all));
         let consistency = crate::types::Consistency::Strong;
-        led.set(OpId(op), &CopySet { in_sync, pending, learners: Vec::new(), factor: 3, consistency }, &id("me"));
+        leader.set(OpId(op), &CopySet { in_sync, pending, learners: Vec::new(), factor: 3, consistency }, &id("me"));
     };
     set(1, &["me", "one", "two"], None);
     log.append(Change { version: v(1, 1), made: Time::ZERO, body: Bytes::new() });
@@ -388,14 +397,14 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
     set(2, &["me", "one", "two"], Some(&["me", "new"]));
     assert_eq!(log.copies().in_sync, 2, "what begins now may end with the smaller set");
     let reached = || log.committed(v(1, 1)).now_or_never().map(|copies| copies.unwrap().in_sync);
-    for Due { to, number, .. } in led.step(Time::ZERO).unwrap().due {
+    for Due { to, number, .. } in leader.step(Time::ZERO).unwrap().due {
         assert_eq!(reached(), None, "{to:?} does not have it");
-        led.on_outcome(Time::ZERO, SendOutcome { to, number, result: SendResult::Response(Ok(Told::At(v(1, 1)))) });
+        leader.on_outcome(Time::ZERO, SendOutcome { to, number, result: SendResult::Response(Ok(Told::At(v(1, 1)))) });
     }
     assert_eq!(reached(), Some(3));
     set(3, &["me", "new"], None);
     assert_eq!(reached(), Some(2));
-    led.end();
+    leader.end();
 }
 
 #[tokio::test(start_paused = true)]
@@ -404,16 +413,16 @@ async fn leave_is_retried_until_the_owner_agrees() {
     full_sync_empty(&node, 1, v(1, 0));
     let owner = switch.bus();
     let subject = format!("{}.*", crate::rpc::subject::node(&node.context.ring, &id("owner")));
-    let mut asked = owner.subscribe(&subject, None, 8).await.unwrap();
+    let mut requests = owner.subscribe(&subject, None, 8).await.unwrap();
     let answers = async {
         for count in 1.. {
-            let message = asked.next().await.unwrap();
-            let told = if count < 25 {
+            let message = requests.next().await.unwrap();
+            let response = if count < 25 {
                 Told::Refused("the owner still needs this replica in the in-sync set".to_owned())
             } else {
                 Told::Accepted
             };
-            let payload = encode_response(PARTITION, &WireResponse::from(told), Time::ZERO).unwrap();
+            let payload = encode_response(PARTITION, &WireResponse::from(response), Time::ZERO).unwrap();
             owner.publish(Message { subject: message.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
         }
     };

@@ -29,8 +29,8 @@ impl WriteTraces {
     }
 
     /// Trace headers for the writes in the request.
-    pub(super) fn headers(&self, ask: &Ask) -> Headers {
-        let (true, Ask::Append { changes, .. }) = (Span::is_on(), ask) else { return Headers::new() };
+    pub(super) fn headers(&self, request: &Ask) -> Headers {
+        let (true, Ask::Append { changes, .. }) = (Span::is_on(), request) else { return Headers::new() };
         let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sent =
             traces.iter().filter(|(version, _)| changes.binary_search_by_key(version, |change| change.version).is_ok());

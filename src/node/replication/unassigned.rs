@@ -76,11 +76,11 @@ impl ReplicaManager {
     /// Asks the owner whether the replica may be dropped, and drops it if the owner agrees and has sent nothing
     /// meanwhile. Returns `false` if a retry is needed.
     async fn request_leave(&self, partition: PartitionId, epoch: Epoch, owner: &NodeId) -> bool {
-        let DropDecision::AskOwner { received: heard } = self.unwanted(partition, epoch) else { return true };
-        let ask = Ask::Leave { epoch, node: self.me.clone() };
-        let accepted = self.context.request(partition, owner, &ask).await == Ok(Told::Accepted);
+        let DropDecision::AskOwner { received } = self.unwanted(partition, epoch) else { return true };
+        let request = Ask::Leave { epoch, node: self.me.clone() };
+        let accepted = self.context.request(partition, owner, &request).await == Ok(Told::Accepted);
         let unchanged =
-            |slot: &MutexGuard<'_, ReplicaSlot>| unwanted(slot, epoch) == DropDecision::AskOwner { received: heard };
+            |slot: &MutexGuard<'_, ReplicaSlot>| unwanted(slot, epoch) == DropDecision::AskOwner { received };
         let Some(mut slot) = self.slot(partition).filter(|slot| accepted && unchanged(slot)) else { return false };
         self.reset_slot(partition, &mut slot, epoch);
         true
@@ -89,7 +89,7 @@ impl ReplicaManager {
 
 fn unwanted(slot: &ReplicaSlot, epoch: Epoch) -> DropDecision {
     match slot {
-        ReplicaSlot::Leads(led) if led.epoch() < epoch => DropDecision::Drop,
+        ReplicaSlot::Leads(leader) if leader.epoch() < epoch => DropDecision::Drop,
         ReplicaSlot::Leads(_) => DropDecision::Keep,
         ReplicaSlot::Follows(follower) => match follower.promised().cmp(&epoch) {
             Ordering::Less => DropDecision::Drop,

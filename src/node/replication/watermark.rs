@@ -50,19 +50,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiters_wake_in_fifo_order() {
         for _ in 0..10 {
-            let (growing, order) = (Arc::new(Watermark::new(0)), Arc::new(Mutex::new(Vec::new())));
+            let (watermark, order) = (Arc::new(Watermark::new(0)), Arc::new(Mutex::new(Vec::new())));
             let waiting: Vec<_> = (0..20)
                 .map(|n| {
-                    let (growing, order) = (Arc::clone(&growing), Arc::clone(&order));
+                    let (watermark, order) = (Arc::clone(&watermark), Arc::clone(&order));
                     tokio::spawn(async move {
-                        growing.wait_for(|value| *value >= 2).await;
+                        watermark.wait_for(|value| *value >= 2).await;
                         order.lock().unwrap().push(n);
                     })
                 })
                 .collect();
             for value in [1, 2] {
                 tokio::task::yield_now().await;
-                growing.set(value);
+                watermark.set(value);
             }
             futures::future::join_all(waiting).await;
             assert_eq!(*order.lock().unwrap(), (0..20).collect::<Vec<_>>());

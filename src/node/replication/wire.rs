@@ -48,8 +48,8 @@ pub(in crate::node) struct WireResponse {
 }
 
 impl From<Told> for WireResponse {
-    fn from(told: Told) -> Self {
-        Self { response: told, shortage: None }
+    fn from(response: Told) -> Self {
+        Self { response, shortage: None }
     }
 }
 
@@ -76,9 +76,9 @@ pub(in crate::node) fn encode_response(
 ) -> Result<Bytes, EnvelopeError> {
     let changes = if let Told::Fetched(changes) = &response.response { &changes[..] } else { &[] };
     let mut body = encode_body(&response.response, changes, now)?;
-    if let Some(short) = &response.shortage {
+    if let Some(shortage) = &response.shortage {
         // Appended after the original fields, so that earlier releases ignore it.
-        body = postcard::to_extend(short, body).map_err(malformed)?;
+        body = postcard::to_extend(shortage, body).map_err(malformed)?;
     }
     seal(&ReplicationHeader { partition }, &body)
 }
@@ -112,8 +112,8 @@ pub(super) fn decode_response(message: &Bytes, now: Time) -> Result<WireResponse
     if let Told::Fetched(changes) = &mut what {
         set_write_times(changes, &ages_ms, now);
     }
-    let short = if rest.is_empty() { None } else { Some(postcard::take_from_bytes(rest).map_err(malformed)?.0) };
-    Ok(WireResponse { response: what, shortage: short })
+    let shortage = if rest.is_empty() { None } else { Some(postcard::take_from_bytes(rest).map_err(malformed)?.0) };
+    Ok(WireResponse { response: what, shortage })
 }
 
 /// Decodes the body. The remaining bytes are fields added by later releases.
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn committed_version_is_a_backward_compatible_trailing_field() {
         let version = |sequence| Version { epoch: Epoch::new(2), sequence };
-        let ask = |committed| Ask::Append {
+        let request = |committed| Ask::Append {
             epoch: Epoch::new(2),
             number: 9,
             prev: version(7),
@@ -143,29 +143,29 @@ mod tests {
             committed,
         };
         let (partition, now) = (PartitionId::new(3), Time::ZERO);
-        let message = encode_request(partition, &ask(version(6)), now).unwrap();
-        assert_eq!(decode_request(&message, now), Ok((partition, ask(version(6)))));
+        let message = encode_request(partition, &request(version(6)), now).unwrap();
+        assert_eq!(decode_request(&message, now), Ok((partition, request(version(6)))));
         // Decode and encode as a release that does not know the field.
         let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
-        assert_eq!(decode_body::<Ask>(&payload).unwrap().0.what, ask(Version::default()));
-        let before = seal(&ReplicationHeader { partition }, &encode_body(&ask(version(6)), &[], now).unwrap()).unwrap();
-        assert_eq!(decode_request(&before, now), Ok((partition, ask(Version::default()))));
+        assert_eq!(decode_body::<Ask>(&payload).unwrap().0.what, request(Version::default()));
+        let before =
+            seal(&ReplicationHeader { partition }, &encode_body(&request(version(6)), &[], now).unwrap()).unwrap();
+        assert_eq!(decode_request(&before, now), Ok((partition, request(Version::default()))));
     }
 
     /// An earlier release ignores the trailing field, and does not send it.
     #[test]
     fn memory_shortage_is_a_backward_compatible_trailing_field() {
         let (partition, now) = (PartitionId::new(3), Time::ZERO);
-        let short = Some(MemoryShortage { evicted: 7, bound_bytes: 1 << 20 });
-        for heard in [
-            WireResponse { response: Told::At(Version::default()), shortage: short },
-            WireResponse::from(Told::Accepted),
-        ] {
-            let message = encode_response(partition, &heard, now).unwrap();
-            assert_eq!(decode_response(&message, now), Ok(heard.clone()));
+        let shortage = Some(MemoryShortage { evicted: 7, bound_bytes: 1 << 20 });
+        for sent in
+            [WireResponse { response: Told::At(Version::default()), shortage }, WireResponse::from(Told::Accepted)]
+        {
+            let message = encode_response(partition, &sent, now).unwrap();
+            assert_eq!(decode_response(&message, now), Ok(sent.clone()));
             let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
             let (WireBody { what, .. }, rest) = decode_body::<Told>(&payload).unwrap();
-            assert_eq!((what, rest.is_empty()), (heard.response, heard.shortage.is_none()));
+            assert_eq!((what, rest.is_empty()), (sent.response, sent.shortage.is_none()));
         }
     }
 }

@@ -36,7 +36,7 @@ impl JournalDraft {
     }
 
     /// Adds the settings that `Event::Config` does not carry.
-    pub(super) fn add_rules(&mut self, config: &RingConfig) {
+    pub(super) fn add_settings(&mut self, config: &RingConfig) {
         self.fields["replicas"] = json!(config.factor());
         self.fields["consistency"] = json!(config.consistency);
         self.fields["on_loss"] = json!(config.on_loss);
@@ -90,8 +90,8 @@ impl EntryBuilder {
             Event::Member { node, change: MemberChange::Gone }
                 if !self.evicted.remove(node) && self.is_coordinator && was_evicted(node) =>
             {
-                let more = json!({ "detected_by": "its supervisor", "why": "its process died" });
-                return Some(JournalDraft { kind: "node.failed", node: node.clone(), fields: more });
+                let fields = json!({ "detected_by": "its supervisor", "why": "its process died" });
+                return Some(JournalDraft { kind: "node.failed", node: node.clone(), fields });
             }
             _ => {}
         }
@@ -112,8 +112,8 @@ impl EntryBuilder {
             Event::Resumed { after } => self.local_entry("node.resumed", json!({ "after_seconds": seconds(*after) })),
             Event::LeaseLost { reason } => self.local_entry("node.evicted", json!({ "reason": reason })),
             Event::Evicted { node, silent } => {
-                let more = json!({ "detected_by": self.node, "silent_seconds": seconds(*silent) });
-                JournalDraft { kind: "node.failed", node: node.clone(), fields: more }
+                let fields = json!({ "detected_by": self.node, "silent_seconds": seconds(*silent) });
+                JournalDraft { kind: "node.failed", node: node.clone(), fields }
             }
             Event::Member { node, change: MemberChange::Joined } if self.is_coordinator => {
                 JournalDraft { kind: "node.joined", node: node.clone(), fields: json!({}) }
@@ -130,8 +130,8 @@ impl EntryBuilder {
                 self.local_entry("hook.failed", json!({ "hook": hook, "partitions": partitions, "reason": reason }))
             }
             Event::HookHung { hook, partitions, limit } => {
-                let more = json!({ "hook": hook, "partitions": partitions, "limit_seconds": seconds(*limit) });
-                self.local_entry("hook.hung", more)
+                let fields = json!({ "hook": hook, "partitions": partitions, "limit_seconds": seconds(*limit) });
+                self.local_entry("hook.hung", fields)
             }
             Event::TaskRestarted { task, reason, .. } => {
                 self.local_entry("task.restarted", json!({ "task": task, "reason": reason }))
@@ -159,9 +159,9 @@ impl EntryBuilder {
     }
 
     fn partition_entry(&self, event: &Event) -> Option<JournalDraft> {
-        let of = |kind, partition: &PartitionId, mut more: Value| {
-            more["partition"] = json!(partition);
-            Some(self.local_entry(kind, more))
+        let of = |kind, partition: &PartitionId, mut fields: Value| {
+            fields["partition"] = json!(partition);
+            Some(self.local_entry(kind, fields))
         };
         match event {
             Event::Owned { partition, epoch, origin } => {
@@ -229,17 +229,17 @@ mod tests {
         NodeName::new(name).unwrap()
     }
 
-    fn written(scribe: &mut EntryBuilder, event: &Event) -> Option<Value> {
-        scribe.entry(event, |_| true).map(|entry| serde_json::from_slice(&entry.json(Duration::ZERO)).unwrap())
+    fn written(entries: &mut EntryBuilder, event: &Event) -> Option<Value> {
+        entries.entry(event, |_| true).map(|entry| serde_json::from_slice(&entry.json(Duration::ZERO)).unwrap())
     }
 
     #[test]
     fn only_the_coordinator_records_ring_wide_events() {
-        let mut scribe = EntryBuilder::new(name("a"), false);
+        let mut entries = EntryBuilder::new(name("a"), false);
         let joined = Event::Member { node: name("b"), change: MemberChange::Joined };
-        assert_eq!(written(&mut scribe, &joined), None);
-        assert_eq!(written(&mut scribe, &Event::Coordinating(true)), None);
-        assert_eq!(written(&mut scribe, &joined), Some(json!({ "type": "node.joined", "node": "b" })));
+        assert_eq!(written(&mut entries, &joined), None);
+        assert_eq!(written(&mut entries, &Event::Coordinating(true)), None);
+        assert_eq!(written(&mut entries, &joined), Some(json!({ "type": "node.joined", "node": "b" })));
     }
 
     #[test]
@@ -252,15 +252,15 @@ mod tests {
 
     #[test]
     fn entry_names_its_subject_and_reason() {
-        let mut scribe = EntryBuilder::new(name("a"), true);
+        let mut entries = EntryBuilder::new(name("a"), true);
         let evicted = Event::Evicted { node: name("b"), silent: Duration::from_millis(3_100) };
         let expected = json!({ "type": "node.failed", "node": "b", "detected_by": "a", "silent_seconds": 3.1 });
-        assert_eq!(written(&mut scribe, &evicted), Some(expected));
+        assert_eq!(written(&mut entries, &evicted), Some(expected));
         let gone = |node| Event::Member { node: name(node), change: MemberChange::Gone };
-        assert_eq!(written(&mut scribe, &gone("b")), None, "it is written once");
-        assert_eq!(written(&mut scribe, &gone("c")).unwrap()["detected_by"], "its supervisor");
+        assert_eq!(written(&mut entries, &gone("b")), None, "it is written once");
+        assert_eq!(written(&mut entries, &gone("c")).unwrap()["detected_by"], "its supervisor");
         let lost = Event::Lost { partition: PartitionId::new(7), accepted: true };
         let expected = json!({ "type": "partition.lost", "node": "a", "partition": 7, "starts_empty": true });
-        assert_eq!(written(&mut scribe, &lost), Some(expected));
+        assert_eq!(written(&mut entries, &lost), Some(expected));
     }
 }

@@ -35,12 +35,12 @@ const QUEUED_MAX: usize = 8192;
 /// Maximum number of entries in flight.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// Spawns the journal writer, which runs until the node ends. `keep` is the stream's retention. The returned token
+/// Spawns the journal writer, which runs until the node ends. `retention` applies to a new stream. The returned token
 /// is cancelled when the writer finishes.
 pub(super) fn write_journal(
     ring: &Ring,
     stream: JournalStream,
-    keep: Duration,
+    retention: Duration,
     notes: Arc<Notes>,
 ) -> CancellationToken {
     let parts = &ring.inner.parts;
@@ -49,12 +49,12 @@ pub(super) fn write_journal(
     let (queue, queued) = mpsc::channel(QUEUED_MAX);
     let (events, status, clock) = (ring.events(), ring.status(), Arc::clone(&parts.clock));
     let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
-    let writer = StreamWriter { stream, keep, clock: Arc::clone(&clock), rng: parts.chance.clone() };
-    let scribe = EntryBuilder::new(status.node, is_coordinator);
-    let mut collector = Collector { ring: ring.downgrade(), scribe, notes, queue, clock, missed: 0 };
+    let writer = StreamWriter { stream, retention, clock: Arc::clone(&clock), rng: parts.chance.clone() };
+    let entries = EntryBuilder::new(status.node, is_coordinator);
+    let mut collector = Collector { ring: ring.downgrade(), entries, notes, queue, clock, missed: 0 };
     // The lease may have been acquired before the subscription to events.
-    if let Some(life) = ring.life() {
-        collector.event(&Event::LeaseAcquired { incarnation: life.incarnation });
+    if let Some(id) = ring.node_id() {
+        collector.event(&Event::LeaseAcquired { incarnation: id.incarnation });
     }
     let written = CancellationToken::new();
     let (done, ended) = (written.clone().drop_guard(), ring.ended());
@@ -74,7 +74,7 @@ pub(super) fn write_journal(
 
 struct Collector {
     ring: WeakRing,
-    scribe: EntryBuilder,
+    entries: EntryBuilder,
     notes: Arc<Notes>,
     queue: mpsc::Sender<(Time, JournalDraft)>,
     clock: Arc<dyn Clock>,
@@ -83,8 +83,8 @@ struct Collector {
 
 impl Collector {
     async fn run(mut self, mut events: Receiver<Arc<Event>>, ended: impl Future<Output = ()>) {
-        let (mut every, mut ended) = (tokio::time::interval(COLLECT_EVERY), std::pin::pin!(ended));
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut ticks, mut ended) = (tokio::time::interval(COLLECT_EVERY), std::pin::pin!(ended));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 biased;
@@ -94,7 +94,7 @@ impl Collector {
                     Err(RecvError::Closed) => break,
                 },
                 () = &mut ended => break,
-                _ = every.tick() => self.collect_notes(),
+                _ = ticks.tick() => self.collect_notes(),
             }
         }
         self.collect_notes();
@@ -103,9 +103,9 @@ impl Collector {
     fn event(&mut self, event: &Event) {
         let ring = self.ring.upgrade();
         let was_evicted = |node: &NodeName| ring.as_ref().is_some_and(|ring| ring.was_evicted(node));
-        let Some(mut draft) = self.scribe.entry(event, was_evicted) else { return };
-        if let (Event::Config { .. }, Some(driven)) = (event, ring.and_then(|ring| ring.shared_machine())) {
-            draft.add_rules(&driven.machine().config());
+        let Some(mut draft) = self.entries.entry(event, was_evicted) else { return };
+        if let (Event::Config { .. }, Some(machine)) = (event, ring.and_then(|ring| ring.shared_machine())) {
+            draft.add_settings(&machine.lock().config());
         }
         self.enqueue(draft);
     }
@@ -118,10 +118,10 @@ impl Collector {
             return;
         }
         for (kind, fields) in notes {
-            self.enqueue(self.scribe.local_entry(kind, fields));
+            self.enqueue(self.entries.local_entry(kind, fields));
         }
         if self.missed > 0 {
-            let missed = self.scribe.missed(std::mem::take(&mut self.missed));
+            let missed = self.entries.missed(std::mem::take(&mut self.missed));
             self.enqueue(missed);
         }
     }
@@ -134,7 +134,7 @@ impl Collector {
 
 struct StreamWriter {
     stream: JournalStream,
-    keep: Duration,
+    retention: Duration,
     clock: Arc<dyn Clock>,
     rng: Chance,
 }
@@ -146,9 +146,9 @@ impl StreamWriter {
     async fn run(self, mut queued: mpsc::Receiver<(Time, JournalDraft)>) {
         let mut batch = Vec::new();
         while queued.recv_many(&mut batch, MAX_IN_FLIGHT).await > 0 {
-            let named = batch.drain(..).map(|(at, draft)| (RequestId::draw(&self.rng).to_string(), at, draft));
-            let (mut left, mut pause) = (named.collect(), MIN_BACKOFF);
-            while let Err(reason) = self.write(&mut left).await {
+            let identified = batch.drain(..).map(|(at, draft)| (RequestId::draw(&self.rng).to_string(), at, draft));
+            let (mut pending, mut pause) = (identified.collect(), MIN_BACKOFF);
+            while let Err(reason) = self.write(&mut pending).await {
                 if pause == MIN_BACKOFF {
                     tracing::warn!(
                         %reason,
@@ -162,21 +162,22 @@ impl StreamWriter {
     }
 
     /// Appends the entries, creating the stream on failure in case it was deleted or never existed.
-    async fn write(&self, left: &mut Vec<PendingEntry>) -> Result<(), StoreError> {
-        if self.append(left).await.is_err() {
-            self.stream.ensure(self.keep).await?;
+    async fn write(&self, pending: &mut Vec<PendingEntry>) -> Result<(), StoreError> {
+        if self.append(pending).await.is_err() {
+            self.stream.ensure(self.retention).await?;
         }
-        self.append(left).await
+        self.append(pending).await
     }
 
-    /// Appends the entries, and leaves the unacknowledged ones in `left`.
-    async fn append(&self, left: &mut Vec<PendingEntry>) -> Result<(), StoreError> {
+    /// Appends the entries, and leaves the unacknowledged ones in `pending`.
+    async fn append(&self, pending: &mut Vec<PendingEntry>) -> Result<(), StoreError> {
         let now = self.clock.now();
-        let results =
-            join_all(left.iter().map(|(id, at, draft)| self.stream.append(draft.kind, id, draft.json(now.since(*at)))))
-                .await;
+        let results = join_all(
+            pending.iter().map(|(id, at, draft)| self.stream.append(draft.kind, id, draft.json(now.since(*at)))),
+        )
+        .await;
         let mut each = results.iter();
-        left.retain(|_| each.next().is_some_and(Result::is_err));
+        pending.retain(|_| each.next().is_some_and(Result::is_err));
         results.into_iter().collect()
     }
 }

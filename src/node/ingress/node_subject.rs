@@ -38,7 +38,7 @@ const GROUP_READS: usize = 16;
 const GROUPS_PER_THREAD: usize = 4;
 /// Maximum number of messages taken per pass, which bounds how long a read waits for its group.
 const MESSAGES_PER_PASS: usize = 256;
-/// How long a leaving node waits for its leave notification to be acknowledged.
+/// How long to wait for the routes in a leave notification. The leaving node stops waiting after the same time.
 const LEAVE_NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 // Reading and dispatch.

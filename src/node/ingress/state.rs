@@ -89,7 +89,7 @@ impl Ingress {
     }
 
     /// Sends a response to another node or a native client.
-    pub(in crate::node) async fn send(&self, message: Message) {
+    pub(super) async fn send(&self, message: Message) {
         if let Err(error) = self.bus.publish(message).await {
             tracing::debug!(%error, "failed to send a response");
         }

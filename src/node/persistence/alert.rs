@@ -16,7 +16,7 @@ impl PersistenceAlert {
         *self.reason() = Some(format!("cannot write to {}: {error}", path.display()));
     }
 
-    pub(in crate::node) fn clear(&self) {
+    pub(super) fn clear(&self) {
         *self.reason() = None;
     }
 

@@ -40,7 +40,7 @@ impl ReplicaManager {
         (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
     }
 
-    pub(in crate::node) fn respond(&self, partition: PartitionId, request: Ask) -> Told {
+    pub(super) fn respond(&self, partition: PartitionId, request: Ask) -> Told {
         let Some(mut slot) = self.slot(partition) else {
             return Told::Refused(format!("there is no partition {partition}"));
         };

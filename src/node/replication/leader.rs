@@ -148,11 +148,11 @@ impl LeaderHandle {
         let _ = self.wal.set(wal);
     }
 
-    pub(in crate::node) fn partition(&self) -> PartitionId {
+    pub(super) fn partition(&self) -> PartitionId {
         self.grant.partition
     }
 
-    pub(in crate::node) fn epoch(&self) -> Epoch {
+    pub(super) fn epoch(&self) -> Epoch {
         self.grant.epoch()
     }
 
@@ -167,7 +167,7 @@ impl LeaderHandle {
     }
 
     /// Sets the partition's replica set.
-    pub(in crate::node) fn set(&self, op: OpId, set: &CopySet, me: &NodeId) {
+    pub(super) fn set(&self, op: OpId, set: &CopySet, me: &NodeId) {
         let others = |nodes: &[NodeId]| nodes.iter().filter(|node| *node != me).cloned().collect::<BTreeSet<NodeId>>();
         let members = Members {
             in_sync: others(&set.in_sync),
@@ -277,7 +277,7 @@ impl LeaderHandle {
     }
 
     /// Progress of the last full sync to this incarnation.
-    pub(in crate::node) fn full_sync_progress(&self, to: &NodeId) -> Option<FullSyncProgress> {
+    pub(super) fn full_sync_progress(&self, to: &NodeId) -> Option<FullSyncProgress> {
         self.full_syncs().get(to).copied()
     }
 
@@ -287,7 +287,7 @@ impl LeaderHandle {
     }
 
     /// The current followers and learners that evicted entries during their full sync.
-    pub(in crate::node) fn memory_shortages(&self) -> Vec<(NodeName, FullSyncProgress)> {
+    pub(super) fn memory_shortages(&self) -> Vec<(NodeName, FullSyncProgress)> {
         if self.full_syncs().values().all(|progress| progress.shortage.is_none()) {
             return Vec::new();
         }
@@ -355,7 +355,7 @@ impl LeaderHandle {
         !self.progress().iter().any(|follower| follower.node == *node)
     }
 
-    pub(in crate::node) fn respond(&self, request: &Ask) -> Option<Told> {
+    pub(super) fn respond(&self, request: &Ask) -> Option<Told> {
         self.state().leader.as_ref().map(|leader| leader.answer(request))
     }
 

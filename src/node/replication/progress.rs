@@ -38,7 +38,7 @@ impl FullSyncProgress {
         (self.last, self.bytes) = (now, self.bytes + bytes as u64);
     }
 
-    pub(in crate::node) fn finish(&mut self, now: Time, shortage: Option<MemoryShortage>) {
+    pub(super) fn finish(&mut self, now: Time, shortage: Option<MemoryShortage>) {
         (self.last, self.done, self.shortage) = (now, true, shortage);
     }
 

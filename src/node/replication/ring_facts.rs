@@ -33,11 +33,11 @@ impl RingFacts {
         self.default_ttl.store(ttl_ms, Ordering::Relaxed);
     }
 
-    pub(in crate::node) fn consistency(&self) -> Consistency {
+    pub(super) fn consistency(&self) -> Consistency {
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(in crate::node) fn outdated(&self) -> Option<NodeName> {
+    pub(super) fn outdated(&self) -> Option<NodeName> {
         self.outdated.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -45,7 +45,7 @@ impl RingFacts {
         self.default_ttl().filter(|_| self.is_sliding.load(Ordering::Relaxed))
     }
 
-    pub(in crate::node) fn default_ttl(&self) -> Option<Duration> {
+    pub(super) fn default_ttl(&self) -> Option<Duration> {
         let ttl_ms = self.default_ttl.load(Ordering::Relaxed);
         (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms))
     }

@@ -1,9 +1,13 @@
 //! Routing without joining the ring: a [`RingClient`] tracks partition ownership and calls owners directly, as nodes
 //! do.
 //!
-//! `ring_client` is the public handle, and `follow` the background task that keeps its routes up to date.
+//! `ring_client` is the public handle, and `routing` the background task that keeps its routes up to date.
 
-mod follow;
+mod error;
+mod parts;
 mod ring_client;
+mod routing;
 
-pub use ring_client::{ClientError, ClientParts, RingClient};
+pub use error::ClientError;
+pub use parts::ClientParts;
+pub use ring_client::RingClient;

@@ -8,82 +8,19 @@ use bytes::Bytes;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use super::follow::Routing;
-use crate::connect::{ConnectError, Connection, Nats};
-use crate::coord::nats::{NatsStore, bucket_name};
-use crate::coord::{ReadMetaError, Store};
+use super::error::ClientError;
+use super::parts::ClientParts;
+use super::routing::Routing;
+use crate::connect::{Connection, Nats};
+use crate::coord::nats::NatsStore;
 use crate::rpc::nats::NatsBus;
-use crate::rpc::{Bus, CallError, Caller, How, OneCall, Reply, Resend, Route, RoutedCall};
-use crate::types::{BootClock, Chance, Clock, NodeId, PartitionCount, PartitionId, ReadFrom, RingName};
+use crate::rpc::{CallError, Caller, How, OneCall, Reply, Resend, Route, RoutedCall};
+use crate::types::{BootClock, Chance, NodeId, PartitionCount, PartitionId, ReadFrom, RingName};
 
 /// Timeout for the initial load of the partition owners.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `close` waits for the background task.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Error from creating a client.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ClientError {
-    /// NATS is unreachable, rejected the connection, or is unsuitable.
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
-    /// No node has created this ring on this NATS deployment.
-    #[error(
-        "there is no ring '{ring}' on this NATS server (bucket '{bucket}' is missing or empty): start a node first, \
-         or check the ring name"
-    )]
-    NoSuchRing {
-        /// The requested ring name.
-        ring: RingName,
-        /// The bucket that a ring of this name would use.
-        bucket: String,
-    },
-    /// The ring's metadata was written by an incompatible version.
-    #[error("ring '{ring}': {reason}")]
-    Unreadable {
-        /// The ring's name.
-        ring: RingName,
-        /// Why the metadata is unreadable.
-        reason: String,
-    },
-    /// The ring's bucket could not be read.
-    #[error("cannot read the bucket of ring '{ring}': {reason}; check JetStream with 'nats stream ls -a'")]
-    Store {
-        /// The ring's name.
-        ring: RingName,
-        /// The underlying error.
-        reason: String,
-    },
-}
-
-impl ClientError {
-    pub(super) fn of(ring: &RingName, error: ReadMetaError) -> Self {
-        let ring = ring.clone();
-        match error {
-            ReadMetaError::Unreadable(reason) => Self::Unreadable { ring, reason },
-            ReadMetaError::Store(reason) => Self::Store { ring, reason },
-        }
-    }
-
-    fn no_such_ring(ring: &RingName) -> Self {
-        Self::NoSuchRing { ring: ring.clone(), bucket: bucket_name(ring) }
-    }
-}
-
-/// A client's dependencies, injected so that tests can use in-memory fakes.
-#[derive(Clone)]
-pub struct ClientParts {
-    /// Name of the ring.
-    pub ring: RingName,
-    /// The ring's metadata store. The client only reads it.
-    pub store: Arc<dyn Store>,
-    /// Core NATS.
-    pub bus: Arc<dyn Bus>,
-    /// For deadlines.
-    pub clock: Arc<dyn Clock>,
-    /// Random number generator for jitter.
-    pub chance: Chance,
-}
 
 /// Calls the owners of a ring's keys without joining the ring.
 ///
@@ -137,7 +74,7 @@ impl RingClient {
     /// As [`RingClient::connect`].
     pub async fn start(parts: ClientParts) -> Result<Self, ClientError> {
         let ring = parts.ring.clone();
-        let found = parts.find().await?.ok_or_else(|| ClientError::no_such_ring(&ring))?;
+        let found = parts.find_ring().await?.ok_or_else(|| ClientError::no_such_ring(&ring))?;
         let routing = Routing::new(parts, &found.meta);
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (following, stopped) = (Arc::clone(&routing).keep_following(found), stop.clone());

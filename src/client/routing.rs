@@ -12,8 +12,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::watch;
 
-use super::ring_client::ClientParts;
-use crate::coord::{Followed, Follower, Key, Meta, Record, Revision, StoreIdentity, Update, WatchScope, read_meta};
+use super::parts::{ClientParts, FoundRing};
+use crate::coord::{Followed, Follower, Key, Meta, Record, Revision, Update, WatchScope};
 use crate::rpc::{RouteTable, Router, RouterParts};
 use crate::types::{Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
 
@@ -37,12 +37,6 @@ struct ConfiguredRouter {
     partitions: PartitionCount,
     key_hash: KeyHash,
     router: Arc<Router>,
-}
-
-/// The ring's metadata and the identity of the store that holds it.
-pub(super) struct FoundRing {
-    pub(super) meta: Meta,
-    pub(super) identity: StoreIdentity,
 }
 
 /// Reason why the ring's metadata must be read again.
@@ -138,7 +132,7 @@ impl Routing {
         loop {
             tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
             *backoff = (*backoff * 2).min(MAX_BACKOFF);
-            match self.parts.find().await {
+            match self.parts.find_ring().await {
                 Ok(Some(found)) => {
                     self.adopt(&found.meta);
                     return found;
@@ -202,16 +196,6 @@ fn changed_meta(updates: &[Update], known: &Meta) -> Option<Meta> {
         Record::Meta(meta) if meta != known => Some(meta.clone()),
         _ => None,
     })
-}
-
-impl ClientParts {
-    /// Reads the ring's metadata. Returns `None` if the ring does not exist.
-    pub(super) async fn find(&self) -> Result<Option<FoundRing>, super::ClientError> {
-        let unusable = |reason: String| super::ClientError::Store { ring: self.ring.clone(), reason };
-        let identity = self.store.identity().await.map_err(|error| unusable(error.to_string()))?;
-        let found = read_meta(&*self.store).await.map_err(|error| super::ClientError::of(&self.ring, error))?;
-        Ok(found.map(|(_, meta)| FoundRing { meta, identity }))
-    }
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! The connection pair of a process: one for data and one only for heartbeats, so that bulk data cannot delay them.
 //!
 //! Any number of nodes and clients, of any number of rings, can share a pair. Both connections leave a server that is
-//! isolated from its cluster (see `server_change`). Nodes also use a third, receive-only connection (see `listener`).
+//! isolated from its cluster (see `connection::failover`). Nodes also use a third, receive-only connection (see `listener`).
 
 use std::time::Duration;
 
-use super::{ConnectError, ConnectOptions, Connection, Listener, server_change};
+use super::connection::{Connection, spawn_failover_monitor};
+use super::listener::Listener;
+use super::options::{ConnectError, ConnectOptions};
 
 /// Maximum number of unread messages buffered per subscription of the data connection.
 pub const SUBSCRIPTION_CAPACITY: usize = 65_536;
@@ -35,7 +37,7 @@ impl Connections {
         let named = |what: &str| ConnectOptions { name: format!("{} {what}", options.name), ..options.clone() };
         let data_options = ConnectOptions { subscription_capacity: SUBSCRIPTION_CAPACITY, ..named("data") };
         let (data, heartbeat) = (Connection::open(&data_options).await?, Connection::open(&named("heartbeat")).await?);
-        server_change::spawn_monitor(&heartbeat, &data, options.reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
+        spawn_failover_monitor(&heartbeat, &data, options.reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
         let listener = Some(Listener::new(data.clone(), named("requests")));
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
     }
@@ -53,10 +55,12 @@ impl Connections {
     /// # Errors
     /// [`ConnectError`] if the server is too old or has no JetStream.
     pub async fn from_clients(data: async_nats::Client, heartbeat: async_nats::Client) -> Result<Self, ConnectError> {
-        let (data, heartbeat) =
-            (Connection::over(data, "its own client").await?, Connection::over(heartbeat, "its own client").await?);
+        let (data, heartbeat) = (
+            Connection::from_client(data, "its own client").await?,
+            Connection::from_client(heartbeat, "its own client").await?,
+        );
         let reconnect_delay_max = ConnectOptions::new([""]).reconnect_delay_max;
-        server_change::spawn_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
+        spawn_failover_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(UNANSWERED_MAX));
         Ok(Self { data, heartbeat, listener: None, reconnect_delay_max })
     }
 

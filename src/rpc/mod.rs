@@ -1,51 +1,39 @@
 //! Requests between clients and nodes, over core NATS. Start at `router` (the caller's side) and `server` (the owner's
 //! side).
 //!
-//! - `bus`: the transport trait, implemented by `nats` and by the in-memory fake `mem`.
-//! - `subject`, `envelope`: subject names and the wire format.
-//! - `table`: the routing table.
-//! - `attempt`, `resend`: the outcome of one attempt, and the retry policy.
-//! - `way_back`: relays responses to clients that the owner cannot reach.
-//! - `heard`: decodes plain clients' messages, including malformed ones.
-//! - `together`, `frames`: several calls batched in one message.
-//! - `copies`: reads served by replicas.
+//! The sub-layers, lowest first. Each uses only earlier ones.
+//!
+//! 1. `wire`: subjects, message formats, and the [`Bus`] and [`Caller`] traits.
+//! 2. `trace`: propagates trace contexts and records spans.
+//! 3. `transport`: the bus over NATS, its in-memory fake, and micro-service discovery.
+//! 4. `routes`: the routing table, and latency estimates for each node.
+//! 5. `server`: executes, parks or forwards the requests that reach a node.
+//! 6. `router`: sends a call to the key's owner or a replica, and retries when that is safe.
 
-mod attempt;
-mod bus;
-mod call;
-mod caller;
-mod copies;
-pub mod drain;
-pub mod envelope;
-mod frames;
-mod heard;
-pub mod mem;
-pub mod micro;
-pub mod nats;
-mod nearness;
-mod resend;
-mod routed;
 mod router;
+mod routes;
 pub mod server;
-pub mod status;
-pub mod subject;
-mod table;
-mod together;
 pub(crate) mod trace;
-pub(crate) mod way_back;
+mod transport;
+mod wire;
 
-pub use bus::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
-pub(crate) use call::REQUEST_ID_HEADER;
-pub use call::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use copies::{
-    InSyncLookup, LocalReplicaReader, REPLICA_READ_PREFIX, ReplicaResponse, stale_seconds, with_stale,
-};
-pub(crate) use frames::BATCH_OPERATION;
-pub(crate) use resend::cause;
-pub use routed::RoutedCall;
-pub use router::{Router, RouterParts};
-pub(crate) use table::Loss;
-pub use table::{Route, RouteChanges, RouteTable};
+pub(crate) use router::{InSyncLookup, LocalReplicaReader, cause};
+pub use router::{RoutedCall, Router, RouterParts};
+pub(crate) use routes::Loss;
+pub use routes::{Route, RouteChanges, RouteTable};
 #[cfg(feature = "opentelemetry")]
 pub use trace::record_spans;
 pub use trace::{TRACE_HEADER, current_trace, sound_trace, traced};
+pub use transport::{mem, micro, nats};
+pub(crate) use wire::{
+    BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaResponse, stale_seconds, with_stale,
+};
+pub use wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
+pub use wire::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+pub use wire::{drain, envelope, status, subject};
+
+/// The node's half of the reply relay.
+pub(crate) mod way_back {
+    pub(crate) use super::server::relayed_response as to_client;
+    pub(crate) use super::wire::reply_relay::parse_relay_token;
+}

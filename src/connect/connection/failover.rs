@@ -34,7 +34,7 @@ const CHANGES_MAX: usize = 4;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Monitors both connections until one is dropped. `patience` is how long JetStream may leave all requests unanswered.
-pub(super) fn spawn_monitor(heartbeat: &Connection, data: &Connection, patience: Duration) {
+pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &Connection, patience: Duration) {
     let weak = |connection: &Connection| std::sync::Arc::downgrade(&connection.inner);
     let (heartbeat, data) = (weak(heartbeat), weak(data));
     tokio::spawn(async move {

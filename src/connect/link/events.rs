@@ -20,7 +20,7 @@ const STREAM_CAPTURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const NO_OTHER_SERVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Event state of one connection.
-pub(super) struct ConnectionEvents {
+pub(in crate::connect) struct ConnectionEvents {
     connection: String,
     slow_consumers: AtomicU64,
     /// Set during a deliberate server change.
@@ -33,7 +33,7 @@ pub(super) struct ConnectionEvents {
 }
 
 impl ConnectionEvents {
-    pub(super) fn new(connection: &str) -> Arc<Self> {
+    pub(in crate::connect) fn new(connection: &str) -> Arc<Self> {
         Arc::new(Self {
             connection: connection.to_owned(),
             slow_consumers: AtomicU64::new(0),
@@ -47,7 +47,7 @@ impl ConnectionEvents {
     }
 
     /// Installs the event callback that updates this state.
-    pub(super) fn install(self: &Arc<Self>, options: ConnectOptions) -> ConnectOptions {
+    pub(in crate::connect) fn install(self: &Arc<Self>, options: ConnectOptions) -> ConnectOptions {
         let events = Arc::clone(self);
         options.event_callback(move |event| {
             events.handle(event);
@@ -81,12 +81,12 @@ impl ConnectionEvents {
     }
 
     /// Name of the connection, as server monitoring shows it.
-    pub(super) fn connection(&self) -> &str {
+    pub(in crate::connect) fn connection(&self) -> &str {
         &self.connection
     }
 
     /// Number of times that a subscription dropped unread messages.
-    pub(super) fn slow_consumers(&self) -> u64 {
+    pub(in crate::connect) fn slow_consumers(&self) -> u64 {
         self.slow_consumers.load(Ordering::Relaxed)
     }
 
@@ -95,12 +95,12 @@ impl ConnectionEvents {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_leaving(&self, leaving: bool) {
+    pub(in crate::connect) fn set_leaving(&self, leaving: bool) {
         self.leaving.store(leaving, Ordering::Relaxed);
     }
 
     /// Warns that the server should be left but no other is known.
-    pub(super) fn warn_no_other_server(&self, server: &str, why: &str) {
+    pub(in crate::connect) fn warn_no_other_server(&self, server: &str, why: &str) {
         if self.no_other_server_log.pass(BootClock.now()).is_some() {
             tracing::warn!(
                 connection = self.connection,
@@ -111,7 +111,7 @@ impl ConnectionEvents {
     }
 
     /// Logs that a stream replied to a request meant for a node.
-    pub(super) fn log_stream_capture(&self, stream: &str) {
+    pub(in crate::connect) fn log_stream_capture(&self, stream: &str) {
         if let Some(held_back) = self.stream_capture_log.pass(BootClock.now()) {
             tracing::error!(
                 connection = self.connection,
@@ -134,12 +134,12 @@ impl ConnectionEvents {
     }
 
     /// The last error, if it is a permissions violation. The server does not reply to such a request.
-    pub(super) fn permissions_violation(&self) -> Option<String> {
+    pub(in crate::connect) fn permissions_violation(&self) -> Option<String> {
         self.last_error().filter(|error| error.to_lowercase().contains("permissions violation"))
     }
 
     /// Clears the last error once it has been handled.
-    pub(super) fn clear_last_error(&self) {
+    pub(in crate::connect) fn clear_last_error(&self) {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }

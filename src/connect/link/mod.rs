@@ -1,6 +1,9 @@
 //! Publishes the connection's up/down state on a watch channel, and logs outages.
 //!
-//! The NATS client can drop events, so its state is also polled.
+//! `events` receives the NATS client's events. The client can drop them, so its state is also polled. Watchers are
+//! notified of every reconnect, even if the outage itself was too short to be seen. Start at `LinkMonitor`.
+
+mod events;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::told::ConnectionEvents;
+pub(super) use events::ConnectionEvents;
 
 /// How often the state is polled, in case an event was dropped.
 const POLL_EVERY: Duration = Duration::from_millis(250);

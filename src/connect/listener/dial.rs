@@ -7,7 +7,7 @@ use async_nats::{ServerAddr, ServerInfo};
 use bytes::BytesMut;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -15,11 +15,13 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::login::{Login, connect_line};
 use super::protocol::{self, ServerOp};
-use super::send;
-use crate::connect::{ConnectOptions, Connection};
+use crate::connect::connection::Connection;
+use crate::connect::options::ConnectOptions;
 
 /// Timeout for querying the NATS client's server pool.
 const POOL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for one write to the server.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Attempts per address to reach the wanted server, because one address may lead to several servers.
 const ROUNDS: usize = 8;
 
@@ -135,5 +137,16 @@ async fn next(wire: &mut Wire, read: &mut BytesMut) -> Result<ServerOp, String> 
             Ok(_) => {}
             Err(error) => return Err(error.to_string()),
         }
+    }
+}
+
+pub(super) async fn send(wire: &mut Wire, bytes: &[u8]) -> Result<(), String> {
+    let sent = async {
+        wire.write_all(bytes).await?;
+        wire.flush().await
+    };
+    match timeout(WRITE_TIMEOUT, sent).await {
+        Ok(sent) => sent.map_err(|error| error.to_string()),
+        Err(_) => Err("timed out writing to the server".to_owned()),
     }
 }

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
-use super::super::Credentials;
+use crate::connect::options::Credentials;
 #[cfg(feature = "nkeys")]
 use crate::host::text_file;
 

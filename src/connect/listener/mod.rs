@@ -9,9 +9,9 @@
 //! connection too. Start at `run`.
 
 mod dial;
-mod interests;
 mod login;
 mod protocol;
+mod subscriptions;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -19,23 +19,22 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, MissedTickBehavior, timeout};
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ConnectOptions, Connection, options};
+use crate::connect::connection::Connection;
+use crate::connect::options::{self, ConnectOptions};
 use crate::types::{BootClock, Clock, Throttle};
-use dial::{DialSettings, Dialled, Wire};
-use interests::ListenerSubscriptions;
+use dial::{DialSettings, Dialled, send};
 use login::Login;
 pub(crate) use protocol::RawMessage;
 use protocol::ServerOp;
+use subscriptions::ListenerSubscriptions;
 
 /// Buffer space reserved before each read.
 const READ_BYTES: usize = 64 * 1024;
-/// Timeout for one write to the server.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const PENDING_PINGS_MAX: usize = 3;
 /// Minimum interval between warnings.
@@ -277,15 +276,4 @@ fn process_input(shared: &ListenerShared, read: &mut BytesMut) -> Result<(), Str
         }
     }
     Ok(())
-}
-
-async fn send(wire: &mut Wire, bytes: &[u8]) -> Result<(), String> {
-    let sent = async {
-        wire.write_all(bytes).await?;
-        wire.flush().await
-    };
-    match timeout(WRITE_TIMEOUT, sent).await {
-        Ok(sent) => sent.map_err(|error| error.to_string()),
-        Err(_) => Err("timed out writing to the server".to_owned()),
-    }
 }

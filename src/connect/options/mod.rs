@@ -1,15 +1,23 @@
-//! Connection options: servers, credentials, TLS and timeouts.
+//! Connection options (servers, credentials, TLS and timeouts), the supported server versions, and connection errors.
 //!
 //! Converts user-supplied text into `async_nats` options. An unusable field yields a [`ConnectError`] that names it.
+//! No error or `Debug` output contains a secret. Start at `ConnectOptions::client_options`.
+
+mod error;
+mod tls;
+mod version;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use async_nats::ServerAddr;
 
-use super::{ConnectError, Tls};
 #[cfg(feature = "nkeys")]
 use crate::host::text_file;
+pub use error::{ConnectError, SERVER_VERSION_MIN};
+pub use tls::Tls;
+pub(super) use tls::tls_failure;
+pub(crate) use version::{check_version, loses_keys};
 
 /// Credentials for authenticating to NATS.
 #[derive(Clone, Default, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use async_nats::rustls::{self, ClientConfig, RootCertStore};
 
-use super::ConnectError;
+use super::error::ConnectError;
 use crate::host::pem;
 
 /// Marker of a certificate in a PEM file.
@@ -31,7 +31,7 @@ pub struct Tls {
 
 impl Tls {
     /// Whether TLS is required, explicitly or by another setting.
-    pub(super) fn is_required(&self) -> bool {
+    pub(in crate::connect) fn is_required(&self) -> bool {
         self.required || self.first || self.ca_file.is_some() || self.client_certificate.is_some()
     }
 
@@ -96,7 +96,7 @@ fn check(file: &Path, marker: &str, what: &'static str) -> Result<(), ConnectErr
 }
 
 /// Returns the message of a TLS error in the source chain, if any. The client reports most TLS failures as I/O errors.
-pub(super) fn failure(error: &(dyn Error + 'static)) -> Option<String> {
+pub(in crate::connect) fn tls_failure(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(error) = error.downcast_ref::<rustls::Error>() {

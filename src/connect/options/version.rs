@@ -1,6 +1,6 @@
 //! NATS server version checks: the minimum supported version, and releases known to lose data.
 
-use super::{ConnectError, SERVER_VERSION_MIN};
+use super::error::{ConnectError, SERVER_VERSION_MIN};
 
 type ServerVersion = (u64, u64, u64);
 

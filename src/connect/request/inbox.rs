@@ -14,11 +14,10 @@ use futures::StreamExt;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::acknowledgement::acknowledging_stream;
 use super::bundle::{ACCEPTANCE, Bundler, FRAMES_MAX, Outbound, ReplyTo, SendMode, frames};
-use super::link::is_connected;
-use super::told::ConnectionEvents;
-use super::waiting::{ExpectedResponder, InboxError, WaitingRequest, WaitingRequests};
+use super::pending::{ExpectedResponder, InboxError, WaitingRequest, WaitingRequests};
+use super::stream_ack::acknowledging_stream;
+use crate::connect::link::{ConnectionEvents, is_connected};
 use crate::types::{panics, within};
 
 /// Number of pending requests from which bundling starts. With fewer, there is rarely another request to bundle with.
@@ -78,7 +77,7 @@ fn bare(payload: Bytes) -> Message {
 
 impl Inbox {
     /// Subscribes to the inbox. The subscription precedes all later requests on this connection.
-    pub(super) async fn open(
+    pub(in crate::connect) async fn open(
         client: Client,
         events: Arc<ConnectionEvents>,
     ) -> Result<Self, async_nats::SubscribeError> {
@@ -174,12 +173,12 @@ impl Inbox {
     }
 
     /// Returns the number of requests sent, and of responses recorded by [`Self::record_response`].
-    pub(super) fn counts(&self) -> (u64, u64) {
+    pub(in crate::connect) fn counts(&self) -> (u64, u64) {
         (self.requests.load(Ordering::Relaxed), self.responses.load(Ordering::Relaxed))
     }
 
     /// Whether a message published on `other` reaches this inbox within the timeout.
-    pub(super) async fn receives_from(&self, other: &Client, timeout: Duration) -> bool {
+    pub(in crate::connect) async fn receives_from(&self, other: &Client, timeout: Duration) -> bool {
         let send = |own| async {
             InboxError::from_publish(within(timeout, pin!(other.publish::<String>(own, Bytes::new()))).await)
         };

@@ -4,10 +4,9 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
-use super::bus::{Message, RequestError};
-use super::call::{CallError, Reply};
-use super::envelope::{ReplyHead, open};
-use super::server::Refusal;
+use crate::rpc::server::Refusal;
+use crate::rpc::wire::envelope::{ReplyHead, open};
+use crate::rpc::wire::{CallError, Message, Reply, RequestError};
 use crate::service::{NOT_ENOUGH_REPLICAS, ServiceError};
 use crate::types::PartitionId;
 use crate::types::guard::{self, Guard};

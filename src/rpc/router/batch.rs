@@ -13,16 +13,16 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
+use super::Router;
 use super::attempt::{AttemptOutcome, no_response, read_reply, rejected};
-use super::bus::{Message, RequestError};
-use super::call::{CallError, OneCall, Reply, Resend};
-use super::envelope::{CallHead, OnceHead, ReplyHead, open, seal};
-use super::frames::{BATCH_OPERATION, Frames, read};
-use super::router::{Call, Router};
-use super::server::Refusal;
-use super::subject::Intent;
-use super::table::Route;
-use super::trace::trace_context;
+use super::call_state::Call;
+use crate::rpc::routes::Route;
+use crate::rpc::server::Refusal;
+use crate::rpc::trace::trace_context;
+use crate::rpc::wire::batch::{BATCH_OPERATION, Frames, read};
+use crate::rpc::wire::envelope::{CallHead, ReplyHead, open, seal};
+use crate::rpc::wire::subject::Intent;
+use crate::rpc::wire::{CallError, How, Message, OneCall, Reply, RequestError, Resend};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, PartitionId};
 
@@ -48,7 +48,7 @@ fn add_response_size(response_bytes: &AtomicUsize, result: &Result<Reply, CallEr
 
 impl Router {
     pub(super) async fn call_batch(&self, requests: &[OneCall], timeout: Duration) -> Vec<Result<Reply, CallError>> {
-        let mut calls: Vec<Call<'_>> = requests.iter().map(|one| self.begin(one, timeout)).collect();
+        let mut calls: Vec<Call<'_>> = requests.iter().map(|one| self.begin_batched(one, timeout)).collect();
         let messages = self.build_batches(requests, &mut calls);
         let responses = join_all(messages.iter().map(|sent| self.send_batch(sent, timeout / 2))).await;
         let mut tried: Vec<Option<AttemptOutcome>> = calls.iter().map(|_| None).collect();
@@ -87,6 +87,12 @@ impl Router {
         outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(|| Err(missing()))).collect()
     }
 
+    fn begin_batched<'a>(&self, one: &'a OneCall, timeout: Duration) -> Call<'a> {
+        let how = How { timeout, resend: one.resend };
+        let call = self.begin(one.key.clone(), &one.operation, one.payload.clone(), how);
+        Call { partition: one.partition.unwrap_or(call.partition), ..call }
+    }
+
     async fn finish_individually(
         &self,
         mut call: Call<'_>,
@@ -121,7 +127,7 @@ impl Router {
     }
 
     fn build_batches_for(&self, route: &Route, indices: &[usize], calls: &mut [Call<'_>]) -> Vec<BatchMessage> {
-        let room = self.bus().max_payload().saturating_sub(ENVELOPE_BYTES);
+        let room = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let (mut messages, mut frames, mut within) = (Vec::new(), Frames::default(), Vec::new());
         for index in indices {
             let call = &mut calls[*index];
@@ -149,18 +155,7 @@ impl Router {
         let epoch = self.table().route(call.partition).map_or(Epoch::ZERO, |route| route.epoch);
         let now = self.now();
         let once = self.send(call, now);
-        let head = CallHead {
-            partition: call.partition,
-            epoch,
-            hops: 0,
-            plain: false,
-            remaining_ms: u32::try_from(call.deadline.since(now).as_millis()).unwrap_or(u32::MAX),
-            operation: call.operation.to_owned(),
-            key: call.key.to_vec(),
-            trace: None,
-            once: once.map(|once| OnceHead::leaving(once, now)),
-        };
-        seal(&head, &call.payload).ok()
+        seal(&call.head(epoch, now, once, None), &call.payload).ok()
     }
 
     fn seal_batch(
@@ -190,7 +185,7 @@ impl Router {
     /// Sends a batch and returns the outcome of each call in it.
     async fn send_batch(&self, sent: &BatchMessage, wait: Duration) -> Vec<AttemptOutcome> {
         let each = |tried: &dyn Fn() -> AttemptOutcome| sent.calls.iter().map(|_| tried()).collect::<Vec<_>>();
-        let message = match self.bus().request(&sent.subject, Vec::new(), sent.payload.clone(), wait).await {
+        let message = match self.parts.bus.request(&sent.subject, Vec::new(), sent.payload.clone(), wait).await {
             Ok(message) => message,
             Err(RequestError::Timeout(..)) => return each(&|| no_response("the owner did not respond".to_owned())),
             Err(error) => return each(&|| AttemptOutcome::Retry(error.to_string())),

@@ -3,29 +3,46 @@
 //! A request that was definitely not executed is retried until the caller's deadline. A request without a response has
 //! an unknown outcome: it is retried, with the same request ID, only if the caller declared that safe, and otherwise
 //! fails as unknown. Start at `Router::finish`.
+//!
+//! - `call_state`, `attempt`, `retry`: the state of a call, the outcome of one attempt, and the retry policy.
+//! - `batch`: several calls in one message.
+//! - `replica_read`: reads served by replicas.
+//! - `routed_call`: the builder with which applications make a call.
+
+mod attempt;
+mod batch;
+mod call_state;
+mod replica_read;
+mod retry;
+mod routed_call;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 
-use super::attempt::{AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, read_reply, rejected, unknown};
-use super::bus::{Bus, BusError, Message, RequestError};
-use super::call::{CallError, How, OneCall, Reply};
-use super::copies::ReplicaSources;
-use super::envelope::{CallHead, EnvelopeError, OnceHead, seal};
-use super::resend::{AttemptPath, RetryState};
-use super::server::{Answer, Job, Server};
-use super::subject::Intent;
-use super::table::{Route, RouteTable};
-use super::trace::trace_context;
 use crate::health::HealthBoard;
+use crate::rpc::routes::{Route, RouteTable};
+use crate::rpc::server::{Answer, Job, Server};
+use crate::rpc::trace::trace_context;
+use crate::rpc::wire::envelope::{EnvelopeError, seal};
+use crate::rpc::wire::subject::Intent;
+use crate::rpc::wire::{Bus, BusError, CallError, Caller, How, Message, OneCall, Reply, RequestError, Resend};
 use crate::service::{Form, Notes, Request, ServiceError, UNKNOWN};
 use crate::types::{
-    Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, RequestId, Striped, Time, within,
+    Chance, Clock, Epoch, KeyHash, Once, PartitionCount, PartitionId, ReadFrom, RequestId, Striped, Time, within,
 };
+
+use attempt::{AttemptOutcome, EarlierAttempts, ResponseFuture, no_response, read_reply, rejected, unknown};
+use call_state::Call;
+use replica_read::ReplicaSources;
+pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
+pub(crate) use retry::cause;
+use retry::{AttemptPath, RetryState};
+pub use routed_call::RoutedCall;
 
 /// Initial retry backoff; doubles, with jitter, up to [`MAX_BACKOFF`]. A route change ends it early.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(4);
@@ -61,29 +78,9 @@ pub struct Router {
     /// This process's server, if it is a node. Calls to local partitions bypass the network.
     server: Striped<RwLock<Option<Arc<Server>>>>,
     resends: AtomicU64,
-    pub(super) replicas: ReplicaSources,
+    replicas: ReplicaSources,
     health: HealthBoard,
     notes: OnceLock<Arc<Notes>>,
-}
-
-/// The state of one call across all its attempts.
-pub(super) struct Call<'a> {
-    pub(super) partition: PartitionId,
-    pub(super) key: Bytes,
-    pub(super) operation: &'a str,
-    pub(super) payload: Bytes,
-    timeout: Duration,
-    pub(super) deadline: Time,
-    retry: RetryState,
-    /// Earlier attempts that may still get a response, for example after being parked in a handoff.
-    earlier: EarlierAttempts,
-    /// The call is a read that replicas may serve if the owner does not respond.
-    pub(super) replica_fallback: bool,
-    /// The staleness bound of the response, if a replica served it.
-    pub(super) age: Option<Duration>,
-    /// The epoch at which the owner was unreachable, and how many times in a row. A single failure may be a handoff not
-    /// yet seen here.
-    unreachable: (Epoch, u32),
 }
 
 /// The result of waiting for a response to any attempt of a call.
@@ -93,6 +90,14 @@ enum AttemptWait {
     /// An earlier attempt succeeded.
     Earlier(Reply),
     Nothing,
+}
+
+/// The step that follows an attempt.
+enum RetryDecision {
+    End(Result<Reply, CallError>),
+    Rejected(ServiceError),
+    /// Retry for the given reason, after a backoff or immediately.
+    Retry(String, Option<Duration>),
 }
 
 impl Router {
@@ -122,14 +127,6 @@ impl Router {
         self.notes.get().map(Arc::as_ref)
     }
 
-    fn give_up(&self, call: &mut Call<'_>, waited: Duration, reason: String) -> CallError {
-        let error = call.retry.timeout_error(call.partition, waited, reason);
-        if let Some(notes) = self.notes() {
-            notes.record_rejection((call.operation, call.partition), error.code(), &error);
-        }
-        error
-    }
-
     /// Sets the server that directly receives requests for locally owned partitions.
     pub fn set_server(&self, server: Option<Arc<Server>>) {
         self.server.iter().for_each(|known| known.write().unwrap_or_else(PoisonError::into_inner).clone_from(&server));
@@ -138,10 +135,6 @@ impl Router {
     /// The partition of a key.
     pub fn partition(&self, key: &[u8]) -> PartitionId {
         self.parts.key_hash.partition(key, self.parts.partitions)
-    }
-
-    pub(super) fn partition_count(&self) -> PartitionCount {
-        self.parts.partitions
     }
 
     /// The routing table.
@@ -159,10 +152,110 @@ impl Router {
         self.resends.load(Ordering::Relaxed)
     }
 
-    pub(super) fn server(&self) -> Option<Arc<Server>> {
+    fn server(&self) -> Option<Arc<Server>> {
         self.server.local().read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn now(&self) -> Time {
+        self.parts.clock.now()
+    }
+
+    /// [`Caller::call_with`] without the boxed future, for callers that are already boxed.
+    pub(crate) async fn call_owner(&self, request: (Bytes, &str, Bytes), how: How) -> Result<Reply, CallError> {
+        let (key, operation, payload) = request;
+        self.finish(&mut self.begin(key, operation, payload, how), None).await
+    }
+
+    /// Creates the state of a call that starts now.
+    fn begin<'a>(&self, key: Bytes, operation: &'a str, payload: Bytes, how: How) -> Call<'a> {
+        let How { timeout, resend } = how;
+        let now = self.now();
+        let (partition, deadline) = (self.partition(&key), now + timeout);
+        let retry = RetryState::new(resend, || RequestId::draw_at(&self.parts.chance, now));
+        let (earlier, replica_fallback) = (EarlierAttempts::default(), false);
+        Call {
+            partition,
+            key,
+            operation,
+            payload,
+            timeout,
+            deadline,
+            retry,
+            earlier,
+            replica_fallback,
+            age: None,
+            unreachable: (Epoch::ZERO, 0),
+        }
+    }
+
+    /// Retries until the call has a result. `tried` is the outcome of the first attempt, if it was already made.
+    async fn finish(&self, call: &mut Call<'_>, tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
+        let tried = match tried {
+            Some(tried) => tried,
+            None => self.attempt(call).await,
+        };
+        match tried {
+            AttemptOutcome::Done(Ok(reply)) => Ok(reply),
+            // Boxed, so that the rare retry path does not enlarge every call's future.
+            tried => Box::pin(self.keep_trying(call, Some(tried))).await,
+        }
+    }
+
+    async fn keep_trying(&self, call: &mut Call<'_>, mut tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
+        let (partition, timeout, deadline) = (call.partition, call.timeout, call.deadline);
+        let mut changes = None;
+        let (mut pause, mut silences) = (INITIAL_BACKOFF, 0);
+        loop {
+            let tried = match tried.take() {
+                Some(tried) => tried,
+                None => self.attempt(call).await,
+            };
+            let (reason, wait) = match self.next_step(call, tried, pause) {
+                RetryDecision::End(result) => return result,
+                RetryDecision::Rejected(error) => return self.finish_rejected(call, error).await,
+                RetryDecision::Retry(reason, wait) => (reason, wait),
+            };
+            silences += u32::from(wait.is_none());
+            if call.replica_fallback && (silences >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.1 > 1) {
+                let query = call.replica_query();
+                if let Some((reply, age)) = self.query_replicas(&query).await {
+                    // Prefer the owner's response if it has arrived meanwhile.
+                    let owners =
+                        call.earlier.next().now_or_never().flatten().and_then(|answer| call.resolve_earlier(answer));
+                    call.age = owners.is_none().then_some(age);
+                    return Ok(owners.unwrap_or(reply));
+                }
+            }
+            let now = self.parts.clock.now();
+            if let Some(lost) = self.parts.table.lost(partition, now, deadline) {
+                let waited = timeout.saturating_sub(deadline.since(now));
+                return Err(self.give_up(call, waited, lost));
+            }
+            let left = self.time_left(call);
+            if left <= INITIAL_BACKOFF {
+                return Err(self.give_up(call, timeout, reason));
+            }
+            let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
+            if let Some(wait) = wait {
+                let jittered = self.parts.chance.jittered(wait);
+                // A route change triggers an immediate retry; this sleep bounds their rate.
+                tokio::time::sleep(INITIAL_BACKOFF / 4).await;
+                let _ = tokio::time::timeout(jittered.min(left), changes.changed()).await;
+                pause = (pause * 2).min(MAX_BACKOFF);
+            }
+            changes.mark_unchanged();
+        }
+    }
+
+    fn give_up(&self, call: &mut Call<'_>, waited: Duration, reason: String) -> CallError {
+        let error = call.retry.timeout_error(call.partition, waited, reason);
+        if let Some(notes) = self.notes() {
+            notes.record_rejection((call.operation, call.partition), error.code(), &error);
+        }
+        error
+    }
+
+    /// Makes one attempt, unless an earlier one has succeeded meanwhile.
     async fn attempt(&self, call: &mut Call<'_>) -> AttemptOutcome {
         while let Some(Some(response)) = call.earlier.next().now_or_never() {
             if let Some(reply) = call.resolve_earlier(response) {
@@ -221,7 +314,7 @@ impl Router {
     }
 
     /// Records an attempt and counts it if it is a retry. Returns its deduplication data.
-    pub(super) fn send(&self, call: &mut Call<'_>, now: Time) -> Option<Once> {
+    fn send(&self, call: &mut Call<'_>, now: Time) -> Option<Once> {
         if call.retry.may_have_executed() {
             self.resends.fetch_add(1, Ordering::Relaxed);
         }
@@ -231,17 +324,7 @@ impl Router {
     async fn call_remote(&self, route: &Route, call: &mut Call<'_>) -> AttemptOutcome {
         let now = self.parts.clock.now();
         let (left, once) = (call.deadline.since(now), self.send(call, now));
-        let head = CallHead {
-            partition: call.partition,
-            epoch: route.epoch,
-            hops: 0,
-            plain: false,
-            remaining_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-            operation: call.operation.to_owned(),
-            key: call.key.to_vec(),
-            trace: trace_context(),
-            once: once.map(|once| OnceHead::leaving(once, now)),
-        };
+        let head = call.head(route.epoch, now, once, trace_context());
         let message = match seal(&head, &call.payload) {
             Ok(message) => message,
             Err(EnvelopeError::HeadTooLarge(size)) => {
@@ -374,141 +457,39 @@ impl Router {
     }
 }
 
-/// The step that follows an attempt.
-enum RetryDecision {
-    End(Result<Reply, CallError>),
-    Rejected(ServiceError),
-    /// Retry for the given reason, after a backoff or immediately.
-    Retry(String, Option<Duration>),
-}
-
-impl Call<'_> {
-    /// Whether the call is read-only.
-    pub(super) fn reads(&self) -> bool {
-        self.retry.reads()
+#[async_trait]
+impl Caller for Router {
+    async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
+        self.call_with(key, operation, payload, How { timeout, resend: Resend::Never }).await
     }
 
-    fn record_unreachable(&mut self, epoch: Epoch) {
-        self.unreachable = (epoch, if self.unreachable.0 == epoch { self.unreachable.1 + 1 } else { 1 });
+    async fn call_with(&self, key: Bytes, operation: &str, payload: Bytes, how: How) -> Result<Reply, CallError> {
+        self.call_owner((key, operation, payload), how).await
     }
 
-    /// Handles the result of an earlier attempt. Returns the reply if it succeeded. An attempt that was definitely not
-    /// executed stops counting as unresolved.
-    fn resolve_earlier(&mut self, response: Result<Message, RequestError>) -> Option<Reply> {
-        let tried = match response {
-            Ok(message) => read_reply(self.partition, &message),
-            Err(RequestError::Timeout(..)) => return None,
-            Err(RequestError::NoResponders(_) | RequestError::NotSent(_)) => AttemptOutcome::Retry(String::new()),
-        };
-        match tried {
-            AttemptOutcome::Done(Ok(reply)) => return Some(reply),
-            AttemptOutcome::Rejected(error) if error.code == UNKNOWN => {}
-            AttemptOutcome::Done(Err(_)) | AttemptOutcome::Unknown(_) | AttemptOutcome::NoResponse(_) => {}
-            AttemptOutcome::Retry(_)
-            | AttemptOutcome::TooFewReplicas(_)
-            | AttemptOutcome::Rejected(_)
-            | AttemptOutcome::Overloaded(_) => self.retry.not_executed(),
-        }
-        None
-    }
-}
-
-impl Router {
-    pub(super) fn now(&self) -> Time {
-        self.parts.clock.now()
+    async fn read_from(
+        &self,
+        key: Bytes,
+        operation: &str,
+        payload: Bytes,
+        (from, timeout): (ReadFrom, Duration),
+    ) -> Result<(Reply, Option<Duration>), CallError> {
+        self.read((key, operation, payload), from, timeout).await
     }
 
-    pub(super) fn rng(&self) -> &Chance {
-        &self.parts.chance
+    fn partitions(&self) -> Option<PartitionCount> {
+        Some(self.parts.partitions)
     }
 
-    pub(super) fn bus(&self) -> &dyn Bus {
-        &*self.parts.bus
+    fn partition_of(&self, key: &[u8]) -> Option<PartitionId> {
+        Some(self.partition(key))
     }
 
-    pub(super) fn begin<'a>(&self, one: &'a OneCall, timeout: Duration) -> Call<'a> {
-        let how = How { timeout, resend: one.resend };
-        let call = self.begin_with((one.key.clone(), &one.operation, one.payload.clone()), how);
-        Call { partition: one.partition.unwrap_or(call.partition), ..call }
+    fn owns(&self, partition: PartitionId) -> bool {
+        self.server().is_some_and(|server| server.is_here(partition))
     }
 
-    pub(super) fn begin_with<'a>(&self, (key, operation, payload): (Bytes, &'a str, Bytes), how: How) -> Call<'a> {
-        let How { timeout, resend } = how;
-        let now = self.now();
-        let (partition, deadline) = (self.partition(&key), now + timeout);
-        let retry = RetryState::new(resend, || RequestId::draw_at(&self.parts.chance, now));
-        let (earlier, replica_fallback) = (EarlierAttempts::default(), false);
-        Call {
-            partition,
-            key,
-            operation,
-            payload,
-            timeout,
-            deadline,
-            retry,
-            earlier,
-            replica_fallback,
-            age: None,
-            unreachable: (Epoch::ZERO, 0),
-        }
-    }
-
-    /// Retries until the call has a result. `tried` is the outcome of the first attempt, if it was already made.
-    pub(super) async fn finish(&self, call: &mut Call<'_>, tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
-        let tried = match tried {
-            Some(tried) => tried,
-            None => self.attempt(call).await,
-        };
-        match tried {
-            AttemptOutcome::Done(Ok(reply)) => Ok(reply),
-            // Boxed, so that the rare retry path does not enlarge every call's future.
-            tried => Box::pin(self.keep_trying(call, Some(tried))).await,
-        }
-    }
-
-    async fn keep_trying(&self, call: &mut Call<'_>, mut tried: Option<AttemptOutcome>) -> Result<Reply, CallError> {
-        let (partition, timeout, deadline) = (call.partition, call.timeout, call.deadline);
-        let mut changes = None;
-        let (mut pause, mut silences) = (INITIAL_BACKOFF, 0);
-        loop {
-            let tried = match tried.take() {
-                Some(tried) => tried,
-                None => self.attempt(call).await,
-            };
-            let (reason, wait) = match self.next_step(call, tried, pause) {
-                RetryDecision::End(result) => return result,
-                RetryDecision::Rejected(error) => return self.finish_rejected(call, error).await,
-                RetryDecision::Retry(reason, wait) => (reason, wait),
-            };
-            silences += u32::from(wait.is_none());
-            if call.replica_fallback && (silences >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.1 > 1) {
-                let query = call.replica_query();
-                if let Some((reply, age)) = self.query_replicas(&query).await {
-                    // Prefer the owner's response if it has arrived meanwhile.
-                    let owners =
-                        call.earlier.next().now_or_never().flatten().and_then(|answer| call.resolve_earlier(answer));
-                    call.age = owners.is_none().then_some(age);
-                    return Ok(owners.unwrap_or(reply));
-                }
-            }
-            let now = self.parts.clock.now();
-            if let Some(lost) = self.parts.table.lost(partition, now, deadline) {
-                let waited = timeout.saturating_sub(deadline.since(now));
-                return Err(self.give_up(call, waited, lost));
-            }
-            let left = self.time_left(call);
-            if left <= INITIAL_BACKOFF {
-                return Err(self.give_up(call, timeout, reason));
-            }
-            let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
-            if let Some(wait) = wait {
-                let jittered = self.parts.chance.jittered(wait);
-                // A route change triggers an immediate retry; this sleep bounds their rate.
-                tokio::time::sleep(INITIAL_BACKOFF / 4).await;
-                let _ = tokio::time::timeout(jittered.min(left), changes.changed()).await;
-                pause = (pause * 2).min(MAX_BACKOFF);
-            }
-            changes.mark_unchanged();
-        }
+    async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
+        self.call_batch(&calls, timeout).await
     }
 }

@@ -6,21 +6,20 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
+use super::Router;
 use super::attempt::{AttemptOutcome, read_reply};
-use super::call::{CallError, How, Reply, Resend};
-use super::envelope::{CallHead, seal};
-use super::nearness::LatencyTracker;
-use super::router::{Call, Router};
-use super::subject::{self, Intent};
-use super::trace::trace_context;
+use super::call_state::Call;
 use crate::health::LOAD_STEPS;
+use crate::rpc::routes::LatencyTracker;
+use crate::rpc::trace::trace_context;
+use crate::rpc::wire::envelope::{CallHead, seal};
+use crate::rpc::wire::subject::{self, Intent};
+use crate::rpc::wire::{CallError, How, REPLICA_READ_PREFIX, ReplicaResponse, Reply, Resend};
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{Epoch, NodeId, PartitionId, ReadFrom, Time};
 
-/// Prefix that marks an operation as a replica read.
-pub(crate) const REPLICA_READ_PREFIX: &str = "of-copy.";
 /// How long to wait for one replica before trying another.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of remote replicas queried per attempt.
@@ -28,44 +27,6 @@ const MAX_REPLICAS_QUERIED: usize = 2;
 /// Load difference within which replicas count as equal. Load reports are seconds old, so always choosing the minimum
 /// would herd all readers from one node to the next.
 const LOAD_STEP_TOLERANCE: u8 = 1;
-
-/// Staleness as reported to clients: seconds, rounded up to a tenth.
-pub(crate) fn stale_seconds(age: Duration) -> f64 {
-    (age.as_secs_f64() * 10.0).ceil() / 10.0
-}
-
-/// Appends a `stale` field to a response that is a non-empty JSON object.
-pub(crate) fn with_stale(response: Bytes, age: Duration) -> Bytes {
-    match response.strip_suffix(b"}") {
-        Some(fields) if fields.starts_with(b"{\"") => {
-            [fields, format!(r#","stale":{}}}"#, stale_seconds(age)).as_bytes()].concat().into()
-        }
-        _ => response,
-    }
-}
-
-/// A replica's response to a read.
-#[derive(Debug, Clone)]
-pub(crate) struct ReplicaResponse {
-    pub(crate) payload: Bytes,
-    /// Staleness bound: the replica has every write older than this.
-    pub(crate) age: Duration,
-}
-
-impl ReplicaResponse {
-    /// Encodes the response: the age in milliseconds, then the service's payload.
-    pub(crate) fn sealed(&self) -> Bytes {
-        let mut message = BytesMut::with_capacity(4 + self.payload.len());
-        message.put_u32_le(u32::try_from(self.age.as_millis()).unwrap_or(u32::MAX));
-        message.put_slice(&self.payload);
-        message.freeze()
-    }
-
-    fn open(message: &Bytes) -> Option<Self> {
-        let age_ms = u32::from_le_bytes(message.get(..4)?.try_into().ok()?);
-        Some(Self { payload: message.slice(4..), age: Duration::from_millis(age_ms.into()) })
-    }
-}
 
 /// Read access to this process's replicas.
 pub(crate) trait LocalReplicaReader: Send + Sync {
@@ -144,7 +105,7 @@ impl Router {
         from: ReadFrom,
         timeout: Duration,
     ) -> Result<ReplyWithStaleness, CallError> {
-        let mut call = self.begin_with((key, operation, payload), How { timeout, resend: Resend::Read });
+        let mut call = self.begin(key, operation, payload, How { timeout, resend: Resend::Read });
         let first = match from {
             ReadFrom::Nearest => {
                 let query = call.replica_query();
@@ -218,7 +179,7 @@ impl Router {
     /// Reads from a random lightly loaded replica. `None` if the owner is chosen or the read fails.
     async fn query_any(&self, query: &ReplicaQuery<'_>) -> Option<(Reply, Duration)> {
         let holders = self.least_loaded(self.holders(query), LOAD_STEP_TOLERANCE);
-        let number = usize::try_from(self.rng().number() >> 1).unwrap_or_default();
+        let number = usize::try_from(self.parts.chance.number() >> 1).unwrap_or_default();
         let chosen = holders.get(number.checked_rem(holders.len())?)?;
         let owner = self.table().route(query.partition).map(|route| route.owner);
         if owner.as_ref() == Some(chosen) {
@@ -281,7 +242,7 @@ impl Router {
         let message = seal(&head, &query.payload).ok()?;
         let subject = Intent::Call.at(&subject::node(self.table().ring(), holder));
         let began = self.now();
-        let response = self.bus().request(&subject, Vec::new(), message, left).await.ok()?;
+        let response = self.parts.bus.request(&subject, Vec::new(), message, left).await.ok()?;
         self.replicas.nearness.record(holder, began, self.now());
         let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response) else { return None };
         let ReplicaResponse { payload, age } = ReplicaResponse::open(&reply.payload)?;

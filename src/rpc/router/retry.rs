@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::call::{CallError, Resend};
+use crate::rpc::wire::{CallError, Resend};
 use crate::service::{REQUEST_ID_REUSED, ServiceError};
 use crate::types::{Epoch, ErrorCode, Once, PartitionId, RequestId, Time};
 

@@ -12,7 +12,7 @@ const SAMPLE_TTL: Duration = Duration::from_secs(10);
 const WEIGHT: u32 = 4;
 
 #[derive(Debug, Default)]
-pub(super) struct LatencyTracker(Mutex<HashMap<NodeId, LatencyEstimate, foldhash::fast::RandomState>>);
+pub(in crate::rpc) struct LatencyTracker(Mutex<HashMap<NodeId, LatencyEstimate, foldhash::fast::RandomState>>);
 
 #[derive(Debug, Clone, Copy)]
 struct LatencyEstimate {
@@ -22,7 +22,7 @@ struct LatencyEstimate {
 
 impl LatencyTracker {
     /// Records the latency of a response.
-    pub(super) fn record(&self, node: &NodeId, sent_at: Time, now: Time) {
+    pub(in crate::rpc) fn record(&self, node: &NodeId, sent_at: Time, now: Time) {
         let took = now.since(sent_at);
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match all.get_mut(node) {
@@ -39,7 +39,7 @@ impl LatencyTracker {
     }
 
     /// The node with the lowest latency. A node without a recent measurement is preferred, so that it gets one.
-    pub(super) fn nearest<'n>(&self, nodes: &'n [NodeId], now: Time) -> Option<&'n NodeId> {
+    pub(in crate::rpc) fn nearest<'n>(&self, nodes: &'n [NodeId], now: Time) -> Option<&'n NodeId> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let took = |node: &&NodeId| match all.get(*node) {
             Some(known) if now.since(known.at) <= SAMPLE_TTL => known.latency,

@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use tokio::sync::Notify;
 
-use super::subject;
+use crate::rpc::wire::subject;
 use crate::types::{Epoch, NodeId, PartitionCount, PartitionId, ReadFrom, RingName, Time};
 
 /// The owner of one partition.

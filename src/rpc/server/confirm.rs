@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use super::{Refusal, Server};
+use super::parts::ServerParts;
+use super::response::Refusal;
 use crate::service::{Grant, NotCommitted};
 use crate::types::Time;
 use crate::types::guard::{self, Guard};
@@ -32,47 +33,45 @@ pub(super) fn premature_confirmation(grant: &Grant) -> Option<Confirmation> {
     request_confirmation(grant)
 }
 
-impl Server {
-    /// Waits until the response to a request that has just executed may be sent.
-    pub(super) async fn confirmed(
-        &self,
-        grant: &Grant,
-        operation: &str,
-        early: Option<Confirmation>,
-        deadline: Time,
-    ) -> Result<(), Refusal> {
-        let Some(mut confirmation) = early.or_else(|| request_confirmation(grant)) else {
-            return Err(self.unconfirmed(operation, "the lease expired during execution"));
-        };
-        let limit = deadline.min(self.parts.clock.now() + self.parts.limits.execution);
-        loop {
-            let left = limit.since(self.parts.clock.now());
-            let result = tokio::time::timeout(POLL_INTERVAL.min(left), &mut confirmation).await;
-            if grant.is_current() {
+/// Waits until the response to a request that has just executed may be sent.
+pub(super) async fn await_confirmation(
+    parts: &ServerParts,
+    grant: &Grant,
+    operation: &str,
+    early: Option<Confirmation>,
+    deadline: Time,
+) -> Result<(), Refusal> {
+    let Some(mut confirmation) = early.or_else(|| request_confirmation(grant)) else {
+        return Err(unconfirmed(parts, operation, "the lease expired during execution"));
+    };
+    let limit = deadline.min(parts.clock.now() + parts.limits.execution);
+    loop {
+        let left = limit.since(parts.clock.now());
+        let result = tokio::time::timeout(POLL_INTERVAL.min(left), &mut confirmation).await;
+        if grant.is_current() {
+            return Ok(());
+        }
+        match result {
+            Ok(Ok(())) if grant.may_be_confirmed() => {
+                parts.observer.confirmed();
                 return Ok(());
             }
-            match result {
-                Ok(Ok(())) if grant.may_be_confirmed() => {
-                    self.parts.observer.confirmed();
-                    return Ok(());
-                }
-                Ok(_) => {
-                    return Err(self.unconfirmed(operation, "its replicas follow another owner or are unavailable"));
-                }
-                Err(_) if left.is_zero() || !grant.may_be_confirmed() => {
-                    return Err(self.unconfirmed(operation, "not all replicas confirmed its ownership in time"));
-                }
-                Err(_) => {}
+            Ok(_) => {
+                return Err(unconfirmed(parts, operation, "its replicas follow another owner or are unavailable"));
             }
+            Err(_) if left.is_zero() || !grant.may_be_confirmed() => {
+                return Err(unconfirmed(parts, operation, "not all replicas confirmed its ownership in time"));
+            }
+            Err(_) => {}
         }
     }
+}
 
-    /// The error for an unconfirmed request: a read is safe to retry, but a write's outcome is unknown.
-    fn unconfirmed(&self, operation: &str, why: &str) -> Refusal {
-        let reason = format!("the owner's lease is suspended: {why}");
-        match self.parts.service.only_reads(operation) {
-            true => Refusal::NotExecuted(reason),
-            false => Refusal::Unknown(reason),
-        }
+/// The error for an unconfirmed request: a read is safe to retry, but a write's outcome is unknown.
+fn unconfirmed(parts: &ServerParts, operation: &str, why: &str) -> Refusal {
+    let reason = format!("the owner's lease is suspended: {why}");
+    match parts.service.only_reads(operation) {
+        true => Refusal::NotExecuted(reason),
+        false => Refusal::Unknown(reason),
     }
 }

@@ -1,18 +1,29 @@
 //! Executes a request that has passed the gate, and checks the gate again before responding.
+//!
+//! A request may wait for a dependency of the service, before execution or before its response. It does not count as
+//! running meanwhile, so its partition may move.
 
+use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 
-use super::slot::PartitionMode;
-use super::{Job, Notice, Refusal, Server, confirm, waiting};
+use super::confirm::{await_confirmation, premature_confirmation};
+use super::job::Job;
+use super::notice::Notice;
+use super::response::Refusal;
+use super::{PartitionMode, Server};
 use crate::rpc::trace::{Span, SpanRole, with_trace_context};
 use crate::service::{Grant, Preparation, Request};
 use crate::types::guard::{self, Guard};
 use crate::types::{PartitionId, Time, http_status_of, within};
+
+/// Maximum margin by which a request times out before its caller does.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 impl Server {
     /// Polls the execution once inline, and spawns a task only if it has to wait.
@@ -50,12 +61,12 @@ impl Server {
         }
         let Job { request, answer, deadline, .. } = job;
         let operation = request.operation.clone();
-        let (running, result) = match self.perform(&grant, (&operation, request), deadline).await {
+        let (running, result) = match self.perform(&grant, &operation, request, deadline).await {
             (result, None) => (Some(running), result),
             (result, Some(until)) => {
                 drop(running);
                 let left = deadline.since(self.parts.clock.now());
-                (None, Box::pin(waiting::respond_after(until, result, left)).await)
+                (None, Box::pin(respond_after(until, result, left)).await)
             }
         };
         let code = result.as_ref().err().map_or("ok", Refusal::code);
@@ -75,23 +86,40 @@ impl Server {
     async fn perform(
         &self,
         grant: &Grant,
-        (operation, request): (&str, Request),
+        operation: &str,
+        request: Request,
         deadline: Time,
     ) -> (Result<Bytes, Refusal>, Option<Preparation>) {
-        let (early, limit) = (confirm::premature_confirmation(grant), self.parts.limits.execution);
+        let (early, limit) = (premature_confirmation(grant), self.parts.limits.execution);
         let work = AssertUnwindSafe(self.parts.service.perform(grant, request)).catch_unwind();
         match within(limit, work).await {
             // Respond directly only while the gate is open; otherwise this node may no longer be the owner.
             Some(Ok((result, until))) if grant.is_current() || !guard::holds(Guard::GateAfter) => {
                 (result.map_err(Refusal::Service), until)
             }
-            Some(Ok((result, until))) => match Box::pin(self.confirmed(grant, operation, early, deadline)).await {
-                Ok(()) => (result.map_err(Refusal::Service), until),
-                Err(refusal) => (Err(refusal), None),
-            },
+            Some(Ok((result, until))) => {
+                match Box::pin(await_confirmation(&self.parts, grant, operation, early, deadline)).await {
+                    Ok(()) => (result.map_err(Refusal::Service), until),
+                    Err(refusal) => (Err(refusal), None),
+                }
+            }
             Some(Err(_)) => (Err(Refusal::Unknown("the service panicked while executing the request".into())), None),
             None => (Err(Refusal::Unknown(format!("the service did not respond within {limit:?}"))), None),
         }
+    }
+
+    /// Dispatches the request again once `prepared` completes, or rejects it on failure or timeout.
+    async fn run_after(self: &Arc<Self>, prepared: Preparation, job: Job, left: Duration) {
+        // Time out early, so that the error reaches the caller before its deadline.
+        let left = left.saturating_sub((left / 10).min(TIMEOUT_MARGIN));
+        let refusal = match tokio::time::timeout(left, prepared).await {
+            Ok(Ok(())) => return self.dispatch_again(VecDeque::from([job])),
+            Ok(Err(error)) => Refusal::Service(error),
+            Err(_) => Refusal::NotExecuted(
+                "a dependency, such as the backing database, was not ready before the deadline".to_owned(),
+            ),
+        };
+        self.reject(job, refusal).await;
     }
 
     fn execution_ended(&self, partition: PartitionId) {
@@ -103,6 +131,19 @@ impl Server {
         {
             self.notice(Notice::Idle(partition, epoch));
         }
+    }
+}
+
+/// Returns `result` once `until` completes. On timeout, the outcome is reported as unknown.
+async fn respond_after(until: Preparation, result: Result<Bytes, Refusal>, left: Duration) -> Result<Bytes, Refusal> {
+    match tokio::time::timeout(left, until).await {
+        Ok(Ok(())) => result,
+        Ok(Err(error)) => Err(Refusal::Service(error)),
+        Err(_) => Err(Refusal::Unknown(
+            "the owner applied the request, but a dependency, such as the backing database, did not \
+             finish before the deadline"
+                .to_owned(),
+        )),
     }
 }
 

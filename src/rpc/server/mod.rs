@@ -3,16 +3,18 @@
 //!
 //! Requests come from the network or from this process. Each gets exactly one response, from the node that executes or
 //! rejects it. The gate is checked before a request executes and again before its response is sent. Start at
-//! `Server::dispatch`.
+//! `Server::dispatch`. An admitted request continues in `execute`, and in `confirm` if the node is suspended.
 
-mod answer;
+mod batch;
 mod confirm;
 mod execute;
-mod slot;
-mod together;
-mod waiting;
+mod job;
+mod notice;
+mod observer;
+mod parts;
+mod response;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,109 +23,39 @@ use futures::future::BoxFuture;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::TaskTracker;
 
-use super::bus::{Bus, Message};
-use super::envelope::MAX_HOPS;
-use super::subject::Intent;
-use super::table::{Route, RouteTable};
-use super::way_back;
-use crate::service::{Gate, Grant, Request, Service};
+use crate::rpc::routes::Route;
+use crate::rpc::wire::envelope::MAX_HOPS;
+use crate::rpc::wire::subject::Intent;
+use crate::rpc::wire::{Message, Reply, reply_relay};
+use crate::service::Grant;
 use crate::types::guard::{self, Guard};
-use crate::types::{Clock, Epoch, NodeId, PartitionCount, PartitionId, Process, Time};
+use crate::types::{Epoch, PartitionId, Time};
 
-pub use answer::{Answer, Refusal, error_body, plain_message};
-use slot::{PartitionMode, RequestSlot};
+pub use job::Job;
+pub use notice::{Notice, Notices};
+pub use observer::{RequestObserver, Unobserved};
+pub use parts::{ServerLimits, ServerParts};
+pub(crate) use response::relayed_response;
+pub use response::{Answer, Refusal, error_body, plain_message};
 
-/// Observes request outcomes, for metrics.
-pub trait RequestObserver: Send + Sync + 'static {
-    /// This node responded to a request, with `ok` or an error code. Called on the hot path.
-    fn answered(&self, operation: &str, code: &str, elapsed: Duration);
-
-    /// A suspended node responded to a request after all followers confirmed its ownership.
-    fn confirmed(&self) {}
-
-    /// A request was parked. `held` is the partition's resulting number of parked requests.
-    fn held_back(&self, _partition: PartitionId, _held: usize) {}
-
-    /// This node responded to a request with an error.
-    fn refused(&self, _operation: &str, _partition: PartitionId, _refusal: &Refusal) {}
-}
-
-/// An observer that does nothing.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Unobserved;
-
-impl RequestObserver for Unobserved {
-    fn answered(&self, _: &str, _: &str, _: Duration) {}
-}
-
-/// The resource limits of a server.
-#[derive(Debug, Clone)]
-pub struct ServerLimits {
-    /// Maximum number of concurrent executions. Further requests fail as `overloaded`.
-    pub running: usize,
-    /// Maximum number of parked requests per partition. Further requests fail as `overloaded`.
-    pub parked: usize,
-    /// Time limit for one execution, after which its outcome is unknown.
-    pub execution: Duration,
-}
-
-impl Default for ServerLimits {
-    fn default() -> Self {
-        Self { running: 16_384, parked: 2048, execution: Duration::from_secs(10) }
-    }
-}
-
-/// A notification from the server to the node's event loop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Notice {
-    /// The partition is parked and has no running requests left.
-    Idle(PartitionId, Epoch),
-    /// The partition's parked queue is three quarters full.
-    Pressure(PartitionId),
-}
-
-/// Unread notices. A set, so that its size is bounded by the number of partitions.
+/// How this node handles a partition's requests.
 #[derive(Debug, Default)]
-pub struct Notices {
-    pending: Mutex<BTreeSet<Notice>>,
-    wake: Notify,
+enum PartitionMode {
+    /// Owned by another node, or the owner is unknown. Requests are forwarded, or parked until an owner is known.
+    #[default]
+    Remote,
+    /// Being acquired or handed off at this epoch. Requests are parked.
+    Parked(Epoch),
+    /// Owned by this node. Requests are executed.
+    Serving(Grant),
 }
 
-impl Notices {
-    fn add(&self, notice: Notice) {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(notice);
-        self.wake.notify_one();
-    }
-
-    /// Waits for notices and takes them all. Cancel safe.
-    pub async fn next(&self) -> Vec<Notice> {
-        loop {
-            let taken = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
-            if !taken.is_empty() {
-                return taken.into_iter().collect();
-            }
-            self.wake.notified().await;
-        }
-    }
-}
-
-/// A request awaiting execution, with its routing data.
-#[derive(Debug)]
-pub struct Job {
-    /// The key's partition.
-    pub partition: PartitionId,
-    /// The epoch known to the sender.
-    pub epoch: Epoch,
-    /// Number of times the request has been forwarded.
-    pub hops: u8,
-    /// The request.
-    pub request: Request,
-    /// W3C `traceparent`, if its caller gave one.
-    pub trace: Option<String>,
-    /// The caller's deadline, on this node's clock.
-    pub deadline: Time,
-    /// Where to send the response.
-    pub answer: Answer,
+/// The request state of one partition.
+#[derive(Debug, Default)]
+struct RequestSlot {
+    mode: PartitionMode,
+    running: usize,
+    parked: VecDeque<Job>,
 }
 
 /// How a request is handled.
@@ -132,32 +64,6 @@ enum DispatchDecision {
     Forward(Job, Route),
     Reject(Job, Refusal),
     Parked,
-}
-
-/// The dependencies of a server.
-pub struct ServerParts {
-    /// This node's name and incarnation.
-    pub me: NodeId,
-    /// The number of partitions.
-    pub partitions: PartitionCount,
-    /// The service that executes requests.
-    pub service: Arc<dyn Service>,
-    /// Carries responses and forwarded requests.
-    pub bus: Arc<dyn Bus>,
-    /// Whether this node may act.
-    pub gate: Arc<Gate>,
-    /// For deadlines.
-    pub clock: Arc<dyn Clock>,
-    /// Spawns the executions that have to wait.
-    pub process: Process,
-    /// The routing table.
-    pub table: RouteTable,
-    /// Resource limits.
-    pub limits: ServerLimits,
-    /// Notifications for the node's event loop.
-    pub notices: Arc<Notices>,
-    /// Notified of every response from this node.
-    pub observer: Arc<dyn RequestObserver>,
 }
 
 /// The server of one incarnation.
@@ -295,7 +201,7 @@ impl Server {
             }
             Answer::Nobody => None,
             Answer::Plain(reply) if job.hops == 0 && self.needs_reply_relay(reply, job.partition) => {
-                Some(way_back::relay_subject(&self.parts.me, &route.subject, (job.partition, reply)))
+                Some(reply_relay::relay_subject(&self.parts.me, &route.subject, job.partition, reply))
             }
             Answer::Native(reply) | Answer::Plain(reply) => Some(reply.clone()),
         };
@@ -320,7 +226,7 @@ impl Server {
     /// client or may not exist.
     fn needs_reply_relay(&self, reply: &str, partition: PartitionId) -> bool {
         let lost = || self.parts.table.lost(partition, Time::ZERO, Time::ZERO).is_some();
-        way_back::is_needed(&*self.parts.bus, reply) || lost()
+        reply_relay::is_needed(&*self.parts.bus, reply) || lost()
     }
 
     /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.
@@ -378,13 +284,40 @@ impl Server {
         });
     }
 
+    /// Waits until there are parked requests that [`Server::expire_parked`] has not yet seen, or has left parked.
+    pub async fn something_parked(&self) {
+        self.parked.notified().await;
+    }
+
+    /// Rejects parked requests whose deadline has passed. Call periodically while any request is parked.
+    pub async fn expire_parked(&self) {
+        let now = self.parts.clock.now();
+        for partition in self.parts.partitions.ids() {
+            let late: VecDeque<Job> = match self.slot(partition) {
+                Some(mut slot) if !slot.parked.is_empty() => {
+                    let (late, kept) = slot.parked.drain(..).partition(|job: &Job| job.deadline <= now);
+                    slot.parked = kept;
+                    if !slot.parked.is_empty() {
+                        self.parked.notify_one();
+                    }
+                    late
+                }
+                _ => continue,
+            };
+            for job in late {
+                let reason = format!("partition {partition} had no serving owner before the deadline");
+                self.reject(job, Refusal::NotExecuted(reason)).await;
+            }
+        }
+    }
+
     /// Spawns a task that [`Server::close`] waits for.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.parts.process.spawn_on(&self.tasks, task);
     }
 
     /// Accepts a request from this process. The response arrives through the returned channel.
-    pub async fn submit(self: &Arc<Self>, mut job: Job) -> oneshot::Receiver<Result<super::Reply, Refusal>> {
+    pub async fn submit(self: &Arc<Self>, mut job: Job) -> oneshot::Receiver<Result<Reply, Refusal>> {
         let (answer, receiver) = oneshot::channel();
         job.answer = Answer::Here(answer);
         if let Some(sending) = self.admit(job) {

@@ -3,9 +3,8 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::super::bus::{Bus, Headers, Message};
-use super::super::call::Reply;
-use super::super::envelope::{ReplyHead, seal};
+use crate::rpc::wire::envelope::{ReplyHead, seal};
+use crate::rpc::wire::{Bus, Headers, Message, Reply, reply_relay};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeId, PartitionId, http_status_of};
 
@@ -121,6 +120,16 @@ pub fn plain_message(subject: String, result: Result<Bytes, Refusal>) -> Message
     }
 }
 
+/// Converts a relayed message to the client's response. "No responders" becomes an error, with the reason from `lost`
+/// if it has one.
+pub(crate) fn relayed_response(client: String, message: Message, lost: impl FnOnce() -> Option<String>) -> Message {
+    if reply_relay::is_no_responders(&message) {
+        let reason = lost().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
+        return plain_message(client, Err(Refusal::NotExecuted(reason)));
+    }
+    Message { subject: client, reply: None, ..message }
+}
+
 fn error_headers(refusal: &Refusal) -> Headers {
     let message = refusal.explained().replace(['\r', '\n'], " ");
     vec![
@@ -132,4 +141,24 @@ fn error_headers(refusal: &Refusal) -> Headers {
 /// `{"error":{"code":…,"message":…}}`.
 pub fn error_body(code: &str, message: &str) -> Bytes {
     Bytes::from(serde_json::json!({ "error": { "code": code, "message": message } }).to_string())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_responders_is_relayed_as_an_error_not_an_empty_response() {
+        let answer = Message { payload: "1".into(), ..Message::default() };
+        assert_eq!(relayed_response("c".to_owned(), answer, || None).payload, "1");
+        for (lost, expected) in
+            [(None, "not reachable"), (Some("all replicas are lost".to_owned()), "all replicas are lost")]
+        {
+            let message = Message { headers: vec![reply_relay::no_responders_header()], ..Message::default() };
+            let unheard =
+                String::from_utf8(relayed_response("c".to_owned(), message, || lost).payload.to_vec()).unwrap();
+            assert!(unheard.contains("unavailable") && unheard.contains(expected), "{unheard}");
+        }
+    }
 }

@@ -14,12 +14,16 @@ use futures::{FutureExt, StreamExt};
 use uuid::Uuid;
 
 use super::*;
-use crate::rpc::envelope::{CallHead, open};
-use crate::rpc::mem::MemSwitch;
-use crate::rpc::{Subscription, subject};
-use crate::service::{BoxError, Form, Release, ServiceError, Validity};
+use crate::rpc::routes::RouteTable;
+use crate::rpc::transport::mem::MemSwitch;
+use crate::rpc::wire::envelope::{CallHead, open};
+use crate::rpc::wire::{Bus, Subscription, subject};
+use crate::service::{BoxError, Form, Gate, Release, Request, Service, ServiceError, Validity};
 use crate::types::guard::without;
-use crate::types::{FencingToken, Generation, Incarnation, ManualClock, NodeName, Once, RingName};
+use crate::types::{
+    Clock, FencingToken, Generation, Incarnation, ManualClock, NodeId, NodeName, Once, PartitionCount, Process,
+    RingName,
+};
 
 const PARTITION: PartitionId = PartitionId::new(0);
 const REPLY: &str = "reply";

@@ -11,7 +11,7 @@ use opentelemetry::{Context, InstrumentationScope, KeyValue};
 use opentelemetry_sdk::propagation::{BaggagePropagator, TraceContextPropagator};
 
 use super::{CARRIED_MAX_BYTES, SpanRole, TRACE_HEADER};
-use crate::rpc::REQUEST_ID_HEADER;
+use crate::rpc::wire::REQUEST_ID_HEADER;
 
 /// The lines of a propagated context, in order.
 const LINES: [&str; 3] = [TRACE_HEADER, "tracestate", "baggage"];

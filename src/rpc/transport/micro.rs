@@ -18,7 +18,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio_util::sync::CancellationToken;
 
-use super::{Bus, BusError, Message};
+use crate::rpc::wire::{Bus, BusError, Message};
 
 /// Maximum number of queued discovery requests per subject.
 const DISCOVERY_CAPACITY: usize = 256;
@@ -247,8 +247,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::rpc::RequestError;
-    use crate::rpc::mem::MemSwitch;
+    use crate::rpc::transport::mem::MemSwitch;
+    use crate::rpc::wire::RequestError;
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -14,7 +14,7 @@ const MARK: u8 = 0;
 const LENGTH_BYTES: usize = 4;
 
 /// Builder for a batch payload.
-pub(super) struct Frames(Vec<u8>);
+pub(in crate::rpc) struct Frames(Vec<u8>);
 
 impl Default for Frames {
     fn default() -> Self {
@@ -23,24 +23,24 @@ impl Default for Frames {
 }
 
 impl Frames {
-    pub(super) fn add(&mut self, frame: &[u8]) {
+    pub(in crate::rpc) fn add(&mut self, frame: &[u8]) {
         // The cast is safe: no message reaches 4 GiB.
         self.0.extend_from_slice(&(frame.len() as u32).to_le_bytes());
         self.0.extend_from_slice(frame);
     }
 
     /// The payload's length after adding a frame of `frame_bytes`.
-    pub(super) fn len_with(&self, frame_bytes: usize) -> usize {
+    pub(in crate::rpc) fn len_with(&self, frame_bytes: usize) -> usize {
         self.0.len() + LENGTH_BYTES + frame_bytes
     }
 
-    pub(super) fn into_payload(self) -> Bytes {
+    pub(in crate::rpc) fn into_payload(self) -> Bytes {
         self.0.into()
     }
 }
 
 /// Splits a batch payload into its frames, without copying.
-pub(super) fn read(payload: &Bytes) -> Result<Vec<Bytes>, EnvelopeError> {
+pub(in crate::rpc) fn read(payload: &Bytes) -> Result<Vec<Bytes>, EnvelopeError> {
     let malformed = || EnvelopeError::Malformed("truncated batch of requests".to_owned());
     if payload.first() != Some(&MARK) {
         return Err(malformed());

@@ -9,7 +9,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
 use super::bus::{Bus, Message};
-use super::server::{Refusal, plain_message};
 use crate::types::{NodeId, PartitionId};
 
 const INTENT: &str = "back-";
@@ -19,35 +18,30 @@ const NO_RESPONDERS_HEADER: &str = "Nats-Ring-Unheard";
 const RESERVED: [&str; 3] = ["_R_.", "_GR_.", "$"];
 
 /// Whether the response to this client must be relayed.
-pub(super) fn is_needed(bus: &dyn Bus, reply: &str) -> bool {
+pub(in crate::rpc) fn is_needed(bus: &dyn Bus, reply: &str) -> bool {
     bus.is_clustered() || RESERVED.iter().any(|prefix| reply.starts_with(prefix))
 }
 
 /// Builds the subject on which the owner replies so that `me` can relay the response to `reply`.
-pub(super) fn relay_subject(me: &NodeId, owner_subject: &str, (partition, reply): (PartitionId, &str)) -> String {
+pub(in crate::rpc) fn relay_subject(me: &NodeId, owner_subject: &str, partition: PartitionId, reply: &str) -> String {
     let ring = owner_subject.split('.').next().unwrap_or_default();
     let (start, client) = (me.incarnation.token(), BASE64.encode(reply));
     format!("{ring}.node.{}.{start}.{INTENT}{partition}-{client}", me.node)
 }
 
 /// Whether the subject was built by [`relay_subject`].
-pub(super) fn is_relay_subject(subject: &str) -> bool {
+pub(in crate::rpc) fn is_relay_subject(subject: &str) -> bool {
     super::subject::last_token(subject).starts_with(INTENT)
 }
 
 /// The header that marks the NATS server's "no responders" status, which it sends to the reply subject.
-pub(super) fn no_responders_header() -> (String, String) {
+pub(in crate::rpc) fn no_responders_header() -> (String, String) {
     (NO_RESPONDERS_HEADER.to_owned(), "503".to_owned())
 }
 
-/// Converts a relayed message to the client's response. "No responders" becomes an error, with the reason from `lost`
-/// if it has one.
-pub(crate) fn to_client(client: String, message: Message, lost: impl FnOnce() -> Option<String>) -> Message {
-    if message.headers.iter().any(|(name, _)| name == NO_RESPONDERS_HEADER) {
-        let reason = lost().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
-        return plain_message(client, Err(Refusal::NotExecuted(reason)));
-    }
-    Message { subject: client, reply: None, ..message }
+/// Whether the message is the NATS server's "no responders" status.
+pub(in crate::rpc) fn is_no_responders(message: &Message) -> bool {
+    message.headers.iter().any(|(name, _)| name == NO_RESPONDERS_HEADER)
 }
 
 /// Parses the last token of a relay subject into the partition and the client's reply subject.
@@ -63,30 +57,17 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::rpc::subject;
+    use crate::rpc::wire::subject;
     use crate::types::{Incarnation, NodeName, RingName};
 
     #[test]
     fn a_relay_subject_encodes_the_client_in_one_token() {
         let me = NodeId { node: NodeName::new("a").unwrap(), incarnation: Incarnation { start: 3, id: Uuid::nil() } };
-        let subject = relay_subject(&me, "orders.node.b.1-x", (PartitionId::new(7), "_R_.x7/Zoë.9"));
+        let subject = relay_subject(&me, "orders.node.b.1-x", PartitionId::new(7), "_R_.x7/Zoë.9");
         let own = subject::node(&RingName::new("orders").unwrap(), &me);
         let token = subject.strip_prefix(&format!("{own}.")).unwrap();
         assert!(!token.contains('.'), "{subject}");
         assert_eq!(parse_relay_token(token), Some((PartitionId::new(7), "_R_.x7/Zoë.9".to_owned())));
         assert_eq!((parse_relay_token("call"), parse_relay_token("back-7-%")), (None, None));
-    }
-
-    #[test]
-    fn no_responders_is_relayed_as_an_error_not_an_empty_response() {
-        let answer = Message { payload: "1".into(), ..Message::default() };
-        assert_eq!(to_client("c".to_owned(), answer, || None).payload, "1");
-        for (lost, expected) in
-            [(None, "not reachable"), (Some("all replicas are lost".to_owned()), "all replicas are lost")]
-        {
-            let message = Message { headers: vec![no_responders_header()], ..Message::default() };
-            let unheard = String::from_utf8(to_client("c".to_owned(), message, || lost).payload.to_vec()).unwrap();
-            assert!(unheard.contains("unavailable") && unheard.contains(expected), "{unheard}");
-        }
     }
 }

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::link::is_connected;
-use super::waiting::{ExpectedResponder, InboxError, WaitingRequest, WaitingRequests};
+use super::pending::{ExpectedResponder, InboxError, WaitingRequest, WaitingRequests};
+use crate::connect::link::is_connected;
 use crate::types::{panics, within};
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, Peers, Queued, SendQueue, Support};

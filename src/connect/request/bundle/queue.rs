@@ -8,7 +8,7 @@ use foldhash::fast::RandomState;
 use super::wire::{FRAME_HEAD_BYTES, add_frame};
 
 /// Maximum frames per bundle. A request bundle reserves this many tokens.
-pub(in crate::connect) const FRAMES_MAX: u64 = 64;
+pub(in crate::connect::request) const FRAMES_MAX: u64 = 64;
 /// For larger payloads, the copy costs more than bundling saves.
 const PAYLOAD_MAX_BYTES: usize = 4 * 1024;
 const BUNDLE_MAX_BYTES: usize = 32 * 1024;

@@ -7,11 +7,11 @@ use bytes::{Buf, Bytes};
 
 pub(super) const FRAME_HEAD_BYTES: usize = 12;
 /// Token of a frame that accepts an offer. Its payload is the subject that accepts bundles.
-pub(in crate::connect) const ACCEPTANCE: u64 = u64::MAX;
+pub(in crate::connect::request) const ACCEPTANCE: u64 = u64::MAX;
 
 /// The last token of an inbox subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::connect) enum ReplyTo {
+pub(in crate::connect::request) enum ReplyTo {
     /// An unbundled request.
     Single(u64),
     /// An unbundled request whose sender offers to send bundles.
@@ -27,7 +27,7 @@ pub(in crate::connect) enum ReplyTo {
 
 impl ReplyTo {
     /// Parses a subject into its inbox prefix, including the trailing dot, and its last token.
-    pub(in crate::connect) fn of(subject: &str) -> Option<(&str, Self)> {
+    pub(in crate::connect::request) fn of(subject: &str) -> Option<(&str, Self)> {
         let (inbox, last) = subject.split_at(subject.bytes().rposition(|byte| byte == b'.')? + 1);
         let (kind, digits) = last.split_at(last.bytes().position(|byte| byte.is_ascii_digit()).unwrap_or(last.len()));
         let reply_to = match (kind, digits.parse()) {
@@ -41,7 +41,7 @@ impl ReplyTo {
         Some((inbox, reply_to))
     }
 
-    pub(in crate::connect) fn at(self, inbox: &str) -> String {
+    pub(in crate::connect::request) fn at(self, inbox: &str) -> String {
         let (kind, token) = match self {
             Self::Single(token) => ("", token),
             Self::Offer(token) => ("offer-", token),
@@ -60,7 +60,7 @@ pub(super) fn add_frame(bundle: &mut Vec<u8>, token: u64, payload: &[u8]) {
 }
 
 /// Iterates over tokens and payloads without copying, stopping at an incomplete frame.
-pub(in crate::connect) fn frames(mut bundle: Bytes) -> impl Iterator<Item = (u64, Bytes)> {
+pub(in crate::connect::request) fn frames(mut bundle: Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     std::iter::from_fn(move || {
         let (token, length) = (bundle.try_get_u64_le().ok()?, bundle.try_get_u32_le().ok()? as usize);
         (length <= bundle.len()).then(|| (token, bundle.split_to(length)))

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::Instant;
 
-use super::super::Message;
-use super::interest::Subscriber;
+use super::subscriptions::Subscriber;
 use super::{HashMap, MemSwitch, Port, SwitchShared, SwitchState, inbox_of};
+use crate::rpc::wire::Message;
 
 /// Faults to inject, all off by default. Delay and loss also apply to responses.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

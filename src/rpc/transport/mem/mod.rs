@@ -1,11 +1,11 @@
 //! An in-memory fake of the bus: a switch, with one bus per node connected to it.
 //!
 //! Delivery is immediate and ordered unless faults are set. All random choices (queue group members, loss, delay and
-//! duplication) derive from one seed. `post` holds the messages in flight and `interest` the subscriptions.
+//! duplication) derive from one seed. `delivery` holds the messages in flight, and `subscriptions` their recipients.
 
-mod interest;
-mod post;
-mod subject;
+mod delivery;
+mod pattern;
+mod subscriptions;
 
 use std::fmt;
 use std::pin::Pin;
@@ -19,12 +19,12 @@ use bytes::Bytes;
 use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Bus, BusError, Headers, Message, RequestError, Source, Subscription};
+use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription};
 use crate::types::{Chance, Process};
 
-use interest::SubscriptionTable;
-use post::DeliveryQueue;
-pub use post::{BusFaults, BusFired};
+use delivery::DeliveryQueue;
+pub use delivery::{BusFaults, BusFired};
+use subscriptions::SubscriptionTable;
 
 /// The NATS server's default.
 const MAX_PAYLOAD: usize = 1024 * 1024;
@@ -211,7 +211,7 @@ impl MemBus {
         if !self.is_connected() {
             return Err(BusError::Disconnected);
         }
-        if !subject::is_publishable(subject) {
+        if !pattern::is_publishable(subject) {
             return Err(BusError::Client(format!("invalid subject '{subject}'")));
         }
         let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
@@ -263,7 +263,7 @@ impl Bus for MemBus {
     }
 
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
-        if !subject::is_pattern(subject) {
+        if !pattern::is_pattern(subject) {
             return Err(BusError::Client(format!("invalid subject '{subject}'")));
         }
         let (to, messages) = mpsc::channel(capacity.max(1));

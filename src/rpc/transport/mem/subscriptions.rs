@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::mpsc;
 
-use super::super::Message;
-use super::{HashMap, Port, subject};
+use super::{HashMap, Port, pattern};
+use crate::rpc::wire::Message;
 use crate::types::Chance;
 
 /// Maximum number of subjects in the match cache.
@@ -156,7 +156,7 @@ impl SubscriptionTable {
         let prefixes = std::iter::once("").chain(dots).chain(std::iter::once(to));
         let ids = prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).flatten();
         let known = ids.filter_map(|id| self.subscribers.get(id));
-        let mut matching: Vec<_> = known.filter(|known| subject::matches(&known.pattern, to)).collect();
+        let mut matching: Vec<_> = known.filter(|known| pattern::matches(&known.pattern, to)).collect();
         matching.sort_unstable_by_key(|known| known.id);
         let mut found = SubjectMatches::default();
         for subscriber in matching {

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures::Stream;
 
-use super::{Headers, Message, Source, UNREADABLE_HEADER};
 use crate::connect::{ListenerSubscription, RawMessage};
+use crate::rpc::wire::{Headers, Message, Source, UNREADABLE_HEADER};
 
 /// Prefix of the first line of a header block.
 const VERSION: &str = "NATS/1.0";

@@ -3,6 +3,7 @@
 //! It differs from the bare client in three ways: a [`Message`] published while disconnected is rejected instead of
 //! queued, requests use the connection's own inbox, and each subscription has its own bound on unread messages.
 
+mod listener_source;
 mod subscription;
 
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use async_nats::{HeaderMap, StatusCode};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::heard::ListenerSource;
-use super::{Bus, BusError, Headers, Message, RequestError, Subscription, subject, way_back};
 use crate::connect::{
     Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound, SEND_TIMEOUT,
 };
+use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Subscription, reply_relay, subject};
+use listener_source::ListenerSource;
 
 /// How long to wait for the listener's round trip before treating the link as slow.
 const LISTENER_FLUSH_WAIT: Duration = Duration::from_millis(500);
@@ -111,7 +112,7 @@ fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
 }
 
 fn received(message: async_nats::Message) -> Message {
-    let no_responders = (message.status == Some(StatusCode::NO_RESPONDERS)).then(way_back::no_responders_header);
+    let no_responders = (message.status == Some(StatusCode::NO_RESPONDERS)).then(reply_relay::no_responders_header);
     let headers: Headers = message.headers.map_or_else(Vec::new, |map| {
         let pairs = map.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
         pairs.map(|(name, value)| (name.to_string(), value.to_string())).collect()
@@ -190,7 +191,7 @@ impl Bus for NatsBus {
     async fn answer(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, headers, payload, .. } = &message;
         // A response relayed through another node must stay ordered with other messages to that node.
-        if let Some(listener) = self.response_listener().filter(|_| !way_back::is_relay_subject(subject)) {
+        if let Some(listener) = self.response_listener().filter(|_| !reply_relay::is_relay_subject(subject)) {
             self.check(headers, payload)?;
             if listener.publish(subject, headers, payload) {
                 return Ok(());

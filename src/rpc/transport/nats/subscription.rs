@@ -18,7 +18,7 @@ use tokio::task::unconstrained;
 
 use super::{NatsBus, received};
 use crate::connect::{Bundler, SEND_TIMEOUT};
-use crate::rpc::{BusError, Headers, Message, Source, Subscription, subject};
+use crate::rpc::wire::{BusError, Headers, Message, Source, Subscription, subject};
 
 pub(super) async fn open(
     bus: &NatsBus,

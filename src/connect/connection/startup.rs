@@ -1,0 +1,132 @@
+//! Waits for the server and for JetStream when a connection is first opened, and tells permanent failures from those
+//! that are worth retrying.
+
+use std::error::Error;
+use std::time::Duration;
+
+use async_nats::jetstream::context::{AccountErrorKind, ContextBuilder};
+use async_nats::{Client, ConnectErrorKind, ServerAddr};
+use tokio::time::Instant;
+
+use crate::connect::link::ConnectionEvents;
+use crate::connect::options::{ConnectError, Credentials, format_addresses, tls_failure};
+
+/// Pause between two attempts at the first connection.
+const RETRY_EVERY: Duration = Duration::from_millis(250);
+/// Interval between log messages while waiting.
+const REPORT_EVERY: Duration = Duration::from_secs(3);
+/// Timeout for one JetStream request at startup.
+const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Retries until a server accepts the connection, rejects it permanently, or `wait` elapses.
+pub(super) async fn connect_with_retry(
+    wait: Duration,
+    login: &Credentials,
+    addresses: &[ServerAddr],
+    client_options: async_nats::ConnectOptions,
+) -> Result<Client, ConnectError> {
+    let (servers, started) = (format_addresses(addresses), Instant::now());
+    let mut report = WaitLog::new(format!("waiting for NATS at {servers}"));
+    loop {
+        let error = match client_options.clone().connect(addresses).await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+        let (servers, mut reason) = (servers.clone(), error.to_string());
+        if is_auth_failure(&error) {
+            return Err(ConnectError::Authorization { servers, kind: format!("{login:?}") });
+        }
+        if let Some(reason) = tls_failure(&error) {
+            return Err(ConnectError::Tls { servers, reason });
+        }
+        if error.kind() == ConnectErrorKind::Tls {
+            return Err(ConnectError::Tls { servers, reason });
+        }
+        if error.kind() == ConnectErrorKind::TimedOut || reason.contains("got nothing") {
+            // A TLS-first server waits for the client's handshake, so it appears to hang until it closes the
+            // connection.
+            reason.push_str("; a server with handshake_first needs --nats-tls-first");
+        }
+        if started.elapsed() >= wait {
+            return Err(ConnectError::Unreachable { servers, waited: wait, reason });
+        }
+        report.progress(&reason);
+        pause(started + wait).await;
+    }
+}
+
+/// Whether the server rejected the credentials, so that a retry is pointless.
+fn is_auth_failure(error: &async_nats::ConnectError) -> bool {
+    if matches!(error.kind(), ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication) {
+        return true;
+    }
+    let server_error = error.source().and_then(|source| source.downcast_ref::<async_nats::ServerError>());
+    // Matches errors such as "user authentication revoked". An authentication timeout only means that the server is
+    // slow.
+    server_error
+        .map(|server_error| server_error.to_string().to_lowercase())
+        .is_some_and(|server_error| server_error.contains("authentication") && !server_error.contains("timeout"))
+}
+
+/// Waits for JetStream by requesting the account statistics, the cheapest request that needs it to work.
+pub(super) async fn check_jetstream(
+    client: &Client,
+    events: &ConnectionEvents,
+    servers: &str,
+    wait: Duration,
+    started: Instant,
+) -> Result<(), ConnectError> {
+    let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
+    let mut report = WaitLog::new(format!("waiting for JetStream at {servers}"));
+    loop {
+        let error = match jetstream.query_account().await {
+            Ok(_) => return Ok(()),
+            Err(error) => error,
+        };
+        let servers = servers.to_owned();
+        // Permission violations are reported asynchronously, not in the response.
+        if let Some(reason) = events.permissions_violation() {
+            return Err(ConnectError::Forbidden { servers, reason });
+        }
+        // In a cluster, the request may arrive before the servers have found each other.
+        let server = client.server_info();
+        let starting = server.jetstream || server.cluster.is_some();
+        match error.kind() {
+            AccountErrorKind::JetStreamUnavailable if !starting => return Err(ConnectError::NoJetStream { servers }),
+            AccountErrorKind::JetStream(error)
+                if error.error_code() == async_nats::jetstream::ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT =>
+            {
+                return Err(ConnectError::NoJetStream { servers });
+            }
+            _ if started.elapsed() >= wait => {
+                return Err(ConnectError::JetStreamNotReady { servers, waited: wait, reason: error.to_string() });
+            }
+            _ => report.progress(&error.to_string()),
+        }
+        pause(started + wait).await;
+    }
+}
+
+/// Waits for the next attempt, but not past `deadline`.
+async fn pause(deadline: Instant) {
+    tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_EVERY)).await;
+}
+
+/// Logs progress while waiting: immediately, then every `REPORT_EVERY`.
+struct WaitLog {
+    what: String,
+    last: Option<Instant>,
+}
+
+impl WaitLog {
+    fn new(what: String) -> Self {
+        Self { what, last: None }
+    }
+
+    fn progress(&mut self, reason: &str) {
+        if self.last.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+            self.last = Some(Instant::now());
+            tracing::info!(reason, "{}", self.what);
+        }
+    }
+}

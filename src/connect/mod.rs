@@ -1,0 +1,30 @@
+//! Opens NATS connections, and checks in one place that the server is suitable.
+//!
+//! [`ConnectOptions`] produce a [`Connection`], on which the `coord::nats` and `rpc::nats` adapters are built.
+//! [`Connections`] is the pair that a node needs, and can be shared within a process. Start at `Connection::open`.
+//!
+//! The sub-layers, lowest first. Each uses only earlier ones.
+//!
+//! 1. `options`: servers, credentials, TLS, supported server versions and errors.
+//! 2. `link`: the client's events, and whether the connection is up.
+//! 3. `request`: request-reply, with bundling of small messages.
+//! 4. `connection`: one checked connection, and failover from an isolated server.
+//! 5. `listener`: the separate connection that receives plain clients' requests.
+//! 6. `pair`: all connections of a process.
+#![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
+
+mod connection;
+mod link;
+mod listener;
+mod options;
+mod pair;
+mod request;
+
+/// The NATS client, in the version that [`Connections::from_clients`] takes.
+pub use async_nats;
+pub use connection::Connection;
+pub(crate) use listener::{Listener, ListenerSubscription, RawMessage};
+pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
+pub(crate) use options::{check_version, loses_keys};
+pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
+pub(crate) use request::{Bundler, ExpectedResponder, InboxError, Outbound, SEND_TIMEOUT};

@@ -1,0 +1,18 @@
+//! Request-reply on one connection.
+//!
+//! Nothing is sent while disconnected, a request that ends leaves no state behind, and an unbundled message never
+//! overtakes one that was queued earlier. Start at `Inbox::request`.
+//!
+//! - `inbox`: sends requests and matches their replies.
+//! - `pending`: the requests that await a response.
+//! - `bundle`: the send path, which batches small messages to one node.
+//! - `stream_ack`: recognises the acknowledgement of a stream that captures a request's subject.
+
+mod bundle;
+mod inbox;
+mod pending;
+mod stream_ack;
+
+pub(crate) use bundle::{Bundler, Outbound, SEND_TIMEOUT};
+pub(crate) use inbox::Inbox;
+pub(crate) use pending::{ExpectedResponder, InboxError};

@@ -1,0 +1,78 @@
+//! The state that a call keeps from one attempt to the next.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::attempt::{AttemptOutcome, EarlierAttempts, read_reply};
+use super::retry::RetryState;
+use crate::rpc::wire::envelope::{CallHead, OnceHead};
+use crate::rpc::wire::{Message, Reply, RequestError};
+use crate::service::UNKNOWN;
+use crate::types::{Epoch, Once, PartitionId, Time};
+
+/// The state of one call across all its attempts.
+pub(super) struct Call<'a> {
+    pub(super) partition: PartitionId,
+    pub(super) key: Bytes,
+    pub(super) operation: &'a str,
+    pub(super) payload: Bytes,
+    pub(super) timeout: Duration,
+    pub(super) deadline: Time,
+    pub(super) retry: RetryState,
+    /// Earlier attempts that may still get a response, for example after being parked in a handoff.
+    pub(super) earlier: EarlierAttempts,
+    /// The call is a read that replicas may serve if the owner does not respond.
+    pub(super) replica_fallback: bool,
+    /// The staleness bound of the response, if a replica served it.
+    pub(super) age: Option<Duration>,
+    /// The epoch at which the owner was unreachable, and how many times in a row. A single failure may be a handoff not
+    /// yet seen here.
+    pub(super) unreachable: (Epoch, u32),
+}
+
+impl Call<'_> {
+    /// The head for an attempt that is sent at `now` to the owner at `epoch`.
+    pub(super) fn head(&self, epoch: Epoch, now: Time, once: Option<Once>, trace: Option<String>) -> CallHead {
+        CallHead {
+            partition: self.partition,
+            epoch,
+            hops: 0,
+            plain: false,
+            remaining_ms: u32::try_from(self.deadline.since(now).as_millis()).unwrap_or(u32::MAX),
+            operation: self.operation.to_owned(),
+            key: self.key.to_vec(),
+            trace,
+            once: once.map(|once| OnceHead::leaving(once, now)),
+        }
+    }
+
+    /// Whether the call is read-only.
+    pub(super) fn reads(&self) -> bool {
+        self.retry.reads()
+    }
+
+    pub(super) fn record_unreachable(&mut self, epoch: Epoch) {
+        self.unreachable = (epoch, if self.unreachable.0 == epoch { self.unreachable.1 + 1 } else { 1 });
+    }
+
+    /// Handles the result of an earlier attempt. Returns the reply if it succeeded. An attempt that was definitely not
+    /// executed stops counting as unresolved.
+    pub(super) fn resolve_earlier(&mut self, response: Result<Message, RequestError>) -> Option<Reply> {
+        let tried = match response {
+            Ok(message) => read_reply(self.partition, &message),
+            Err(RequestError::Timeout(..)) => return None,
+            Err(RequestError::NoResponders(_) | RequestError::NotSent(_)) => AttemptOutcome::Retry(String::new()),
+        };
+        match tried {
+            AttemptOutcome::Done(Ok(reply)) => return Some(reply),
+            AttemptOutcome::Rejected(error) if error.code == UNKNOWN => {}
+            AttemptOutcome::Done(Err(_)) | AttemptOutcome::Unknown(_) | AttemptOutcome::NoResponse(_) => {}
+            AttemptOutcome::Retry(_)
+            | AttemptOutcome::TooFewReplicas(_)
+            | AttemptOutcome::Rejected(_)
+            | AttemptOutcome::Overloaded(_) => self.retry.not_executed(),
+        }
+        None
+    }
+}

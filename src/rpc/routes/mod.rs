@@ -1,0 +1,11 @@
+//! What this process knows about where to send a request: each partition's owner, and each node's latency.
+//!
+//! This knowledge may be out of date, and safety never depends on it: the receiver checks its own grant. Start at
+//! `RouteTable`.
+
+mod latency;
+mod table;
+
+pub(super) use latency::LatencyTracker;
+pub(crate) use table::Loss;
+pub use table::{Route, RouteChanges, RouteTable};

@@ -1,0 +1,65 @@
+//! A request inside the server, and its conversion from and to the wire format.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::response::Answer;
+use crate::rpc::routes::Route;
+use crate::rpc::wire::envelope::{CallHead, EnvelopeError, OnceHead, seal};
+use crate::service::{Form, Request};
+use crate::types::{Epoch, PartitionId, Time};
+
+/// A request awaiting execution, with its routing data.
+#[derive(Debug)]
+pub struct Job {
+    /// The key's partition.
+    pub partition: PartitionId,
+    /// The epoch known to the sender.
+    pub epoch: Epoch,
+    /// Number of times the request has been forwarded.
+    pub hops: u8,
+    /// The request.
+    pub request: Request,
+    /// W3C `traceparent`, if its caller gave one.
+    pub trace: Option<String>,
+    /// The caller's deadline, on this node's clock.
+    pub deadline: Time,
+    /// Where to send the response.
+    pub answer: Answer,
+}
+
+impl Job {
+    /// Builds a job from a routed request received at `now`. `again` means that it may already have been executed.
+    pub fn from_head(head: CallHead, payload: Bytes, now: Time, again: bool, answer: Answer) -> Self {
+        let (form, once) = (head.form(), head.once.map(|once| once.arrived(now, again)));
+        let remaining = Duration::from_millis(u64::from(head.remaining_ms));
+        let request = Request { operation: head.operation, key: head.key.into(), payload, form, remaining, once };
+        let (partition, epoch, hops, trace) = (head.partition, head.epoch, head.hops, head.trace);
+        Self { partition, epoch, hops, request, trace, deadline: now + remaining, answer }
+    }
+
+    /// Former name of [`Job::from_head`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `from_head`")]
+    pub fn arrived(head: CallHead, payload: Bytes, (now, again): (Time, bool), answer: Answer) -> Self {
+        Self::from_head(head, payload, now, again, answer)
+    }
+
+    /// Encodes the request for forwarding to the owner, with one more hop and the time remaining at `now`.
+    pub(super) fn encode_forwarded(&self, route: &Route, now: Time) -> Result<Bytes, EnvelopeError> {
+        let Request { operation, key, payload, form, once, .. } = &self.request;
+        let head = CallHead {
+            partition: self.partition,
+            epoch: route.epoch,
+            hops: self.hops + 1,
+            plain: *form == Form::Plain,
+            remaining_ms: u32::try_from(self.deadline.since(now).as_millis()).unwrap_or(u32::MAX),
+            operation: operation.clone(),
+            key: key.to_vec(),
+            trace: self.trace.clone(),
+            once: once.map(|once| OnceHead::leaving(once, now)),
+        };
+        seal(&head, payload)
+    }
+}

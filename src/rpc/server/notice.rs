@@ -1,0 +1,42 @@
+//! Notifications from the server to the node's event loop.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use tokio::sync::Notify;
+
+use crate::types::{Epoch, PartitionId};
+
+/// A notification from the server to the node's event loop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Notice {
+    /// The partition is parked and has no running requests left.
+    Idle(PartitionId, Epoch),
+    /// The partition's parked queue is three quarters full.
+    Pressure(PartitionId),
+}
+
+/// Unread notices. A set, so that its size is bounded by the number of partitions.
+#[derive(Debug, Default)]
+pub struct Notices {
+    pending: Mutex<BTreeSet<Notice>>,
+    wake: Notify,
+}
+
+impl Notices {
+    pub(super) fn add(&self, notice: Notice) {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(notice);
+        self.wake.notify_one();
+    }
+
+    /// Waits for notices and takes them all. Cancel safe.
+    pub async fn next(&self) -> Vec<Notice> {
+        loop {
+            let taken = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
+            if !taken.is_empty() {
+                return taken.into_iter().collect();
+            }
+            self.wake.notified().await;
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! What callers and owners agree on: subjects, message formats and the two traits at the ends of a call. Does no I/O.
+//!
+//! Nodes of different releases share a ring during an upgrade, so a subject or format may only be extended in ways that
+//! an older node can ignore or reject. Start at `envelope`.
+//!
+//! - `bus`: the transport trait and its message type.
+//! - `call`: the `Caller` trait, and the options and results of a call.
+//! - `subject`: the subjects of a ring.
+//! - `envelope`: the binary format between nodes.
+//! - `batch`, `replica_read`: the payloads of batched calls and of reads from replicas.
+//! - `reply_relay`: the subjects for responses to clients that the owner cannot reach.
+//! - `drain`, `status`: operators' requests, in JSON.
+
+pub(super) mod batch;
+mod bus;
+mod call;
+pub mod drain;
+pub mod envelope;
+mod replica_read;
+pub(crate) mod reply_relay;
+pub mod status;
+pub mod subject;
+
+pub(crate) use batch::BATCH_OPERATION;
+pub use bus::{Bus, BusError, Headers, Message, RequestError, Source, Subscription, UNREADABLE_HEADER};
+pub(crate) use call::REQUEST_ID_HEADER;
+pub use call::{CallError, Caller, How, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
+pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaResponse, stale_seconds, with_stale};
